@@ -32,7 +32,7 @@ OWN_APISERVER := $(abspath $(VENV))/kubernetes/bin/kube-apiserver
 unexport PYTHONDONTWRITEBYTECODE
 
 INSTALL := $(BIN)/python -m pip --disable-pip-version-check install --quiet --no-compile -c constraints.txt
-PYTEST := $(BIN)/python -m pytest -n $(JOBS) --dist loadfile --no-loadscope-reorder --durations 10 --ignore tests/deploy $(ARGS)
+PYTEST := $(BIN)/python -m pytest -n $(JOBS) --dist loadfile --no-loadscope-reorder --durations 10 --ignore tests/deployments $(ARGS)
 APT_INSTALL := DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends
 
 help: ## show the targets
@@ -61,7 +61,7 @@ test-slow: $(FRAMEWORKS_STAMP) network-tools chromium etcd ## the other cases wi
 	@$(PYTEST) --tier=slow
 
 test-deploy: $(FRAMEWORKS_STAMP) deploy-tools ## the tests with containers, Kubernetes, Slurm, databases and trackers
-	@KUBE_APISERVER="$${KUBE_APISERVER-$$(command -v "$(OWN_APISERVER)")}" $(BIN)/python -m pytest tests/deploy $(ARGS)
+	@KUBE_APISERVER="$${KUBE_APISERVER-$$(command -v "$(OWN_APISERVER)")}" $(BIN)/python -m pytest tests/deployments $(ARGS)
 
 test-chaos: $(STAMP) network-tools ## known faults must be caught; then a minute of faults from a fixed seed, and one from a new seed
 	@$(BIN)/python -m chaos mutants --short
@@ -149,8 +149,8 @@ container-tools: | $(STAMP)
 	$(call apt-install,$(CONTAINER_TOOLS),dpkg -s $(CONTAINER_TOOLS) 2>&1 || [ -d /run/systemd/system ])
 	$(call conda-install,seaweedfs,seaweedfs=4.18,[ -x "$(VENV)/seaweedfs/bin/weed" ])
 
-$(TOOLS_STAMP): tests/deploy/requirements.txt | $(STAMP)
-	@echo "Installing the programs that tests/deploy runs into $(@D) ..."
+$(TOOLS_STAMP): tests/deployments/requirements.txt | $(STAMP)
+	@echo "Installing the programs that tests/deployments runs into $(@D) ..."
 	@$(BIN)/python -m venv --without-pip $(@D)
 	@$(BIN)/python -m pip --disable-pip-version-check --python $(@D)/bin/python install --quiet --no-compile -r $<
 	@touch $@

@@ -23,17 +23,17 @@ from msgspec.structs import replace
 
 from bench.players import take_orders
 from bench.processes import until
-from distroml.consensus.frames import Address, Channel
-from distroml.consensus.messages import Append, AppendReply, decode, encode
-from distroml.consensus.peers import PeerLinks
+from distroml.consensus.raft.messages import Append, AppendReply, decode, encode
 from distroml.consensus.state import ClusterState, decode_state
+from distroml.consensus.transport.frames import Address, Channel
+from distroml.consensus.transport.peers import PeerLinks
 from distroml.local_cluster import free_ports
-from distroml.reports import NodeReport, WorkerFact, WorkerPhase
+from distroml.model.reports import NodeReport, WorkerFact, WorkerPhase
 from distroml.runtime.agent.assignment import SupervisorSettings
-from distroml.runtime.agent.barrier_wire import BarrierWire
-from distroml.runtime.agent.spawner import SpawnEvents
+from distroml.runtime.agent.barrier_relay import BarrierWire
+from distroml.runtime.agent.processes.spawner import SpawnEvents
+from distroml.runtime.agent.processes.worker_output import HistorySink
 from distroml.runtime.agent.supervisor import Supervisor
-from distroml.runtime.agent.worker_output import HistorySink
 from distroml.runtime.control.messages import (
     Arrive,
     FrameReader,

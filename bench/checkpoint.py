@@ -26,9 +26,9 @@ from bench.players import Player, playing
 from bench.processes import Broken
 from bench.table import RUST_PEER, Aim, Row, compare, median, percentiles
 from distroml.model import Checkpoint
-from distroml.reports import ShardFact
+from distroml.model.reports import ShardFact
 from distroml.runtime.checkpoint.commit import write_manifest
-from distroml.runtime.checkpoint.stores.file import FileStore
+from distroml.runtime.storage.stores.file import FileStore
 
 MIB = 1024 * 1024
 S3_BYTES = 256 * MIB

@@ -29,11 +29,11 @@ from torch.distributed import checkpoint as dcp
 
 from bench.players import take_orders
 from distroml.model import Checkpoint
-from distroml.reports import DataCursor, ShardFact
-from distroml.runtime.checkpoint.stores.file import FileStore
-from distroml.runtime.control.link import ControlLink
+from distroml.model.reports import DataCursor, ShardFact
 from distroml.runtime.control.messages import Join, ShardAbandoned, ShardDurable, WorkerPlan
-from distroml.runtime.training.state.snapshot import Checkpointer, read_checkpoint
+from distroml.runtime.control.worker_side.link import ControlLink
+from distroml.runtime.storage.stores.file import FileStore
+from distroml.runtime.training.checkpointing.checkpointer import Checkpointer, read_checkpoint
 from distroml.runtime.training.state.train_state import StateBlob
 from distroml.spec import Checkpointing, JobSpec
 

@@ -19,7 +19,7 @@ from bench.processes import until
 from bench.workloads import SMALL
 from distroml.client import AsyncClient
 from distroml.local_cluster import LocalCluster
-from distroml.runtime.checkpoint.manifest import checkpoint_directory
+from distroml.runtime.checkpoint.format.manifest import checkpoint_directory
 from distroml.spec import JobSpec
 
 KEPT = 1000

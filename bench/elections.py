@@ -23,8 +23,8 @@ from bench.processes import Broken
 from bench.table import Aim, Row, compare
 from bench.workloads import MILLION
 from distroml.client import AsyncClient
-from distroml.config.settings import NodeSettings
 from distroml.local_cluster import LocalCluster
+from distroml.node.config.settings import NodeSettings
 
 OPTIONS = frozenset({"minutes"})
 NODES = 3

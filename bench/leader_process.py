@@ -19,12 +19,12 @@ import msgspec
 
 from bench.players import take_orders
 from bench.processes import until
-from distroml.commands import RegisterNode, SubmitJob
-from distroml.config.checked import load
 from distroml.consensus.state import encode_state
 from distroml.model import Job, JobStatus
+from distroml.model.commands import RegisterNode, SubmitJob
+from distroml.model.reports import NodeReport
+from distroml.node.config.checked import load
 from distroml.node.lifecycle import Node
-from distroml.reports import NodeReport
 from distroml.spec import Checkpointing, JobSpec, Resources
 
 PROBE_S = 0.005

@@ -19,12 +19,12 @@ from pathlib import Path
 from typing import Any
 
 from bench.processes import Broken
-from distroml.reports import DataCursor, ShardFact
-from distroml.runtime.checkpoint import priority
-from distroml.runtime.checkpoint.shard_file import TensorBytes
-from distroml.runtime.checkpoint.stores.s3 import S3Store
+from distroml.model.reports import DataCursor, ShardFact
+from distroml.runtime.checkpoint.format.shard_file import TensorBytes
 from distroml.runtime.checkpoint.writer import ShardIdentity, ShardWriter
-from distroml.store_urls import StoreSettings, parse_store
+from distroml.runtime.storage import thread_priority
+from distroml.runtime.storage.stores.s3.store import S3Store
+from distroml.spec.store_urls import StoreSettings, parse_store
 
 BUCKET = "bench"
 PART_BYTES = 16 * 1024 * 1024
@@ -42,7 +42,7 @@ class Uploads:
 
     def __init__(self, endpoint: str, place: Path, size_bytes: int) -> None:
         self._endpoint = endpoint
-        priority.NICENESS = 0
+        thread_priority.NICENESS = 0
         credentials = place / "credentials"
         credentials.touch(0o600)
         credentials.write_text(

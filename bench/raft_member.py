@@ -17,16 +17,16 @@ import msgspec
 from msgspec import Struct
 
 from bench.http_load import Load
-from distroml.commands import RegisterNode, SetNodeStatus
-from distroml.config.checked import raft_settings
-from distroml.config.settings import NodeSettings
-from distroml.consensus.peers import Address, Channel, PeerLinks
 from distroml.consensus.proposer import Proposer
-from distroml.consensus.raft import RaftNode
-from distroml.consensus.raft_types import EntryTooLarge, NotLeader, Overloaded
+from distroml.consensus.raft.driver import RaftNode
+from distroml.consensus.raft.types import EntryTooLarge, NotLeader, Overloaded
 from distroml.consensus.replica import Replica
+from distroml.consensus.transport.peers import Address, Channel, PeerLinks
 from distroml.errors import Unavailable
 from distroml.model import NodeStatus
+from distroml.model.commands import RegisterNode, SetNodeStatus
+from distroml.node.config.checked import raft_settings
+from distroml.node.config.settings import NodeSettings
 
 VALUE_BYTES = 256
 """Payload of a command, as of etcd's values."""

@@ -12,9 +12,9 @@ from msgspec import Struct
 from bench.control_plane import SLOTS, START_TIMEOUT_S
 from bench.players import Player, playing
 from bench.processes import within
-from distroml import tokens
 from distroml.client import AsyncClient
 from distroml.local_cluster import free_ports
+from distroml.security import tokens
 
 WORKERS = 4
 """Of each job."""

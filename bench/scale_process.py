@@ -19,20 +19,19 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from distroml import commands as c
-from distroml import levels
 from distroml.consensus.machine import apply_entry
 from distroml.consensus.state import ClusterState
-from distroml.model import Generation, JobStatus, Member
-from distroml.reports import NodeReport, WorkerFact, WorkerPhase
+from distroml.model import Generation, JobStatus, Member, levels
+from distroml.model import commands as c
+from distroml.model.reports import NodeReport, WorkerFact, WorkerPhase
 from distroml.runtime.control.messages import MetricRecord
-from distroml.runtime.coordinator.facts import Facts, NodeFacts, Now, look
-from distroml.runtime.coordinator.failure_detector import Health
+from distroml.runtime.coordinator.monitoring.facts import Facts, NodeFacts, Now, look
+from distroml.runtime.coordinator.monitoring.failure_detector import Health
+from distroml.runtime.coordinator.monitoring.report_relay import ReportRelay
 from distroml.runtime.coordinator.reconciler import reconcile
-from distroml.runtime.coordinator.report_relay import ReportRelay
 from distroml.runtime.history.queries import HistoryQueries
 from distroml.runtime.history.records import StreamKey, encode_metric
-from distroml.runtime.history.store import HistoryStore
+from distroml.runtime.history.storage.store import HistoryStore
 from distroml.spec import JobSpec, Resources
 
 AT = 1e9

@@ -18,9 +18,9 @@ from bench.launchers import Launch, by_torchrun, by_us
 from bench.live_job import WORKERS, cluster_at
 from bench.parts import Bench, Part, Say, run_parts
 from bench.table import Aim, Row, alone, compare, median
-from distroml import trees
 from distroml.client.code.package import pack
 from distroml.local_cluster import LocalCluster
+from distroml.model import trees
 
 ROUNDS, QUICK_ROUNDS = 5, 1
 FILES, FILES_PER_FOLDER, FILE_BYTES = 1000, 20, 8 * 1024

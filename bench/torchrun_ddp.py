@@ -25,11 +25,11 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from bench.processes import die_with_parent
+from distroml.runtime.training.adapter.builtin.adapter import load_adapter
 from distroml.runtime.training.batches.indexed import IndexedBatches, as_dataset
-from distroml.runtime.training.builtin import load_adapter
-from distroml.runtime.training.dist import Dist
-from distroml.runtime.training.group.process_group import RankGroup
+from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.state.seeding import seed_all
+from distroml.runtime.training.step.dist import Dist
 from distroml.spec import JobSpec, parse_spec
 
 ANNOUNCE_EVERY = 10

@@ -13,7 +13,7 @@ import msgspec
 from msgspec import Struct
 
 from chaos.records import Outcome
-from distroml.client.transport import note_sent
+from distroml.client.transport.session import note_sent
 
 INDEX_HEADER = "X-DistroML-Index"
 CONNECT_TIMEOUT_S = 1.0

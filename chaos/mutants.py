@@ -98,12 +98,12 @@ MUTANTS: tuple[Mutant, ...] = (
         breaks="a write is acknowledged two seconds before it is on any disk",
         edits=(
             Edit(
-                module="distroml.consensus.sync_thread",
+                module="distroml.consensus.raft.storage.sync_thread",
                 old="await loop.run_in_executor(self._executor, self._perform, waiting)",
                 new="loop.run_in_executor(self._executor, self._late, waiting, time.monotonic() + 2.0)",
             ),
             Edit(
-                module="distroml.consensus.sync_thread",
+                module="distroml.consensus.raft.storage.sync_thread",
                 old="    def _perform(self, waiting",
                 new="    def _late(self, waiting: deque[DiskOp], due_s: float) -> None:\n"
                 "        time.sleep(max(0.0, due_s - time.monotonic()))\n"
@@ -135,7 +135,7 @@ MUTANTS: tuple[Mutant, ...] = (
         breaks="a linearizable read is answered without asking a majority",
         edits=(
             Edit(
-                module="distroml.node.services",
+                module="distroml.node.services.api",
                 old="            await self._parts.raft.read_index(timeout_s)\n",
                 new="            pass\n",
             ),
@@ -150,7 +150,7 @@ MUTANTS: tuple[Mutant, ...] = (
         breaks="the coordinator takes what a worker said in an earlier generation as said in this one",
         edits=(
             Edit(
-                module="distroml.runtime.coordinator.facts",
+                module="distroml.runtime.coordinator.monitoring.facts",
                 old="if (fact.job_id, fact.run_id, fact.generation) != wanted:",
                 new="if (fact.job_id, fact.run_id) != wanted[:2]:",
             ),
@@ -215,7 +215,7 @@ MUTANTS: tuple[Mutant, ...] = (
         breaks="what a rank takes over from a survivor or a checkpoint has no state of the optimizer",
         edits=(
             Edit(
-                module="distroml.runtime.training.run",
+                module="distroml.runtime.training.loop.run_state",
                 old="        self.state.step = step\n        # JSON has no NaN",
                 new="        self.state.optimizer.state.clear()\n"
                 "        self.state.step = step\n        # JSON has no NaN",
@@ -261,7 +261,7 @@ MUTANTS: tuple[Mutant, ...] = (
         breaks="the next generation of a script starts without the last one having been ended",
         edits=(
             Edit(
-                module="distroml.runtime.script.processes",
+                module="distroml.runtime.script.processes.descendants",
                 old="def end_all(",
                 new="def end_all(but_for: object = ()) -> None: ...\ndef _unused(",
             ),
@@ -278,7 +278,7 @@ MUTANTS: tuple[Mutant, ...] = (
         breaks="the files of a save that a script did not finish are left in its folder",
         edits=(
             Edit(
-                module="distroml.runtime.folder.restoring",
+                module="distroml.runtime.workspace.workdir.restoring",
                 old="self._keeper.assess()",
                 new='self._keeper.assess()._replace(doubt="")',
             ),

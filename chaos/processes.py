@@ -15,7 +15,7 @@ from pathlib import Path
 from msgspec import Struct
 
 from chaos.scripts import witness
-from distroml.runtime.worker import next_worker
+from distroml.runtime.worker.startup import next_worker
 
 MARK = "CHAOS_RUN"
 """Variable that every process of a run inherits; its value names the harness, see ``own_mark``."""

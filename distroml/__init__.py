@@ -8,56 +8,61 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from distroml import _moved
 from distroml.spec import JobSpec
 
 if TYPE_CHECKING:
-    from distroml.client.python.job import Job as Job
-    from distroml.client.python.job import JobFailed as JobFailed
-    from distroml.client.python.resubmitting import resubmit as resubmit
-    from distroml.client.python.submitting import submit as submit
-    from distroml.client.python.sweeps import sweep as sweep
     from distroml.errors import WorkerFenced as WorkerFenced
     from distroml.errors import WorkerLost as WorkerLost
-    from distroml.external.datasets import dataset as dataset
-    from distroml.external.orchestrator import TrainingOrchestrator as TrainingOrchestrator
-    from distroml.external.registry import DatasetRegistry as DatasetRegistry
-    from distroml.runtime.control.meetings import BarrierTimeout as BarrierTimeout
-    from distroml.runtime.elastic.run import elastic as elastic
+    from distroml.runtime.control.worker_side.barriers import BarrierTimeout as BarrierTimeout
     from distroml.runtime.script.deadline import time_left as time_left
-    from distroml.runtime.script.telling import log as log
-    from distroml.runtime.script.telling import saved as saved
-    from distroml.runtime.training.adapter import FrameworkAdapter as FrameworkAdapter
-    from distroml.runtime.training.group.launched import communicator as communicator
-    from distroml.runtime.training.group.rendezvous import CollectiveBroken as CollectiveBroken
-    from distroml.runtime.training.state.checkpoint_manager import (
+    from distroml.runtime.script.elastic.run import elastic as elastic
+    from distroml.runtime.script.log import log as log
+    from distroml.runtime.script.log import saved as saved
+    from distroml.runtime.training.adapter.base import FrameworkAdapter as FrameworkAdapter
+    from distroml.runtime.training.checkpointing.manager import (
         CheckpointManager as CheckpointManager,
+    )
+    from distroml.runtime.training.communication.launched import communicator as communicator
+    from distroml.runtime.training.communication.rendezvous import (
+        CollectiveBroken as CollectiveBroken,
     )
     from distroml.runtime.training.state.train_state import StateBlob as StateBlob
     from distroml.runtime.training.state.train_state import TrainState as TrainState
+    from distroml.sdk.datasets import dataset as dataset
+    from distroml.sdk.jobs.job import Job as Job
+    from distroml.sdk.jobs.job import JobFailed as JobFailed
+    from distroml.sdk.jobs.resubmitting import resubmit as resubmit
+    from distroml.sdk.jobs.submitting import submit as submit
+    from distroml.sdk.jobs.sweeps import sweep as sweep
+    from distroml.sdk.orchestrator import TrainingOrchestrator as TrainingOrchestrator
+    from distroml.sdk.registry import DatasetRegistry as DatasetRegistry
 
 __version__ = "0.1.0"
 
+_moved.install()
+
 _LAZY = {
-    "BarrierTimeout": "distroml.runtime.control.meetings",
-    "CollectiveBroken": "distroml.runtime.training.group.rendezvous",
-    "CheckpointManager": "distroml.runtime.training.state.checkpoint_manager",
-    "DatasetRegistry": "distroml.external.registry",
-    "FrameworkAdapter": "distroml.runtime.training.adapter",
-    "Job": "distroml.client.python.job",
-    "JobFailed": "distroml.client.python.job",
+    "BarrierTimeout": "distroml.runtime.control.worker_side.barriers",
+    "CollectiveBroken": "distroml.runtime.training.communication.rendezvous",
+    "CheckpointManager": "distroml.runtime.training.checkpointing.manager",
+    "DatasetRegistry": "distroml.sdk.registry",
+    "FrameworkAdapter": "distroml.runtime.training.adapter.base",
+    "Job": "distroml.sdk.jobs.job",
+    "JobFailed": "distroml.sdk.jobs.job",
     "StateBlob": "distroml.runtime.training.state.train_state",
     "TrainState": "distroml.runtime.training.state.train_state",
-    "TrainingOrchestrator": "distroml.external.orchestrator",
+    "TrainingOrchestrator": "distroml.sdk.orchestrator",
     "WorkerFenced": "distroml.errors",
     "WorkerLost": "distroml.errors",
-    "communicator": "distroml.runtime.training.group.launched",
-    "dataset": "distroml.external.datasets",
-    "elastic": "distroml.runtime.elastic.run",
-    "log": "distroml.runtime.script.telling",
-    "resubmit": "distroml.client.python.resubmitting",
-    "saved": "distroml.runtime.script.telling",
-    "submit": "distroml.client.python.submitting",
-    "sweep": "distroml.client.python.sweeps",
+    "communicator": "distroml.runtime.training.communication.launched",
+    "dataset": "distroml.sdk.datasets",
+    "elastic": "distroml.runtime.script.elastic.run",
+    "log": "distroml.runtime.script.log",
+    "resubmit": "distroml.sdk.jobs.resubmitting",
+    "saved": "distroml.runtime.script.log",
+    "submit": "distroml.sdk.jobs.submitting",
+    "sweep": "distroml.sdk.jobs.sweeps",
     "time_left": "distroml.runtime.script.deadline",
 }
 
@@ -98,7 +103,7 @@ def __getattr__(name: str) -> Any:
         raise AttributeError(f"module 'distroml' has no attribute '{name}'")
     import importlib
 
-    from distroml.lacking import advice
+    from distroml.common.missing_packages import advice
 
     try:
         return getattr(importlib.import_module(_LAZY[name]), name)

@@ -20,12 +20,12 @@ from pathlib import Path
 from typing import Any
 
 from distroml.client import AsyncClient
-from distroml.config.settings import NodeSettings, build_parser
 from distroml.errors import DistroMLError
+from distroml.node.config.settings import NodeSettings, build_parser
 from distroml.runtime.control.protocol import FIRST_PROTOCOL, WORKER_PROTOCOL, forkserver_name
 from distroml.runtime.control.sockets import socket_path
 from distroml.security import certificates
-from distroml.tokens import new_token
+from distroml.security.tokens import new_token
 
 START_TIMEOUT_S = 60.0
 STOP_TIMEOUT_S = 15.0

@@ -7,11 +7,10 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from distroml import commands as c
-from distroml import levels
 from distroml.consensus import machine
 from distroml.consensus.state import ClusterState
-from distroml.model import Cause, Checkpoint, FailureKind, Generation, Member, NodeStatus
+from distroml.model import Cause, Checkpoint, FailureKind, Generation, Member, NodeStatus, levels
+from distroml.model import commands as c
 from distroml.spec import JobSpec, Resources
 
 

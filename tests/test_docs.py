@@ -8,12 +8,12 @@ from pathlib import Path
 import pytest
 from cyclopts import App
 
-from distroml.cli.certs import certs
-from distroml.cli.checkpoints import checkpoint
+from distroml.cli.commands.certs import certs
+from distroml.cli.commands.checkpoints import checkpoint
 from distroml.cli.main import _GROUPS
 from distroml.cli.specfile import read_spec
-from distroml.config.settings import build_parser
 from distroml.http.app import ROUTES
+from distroml.node.config.settings import build_parser
 from distroml.spec import convert_spec
 
 ROOT = Path(__file__).parent.parent

@@ -159,7 +159,7 @@ def test_the_build_machine_runs_the_users_command() -> None:
 def test_the_build_runs_each_tier_once() -> None:
     command = ["make", "--dry-run", "test", "test-all"]
     shown = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stdout
-    parts = ("bin/mypy", "--tier=quick", "--tier=slow", "pytest tests/deploy", "chaos mutants")
+    parts = ("bin/mypy", "--tier=quick", "--tier=slow", "pytest tests/deployments", "chaos mutants")
     assert {part: shown.count(part) for part in parts} == dict.fromkeys(parts, 1)
 
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from distroml.lacking import FOR_TRAINING
+from distroml.common.missing_packages import FOR_TRAINING
 from distroml.local_cluster import LocalCluster
 
 ROOT = Path(__file__).parent.parent

@@ -37,7 +37,7 @@ __all__ = [
 
 LIBRARY = "pysyncobj"
 FOR_TRAINING = ("numpy", "safetensors", "torch")
-"""What a client does without; ``distroml.lacking`` tells its users."""
+"""What a client does without; ``distroml.common.missing_packages`` tells its users."""
 SOURCES = ("LICENSE", "README.md", "distroml", "pyproject.toml")
 
 Settings = dict[str, Any] | None
@@ -81,12 +81,14 @@ def _pin() -> str:
 
 
 def _bundle(tree: Path) -> None:
-    """Put the library and its licence where ``distroml.consensus.bundle`` and the wheel's metadata have them."""
+    """Put the library and its licence where ``distroml.consensus.raft.library.bundle`` and the wheel's metadata have them."""
     installed = metadata.distribution(LIBRARY)
     if f"{LIBRARY}=={installed.version}" != _pin():
         raise SystemExit(f"{_pin()} must be installed to build a wheel, not {installed.version}")
     source = str(installed.locate_file(LIBRARY))
     ignored = shutil.ignore_patterns("__pycache__")
-    shutil.copytree(source, tree / "distroml" / "consensus" / "bundled" / LIBRARY, ignore=ignored)
+    shutil.copytree(
+        source, tree / "distroml/consensus/raft/library/bundled" / LIBRARY, ignore=ignored
+    )
     # Our copy, because pip before 23.1 (Debian 12) installs the library without it.
     shutil.copy(Path(__file__).with_name(f"LICENSE.{LIBRARY}"), tree)

@@ -48,5 +48,5 @@ STAGE = Stage(
     figures=tuple(FIGURES.values()),
     start=_start,
     usual_s=70,
-    needs=("distroml.external.datasets",),
+    needs=("distroml.runtime.datasets.reading.dataset",),
 )

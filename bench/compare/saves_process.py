@@ -5,24 +5,30 @@ from __future__ import annotations
 import sys
 from importlib import import_module
 
-MOVED = {
-    "distroml.runtime.control.link": "distroml.runtime.worker.control_link",
-    "distroml.runtime.control.messages": "distroml.runtime.control",
-    "distroml.runtime.training.state.snapshot": "distroml.runtime.worker.snapshot",
-    "distroml.runtime.training.state.train_state": "distroml.runtime.worker.state",
+EARLIER = {
+    "model.reports": ("reports",),
+    "runtime.control.messages": ("runtime.control",),
+    "runtime.control.worker_side.link": ("runtime.control.link", "runtime.worker.control_link"),
+    "runtime.storage.stores.file": ("runtime.checkpoint.stores.file",),
+    "runtime.training.checkpointing.checkpointer": (
+        "runtime.training.state.snapshot",
+        "runtime.worker.snapshot",
+    ),
+    "runtime.training.state.train_state": ("runtime.worker.state",),
 }
-"""Today's name -> the earlier one."""
+"""Today's name -> the earlier ones, the latest first; both below ``distroml``."""
 
 
 def main() -> None:
     """The process."""
-    for today, earlier in MOVED.items():
-        try:
-            import_module(today)
-        except ModuleNotFoundError as error:
-            if not f"{today}.".startswith(f"{error.name}."):
-                raise
-            sys.modules[today] = import_module(earlier)
+    for today, earlier in EARLIER.items():
+        for name in (f"distroml.{one}" for one in (today, *earlier)):
+            try:
+                sys.modules[f"distroml.{today}"] = import_module(name)
+                break
+            except ModuleNotFoundError as error:
+                if not f"{name}.".startswith(f"{error.name}."):
+                    raise
     import_module("bench.checkpoint_process").main()
 
 

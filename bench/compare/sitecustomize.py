@@ -28,7 +28,10 @@ class OwnPackage:
                 pass
         elif not name.startswith("distroml."):
             return None
-        if (spec := PathFinder.find_spec(name, path)) is None:
+        spec = PathFinder.find_spec(name, path)
+        if spec is None and (moved := sys.modules.get("distroml._moved")):
+            spec = moved.Finder.find_spec(name)
+        if spec is None:
             raise ModuleNotFoundError(f"No module named {name!r} in this version", name=name)
         return spec
 

@@ -13,17 +13,17 @@ from bench.data.samples import KINDS
 from bench.data.workload import Scale, files_of
 from bench.parts import Bench
 from bench.table import Aim, Row, alone, compare
-from distroml.datasets import Extent, Parsing
 from distroml.model import Generation, Member
-from distroml.model.owners import owners_in_order
-from distroml.runtime.coordinator.owners import ownership
-from distroml.runtime.coordinator.placement import Host, Request, place
-from distroml.runtime.data.lanes import LaneOrder
-from distroml.runtime.data.mixing import MixedOrder
-from distroml.runtime.data.order import Schedule
-from distroml.runtime.data.placement import place_files
-from distroml.runtime.data.sizing import lanes_for
+from distroml.model.datasets.dataset import Extent, Parsing
+from distroml.model.jobs.owners import owners_in_order
+from distroml.runtime.coordinator.scheduling.owners import ownership
+from distroml.runtime.coordinator.scheduling.placement import Host, Request, place
 from distroml.runtime.datasets.indexing.build import build_index
+from distroml.runtime.datasets.order.lanes import LaneOrder
+from distroml.runtime.datasets.order.mixing import MixedOrder
+from distroml.runtime.datasets.order.permutation import Schedule
+from distroml.runtime.datasets.order.placement import place_files
+from distroml.runtime.datasets.order.sizing import lanes_for
 from distroml.runtime.datasets.stores.local import LocalStore
 from distroml.spec import convert_spec
 

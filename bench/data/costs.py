@@ -12,14 +12,14 @@ from typing import NamedTuple
 from bench.data.loaders import BATCH
 from bench.data.probe import serve
 from bench.strategies.probe import counters, reset_peak
-from distroml.datasets import Parsing
-from distroml.external.datasets import dataset
+from distroml.model.datasets.dataset import Parsing
 from distroml.runtime.datasets.index import decode, encode
 from distroml.runtime.datasets.indexing.build import build_index
 from distroml.runtime.datasets.reading.dataset import Dataset
 from distroml.runtime.datasets.reading.member import Member
 from distroml.runtime.datasets.stores.direct import DirectSupply
 from distroml.runtime.datasets.stores.local import LocalStore
+from distroml.sdk.datasets import dataset
 
 RANKS, RANK_BATCH, RANK_STEPS = 64, 4096, 100
 

@@ -24,12 +24,12 @@ from bench.data.sides import Sides
 from bench.data.workload import Scale
 from bench.parts import Bench
 from bench.table import Aim, Row, alone
-from distroml.datasets import DatasetVersion, Parsing, PinnedDataset
-from distroml.runtime.data.sizing import lanes_for
-from distroml.runtime.datasets import link_wire as wire
+from distroml.model.datasets.dataset import DatasetVersion, Parsing, PinnedDataset
+from distroml.runtime.datasets.cache import wire
+from distroml.runtime.datasets.cache.address import VARIABLE, Address
 from distroml.runtime.datasets.index import HASH_BYTES, encode
 from distroml.runtime.datasets.indexing.build import build_index
-from distroml.runtime.datasets.link_variable import VARIABLE, Address
+from distroml.runtime.datasets.order.sizing import lanes_for
 from distroml.runtime.datasets.stores.local import LocalStore
 
 CHUNKS, FILES = 10**7, (1000, 500_000)

@@ -129,9 +129,10 @@ def _in_bucket(place: str) -> bool:
     return place.startswith("s3://")
 
 
+# By its former name, which `bench compare` finds in earlier versions too.
 _OURS = ("distroml.external.datasets", "aiohttp")
 _FORMATS = "distroml.runtime.datasets.formats"
-_OUR_S3 = ("aiobotocore.session", "distroml.runtime.datasets.stores.s3")
+_OUR_S3 = ("aiobotocore.session", "distroml.runtime.datasets.stores.s3.store")
 _LITDATA_S3 = ("boto3", "obstore")
 OURS = {
     "jsonl": Loader((*_OURS, f"{_FORMATS}.jsonl"), _OUR_S3, "jsonl", _ours),

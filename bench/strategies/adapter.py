@@ -19,9 +19,9 @@ from torch.optim.lr_scheduler import LambdaLR
 from bench.memory.gauge import Gauge
 from bench.strategies.probe import Probe
 from distroml.runtime.control.messages import WorkerPlan
-from distroml.runtime.training.builtin import BuiltinAdapter
-from distroml.runtime.training.dist import Dist
-from distroml.runtime.training.group import shared_memory
+from distroml.runtime.training.adapter.builtin.adapter import BuiltinAdapter
+from distroml.runtime.training.communication.backends import shared_memory
+from distroml.runtime.training.step.dist import Dist
 from distroml.spec import JobSpec
 
 _after_step: list[Callable[[int], None]] = []

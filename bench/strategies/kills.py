@@ -14,7 +14,7 @@ from bench.recovery import PEER_CHECKPOINT_EVERY, endless, signalling
 from bench.strategies.workload import Scale
 from bench.table import Aim, Row, alone, compare
 from bench.workloads import GLOBAL_BATCH
-from distroml.spec_strategies import Distributed, MeshShape
+from distroml.spec.strategies import Distributed, MeshShape
 
 REPLICAS = 2
 SIDES = (

@@ -17,7 +17,7 @@ from chaos.faults.strike import Inflict, Inflicted, Strike, TakeBack, Unfit, rep
 from chaos.processes import Process, Role
 from chaos.schedule import minority
 from chaos.under_test.failpoints import Failpoints, SyncFault
-from distroml.trees import is_name
+from distroml.model.trees import is_name
 
 RAFT, BLOBS = "raft", "blobs"
 DYING_TIMEOUT_S = 10.0

@@ -43,24 +43,28 @@ class Point(Struct, frozen=True):
 
 
 AGENT_POINTS = {
-    "shard told": Point("distroml.runtime.replicas.for_workers", "ForWorkers._take_shard"),
-    "copies": Point("distroml.runtime.replicas.keeping", "Keeper.keep"),
-    "copy arrives": Point("distroml.runtime.replicas.own_copies", "OwnCopies.publish"),
-    "report": Point("distroml.runtime.agent.local_worker", "LocalWorker.end_copying"),
-    "manifest put": Point("distroml.runtime.coordinator.committing", "write_manifest"),
+    "shard told": Point(
+        "distroml.runtime.checkpoint.replicas.for_workers", "ForWorkers._take_shard"
+    ),
+    "copies": Point("distroml.runtime.checkpoint.replicas.replication", "Keeper.keep"),
+    "copy arrives": Point("distroml.runtime.checkpoint.replicas.local", "OwnCopies.publish"),
+    "report": Point("distroml.runtime.agent.processes.local_worker", "LocalWorker.end_copying"),
+    "manifest put": Point("distroml.runtime.coordinator.checkpoints.committing", "write_manifest"),
     "proposal": Point("distroml.consensus.proposer", "Proposer.propose", "CommitCheckpoint"),
     "apply": Point("distroml.consensus.machine", "apply_entry", "CommitCheckpoint"),
-    "latest": Point("distroml.runtime.coordinator.committing", "publish_latest"),
+    "latest": Point("distroml.runtime.coordinator.checkpoints.committing", "publish_latest"),
     "retirement": Point("distroml.consensus.machine", "apply_entry", "RetireCheckpoints"),
-    "delete": Point("distroml.runtime.checkpoint.stores.file", "FileStore.delete"),
+    "delete": Point("distroml.runtime.storage.stores.file", "FileStore.delete"),
 }
 """On the way of a checkpoint through agents, in order."""
 WORKER_POINTS = {
-    "snapshot": Point("distroml.runtime.training.state.snapshot", "Checkpointer.save"),
-    "shard write": Point("distroml.runtime.checkpoint.stores.file", "_StagedFile.write"),
-    "shard sync": Point("distroml.runtime.checkpoint.stores.file", "_StagedFile.sync"),
-    "shard publish": Point("distroml.runtime.checkpoint.stores.file", "_StagedFile.publish"),
-    "word of the shard": Point("distroml.runtime.training.state.snapshot", "Checkpointer._durable"),
+    "snapshot": Point("distroml.runtime.training.checkpointing.checkpointer", "Checkpointer.save"),
+    "shard write": Point("distroml.runtime.storage.stores.file", "_StagedFile.write"),
+    "shard sync": Point("distroml.runtime.storage.stores.file", "_StagedFile.sync"),
+    "shard publish": Point("distroml.runtime.storage.stores.file", "_StagedFile.publish"),
+    "word of the shard": Point(
+        "distroml.runtime.training.checkpointing.checkpointer", "Checkpointer._durable"
+    ),
 }
 """On its way through workers."""
 

@@ -10,10 +10,10 @@ from http import HTTPStatus
 from http.client import HTTPConnection, HTTPException, HTTPSConnection
 from pathlib import Path
 
-from distroml.config.addresses import parse_address
-from distroml.config.settings import NodeSettings
-from distroml.config.sources import read
 from distroml.errors import ConfigError
+from distroml.node.config.addresses import parse_address
+from distroml.node.config.settings import NodeSettings
+from distroml.node.config.sources import read
 
 TIMEOUT_S = 10
 LOOPBACK = {"0.0.0.0": "127.0.0.1", "::": "::1"}

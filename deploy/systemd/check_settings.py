@@ -8,9 +8,9 @@ import socket
 import sys
 from pathlib import Path
 
-from distroml.config.checked import load
-from distroml.config.sources import read
 from distroml.errors import ConfigError
+from distroml.node.config.checked import load
+from distroml.node.config.sources import read
 from distroml.security.certificates import node_files
 
 SETTINGS = Path("/etc/distroml")

@@ -16,7 +16,7 @@ from cyclopts import App, Parameter
 from msgspec import Struct
 
 from distroml.cli.terminal import json_text, say
-from distroml.printable import printable
+from distroml.common.text.printable import printable
 
 if TYPE_CHECKING:
     from rich.console import Console

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from distroml.cli.choosing import chosen_project
+from distroml.cli.selectors import chosen_project
 from distroml.cli.terminal import note
 from distroml.client import AsyncClient, Json, lookup
 from distroml.client.lookup import Use as Use

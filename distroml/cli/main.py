@@ -19,8 +19,8 @@ from cyclopts import App, CycloptsError, Group, Parameter
 from distroml import __version__
 from distroml.cli.context import STDIN, Context
 from distroml.cli.terminal import prepare
+from distroml.common.text.printable import printable
 from distroml.errors import DistroMLError, StoreError
-from distroml.printable import printable
 
 DEFAULT_TIMEOUT_S = 30.0
 """The same as the client's, which is imported only by the commands that use it."""
@@ -89,7 +89,7 @@ _GROUPS = {
         "webhooks:webhook": "Have other programs told when jobs end or recover.",
     },
     "Data": {
-        "datasets:dataset": "Register, list, show, verify and prepare datasets.",
+        "datasets.commands:dataset": "Register, list, show, verify and prepare datasets.",
     },
     "Results": {
         "files:files": "List or fetch the files that a script has written.",
@@ -130,7 +130,7 @@ _WITH_COMMANDS = frozenset(
         "accounts:token",
         "archive:archive",
         "checkpoints:checkpoint",
-        "datasets:dataset",
+        "datasets.commands:dataset",
         "workers:workers",
         "projects:project",
         "webhooks:webhook",
@@ -146,7 +146,7 @@ def _add_commands() -> None:
         group = Group(heading, sort_key=position)
         for place, (target, text) in enumerate(commands.items()):
             app.command(
-                f"distroml.cli.{target}",
+                f"distroml.cli.commands.{target}",
                 name=target.partition(":")[2],
                 help=text,
                 group=group,

@@ -10,10 +10,10 @@ from collections import Counter, deque
 from typing import TYPE_CHECKING, Any
 
 from distroml.client import Json
-from distroml.client.answers import NOT_FINITE, numbers, shown_status
-from distroml.client.sizes import size
+from distroml.client.job_document import NOT_FINITE, numbers, shown_status
+from distroml.common.text.printable import printable
+from distroml.common.text.sizes import size
 from distroml.model import WAITING, JobStatus
-from distroml.printable import printable
 
 if TYPE_CHECKING:
     from rich.console import RenderableType

@@ -16,13 +16,13 @@ import msgspec
 
 from distroml.cli.context import STDIN
 from distroml.client.submission import validated, with_nodes, with_shorthands_expanded
+from distroml.common.text import documents, json_text
+from distroml.common.text.decoding import Unreadable, decode
+from distroml.common.text.values import Types, make_whole, read_as, unwrapped
 from distroml.errors import InvalidSpec
-from distroml.labels import plain_tags
 from distroml.spec import JobSpec
-from distroml.spec_checks import value_types
-from distroml.text import documents, json_text
-from distroml.text.decoding import Unreadable, decode
-from distroml.text.values import Types, make_whole, read_as, unwrapped
+from distroml.spec.checks import value_types
+from distroml.spec.labels import plain_tags
 
 MAX_SPEC_BYTES = 1024 * 1024
 _FORMS = {".json": "json", ".yaml": "yaml", ".yml": "yaml", ".toml": "toml"}

@@ -1,7 +1,7 @@
 """Terminal output: untrusted text cannot control the terminal, and unprintable characters are
 replaced.
 
-``distroml.printable`` is for names, reasons and the like. Lines that workers wrote keep their colours (``log_line``), as with
+``distroml.common.text.printable`` is for names, reasons and the like. Lines that workers wrote keep their colours (``log_line``), as with
 other tools that show the output of programs, and nothing else that a terminal would obey.
 """
 
@@ -11,7 +11,7 @@ import os
 import re
 import sys
 
-from distroml.printable import STEERS, printable
+from distroml.common.text.printable import STEERS, printable
 
 _SEQUENCE = re.compile(
     r"(?:\x1b\[|\x9b)[0-?]*[ -/]*[@-~]"  # colours, cursor, erasing

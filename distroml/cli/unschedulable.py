@@ -10,8 +10,8 @@ import msgspec
 
 from distroml.client import AsyncClient, Json
 from distroml.errors import DistroMLError
-from distroml.model.inventory import Inventory
-from distroml.node_labels import NAME_LABEL, selector_text, terms_of
+from distroml.model.nodes.inventory import Inventory
+from distroml.spec.node_labels import NAME_LABEL, selector_text, terms_of
 
 SECRET_WAIT_S: Final = 3.0
 """An idle node looks for new secrets only when a job comes, and then has to report them."""

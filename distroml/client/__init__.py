@@ -1,7 +1,7 @@
 """The client of the HTTP API, for people's own programs and for the command line.
 
-What a call means belongs here, and how it finds a node that answers (``transport``, ``failover``). So does what has to be
-done on the user's machine: packing (``code``), checking (``submission``) and the Python API (``python``). What the command line
+What a call means belongs here, and how it finds a node that answers (``transport.session``, ``failover``). So does what has to be
+done on the user's machine: packing (``code``), checking (``submission``) and the Python API (``sdk.jobs``). What the command line
 prints belongs to ``cli``.
 """
 

@@ -7,8 +7,8 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final
 
-from distroml.text import documents
-from distroml.text.decoding import Unreadable, decode
+from distroml.common.text import documents
+from distroml.common.text.decoding import Unreadable, decode
 
 _PLAIN_TYPES: Final = frozenset({"NO", "MULTI_CPU", "MULTI_GPU"})
 """Values of ``distributed_type`` that only say how ranks are started."""

@@ -31,8 +31,8 @@ from distroml.client.calls.sign_in import SignInCalls
 from distroml.client.calls.voters import VoterCalls
 from distroml.client.calls.webhooks import WebhookCalls
 from distroml.client.calls.worker_groups import WorkerGroupCalls
-from distroml.client.target import find_target
-from distroml.client.transport import DEFAULT_TIMEOUT_S, Json, Transport
+from distroml.client.transport.session import DEFAULT_TIMEOUT_S, Json, Transport
+from distroml.client.transport.target import find_target
 
 __all__ = ["AsyncClient", "Json"]
 

@@ -27,7 +27,7 @@ from distroml.client.calls.sign_in import BlockingSignInCalls
 from distroml.client.calls.voters import BlockingVoterCalls
 from distroml.client.calls.webhooks import BlockingWebhookCalls
 from distroml.client.calls.worker_groups import BlockingWorkerGroupCalls
-from distroml.client.transport import DEFAULT_TIMEOUT_S
+from distroml.client.transport.session import DEFAULT_TIMEOUT_S
 
 __all__ = ["SAVE_TIMEOUT_S", "AsyncClient", "Client", "Json"]
 

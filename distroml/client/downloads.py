@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from distroml.client.asynchronous import AsyncClient, Json
 from distroml.errors import InvalidRequest, NotFound, StoreError
-from distroml.trees import path_problem
+from distroml.model.trees import path_problem
 
 
 class Downloaded(NamedTuple):

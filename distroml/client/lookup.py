@@ -8,7 +8,7 @@ from enum import Enum, auto
 from distroml.client.asynchronous import AsyncClient, Json
 from distroml.errors import InvalidRequest, NotFound
 from distroml.model import TERMINAL
-from distroml.model.lineage import Link, not_continued
+from distroml.model.jobs.lineage import Link, not_continued
 
 PAGE = 1000
 MAX_NAME = 63

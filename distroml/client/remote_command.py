@@ -15,8 +15,8 @@ from urllib.parse import quote
 
 import msgspec
 
-from distroml.client.responses import Json
-from distroml.client.transport import Transport
+from distroml.client.transport.responses import Json
+from distroml.client.transport.session import Transport
 from distroml.errors import DistroMLError, InvalidRequest
 
 INPUT_BYTES = 256 * 1024

@@ -12,12 +12,12 @@ import msgspec
 
 from distroml.client.asynchronous import Json
 from distroml.client.submission import Submission, prepare
-from distroml.dataset_tasks import PROGRAM
 from distroml.errors import Conflict, InvalidSpec
-from distroml.launchers import without_launcher
 from distroml.model import TERMINAL
+from distroml.model.datasets.task_jobs import PROGRAM
 from distroml.spec import JobSpec
-from distroml.spec_scripts import command_of
+from distroml.spec.launchers import without_launcher
+from distroml.spec.scripts import command_of
 
 _LAYOUT: Final = ("workers", "min_workers", "nodes", "one_node")
 """A launcher that is given a number of ranks decides all of these resources, also by the options that it lacks."""

@@ -18,13 +18,13 @@ from distroml.client.asynchronous import AsyncClient, Json
 from distroml.client.code.ignoring import IGNORE_FILE
 from distroml.client.code.package import Package, pack
 from distroml.client.code.selection import Reason
-from distroml.client.target import default_project
+from distroml.client.transport.target import default_project
 from distroml.errors import CodeMissing, InvalidSpec
-from distroml.labels import with_plain_tags
-from distroml.launchers import is_accelerate, python_command, without_launcher
+from distroml.model.trees import is_name
 from distroml.spec import JobSpec, convert_spec
-from distroml.spec_scripts import MAY_SPREAD, asks_for_one_node, command_of
-from distroml.trees import is_name
+from distroml.spec.labels import with_plain_tags
+from distroml.spec.launchers import is_accelerate, python_command, without_launcher
+from distroml.spec.scripts import MAY_SPREAD, asks_for_one_node, command_of
 
 MAX_DERIVED_NAME_CHARACTERS: Final = 48
 _SHELLS: Final = frozenset({"bash", "sh", "zsh"})

@@ -15,12 +15,12 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from distroml.commands import Entry, SubmitJob
 from distroml.consensus import machine
 from distroml.consensus.audit import MAX_RECORDS
-from distroml.consensus.comparison import span_of
+from distroml.consensus.divergence import span_of
 from distroml.consensus.machine import Applied
 from distroml.consensus.state import MAX_JOBS, ClusterState, ProposerRecord
+from distroml.model.commands import Entry, SubmitJob
 
 MAX_ENTRIES: Final = 256
 """Of one batch."""

@@ -13,9 +13,7 @@ from typing import Final
 from msgspec import Struct
 from msgspec.structs import replace
 
-from distroml import commands as c
-from distroml import levels
-from distroml.commands import Entry, Outcome
+from distroml.consensus.accounting.shares import keys_to_forget
 from distroml.consensus.handlers import (
     accounts,
     backups,
@@ -37,7 +35,6 @@ from distroml.consensus.handlers import (
 )
 from distroml.consensus.handlers.auditing import audited
 from distroml.consensus.handlers.change import Context, Handlers, Refused
-from distroml.consensus.shares import keys_to_forget
 from distroml.consensus.state import (
     MAX_KEYS,
     MAX_OUTSTANDING,
@@ -45,7 +42,9 @@ from distroml.consensus.state import (
     KeyRecord,
     ProposerRecord,
 )
-from distroml.model import Event
+from distroml.model import Event, levels
+from distroml.model import commands as c
+from distroml.model.commands import Entry, Outcome
 
 
 class Applied(Struct, frozen=True):

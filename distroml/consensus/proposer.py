@@ -16,8 +16,17 @@ import time
 from collections.abc import Callable
 from typing import Protocol
 
-from distroml import levels
-from distroml.commands import (
+from distroml.common.host.reserve import Reserve
+from distroml.consensus.transport.peers import Channel
+from distroml.errors import (
+    UNDECODABLE,
+    InvalidSpec,
+    OutcomeUnknown,
+    TooManyRequests,
+    Unavailable,
+)
+from distroml.model import Event, levels
+from distroml.model.commands import (
     MAX_ENTRY_BYTES,
     AnyCommand,
     Entry,
@@ -27,20 +36,10 @@ from distroml.commands import (
     decode_entry,
     encode_entry,
 )
-from distroml.commands.checkpoints import ImportCheckpoints
-from distroml.commands.housekeeping import LabelJob
-from distroml.commands.jobs import SubmitJob
-from distroml.commands.projects import ChangeProject, CreateProject
-from distroml.consensus.peers import Channel
-from distroml.errors import (
-    UNDECODABLE,
-    InvalidSpec,
-    OutcomeUnknown,
-    TooManyRequests,
-    Unavailable,
-)
-from distroml.host.reserve import Reserve
-from distroml.model import Event
+from distroml.model.commands.checkpoints import ImportCheckpoints
+from distroml.model.commands.housekeeping import LabelJob
+from distroml.model.commands.jobs import SubmitJob
+from distroml.model.commands.projects import ChangeProject, CreateProject
 
 MAX_IN_FLIGHT = 1024
 """Limit on client writes awaiting their outcome on this node; far below

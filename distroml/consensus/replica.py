@@ -11,12 +11,12 @@ import contextlib
 import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
-from distroml.commands import Entry, Outcome, SubmitJob, decode_entry
 from distroml.consensus import batches, machine
-from distroml.consensus.raft_types import UnreadableEntry
+from distroml.consensus.raft.types import UnreadableEntry
 from distroml.consensus.state import ClusterState, decode_state, encode_state
 from distroml.errors import UNDECODABLE
 from distroml.model import Event, Job
+from distroml.model.commands import Entry, Outcome, SubmitJob, decode_entry
 
 MAX_EVENTS_PER_JOB = 256
 """Recent events kept per job so that a stream that reconnects misses none."""

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from distroml.dataset_tasks import runs_the_program
 from distroml.model import Generation, Job
+from distroml.model.datasets.task_jobs import runs_the_program
 
 LEVEL: Final = 8
 _TOLD: Final = "; after this restart "

@@ -13,21 +13,21 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from distroml import levels
-from distroml.accounts import Accounts
-from distroml.commands import Outcome
 from distroml.consensus.audit import Audit
-from distroml.datasets import Shelf
 from distroml.errors import UNDECODABLE
-from distroml.model import ASSIGNED, TERMINAL, Job, JobStatus, Node
+from distroml.model import ASSIGNED, TERMINAL, Job, JobStatus, Node, levels
+from distroml.model.accounts import Accounts
 from distroml.model.backups import LastBackup, Refounding
-from distroml.model.dataset_tasks import DatasetTask
-from distroml.model.leftovers import Leftover
-from distroml.model.roster import Roster
-from distroml.model.timesheets import ProjectTotals
-from distroml.projects import DEFAULT_PROJECT, Project
-from distroml.webhooks import Notifications
-from distroml.worker_groups import WorkerGroups
+from distroml.model.commands import Outcome
+from distroml.model.datasets.dataset import Shelf
+from distroml.model.datasets.task import DatasetTask
+from distroml.model.jobs.leftovers import Leftover
+from distroml.model.jobs.timesheets import ProjectTotals
+from distroml.model.nodes.roster import Roster
+from distroml.model.projects import Project
+from distroml.model.webhooks import Notifications
+from distroml.model.worker_groups import WorkerGroups
+from distroml.spec.names import DEFAULT_PROJECT
 
 MAX_NODES = 1024
 """Limit on remembered nodes; the one that left or was lost earliest is evicted."""
@@ -75,7 +75,7 @@ class ClusterState(Struct, frozen=True, kw_only=True):
     refused: dict[str, int] = {}
     """Number of entries that had no effect, by reason (stale generation, unknown job, ...)."""
     level: int = levels.FIRST
-    """The level that all nodes support (``distroml.levels``). Entries are applied at this level,
+    """The level that all nodes support (``distroml.model.levels``). Entries are applied at this level,
     never at the node's own."""
     accounts: Accounts = Accounts()
     audit: Audit = Audit()

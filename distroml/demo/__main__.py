@@ -15,18 +15,18 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from distroml.cli.commands.watch import PlainLines
 from distroml.cli.context import console
 from distroml.cli.progress import JobProgress, render
 from distroml.cli.terminal import prepare
-from distroml.cli.watch import PlainLines
 from distroml.client import Json
+from distroml.common.text.printable import printable
 from distroml.demo import report
 from distroml.demo.leftovers import Mark
 from distroml.demo.patience import STANDSTILL_S, Patience
 from distroml.demo.story import EVERY_N_STEPS, DemoFailed, Facts, Story
 from distroml.errors import DistroMLError
 from distroml.local_cluster import LocalCluster
-from distroml.printable import printable
 
 if TYPE_CHECKING:
     from rich.console import RenderableType

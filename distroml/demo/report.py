@@ -10,10 +10,10 @@ from typing import Any
 import msgspec
 from msgspec import Struct
 
+from distroml.cli.commands.incidents import print_incidents
 from distroml.cli.context import print_table
-from distroml.cli.incidents import print_incidents
 from distroml.client import Json
-from distroml.client.sizes import size
+from distroml.common.text.sizes import size
 from distroml.demo.story import Facts
 
 LEAST_ACCURACY = 0.85

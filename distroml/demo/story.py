@@ -10,8 +10,8 @@ from typing import Any
 
 from msgspec import Struct, field
 
+from distroml.cli.commands.watch import follow
 from distroml.cli.progress import JobProgress
-from distroml.cli.watch import follow
 from distroml.client import Json
 from distroml.demo.leftovers import Mark, kill
 from distroml.demo.patience import Patience

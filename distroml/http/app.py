@@ -13,8 +13,9 @@ import time
 
 from aiohttp import hdrs, web
 
-from distroml.http import openapi, problems
+from distroml.http import openapi
 from distroml.http.routes.served import ROUTES
+from distroml.http.server import problems
 from distroml.http.server.admission import Admission
 from distroml.http.server.connections import Request, Server
 from distroml.http.server.observing import BeginSpan, Observer

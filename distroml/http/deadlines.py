@@ -5,10 +5,10 @@ from __future__ import annotations
 import time
 from typing import Final
 
-from distroml import levels
-from distroml.commands.cluster import SetNodeStatus
 from distroml.errors import InvalidRequest, NotBuilt
 from distroml.http.services import Services
+from distroml.model import levels
+from distroml.model.commands.cluster import SetNodeStatus
 
 MAX_DEADLINE_S: Final = 86_400
 

@@ -14,11 +14,11 @@ from typing import Annotated, Any
 import msgspec
 from msgspec import Meta
 
-from distroml.http.limits import BYTES_TYPE, JOB_ID_PATTERN, JSON_TYPE, KEY_HEADER
-from distroml.http.problems import PROBLEM_TYPE, Problem
-from distroml.http.refusals import Refusal, refusals
+from distroml.http.handling.refusals import Refusal, refusals
+from distroml.http.handling.table import Access, Answer, Route
+from distroml.http.server.limits import BYTES_TYPE, JOB_ID_PATTERN, JSON_TYPE, KEY_HEADER
+from distroml.http.server.problems import PROBLEM_TYPE, Problem
 from distroml.http.streams.messages import MESSAGES
-from distroml.http.table import Access, Answer, Route
 
 _REF = "#/components/schemas/{name}"
 _DESCRIPTION = """\

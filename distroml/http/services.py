@@ -24,26 +24,26 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from msgspec import Struct
 
-from distroml.commands import AnyCommand, Outcome
 from distroml.consensus.state import ClusterState
-from distroml.datasets import DatasetVersion
 from distroml.http.auth.authenticator import Authenticator
-from distroml.http.group_waits import GroupWaits
-from distroml.http.limits import HttpSettings
 from distroml.http.metrics.tally import Tally
+from distroml.http.server.group_waits import GroupWaits
+from distroml.http.server.limits import HttpSettings
 from distroml.http.streams.job_events import JobEvents
 from distroml.model import Checkpoint, Job
-from distroml.model.stacks import Stacks
-from distroml.reports import NodeReport
-from distroml.runtime.archive.found import ArchivedRun, Points, Search
-from distroml.runtime.blobs.possession import Sender
-from distroml.runtime.blobs.uploads import Upload
-from distroml.runtime.checkpoint.examination import FileCheck, Survey
-from distroml.runtime.checkpoint.manifest import Manifest
+from distroml.model.commands import AnyCommand, Outcome
+from distroml.model.datasets.dataset import DatasetVersion
+from distroml.model.jobs.stacks import Stacks
+from distroml.model.reports import NodeReport
+from distroml.model.trees import Entry, Tree
+from distroml.runtime.checkpoint.format.manifest import Manifest
+from distroml.runtime.checkpoint.inspection import FileCheck, Survey
 from distroml.runtime.datasets.previews.documents import Preview, Wanted
 from distroml.runtime.history.newest import Newest
 from distroml.runtime.inspection import wire
-from distroml.trees import Entry, Tree
+from distroml.runtime.integrations.postgres.found import ArchivedRun, Points, Search
+from distroml.runtime.storage.blobs.possession import Sender
+from distroml.runtime.storage.blobs.uploads import Upload
 
 if TYPE_CHECKING:  # a node without slots may have no numpy
     from distroml.runtime.datasets.index import Index
@@ -197,7 +197,7 @@ class History(Protocol):
 
 
 class CheckpointFiles(Protocol):
-    """The files of checkpoints, as this node reaches them; see ``distroml.node.checkpoint_files``."""
+    """The files of checkpoints, as this node reaches them; see ``distroml.node.services.checkpoint_files``."""
 
     async def describe(self, checkpoint: Checkpoint) -> Manifest: ...
     async def verify(
@@ -210,7 +210,7 @@ class CheckpointFiles(Protocol):
 
 
 class Uploads(Protocol):
-    """Code on its way into the cluster; see ``distroml.runtime.blobs.uploads``."""
+    """Code on its way into the cluster; see ``distroml.runtime.storage.blobs.uploads``."""
 
     async def offer(self, encoded: bytes, sender: Sender | None) -> Upload: ...
     async def receive(
@@ -247,7 +247,7 @@ class Inspection(Protocol):
 
 
 class Backups(Protocol):
-    """Backups of the whole cluster; see ``distroml.node.backups``."""
+    """Backups of the whole cluster; see ``distroml.node.disaster_recovery.backups``."""
 
     def archive(
         self, begin: Callable[[], Awaitable[object]], *, with_files: bool

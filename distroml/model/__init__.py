@@ -6,10 +6,10 @@ versions of them. They cannot form cycles, so the garbage collector need not loo
 thousands of jobs a full collection would otherwise stand still for longer than an election timeout. Times are Unix seconds, taken where a command was proposed (never read on apply).
 """
 
-from distroml.model.events import Event
-from distroml.model.generations import Generation, Member
-from distroml.model.incidents import BLAMELESS, Cause, Culprit, FailureKind, Incident
-from distroml.model.jobs import (
+from distroml.model.jobs.events import Event
+from distroml.model.jobs.generations import Generation, Member
+from distroml.model.jobs.incidents import BLAMELESS, Cause, Culprit, FailureKind, Incident
+from distroml.model.jobs.job import (
     ENDURANCE_S,
     FIRST_ARITHMETIC,
     MAX_ENDURED_RESTARTS,
@@ -19,9 +19,7 @@ from distroml.model.jobs import (
     Release,
     Result,
 )
-from distroml.model.nodes import GONE, Node, NodeStatus
-from distroml.model.platforms import Platform, PlatformUse
-from distroml.model.saved import (
+from distroml.model.jobs.saved import (
     Basis,
     Checkpoint,
     CheckpointStatus,
@@ -31,7 +29,7 @@ from distroml.model.saved import (
     Pattern,
     SetAside,
 )
-from distroml.model.statuses import (
+from distroml.model.jobs.statuses import (
     ACTIVE,
     ADMITTED,
     ASSIGNED,
@@ -43,6 +41,8 @@ from distroml.model.statuses import (
     WITHOUT_SLOTS,
     JobStatus,
 )
+from distroml.model.nodes.node import GONE, Node, NodeStatus
+from distroml.model.nodes.platforms import Platform, PlatformUse
 
 __all__ = [
     "ACTIVE",

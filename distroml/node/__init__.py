@@ -1,10 +1,13 @@
-"""One node: what it is made of (``composition``), how that starts and stops (``lifecycle``), how it joins and leaves the cluster
-(``registration``), its process (``process``) and how that ends (``endings``).
+"""One node: its settings (``config``), its parts (``composition``), their start and stop (``lifecycle``), and its ``process``.
 
-The services behind the API are here too (``services``, ``history_view``, ``checkpoint_files``). The
-HTTP layer belongs to ``http``, and training to ``runtime``.
+The HTTP layer belongs to ``http``, and training to ``runtime``.
 """
 
-from distroml.node.process import main
+from collections.abc import Sequence
 
-__all__ = ["main"]
+
+def main(argv: Sequence[str] | None = None) -> None:
+    """``distroml-node``. The import is late so that reading settings does not load a whole node."""
+    from distroml.node import process
+
+    process.main(argv)

@@ -15,65 +15,65 @@ from collections import ChainMap
 from collections.abc import Collection
 from typing import TYPE_CHECKING
 
-from distroml.commands import Entry, Outcome, first_entry
-from distroml.config.checked import (
+from distroml.consensus.proposer import Proposer
+from distroml.consensus.raft.driver import RaftNode
+from distroml.consensus.raft.storage.disk import ReservingDisk
+from distroml.consensus.raft.types import EntryTooLarge, NotLeader, Overloaded
+from distroml.consensus.replica import Replica
+from distroml.consensus.transport.peers import Address, Channel, PeerLinks
+from distroml.errors import Unavailable
+from distroml.http.app import HttpServer
+from distroml.model import Event
+from distroml.model.commands import Entry, Outcome, first_entry
+from distroml.model.reports import NodeReport
+from distroml.node.condition import SelfCheck
+from distroml.node.config.checked import (
     NodeConfig,
     detector_settings,
     raft_settings,
     reconciler_settings,
 )
-from distroml.consensus.disk import ReservingDisk
-from distroml.consensus.peers import Address, Channel, PeerLinks
-from distroml.consensus.proposer import Proposer
-from distroml.consensus.raft import RaftNode
-from distroml.consensus.raft_types import EntryTooLarge, NotLeader, Overloaded
-from distroml.consensus.replica import Replica
-from distroml.errors import Unavailable
-from distroml.http.app import HttpServer
-from distroml.model import Event
-from distroml.node.accounts import NodeAccounts
-from distroml.node.agreement import Agreement
-from distroml.node.backups import check_not_held
-from distroml.node.checkpoint_files import CheckpointFiles
-from distroml.node.condition import SelfCheck
-from distroml.node.datasets import NodeDatasets
-from distroml.node.endings import NodeBroken
-from distroml.node.isolating import isolate
-from distroml.node.notices import Notices
-from distroml.node.parts import Parts
+from distroml.node.disaster_recovery.backups import check_not_held
+from distroml.node.disaster_recovery.unlisted import Unlisted
+from distroml.node.divergence import Agreement
+from distroml.node.exits import NodeBroken
+from distroml.node.features.accounts import NodeAccounts
+from distroml.node.features.isolation import isolate
+from distroml.node.features.tracking import tracking_sources
+from distroml.node.notices.service import Notices
 from distroml.node.registration import Registration, Reincarnate
-from distroml.node.services import NodeServices
-from distroml.node.tracking import tracking_sources
-from distroml.node.unlisted import Unlisted
-from distroml.reports import NodeReport
+from distroml.node.services.api import NodeServices
+from distroml.node.services.checkpoint_files import CheckpointFiles
+from distroml.node.services.datasets import NodeDatasets
+from distroml.node.services.parts import Parts
 from distroml.runtime.agent.assignment import SupervisorSettings
-from distroml.runtime.agent.barrier_wire import BarrierWire
-from distroml.runtime.agent.doors import Doors
+from distroml.runtime.agent.barrier_relay import BarrierWire
 from distroml.runtime.agent.history_sink import HistoryWriter
+from distroml.runtime.agent.port_probes import Doors
+from distroml.runtime.agent.processes.worker_output import HistorySink
 from distroml.runtime.agent.reporter import Reporter, ReporterSources
 from distroml.runtime.agent.supervisor import Supervisor
-from distroml.runtime.agent.worker_output import HistorySink
-from distroml.runtime.blobs.cluster import Blobs
-from distroml.runtime.checkpoint.stores.opening import Stores
-from distroml.runtime.coordinator.collecting import Collector
-from distroml.runtime.coordinator.log_clock import LogClock
+from distroml.runtime.checkpoint.replicas.service import Copies
+from distroml.runtime.coordinator.checkpoints.collector import Collector
 from distroml.runtime.coordinator.loop import Coordinator, CoordinatorSettings
-from distroml.runtime.coordinator.observations import Observations
-from distroml.runtime.coordinator.queue_window import only_queues
-from distroml.runtime.coordinator.report_relay import ReportRelay
-from distroml.runtime.coordinator.worker_versions import must_reserve
-from distroml.runtime.environments.inventory import InventoryCache
-from distroml.runtime.folder.service import FolderService
-from distroml.runtime.history.copying import HistoryReplicator
-from distroml.runtime.history.store import HistoryStore
+from distroml.runtime.coordinator.monitoring.log_clock import LogClock
+from distroml.runtime.coordinator.monitoring.observations import Observations
+from distroml.runtime.coordinator.monitoring.report_relay import ReportRelay
+from distroml.runtime.coordinator.monitoring.worker_versions import must_reserve
+from distroml.runtime.coordinator.scheduling.queue_window import only_queues
+from distroml.runtime.coordinator.worker_groups.heartbeats import Heartbeats
+from distroml.runtime.history.replication.service import HistoryReplicator
+from distroml.runtime.history.storage.store import HistoryStore
 from distroml.runtime.inspection.cluster import Inspection
-from distroml.runtime.notifications.notifier import Notifier
-from distroml.runtime.replicas.copies import Copies
-from distroml.runtime.tracking.service import TrackingService
-from distroml.runtime.worker_groups.heartbeats import Heartbeats
+from distroml.runtime.integrations.trackers.service import TrackingService
+from distroml.runtime.integrations.webhooks.notifier import Notifier
+from distroml.runtime.storage.blobs.service import Blobs
+from distroml.runtime.storage.stores.opening import Stores
+from distroml.runtime.workspace.environments.inventory import InventoryCache
+from distroml.runtime.workspace.workdir.service import FolderService
 
 if TYPE_CHECKING:
-    from distroml.node.archive import NodeArchive
+    from distroml.node.features.archive import NodeArchive
 
 CONFIRM_TIMEOUT_S = 5.0
 """How long the garbage collector waits to learn that this node's state is up to date."""
@@ -360,7 +360,7 @@ class Composition:
         self._breakage: Exception | None = None
 
     def _build_archive(self) -> NodeArchive:
-        from distroml.node.archive import NodeArchive  # asyncpg is an extra
+        from distroml.node.features.archive import NodeArchive  # asyncpg is an extra
 
         release = self.replicator.forget
         return NodeArchive(self.config, self.replica, self.proposer, self.history, release)

@@ -11,16 +11,16 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from distroml.config.checked import NodeConfig
-from distroml.consensus.peers import PeerLinks
-from distroml.consensus.raft import RaftNode
-from distroml.host.disk_watch import DiskWatch
-from distroml.host.reserve import Reserve
-from distroml.reports import Condition
+from distroml.common.host.reserve import Reserve
+from distroml.consensus.raft.driver import RaftNode
+from distroml.consensus.transport.peers import PeerLinks
+from distroml.model.reports import Condition
+from distroml.node.config.checked import NodeConfig
+from distroml.node.disk_watch import DiskWatch
 from distroml.runtime.agent.identity import STORE_MARK
-from distroml.runtime.blobs.cluster import Blobs
+from distroml.runtime.checkpoint.replicas.service import Copies
 from distroml.runtime.control.host_clock import host_time
-from distroml.runtime.replicas.copies import Copies
+from distroml.runtime.storage.blobs.service import Blobs
 from distroml.security.renewal import ClusterKeyFile, Renewable, keep_current
 
 MEASURE_S: Final = 0.5

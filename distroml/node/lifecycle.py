@@ -9,9 +9,9 @@ import logging
 import os
 import time
 
-from distroml.config.api_security import certificate_warning
 from distroml.node.composition import Composition
-from distroml.node.endings import (
+from distroml.node.config.api_security import certificate_warning
+from distroml.node.exits import (
     STOP_LIMIT_S,
     address_errors,
     directory_errors,
@@ -19,8 +19,8 @@ from distroml.node.endings import (
     raise_for_dead,
     stopping_parts,
 )
+from distroml.node.features.tracing import start_tracing
 from distroml.node.registration import FAREWELL_TIMEOUT_S, MOVE_TIMEOUT_S, SAVE_TIMEOUT_S
-from distroml.node.tracing import start_tracing
 from distroml.runtime.wakeups import wait_and_clear
 
 CONVERGE_S = 1.0

@@ -13,17 +13,17 @@ import sys
 from collections.abc import Sequence
 from typing import NoReturn
 
-from distroml.config.checked import NodeConfig, load
-from distroml.config.sources import asks_for_json_logs, unknown_variables
-from distroml.consensus.raft_types import ConsensusError
+from distroml.common.host import open_files
+from distroml.common.host.orphans import is_first_process, reap_orphans
+from distroml.consensus.raft.types import ConsensusError
 from distroml.errors import ConfigError
-from distroml.host import open_files
-from distroml.host.orphans import is_first_process, reap_orphans
-from distroml.node.disaster import recover
-from distroml.node.endings import SHUTDOWN_LIMIT_S, NodeBroken, directory_errors, leave_within
-from distroml.node.json_logs import JsonFormatter, log_as_json, usage_errors_logged
+from distroml.node.config.checked import NodeConfig, load
+from distroml.node.config.sources import asks_for_json_logs, unknown_variables
+from distroml.node.disaster_recovery.startup import recover
+from distroml.node.exits import SHUTDOWN_LIMIT_S, NodeBroken, directory_errors, leave_within
+from distroml.node.features.json_logs import JsonFormatter, log_as_json, usage_errors_logged
+from distroml.node.features.log_lines import LogFormatter
 from distroml.node.lifecycle import Node
-from distroml.node.log_lines import LogFormatter
 from distroml.node.registration import Reincarnate
 from distroml.runtime.agent.identity import DataDirectory
 

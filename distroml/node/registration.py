@@ -6,14 +6,14 @@ import asyncio
 import contextlib
 import logging
 
-from distroml.commands import RegisterNode, SetNodeStatus
-from distroml.config.checked import NodeConfig
 from distroml.consensus.proposer import Proposer
-from distroml.consensus.raft import RaftNode
-from distroml.consensus.raft_types import NotLeader, Overloaded
+from distroml.consensus.raft.driver import RaftNode
+from distroml.consensus.raft.types import NotLeader, Overloaded
 from distroml.consensus.replica import Replica
 from distroml.errors import ConfigError, TooManyRequests, Unavailable
 from distroml.model import NodeStatus
+from distroml.model.commands import RegisterNode, SetNodeStatus
+from distroml.node.config.checked import NodeConfig
 from distroml.runtime.agent.assignment import ranks_here, saves_here
 
 FAREWELL_TIMEOUT_S = 2.0

@@ -15,9 +15,8 @@ from typing import Final
 
 from msgspec import Struct
 
-from distroml import tokens
 from distroml.errors import ConfigError
-from distroml.security import certificates
+from distroml.security import certificates, tokens
 from distroml.security.certificates import Made
 
 RENEW_BEFORE: Final = timedelta(days=90)

@@ -16,10 +16,10 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec import Struct
 
-from distroml.durable import make_directory, sync_directory
+from distroml.common.files import make_directory, sync_directory
+from distroml.common.text.decoding import recoded
 from distroml.errors import ConfigError
 from distroml.security.credentials import cluster_uri, node_uri, read_private, read_public, read_uri
-from distroml.text.decoding import recoded
 
 if TYPE_CHECKING:
     from cryptography import x509

@@ -8,8 +8,8 @@ from typing import Any, Final
 
 from msgspec import Struct
 
-from distroml.accounts import ANYBODY, NOBODY, Role
-from distroml.printable import printable
+from distroml.common.text.printable import printable
+from distroml.model.accounts import ANYBODY, NOBODY, Role
 
 MAX_NAME_CHARS: Final = 128
 MAX_SHOWN_CHARS: Final = 500

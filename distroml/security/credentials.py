@@ -17,10 +17,10 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import quote, unquote
 
+from distroml.common.text.decoding import recoded
+from distroml.common.text.lookalikes import lookalike
+from distroml.common.text.values import unwrapped
 from distroml.errors import ConfigError
-from distroml.text.decoding import recoded
-from distroml.text.lookalikes import lookalike
-from distroml.text.values import unwrapped
 
 KEY_BYTES: Final = 32
 MAX_KEY_BYTES: Final = 256

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Final, Protocol
 
 from distroml.errors import ConfigError
-from distroml.reports import CredentialFact
+from distroml.model.reports import CredentialFact
 from distroml.security.credentials import ClusterKeys, key_id, load_cluster_keys
 
 RELOAD_INTERVAL_S: Final = 2.0

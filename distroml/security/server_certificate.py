@@ -8,12 +8,12 @@ import ssl
 from pathlib import Path
 from typing import Any, Final, NamedTuple, NoReturn
 
+from distroml.common.text.decoding import saved_as
 from distroml.errors import ConfigError
-from distroml.reports import CredentialFact
+from distroml.model.reports import CredentialFact
 from distroml.security.credentials import read_private, read_public
 from distroml.security.renewal import utc
 from distroml.security.trust import certificates_in
-from distroml.text.decoding import saved_as
 
 _NO_CHECK_TIME: Final = 0x200000
 """OpenSSL's X509_V_FLAG_NO_CHECK_TIME, for which Python has no name."""

@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit
 
+from distroml.common.text.decoding import recoded
 from distroml.errors import ConfigError
 from distroml.security.credentials import read_public
-from distroml.text.decoding import recoded
 
 MAX_BUNDLE_BYTES: Final = 2**20
 """Enough for all public authorities in one file."""

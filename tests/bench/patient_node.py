@@ -9,8 +9,8 @@ from __future__ import annotations
 from unittest.mock import patch
 
 from distroml import node
-from distroml.runtime.chunks import peers
-from distroml.runtime.datasets.stores import s3
+from distroml.runtime.datasets.cache.server.peers import fetching
+from distroml.runtime.datasets.stores.s3 import store as s3
 
 PATIENCE_S = 180.0
 
@@ -19,6 +19,6 @@ def main() -> None:
     """The process."""
     with (
         patch.multiple(s3, FIRST_SILENCE_S=PATIENCE_S),
-        patch.multiple(peers, ANSWER_S=PATIENCE_S, FOLLOW_S=PATIENCE_S),
+        patch.multiple(fetching, ANSWER_S=PATIENCE_S, FOLLOW_S=PATIENCE_S),
     ):
         node.main()

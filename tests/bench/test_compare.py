@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from bench import __main__ as program
 from bench.compare import command
 from bench.compare.report import Row
-from bench.compare.saves_process import MOVED
+from bench.compare.saves_process import EARLIER
 from bench.compare.sides import Side, Unusable, commits, prepare
 from bench.compare.stage import Figure, Setup, Stage, Turn, Values, cluster_of
 from bench.data.samples import Corpus
@@ -135,7 +135,7 @@ def test_the_stages_cover_all_parts_and_name_modules_that_exist() -> None:
     assert {one.part for stage in command.STAGES for one in stage.figures} == set(command.PARTS)
     today = Side("today", ROOT)
     assert all(today.has(name) for stage in command.STAGES for name in stage.needs)
-    assert all(map(today.has, MOVED))
+    assert all(today.has(f"distroml.{name}") for name in EARLIER)
 
 
 # --- sides
@@ -151,7 +151,7 @@ def tiny_side(place: Path, node: str) -> Side:
 FORKS = """
 import importlib, os, sys
 try:
-    print(importlib.import_module("distroml.levels"), flush=True)
+    print(importlib.import_module("distroml.errors"), flush=True)
 except ModuleNotFoundError as error:
     print(error, flush=True)
 if os.fork() == 0:
@@ -165,7 +165,7 @@ def test_a_process_has_the_compiled_code_of_its_side_and_nothing_of_the_checkout
 ) -> None:
     side = tiny_side(tmp_path, FORKS)
     assert list(side.path.glob("distroml/__pycache__/node.*.pyc"))
-    assert find_spec("distroml.levels")
+    assert find_spec("distroml.errors")
     with subprocess.Popen(
         [sys.executable, "-m", "distroml.node"],
         cwd=ROOT,
@@ -175,7 +175,7 @@ def test_a_process_has_the_compiled_code_of_its_side_and_nothing_of_the_checkout
         text=True,
     ) as process:
         assert process.stdout is not None
-        assert process.stdout.readline() == "No module named 'distroml.levels' in this version\n"
+        assert process.stdout.readline() == "No module named 'distroml.errors' in this version\n"
         side.verify(process.pid, int(process.stdout.readline()))
         with pytest.raises(Broken, match=f"process {os.getpid()} .* not run the code of tiny"):
             side.verify(os.getpid())

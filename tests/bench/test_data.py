@@ -12,8 +12,8 @@ from bench.data.probe import Reading
 from bench.data.samples import GROUP, TEXT_CHARACTERS, Corpus, groups_per_batch
 from bench.data.workload import Scale
 from bench.parts import Bench
-from distroml.datasets import Parsing
 from distroml.local_cluster import LocalCluster
+from distroml.model.datasets.dataset import Parsing
 from distroml.runtime.datasets.index import CHUNK_ROW
 from distroml.runtime.datasets.indexing.build import build_index
 from distroml.runtime.datasets.stores.local import LocalStore

@@ -10,7 +10,7 @@ from bench.parts import Bench
 from bench.strategies import costs, workload
 from bench.strategies.workload import Gpt, Scale
 from distroml.local_cluster import LocalCluster
-from distroml.runtime.training.models import Transformer
+from distroml.runtime.training.adapter.builtin.models import Transformer
 from tests.warm.client import warm
 
 MODEL = Gpt(64, 2, steps=5)

@@ -23,7 +23,7 @@ from chaos.processes import (
     owner_lives,
     start_time,
 )
-from distroml.runtime.isolation.sandboxes import host_wide_name
+from distroml.runtime.workspace.isolation.sandboxes import host_wide_name
 
 TIMEOUT_S = 10.0
 Spawn = Callable[[str], subprocess.Popen[bytes]]

@@ -40,11 +40,11 @@ from chaos.schedule import Planned
 from chaos.specs import FILE, OBJECTS, TRAINED, kept_in, spec_of
 from chaos.workload import in_turns
 from distroml.errors import StoreError
-from distroml.runtime.checkpoint.stores import retrying
-from distroml.runtime.checkpoint.stores.parts import PART_BYTES
-from distroml.runtime.checkpoint.stores.s3 import S3Store
+from distroml.runtime.storage.stores import retrying
+from distroml.runtime.storage.stores.s3.parts import PART_BYTES
+from distroml.runtime.storage.stores.s3.store import S3Store
 from distroml.spec import convert_spec
-from distroml.store_urls import LOCAL, StoreSettings, parse_store
+from distroml.spec.store_urls import LOCAL, StoreSettings, parse_store
 
 TIMEOUT_S = 20.0
 NEVER_S = 1000.0

@@ -130,12 +130,12 @@ def test_mutants_fit_the_product_as_it_is(mutant: Mutant) -> None:
 
 def test_an_edited_module_is_what_everybody_imports() -> None:
     """Also where its functions are imported by name, and whatever is in the cache of bytecode."""
-    edit = Edit(module="distroml.client.failover", old='DEFAULT_URL = f"http://127', new='DEFAULT_URL = f"evil://127')  # fmt: skip
+    edit = Edit(module="distroml.client.transport.failover", old='DEFAULT_URL = f"http://127', new='DEFAULT_URL = f"evil://127')  # fmt: skip
     code = """
 import json
 from chaos.under_test import edits
 edits.install_if_asked()
-from distroml.client.target import DEFAULT_URL
+from distroml.client.transport.target import DEFAULT_URL
 print(json.dumps(DEFAULT_URL))
 """
     asked = {edits.VARIABLE: msgspec.json.encode([edit]).decode()}

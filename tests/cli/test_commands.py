@@ -12,8 +12,8 @@ import pytest
 from distroml.cli.context import local_time
 from distroml.cli.main import _GROUPS, EPILOGUE, EXIT_INTERRUPTED, EXIT_USAGE
 from distroml.client import AsyncClient
+from distroml.common.text.suggestions import field_types
 from distroml.errors import DistroMLError, all_kinds
-from distroml.misspelt import field_types
 from distroml.spec import JobSpec
 from tests.cli.api import LINES, METRIC, PLAIN_FILE, STATE, Api, job
 from tests.cli.conftest import Cli

@@ -7,8 +7,8 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 
 import pytest
 
-from distroml.commands import CancelJob
-from distroml.commands.webhooks import AllowWebhooks
+from distroml.model.commands import CancelJob
+from distroml.model.commands.webhooks import AllowWebhooks
 from tests.builders import submit
 from tests.cli.conftest import Cli
 from tests.http.callers import add_project

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from distroml.cli import main
-from distroml.client import transport
+from distroml.client.transport import session
 from tests.cli import importing
 from tests.cli.api import Api, job
 from tests.cli.conftest import COMMAND_TIMEOUT_S
@@ -57,7 +57,7 @@ def test_a_command_imports_little(
 
 
 def test_the_default_timeout_is_that_of_the_client() -> None:
-    assert main.DEFAULT_TIMEOUT_S == transport.DEFAULT_TIMEOUT_S
+    assert main.DEFAULT_TIMEOUT_S == session.DEFAULT_TIMEOUT_S
 
 
 def _fail(what: str, importers: Mapping[str, str]) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from distroml.cli.jobs import show_job
+from distroml.cli.commands.jobs import show_job
 from distroml.http.views.layouts import layout_view
 from distroml.spec import Distributed
 from tests.cli.api import job

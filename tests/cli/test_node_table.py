@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from distroml.cli.cluster import print_nodes
-from distroml.reports import NodeReport
+from distroml.cli.commands.cluster import print_nodes
+from distroml.model.reports import NodeReport
 from tests.http.node import MemoryNode, Observed, served
 
 

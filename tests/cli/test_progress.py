@@ -6,8 +6,8 @@ import math
 
 import pytest
 
+from distroml.cli.commands.watch import ending
 from distroml.cli.progress import JobProgress, clock, loss, rate, render
-from distroml.cli.watch import ending
 from tests.cli.api import job
 
 

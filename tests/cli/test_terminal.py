@@ -10,7 +10,7 @@ from rich.console import Console
 
 from distroml.cli import context
 from distroml.cli.terminal import json_text, log_line
-from distroml.printable import printable
+from distroml.common.text.printable import printable
 
 
 @pytest.mark.parametrize(

@@ -14,8 +14,8 @@ from aiohttp import web
 
 from distroml import errors
 from distroml.client import AsyncClient, Client
-from distroml.client.failover import DEFAULT_URL
-from distroml.client.responses import error_from_problem
+from distroml.client.transport.failover import DEFAULT_URL
+from distroml.client.transport.responses import error_from_problem
 from distroml.errors import DistroMLError, all_kinds
 from distroml.spec import JobSpec
 from tests.fake_nodes import Answer, FakeNode, dies, dying_node, fake_nodes, problem, says
@@ -84,7 +84,7 @@ async def test_no_leader_for_a_while_is_sat_out() -> None:
 
 
 async def test_a_silent_node_is_passed_over(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("distroml.client.transport.IDLE_TIMEOUT_S", 0.05)
+    monkeypatch.setattr("distroml.client.transport.session.IDLE_TIMEOUT_S", 0.05)
     release = asyncio.Event()
 
     async def silent(_: web.Request) -> web.StreamResponse:
@@ -109,7 +109,7 @@ async def test_unavailable_names_all_urls() -> None:
 @pytest.fixture
 def _two_attempts(monkeypatch: pytest.MonkeyPatch) -> None:
     """Calls give up by count, since a short deadline may cut an attempt short."""
-    monkeypatch.setattr("distroml.client.failover.MAX_ATTEMPTS", 2)
+    monkeypatch.setattr("distroml.client.transport.failover.MAX_ATTEMPTS", 2)
 
 
 @pytest.mark.usefixtures("_two_attempts")
@@ -168,7 +168,7 @@ async def test_something_that_is_no_node_is_named() -> None:
 
 
 async def test_an_answer_over_the_limit_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("distroml.client.transport.MAX_RESPONSE_BYTES", 1000)
+    monkeypatch.setattr("distroml.client.transport.session.MAX_RESPONSE_BYTES", 1000)
     async with fake_nodes(says({"x": "y" * 2000})) as (a,), client_of(a) as client:
         with pytest.raises(DistroMLError, match="more than 1000 bytes"):
             await client.logs("job-1")
@@ -252,18 +252,18 @@ async def test_a_stream_that_closes_without_its_end_is_resumed_at_the_only_node(
 
 
 async def test_a_stream_goes_on_however_long_it_was_quiet(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("distroml.client.transport._now", lambda: 0.0)
+    monkeypatch.setattr("distroml.client.transport.session._now", lambda: 0.0)
     async with fake_nodes(events(metric(1)), events(END)) as (a, b), client_of(a, b) as client:
         stream = client.stream("job-1")
         await anext(stream)
-        monkeypatch.setattr("distroml.client.transport._now", lambda: 3600.0)
+        monkeypatch.setattr("distroml.client.transport.session._now", lambda: 3600.0)
         assert [event async for event in stream] == [END]
 
 
 async def test_a_stream_is_resumed_although_it_never_had_an_event(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("distroml.client.transport._now", itertools.count(step=20).__next__)
+    monkeypatch.setattr("distroml.client.transport.session._now", itertools.count(step=20).__next__)
     async with (
         fake_nodes(events(), events(END)) as (a, b),
         AsyncClient([a.url, b.url], timeout_s=30) as client,

@@ -18,9 +18,9 @@ import pytest
 import distroml
 from distroml.cli.main import run
 from distroml.client import Client
-from distroml.client.python import call
 from distroml.errors import InvalidSpec, NotFound
 from distroml.local_cluster import LocalCluster
+from distroml.sdk.jobs import call
 from tests.cli.conftest import finish, program
 from tests.client.projects import write
 from tests.warm.client import warm

@@ -27,8 +27,8 @@ from distroml.local_cluster import LocalCluster
 from tests.compat.memory import DATA, DERIVED, TEAM, of_datasets, of_derived, of_team, remembered
 from tests.compat.versions import NotInClone, package_at, unpack
 from tests.integration.jobs import until_checkpoint, until_status, until_step
-from tests.runtime.dataset_jobs.chat_models import generated, write_lines, write_model
 from tests.runtime.datasets.samples import FORMATS, write_dataset
+from tests.runtime.datasets.tasks.chat_models import generated, write_lines, write_model
 
 ARCHIVES = Path(__file__).parent / "stored"
 KNOWN = "known.json"

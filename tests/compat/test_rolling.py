@@ -14,10 +14,10 @@ import pytest
 import pytest_asyncio
 from msgspec import Struct
 
-from distroml import levels
 from distroml.client import AsyncClient
 from distroml.errors import Conflict
 from distroml.local_cluster import NODE_MODULE, LocalCluster
+from distroml.model import levels
 from distroml.runtime.control.protocol import WORKER_PROTOCOL
 from tests.compat.rolling import PATIENCE_S, in_use, replace, same_state
 from tests.compat.store import SNAPSHOT_ENTRIES

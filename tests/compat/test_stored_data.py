@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 
 from distroml.client import AsyncClient
-from distroml.consensus.snapshot import decode_file
+from distroml.consensus.raft.snapshot import decode_file
 from distroml.consensus.state import decode_state, encode_state
-from distroml.datasets import Parsing
 from distroml.local_cluster import LocalCluster
+from distroml.model.datasets.dataset import Parsing
 from distroml.runtime.datasets.indexing.build import build_index
 from distroml.runtime.datasets.stores.local import LocalStore
 from tests.compat import dying_node

@@ -32,7 +32,8 @@ AT_LEVEL_4 = "6fe288a"
 AT_LEVEL_5 = "505018e"
 AT_LEVEL_7 = "39b54a0"
 
-_LEVELS = "distroml/levels.py"
+_LEVELS = ("distroml/model/levels.py", "distroml/levels.py")
+"""Where it is, and where it was."""
 _IMPORTS = re.compile(r"^(\s*(?:from|import) )(distroml|pysyncobj)\b", re.MULTILINE)
 
 
@@ -56,7 +57,7 @@ class Package(Struct, frozen=True):
     @property
     def level(self) -> int:
         """The newest that it knows."""
-        return self._constant(_LEVELS, "NEWEST")
+        return self._constant(next(one for one in _LEVELS if (self.path / one).exists()), "NEWEST")
 
     @property
     def worker_protocol(self) -> int:
@@ -88,10 +89,11 @@ def last_at_level(level: int) -> str:
     Raises:
         NotInClone: the history does not reach back to it.
     """
-    raising = _git("log", "--first-parent", "--format=%H", "-G^NEWEST", "--", _LEVELS)
+    raising = _git("log", "--first-parent", "--format=%H", "-G^NEWEST", "--", *_LEVELS)
     # HEAD is that commit while the next level is not committed yet.
     for commit in ("HEAD", *(f"{one}^" for one in raising.decode().split())):
-        if _number_in(_git("show", f"{commit}:{_LEVELS}").decode(), "NEWEST") == level:
+        line = _git("grep", "-h", "^NEWEST", commit, "--", *_LEVELS).decode()
+        if _number_in(line, "NEWEST") == level:
             return _git("rev-parse", "--short", commit).decode().strip()
     raise NotInClone(f"no commit here has level {level} as its newest")
 

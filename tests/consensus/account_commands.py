@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from hypothesis import strategies as st
 
-from distroml.accounts import Actor, Caller, Role
-from distroml.commands import accounts as c
-from distroml.commands.cluster import EraseRun, IdentifyCluster, TransferLeadership
+from distroml.model.accounts import Actor, Caller, Role
+from distroml.model.commands import accounts as c
+from distroml.model.commands.cluster import EraseRun, IdentifyCluster, TransferLeadership
 
 _ID = st.sampled_from(["one", "two", "three"])
 _BY = st.none() | st.builds(Actor, name=st.just("researcher"), token_id=_ID)

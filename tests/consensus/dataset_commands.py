@@ -9,8 +9,9 @@ from typing import Any
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from distroml import commands as c
-from distroml.commands.datasets import (
+from distroml.model import JobStatus, Result
+from distroml.model import commands as c
+from distroml.model.commands.datasets import (
     FailDatasetTask,
     FinishDatasetTask,
     Indexed,
@@ -18,9 +19,8 @@ from distroml.commands.datasets import (
     RemoveDataset,
     StartDatasetTask,
 )
-from distroml.dataset_tasks import Order, spec_of
-from distroml.datasets import Extent, Lanes, Pin
-from distroml.model import JobStatus, Result
+from distroml.model.datasets.dataset import Extent, Lanes, Pin
+from distroml.model.datasets.task_jobs import Order, spec_of
 from tests.builders import form, members, submit
 
 Apply = Callable[[c.AnyCommand], object]

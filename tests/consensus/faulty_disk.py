@@ -7,7 +7,7 @@ import os
 import threading
 from pathlib import Path
 
-from distroml.consensus.disk import RealDisk
+from distroml.consensus.raft.storage.disk import RealDisk
 
 
 class FaultyDisk(RealDisk):

@@ -15,12 +15,18 @@ from typing import Any
 
 import msgspec
 
-from distroml.commands import AnyCommand, Entry
-from distroml.consensus.authentication import ClusterKeys, LinkSecurity
-from distroml.consensus.peers import Address, Channel, PeerLinks
 from distroml.consensus.replica import Replica
 from distroml.consensus.state import ClusterState, digest_state
 from distroml.spec import JobSpec
+
+if __name__ != "__main__":  # today's package
+    from distroml.consensus.transport.authentication import ClusterKeys, LinkSecurity
+    from distroml.consensus.transport.peers import Address, Channel, PeerLinks
+    from distroml.model.commands import AnyCommand, Entry
+else:
+    from distroml.commands import AnyCommand, Entry
+    from distroml.consensus.authentication import ClusterKeys, LinkSecurity
+    from distroml.consensus.peers import Address, Channel, PeerLinks
 
 LINK_LIMIT_S = 20.0
 

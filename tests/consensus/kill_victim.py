@@ -10,9 +10,9 @@ import asyncio
 import sys
 from pathlib import Path
 
-from distroml.consensus.peers import Address, PeerLinks
-from distroml.consensus.raft import RaftNode
-from distroml.consensus.raft_types import ConsensusError, RaftSettings
+from distroml.consensus.raft.driver import RaftNode
+from distroml.consensus.raft.types import ConsensusError, RaftSettings
+from distroml.consensus.transport.peers import Address, PeerLinks
 from tests.consensus.live import Journal
 
 

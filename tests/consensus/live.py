@@ -11,10 +11,10 @@ from typing import Any
 
 import msgspec
 
-from distroml.consensus.disk import Disk
-from distroml.consensus.peers import Address, PeerLinks
-from distroml.consensus.raft import RaftNode
-from distroml.consensus.raft_types import RaftSettings
+from distroml.consensus.raft.driver import RaftNode
+from distroml.consensus.raft.storage.disk import Disk
+from distroml.consensus.raft.types import RaftSettings
+from distroml.consensus.transport.peers import Address, PeerLinks
 
 PATIENT = RaftSettings(election_min_s=1.0, election_max_s=2.0, heartbeat_s=0.1, check_quorum_s=2.0)
 """For machines that are busy with other tests: no leader changes but those that a test causes."""

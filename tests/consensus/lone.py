@@ -5,7 +5,9 @@ from __future__ import annotations
 import random
 from typing import Any
 
-from distroml.consensus.messages import (
+from distroml.consensus.raft.core import RaftCore, Turn
+from distroml.consensus.raft.log import LogImage, blank_image
+from distroml.consensus.raft.messages import (
     AppendReply,
     Message,
     VoteGranted,
@@ -13,14 +15,12 @@ from distroml.consensus.messages import (
     decode,
     encode,
 )
-from distroml.consensus.raft_core import RaftCore, Turn
-from distroml.consensus.raft_log import LogImage, blank_image
-from distroml.consensus.raft_types import (
+from distroml.consensus.raft.snapshot import Snapshot
+from distroml.consensus.raft.storage.directory import Recovered
+from distroml.consensus.raft.types import (
     RaftSettings,
     Role,
 )
-from distroml.consensus.snapshot import Snapshot
-from distroml.consensus.storage import Recovered
 from tests.consensus.ledger import Ledger
 
 THREE = ("a", "b", "c")

@@ -7,10 +7,10 @@ from collections.abc import Callable
 
 import msgspec
 
-from distroml import levels
-from distroml.consensus.authentication import LinkSecurity
-from distroml.consensus.connections import Inbound, Outbound
-from distroml.consensus.frames import (
+from distroml.consensus.raft.membership import FOUNDERS, Membership
+from distroml.consensus.transport.authentication import LinkSecurity
+from distroml.consensus.transport.connections import Inbound, Outbound
+from distroml.consensus.transport.frames import (
     NEWEST_VERSION,
     NONCE_BYTES,
     OLDEST_VERSION,
@@ -21,7 +21,7 @@ from distroml.consensus.frames import (
     hello_refusal,
     voters_digest,
 )
-from distroml.consensus.membership import FOUNDERS, Membership
+from distroml.model import levels
 from distroml.security.credentials import ClusterKeys
 
 KEY, OTHER_KEY = bytes(range(32)), bytes(range(100, 132))

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from distroml import commands as c
-from distroml.commands.pausing import PauseJob, ReleaseSlots, ResumeJob
 from distroml.consensus.state import decode_state, encode_state
 from distroml.model import FIRST_ARITHMETIC, Job
+from distroml.model import commands as c
+from distroml.model.commands.pausing import PauseJob, ReleaseSlots, ResumeJob
 from distroml.runtime.agent.assignment import SupervisorSettings, worker_plan
 from tests.builders import Log, fail, form, members, node, running, submit
 

@@ -8,13 +8,13 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from distroml import commands as c
-from distroml.accounts import Actor
-from distroml.commands.housekeeping import PurgeJobs, Selection
-from distroml.commands.projects import CreateProject, RemoveProject
 from distroml.consensus import audit
 from distroml.consensus.state import decode_state, encode_state
-from distroml.projects import Project
+from distroml.model import commands as c
+from distroml.model.accounts import Actor
+from distroml.model.commands.housekeeping import PurgeJobs, Selection
+from distroml.model.commands.projects import CreateProject, RemoveProject
+from distroml.model.projects import Project
 from distroml.spec import JobSpec
 from tests.builders import Log, submit
 

@@ -9,18 +9,17 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from distroml import commands as c
-from distroml import levels
-from distroml.accounts import Actor
-from distroml.commands import Entry, Outcome, encode_entry
 from distroml.consensus import audit, batches, machine
-from distroml.consensus.comparison import EVERY_S
+from distroml.consensus.divergence import EVERY_S
 from distroml.consensus.handlers import jobs
-from distroml.consensus.raft_types import UnreadableEntry
+from distroml.consensus.raft.types import UnreadableEntry
 from distroml.consensus.replica import Replica
 from distroml.consensus.state import ClusterState, encode_state
-from distroml.model import Event
-from distroml.runtime.archive.changes import changes_of
+from distroml.model import Event, levels
+from distroml.model import commands as c
+from distroml.model.accounts import Actor
+from distroml.model.commands import Entry, Outcome, encode_entry
+from distroml.runtime.integrations.postgres.changes import changes_of
 from tests.builders import submit
 
 

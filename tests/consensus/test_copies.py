@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from distroml.consensus import disk
-from distroml.consensus import storage as storage_module
-from distroml.consensus.raft_log import AppendRecords, ProvenRecord, TermRecord
-from distroml.consensus.storage import STAMP, open_storage
-from distroml.consensus.wal import Identity
+from distroml.consensus.raft.log import AppendRecords, ProvenRecord, TermRecord
+from distroml.consensus.raft.storage import directory as storage_module
+from distroml.consensus.raft.storage import disk
+from distroml.consensus.raft.storage.directory import STAMP, open_storage
+from distroml.consensus.raft.storage.wal import Identity
 
 IDENTITY = Identity("cluster", "a")
 

@@ -8,16 +8,16 @@ from pathlib import Path
 
 import pytest
 
-from distroml.commands import CancelJob
-from distroml.consensus.disk import ReservingDisk, write_atomically
+from distroml.common.host.reserve import BASE_BYTES
 from distroml.consensus.proposer import Proposer
+from distroml.consensus.raft.storage.disk import ReservingDisk, write_atomically
 from distroml.errors import Unavailable
-from distroml.host.reserve import BASE_BYTES
+from distroml.model.commands import CancelJob
 from distroml.runtime.agent.identity import DataDirectory
 from tests.builders import submit
+from tests.common.host.small_disk import give_back, mounted, take_bytes, take_inodes
+from tests.consensus.raft.test_snapshot import filled, flush, reopen
 from tests.consensus.test_proposer import FakeLinks, FakeRaft
-from tests.consensus.test_snapshot import filled, flush, reopen
-from tests.host.small_disk import give_back, mounted, take_bytes, take_inodes
 
 
 @pytest.fixture

@@ -6,9 +6,8 @@ from typing import Any
 
 import pytest
 
-from distroml.consensus.frames import NONCE_BYTES, OLDEST_VERSION, Address, Hello, Lane
-from distroml.consensus.learner_table import FORGET_S, MAX_LEARNERS, LearnerTable
-from distroml.consensus.messages import (
+from distroml.consensus.raft.log import LogImage
+from distroml.consensus.raft.messages import (
     Append,
     AppendReply,
     PreVote,
@@ -23,8 +22,9 @@ from distroml.consensus.messages import (
     VoteGranted,
     VoteReply,
 )
-from distroml.consensus.raft_log import LogImage
-from distroml.consensus.raft_types import RaftSettings, Role
+from distroml.consensus.raft.types import RaftSettings, Role
+from distroml.consensus.transport.frames import NONCE_BYTES, OLDEST_VERSION, Address, Hello, Lane
+from distroml.consensus.transport.learner_table import FORGET_S, MAX_LEARNERS, LearnerTable
 from tests.consensus.lone import Lone, entries, image
 
 LEARNS_FROM = ("b", "c", "d")

@@ -13,18 +13,17 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from distroml import commands as c
-from distroml import levels, spec_checks
-from distroml.commands import Entry, Outcome, encode_entry
-from distroml.consensus.authentication import ClusterKeys, LinkSecurity
-from distroml.consensus.peers import Channel, PeerLinks
-from distroml.consensus.raft_types import UnreadableEntry
+from distroml.consensus.raft.types import UnreadableEntry
 from distroml.consensus.replica import Replica
 from distroml.consensus.state import ClusterState, decode_state, digest_state, encode_state
-from distroml.datasets import BUILT_IN
+from distroml.consensus.transport.authentication import ClusterKeys, LinkSecurity
+from distroml.consensus.transport.peers import Channel, PeerLinks
 from distroml.http.routes.jobs import bytes_of
-from distroml.model import Cause, FailureKind, JobStatus
-from distroml.spec import Distributed, EarlyStopping, Hyperparameters, InitFrom, JobSpec
+from distroml.model import Cause, FailureKind, JobStatus, levels
+from distroml.model import commands as c
+from distroml.model.commands import Entry, Outcome, encode_entry
+from distroml.spec import Distributed, EarlyStopping, Hyperparameters, InitFrom, JobSpec, checks
+from distroml.spec.names import BUILT_IN
 from tests.builders import Log, checkpoint, fail, form, members, node, running, submit
 from tests.compat.versions import AT_LEVEL_2, AT_LEVEL_4, AT_LEVEL_5, FIRST, need_package
 from tests.consensus import first_version_driver
@@ -143,7 +142,7 @@ class TestBesideTheFirstVersion:
         assert "the cluster was upgraded: upgrade this node, too" in said
 
     def test_what_is_newer_than_it_has_a_level(self, first_version: FirstVersion) -> None:
-        """Fails where a command or field was added and not entered in ``distroml.levels``."""
+        """Fails where a command or field was added and not entered in ``distroml.model.levels``."""
         then, now = first_version.ask("fields"), first_version_driver.fields()
         commands = {kind.__name__ for kind in c.AnyCommand.__args__}
         added = {
@@ -194,9 +193,10 @@ def test_what_is_left_out_of_an_array_would_move_what_follows() -> None:
 
 
 def _struct(name: str) -> Any:
-    from distroml import dataset_tasks, datasets, model, spec
+    from distroml import model, spec
+    from distroml.model.datasets import dataset, task_jobs
 
-    places = (c, model, spec, datasets, dataset_tasks, msgspec, ClusterState)
+    places = (c, model, spec, dataset, task_jobs, msgspec, ClusterState)
     return (
         ClusterState
         if name == "ClusterState"
@@ -255,7 +255,7 @@ class TestSpecifications:
 
     def test_every_choice_has_its_level(self) -> None:
         """Fails where a strategy, an optimizer or the like was added and not entered in ``levels.VALUES``."""
-        choices = {path: available for path, (available, _) in spec_checks._CHOICES.items()}
+        choices = {path: available for path, (available, _) in checks._CHOICES.items()}
         without_level = [
             f"{path}: {value}"
             for path, values in (choices | {"dataset": BUILT_IN}).items()

@@ -10,9 +10,6 @@ from hypothesis import Phase, find, given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from distroml import commands as c
-from distroml import levels
-from distroml.commands.voters import AddVoter, RemoveVoter
 from distroml.consensus import state
 from distroml.consensus.handlers import change, checkpoints, jobs, nodes
 from distroml.consensus.state import ClusterState, decode_state, encode_state
@@ -26,7 +23,10 @@ from distroml.model import (
     JobStatus,
     NodeStatus,
     Result,
+    levels,
 )
+from distroml.model import commands as c
+from distroml.model.commands.voters import AddVoter, RemoveVoter
 from distroml.spec import Checkpointing, InitFrom
 from tests.builders import (
     Log,
@@ -43,13 +43,13 @@ from tests.builders import (
 )
 from tests.consensus.account_commands import ACCOUNT_COMMANDS
 from tests.consensus.dataset_commands import DATASET_COMMANDS
-from tests.consensus.test_backups import BACKUP_COMMANDS
-from tests.consensus.test_folders import commit_folder
-from tests.consensus.test_housekeeping import HOUSEKEEPING_COMMANDS
-from tests.consensus.test_projects import PROJECT_COMMANDS
-from tests.consensus.test_tracking import TRACKING_COMMANDS
-from tests.consensus.test_webhooks import WEBHOOK_COMMANDS
-from tests.consensus.test_worker_groups import WORKER_GROUP_COMMANDS
+from tests.consensus.handlers.test_backups import BACKUP_COMMANDS
+from tests.consensus.handlers.test_folders import commit_folder
+from tests.consensus.handlers.test_housekeeping import HOUSEKEEPING_COMMANDS
+from tests.consensus.handlers.test_projects import PROJECT_COMMANDS
+from tests.consensus.handlers.test_tracking import TRACKING_COMMANDS
+from tests.consensus.handlers.test_webhooks import WEBHOOK_COMMANDS
+from tests.consensus.handlers.test_worker_groups import WORKER_GROUP_COMMANDS
 
 _LOUD = Cause(
     kind=FailureKind.ERROR,

@@ -10,9 +10,13 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from distroml import commands as c
-from distroml import levels
-from distroml.commands import (
+from distroml.consensus import proposer as module
+from distroml.consensus.proposer import MAX_DECISION_BYTES, Proposer
+from distroml.consensus.transport.peers import Channel
+from distroml.errors import InvalidSpec, NotBuilt, OutcomeUnknown, TooManyRequests, Unavailable
+from distroml.model import Cause, FailureKind, NodeStatus, levels
+from distroml.model import commands as c
+from distroml.model.commands import (
     Entry,
     FailGeneration,
     LimitRun,
@@ -21,11 +25,6 @@ from distroml.commands import (
     decode_entry,
     encode_entry,
 )
-from distroml.consensus import proposer as module
-from distroml.consensus.peers import Channel
-from distroml.consensus.proposer import MAX_DECISION_BYTES, Proposer
-from distroml.errors import InvalidSpec, NotBuilt, OutcomeUnknown, TooManyRequests, Unavailable
-from distroml.model import Cause, FailureKind, NodeStatus
 from distroml.spec import MAX_WORKERS
 from tests.builders import fail, form, members, node, submit
 from tests.consensus.live import until

@@ -10,14 +10,14 @@ from pathlib import Path
 
 import pytest
 
-from distroml.consensus.authentication import LinkSecurity, load_link_security
+from distroml.consensus.transport.authentication import LinkSecurity, load_link_security
 from distroml.errors import ConfigError
-from distroml.reports import CredentialFact
+from distroml.model.reports import CredentialFact
 from distroml.security.certificates import make_authority, make_node
 from distroml.security.credentials import new_key
 from distroml.security.renewal import ClusterKeyFile, keep_current
 from tests.consensus.live import until
-from tests.consensus.test_peers_security import Pair, certified, check_talk, pair
+from tests.consensus.transport.test_peers_security import Pair, certified, check_talk, pair
 
 __all__ = ["pair"]
 DAY_S = 86_400

@@ -6,12 +6,12 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from distroml import commands as c
-from distroml.commands import Entry, Outcome, decode_entry, encode_entry
 from distroml.consensus import replica as module
-from distroml.consensus.raft_types import UnreadableEntry
+from distroml.consensus.raft.types import UnreadableEntry
 from distroml.consensus.replica import Replica
 from distroml.model import Event
+from distroml.model import commands as c
+from distroml.model.commands import Entry, Outcome, decode_entry, encode_entry
 from distroml.spec import convert_spec
 from tests.builders import node, submit
 

@@ -13,7 +13,7 @@ import pytest_asyncio
 from playwright.async_api import Browser, expect
 
 from distroml.local_cluster import LocalCluster
-from distroml.tokens import new_token
+from distroml.security.tokens import new_token
 from tests.dashboard.tab import MARKUP, WAIT_S, Tab
 from tests.warm.client import warm
 

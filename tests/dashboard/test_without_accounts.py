@@ -12,16 +12,16 @@ import pytest_asyncio
 from msgspec.structs import replace
 from playwright.async_api import Route, expect
 
-from distroml.commands import FailGeneration
 from distroml.http.routes.job_records import MAX_METRIC_NAMES
 from distroml.model import Cause, FailureKind, JobStatus
-from distroml.model.host_failures import HostFailures
-from distroml.model.inventory import Inventory
-from distroml.reports import NodeReport
+from distroml.model.commands import FailGeneration
+from distroml.model.nodes.host_failures import HostFailures
+from distroml.model.nodes.inventory import Inventory
+from distroml.model.reports import NodeReport
 from tests.dashboard.tab import MARKUP, Tab
 from tests.http import test_proxy
 from tests.http.node import Api, MemoryNode, Observed, log_line, metric, served
-from tests.http.test_jobs import finish
+from tests.http.routes.test_jobs import finish
 from tests.http.test_recovery_metrics import TIMING
 from tests.http.test_streams import running
 

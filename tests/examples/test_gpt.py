@@ -9,7 +9,7 @@ import pytest
 import yaml
 
 from distroml.spec import convert_spec
-from tests.runtime.strategies.harness import Kill, play, undisturbed
+from tests.runtime.training.strategies.harness import Kill, play, undisturbed
 from tests.runtime.worker.agent_stub import AgentStub
 
 EXAMPLES = Path(__file__).parents[2] / "examples"

@@ -6,8 +6,8 @@ import pytest
 import torch
 from torch import nn
 
-from distroml.runtime.training.mesh.packing import cloned
-from distroml.runtime.training.mesh.tensor_plan import styles_of
+from distroml.runtime.training.strategies.mesh.pipeline.packing import cloned
+from distroml.runtime.training.strategies.mesh.tensor.plan import styles_of
 from distroml.spec import JobSpec
 
 

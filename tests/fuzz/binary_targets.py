@@ -12,8 +12,8 @@ from typing import Final
 
 import numpy as np
 
-from distroml.datasets import Parsing
 from distroml.errors import InvalidDataset
+from distroml.model.datasets.dataset import Parsing
 from distroml.runtime.datasets.formats import audio_framing
 from distroml.runtime.datasets.formats.interface import Chunk
 from distroml.runtime.datasets.formats.known import format_named

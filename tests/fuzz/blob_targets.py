@@ -9,13 +9,13 @@ from typing import Final
 
 import msgspec
 
-from distroml import trees
 from distroml.errors import InvalidRequest, InvalidTree, NotFound
 from distroml.http.views.files import file_at, file_list
-from distroml.runtime.blobs import wire
-from distroml.runtime.blobs.uploads import UploadStream
-from distroml.runtime.replicas.wire import CHUNK_BYTES
-from distroml.trees import Entry
+from distroml.model import trees
+from distroml.model.trees import Entry
+from distroml.runtime.storage.blobs import wire
+from distroml.runtime.storage.blobs.uploads import UploadStream
+from distroml.runtime.storage.peers.messages import CHUNK_BYTES
 from tests.fuzz.link_targets import pieces
 from tests.fuzz.target import Target, caught
 

@@ -9,9 +9,9 @@ from typing import Final
 
 import msgspec
 
-from distroml.runtime.chunks import wire
-from distroml.runtime.datasets import link_wire
-from distroml.runtime.replicas.wire import CHUNK_BYTES
+from distroml.runtime.datasets.cache import wire as link_wire
+from distroml.runtime.datasets.cache.server.peers import wire
+from distroml.runtime.storage.peers.messages import CHUNK_BYTES
 from tests.fuzz.target import Target, caught
 
 _HASH: Final = bytes(range(16))

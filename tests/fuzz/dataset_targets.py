@@ -14,8 +14,8 @@ import numpy as np
 import zstandard
 from msgspec.structs import replace
 
-from distroml.datasets import Parsing
 from distroml.errors import InvalidDataset
+from distroml.model.datasets.dataset import Parsing
 from distroml.runtime.datasets import index
 from distroml.runtime.datasets.formats.interface import Chunk
 from distroml.runtime.datasets.formats.known import format_named

@@ -11,10 +11,10 @@ from typing import Any, Final
 
 import msgspec
 
-from distroml.consensus import messages
-from distroml.consensus.authentication import TAG_BYTES, FrameTags, LinkSecurity
-from distroml.consensus.connections import Inbound, Outbound
-from distroml.consensus.frames import (
+from distroml.consensus.raft import messages
+from distroml.consensus.transport.authentication import TAG_BYTES, FrameTags, LinkSecurity
+from distroml.consensus.transport.connections import Inbound, Outbound
+from distroml.consensus.transport.frames import (
     HEADER_BYTES,
     LINK_CHANNEL,
     MAX_HANDSHAKE_BYTES,
@@ -33,10 +33,11 @@ from distroml.consensus.frames import (
     encode_tagged_frame,
 )
 from distroml.errors import UNDECODABLE
-from distroml.reports import NodeReport
-from distroml.runtime.coordinator.observations import Observations
-from distroml.runtime.history import sync
-from distroml.runtime.replicas import wire
+from distroml.model.reports import NodeReport
+from distroml.runtime.checkpoint.replicas import wire
+from distroml.runtime.coordinator.monitoring.observations import Observations
+from distroml.runtime.history.replication import sync
+from distroml.runtime.storage.peers import messages as peer_messages
 from tests.consensus.memory_links import WITH_KEY, End, Memory, Wire
 from tests.fuzz.target import Target, caught
 from tests.fuzz.typed import encoded
@@ -319,7 +320,9 @@ def copies_message(data: bytes) -> None:
     message = caught(wire.decode, data, (ValueError,))
     if message is None:
         return
-    assert wire.encode(wire.decode(wire.encode(message))) == wire.encode(message)
+    assert peer_messages.encode(wire.decode(peer_messages.encode(message))) == peer_messages.encode(
+        message
+    )
     match message:
         case wire.Have(files=files):
             named = files
@@ -345,7 +348,7 @@ def _copies_messages() -> list[bytes]:
         wire.Part(3, b"data", 700),
         wire.List(4, "", _SHARD.path),
     )
-    return [wire.encode(one) for one in made] + encoded(wire.Message, 4)
+    return [peer_messages.encode(one) for one in made] + encoded(wire.Message, 4)
 
 
 TARGETS: Final = (

@@ -9,11 +9,9 @@ from typing import Any, Final
 
 import msgspec
 
-from distroml.commands import CancelJob, CommitCheckpoint, Entry, decode_entry, encode_entry
-from distroml.consensus import machine, wal
-from distroml.consensus.messages import Message
-from distroml.consensus.raft_core import RaftCore
-from distroml.consensus.raft_log import (
+from distroml.consensus import machine
+from distroml.consensus.raft.core import RaftCore
+from distroml.consensus.raft.log import (
     AnchorRecord,
     EntryRecord,
     LogImage,
@@ -25,18 +23,21 @@ from distroml.consensus.raft_log import (
     apply_record,
     blank_image,
 )
-from distroml.consensus.raft_types import (
+from distroml.consensus.raft.messages import Message
+from distroml.consensus.raft.snapshot import Snapshot, decode_file, encode_file
+from distroml.consensus.raft.storage import wal
+from distroml.consensus.raft.storage.directory import Recovered
+from distroml.consensus.raft.types import (
     RaftSettings,
     SafetyViolation,
     StorageCorrupt,
     UnreadableEntry,
 )
 from distroml.consensus.replica import Replica
-from distroml.consensus.snapshot import Snapshot, decode_file, encode_file
 from distroml.consensus.state import ClusterState, decode_state, encode_state
-from distroml.consensus.storage import Recovered
 from distroml.errors import UNDECODABLE
 from distroml.model import JobStatus
+from distroml.model.commands import CancelJob, CommitCheckpoint, Entry, decode_entry, encode_entry
 from tests import builders
 from tests.consensus.ledger import Ledger
 from tests.fuzz.target import Target, caught
@@ -322,7 +323,7 @@ _messages: Final[msgspec.msgpack.Decoder[Any]] = msgspec.msgpack.Decoder(
 
 def raft_inputs(data: bytes) -> None:
     """Any well-formed messages from anybody: the core goes on, or stops by SafetyViolation; it never goes back."""
-    from distroml.consensus import messages
+    from distroml.consensus.raft import messages
 
     spoken = caught(_messages.decode, data, UNDECODABLE)
     if spoken is None:
@@ -375,7 +376,7 @@ def _conversations() -> list[bytes]:
 
 def _sensible() -> list[msgspec.Raw]:
     """What is said around the log that the core under test holds: entries up to 3, term 1."""
-    from distroml.consensus import messages as m
+    from distroml.consensus.raft import messages as m
 
     blob = msgspec.msgpack.encode(([b"s"], 0))
     taken = Snapshot.take(9, 2, [], blob)

@@ -4,10 +4,15 @@ from __future__ import annotations
 
 from typing import Final
 
-from distroml.runtime.script.metrics import MAX_STEP
-from distroml.runtime.script.metrics.event_format import FOOTER, Damaged, checksum, decode_event
-from distroml.runtime.script.metrics.line_forms import parse_line
-from distroml.runtime.script.metrics.lines import MAX_LINE_BYTES
+from distroml.runtime.script.progress.metrics import MAX_STEP
+from distroml.runtime.script.progress.metrics.event_format import (
+    FOOTER,
+    Damaged,
+    checksum,
+    decode_event,
+)
+from distroml.runtime.script.progress.metrics.line_forms import parse_line
+from distroml.runtime.script.progress.metrics.lines import MAX_LINE_BYTES
 from tests.fuzz.target import Target, caught
 
 _LINES: Final = [

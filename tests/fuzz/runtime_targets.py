@@ -12,16 +12,16 @@ import msgspec
 from blake3 import blake3
 
 from distroml.errors import UNDECODABLE, InvalidRequest
-from distroml.reports import DataCursor
-from distroml.runtime.checkpoint.manifest import (
+from distroml.model.reports import DataCursor
+from distroml.runtime.checkpoint.format.manifest import (
     Manifest,
     ReferredRecord,
     ShardRecord,
     decode_manifest,
     encode_manifest,
 )
-from distroml.runtime.checkpoint.regions import Region
-from distroml.runtime.checkpoint.shard_file import (
+from distroml.runtime.checkpoint.format.regions import Region
+from distroml.runtime.checkpoint.format.shard_file import (
     LENGTH,
     SHARDED_FORMAT,
     BytesEntry,
@@ -33,17 +33,18 @@ from distroml.runtime.checkpoint.shard_file import (
     parse_safetensors_header,
     size_of,
 )
-from distroml.runtime.checkpoint.whole_tensors import stored_name
+from distroml.runtime.checkpoint.format.whole_tensors import stored_name
+from distroml.runtime.checkpoint.replicas.arriving import Arriving, Differs
+from distroml.runtime.checkpoint.replicas.wire import File
 from distroml.runtime.control import messages as control
 from distroml.runtime.control.forkserver_messages import FromForkserver, Spawn
 from distroml.runtime.control.messages import MetricRecord
-from distroml.runtime.history import records, segments
+from distroml.runtime.coordinator.worker_groups.expiry import Heartbeat
+from distroml.runtime.coordinator.worker_groups.heartbeats import Heartbeats
+from distroml.runtime.history import records
 from distroml.runtime.history.cursors import Position, parse_token
 from distroml.runtime.history.records import StreamKey
-from distroml.runtime.replicas.arriving import Arriving, Differs
-from distroml.runtime.replicas.wire import File
-from distroml.runtime.worker_groups.expiry import Heartbeat
-from distroml.runtime.worker_groups.heartbeats import Heartbeats
+from distroml.runtime.history.storage import segments
 from tests.fuzz.link_targets import pieces
 from tests.fuzz.target import Target, caught
 from tests.fuzz.typed import encoded

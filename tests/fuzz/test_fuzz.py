@@ -11,9 +11,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from distroml.consensus import connections, frames, messages, wal
-from distroml.consensus.frames import FrameReader
-from distroml.runtime.checkpoint import manifest, shard_file
+from distroml.consensus.raft import messages
+from distroml.consensus.raft.storage import wal
+from distroml.consensus.transport import connections, frames
+from distroml.consensus.transport.frames import FrameReader
+from distroml.runtime.checkpoint.format import manifest, shard_file
 from tests.fuzz import __main__ as program
 from tests.fuzz import driver, guided
 from tests.fuzz.driver import REGRESSIONS, TARGETS, Find, Hangs, keep, run, smallest

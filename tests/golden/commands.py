@@ -8,9 +8,9 @@ from typing import Any, Final
 
 import msgspec
 
-from distroml.consensus.messages import NO_OP
-from distroml.consensus.raft_log import FIRST_INDEX, LogImage
-from distroml.consensus.raft_types import ConsensusError, RaftSettings, Role
+from distroml.consensus.raft.log import FIRST_INDEX, LogImage
+from distroml.consensus.raft.messages import NO_OP
+from distroml.consensus.raft.types import ConsensusError, RaftSettings, Role
 from tests.golden import wording
 from tests.golden.world import Node, World
 

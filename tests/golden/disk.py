@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from distroml.consensus.raft_log import (
+from distroml.consensus.raft.log import (
     AppendRecords,
     DiskOp,
     LogImage,
@@ -11,8 +11,8 @@ from distroml.consensus.raft_log import (
     apply_record,
     blank_image,
 )
-from distroml.consensus.snapshot import Snapshot
-from distroml.consensus.storage import Recovered, join
+from distroml.consensus.raft.snapshot import Snapshot
+from distroml.consensus.raft.storage.directory import Recovered, join
 
 
 class Disk:

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from distroml.consensus.elections import Elections
-from distroml.consensus.following import Following
+from distroml.consensus.raft.library.elections import Elections
+from distroml.consensus.raft.library.follower import Following
 from tests.golden import script
 from tests.golden.script import SCRIPTS, BadScript, all_scripts, difference, play
 from tests.golden.world import Violated

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from distroml.consensus.messages import (
+from distroml.consensus.raft.log import FIRST_INDEX
+from distroml.consensus.raft.messages import (
     NO_OP,
     Append,
     AppendReply,
@@ -23,8 +24,7 @@ from distroml.consensus.messages import (
     VoteGranted,
     VoteReply,
 )
-from distroml.consensus.proofs import nonces_in
-from distroml.consensus.raft_log import FIRST_INDEX
+from distroml.consensus.raft.voter_proofs import nonces_in
 
 
 def entry(item: Entry) -> str:

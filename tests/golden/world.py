@@ -12,10 +12,10 @@ import random
 from collections.abc import Callable
 from typing import Any, Final
 
-from distroml.consensus.messages import Message, decode, encode
-from distroml.consensus.raft_core import RaftCore, Turn
-from distroml.consensus.raft_log import LogImage, RewriteLog
-from distroml.consensus.raft_types import ConsensusError, RaftSettings, SafetyViolation
+from distroml.consensus.raft.core import RaftCore, Turn
+from distroml.consensus.raft.log import LogImage, RewriteLog
+from distroml.consensus.raft.messages import Message, decode, encode
+from distroml.consensus.raft.types import ConsensusError, RaftSettings, SafetyViolation
 from tests.consensus.ledger import Ledger
 from tests.golden import wording
 from tests.golden.disk import Disk

@@ -1,6 +1,6 @@
 """A stand-in for the database, for the tests of access. ``tests/deploy/postgres`` has the real one."""
 
-from distroml.runtime.archive.found import ArchivedRun, Points
+from distroml.runtime.integrations.postgres.found import ArchivedRun, Points
 
 
 class ArchiveOfState:

@@ -6,8 +6,8 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from distroml.accounts import ALL_PROJECTS, Role
-from distroml.projects import Project
+from distroml.model.accounts import ALL_PROJECTS, Role
+from distroml.model.projects import Project
 from tests.http.auth.tokens import bearer, make_token
 from tests.http.node import MemoryNode
 

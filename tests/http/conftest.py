@@ -5,10 +5,10 @@ from pathlib import Path
 
 import pytest
 
-from distroml.node.job_files import JobFiles
-from distroml.runtime.blobs.uploads import Uploads
+from distroml.node.services.job_files import JobFiles
+from distroml.runtime.storage.blobs.uploads import Uploads
 from tests.http.node import Api, MemoryNode, served
-from tests.runtime.blobs.world import BlobWorld
+from tests.runtime.storage.blobs.world import BlobWorld
 
 
 @pytest.fixture

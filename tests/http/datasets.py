@@ -5,14 +5,14 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from distroml.datasets import DatasetVersion, Parsing
-from distroml.node.dataset_previews import Previews
-from distroml.runtime.blobs.cluster import Blobs
+from distroml.model.datasets.dataset import DatasetVersion, Parsing
+from distroml.node.services.dataset_previews import Previews
 from distroml.runtime.datasets.indexing.build import build_index
+from distroml.runtime.datasets.registry.indexes import Indexes
 from distroml.runtime.datasets.stores.direct import DirectSupply
 from distroml.runtime.datasets.stores.interface import Supply
 from distroml.runtime.datasets.stores.opening import open_store
-from distroml.runtime.registry.indexes import Indexes
+from distroml.runtime.storage.blobs.service import Blobs
 from tests.consensus.dataset_commands import indexed, register
 from tests.http.node import MemoryNode
 

@@ -14,8 +14,26 @@ import aiohttp
 import msgspec
 from msgspec.structs import replace
 
-from distroml import levels
-from distroml.commands import (
+from distroml.consensus.replica import Replica
+from distroml.consensus.state import ClusterState, digest_state
+from distroml.errors import InvalidSpec, NotFound, Unavailable
+from distroml.http.app import HttpServer
+from distroml.http.auth.authenticator import Authenticator
+from distroml.http.metrics.tally import Tally
+from distroml.http.routes.served import ROUTES
+from distroml.http.server.group_waits import GroupWaits
+from distroml.http.server.limits import HttpSettings
+from distroml.http.services import (
+    Counter,
+    HistoryBatch,
+    LatestMetrics,
+    LogLine,
+    MetricPoint,
+    Series,
+)
+from distroml.http.streams.job_events import JobEvents
+from distroml.model import Generation, Job, Member, levels
+from distroml.model.commands import (
     MAX_ENTRY_BYTES,
     AnyCommand,
     Entry,
@@ -26,27 +44,8 @@ from distroml.commands import (
     SubmitJob,
     encode_entry,
 )
-from distroml.consensus.replica import Replica
-from distroml.consensus.state import ClusterState, digest_state
-from distroml.errors import InvalidSpec, NotFound, Unavailable
-from distroml.http.app import HttpServer
-from distroml.http.auth.authenticator import Authenticator
-from distroml.http.group_waits import GroupWaits
-from distroml.http.limits import HttpSettings
-from distroml.http.metrics.tally import Tally
-from distroml.http.routes.served import ROUTES
-from distroml.http.services import (
-    Counter,
-    HistoryBatch,
-    LatestMetrics,
-    LogLine,
-    MetricPoint,
-    Series,
-)
-from distroml.http.streams.job_events import JobEvents
-from distroml.model import Generation, Job, Member
-from distroml.node.job_files import JobFiles
-from distroml.reports import NodeReport, WorkerFact, WorkerPhase
+from distroml.model.reports import NodeReport, WorkerFact, WorkerPhase
+from distroml.node.services.job_files import JobFiles
 from distroml.runtime.history.newest import Newest
 from distroml.spec import JobSpec
 from tests.http.inspection import Inspection

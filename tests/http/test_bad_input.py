@@ -9,10 +9,10 @@ import aiohttp
 import msgspec
 import pytest
 
-from distroml.commands import RegisterNode
-from distroml.http.limits import HttpSettings
+from distroml.http.server.limits import HttpSettings
+from distroml.model.commands import RegisterNode
 from tests.http.node import WAIT_S, Api, MemoryNode, served
-from tests.http.test_jobs import SPEC
+from tests.http.routes.test_jobs import SPEC
 
 JSON = {"Content-Type": "application/json"}
 DEEP = b"[" * 100_000

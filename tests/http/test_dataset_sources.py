@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from distroml.accounts import Role
+from distroml.model.accounts import Role
 from tests.consensus.dataset_commands import indexed, register
 from tests.http.callers import add_project, headers_of
 from tests.http.node import Api, MemoryNode
-from tests.http.test_datasets import KEY, at_level, post
-from tests.runtime.chunks.conftest import hub as hub
-from tests.runtime.chunks.hub_server import URL, Hub, Reply
+from tests.http.routes.test_datasets import KEY, at_level, post
+from tests.runtime.datasets.cache.server.conftest import hub as hub
+from tests.runtime.datasets.cache.server.hub_server import URL, Hub, Reply
 
 SOURCES = [f"{URL}@{'0' * 40}", "s3://bucket?anonymous=true", "s3://bucket?requester_pays=true"]
 WISH = {"name": "wiki", "url": URL}

@@ -9,13 +9,12 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from distroml import levels
 from distroml.client import AsyncClient
 from distroml.http.views.diagnosis import diagnosis
-from distroml.model import NodeStatus
+from distroml.model import NodeStatus, levels
 from distroml.model.backups import LastBackup
-from distroml.model.host_failures import HostFailures
-from distroml.reports import Condition, CredentialFact, DiskFact, NodeReport, Reach
+from distroml.model.nodes.host_failures import HostFailures
+from distroml.model.reports import Condition, CredentialFact, DiskFact, NodeReport, Reach
 from tests.fake_nodes import fake_nodes, says
 from tests.http.node import MemoryNode, Observed, Raft, served
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from distroml import commands as c
 from distroml.model import NodeStatus
+from distroml.model import commands as c
 from tests.builders import node
 from tests.http.node import Api
 

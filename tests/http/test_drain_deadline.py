@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from distroml import commands as c
-from distroml.reports import NodeReport
+from distroml.model import commands as c
+from distroml.model.reports import NodeReport
 from tests.http.node import Api, Observed
 
 PATH = "/api/cluster/nodes/a/drain"

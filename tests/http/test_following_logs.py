@@ -7,11 +7,11 @@ import json
 
 import pytest
 
-from distroml.cli.logs import follow_logs
+from distroml.cli.commands.logs import follow_logs
 from distroml.client import AsyncClient
 from distroml.http.streams import messages
 from tests.http.node import Api, MemoryNode, log_line, served, until
-from tests.http.test_jobs import finish
+from tests.http.routes.test_jobs import finish
 
 
 @pytest.fixture(autouse=True)

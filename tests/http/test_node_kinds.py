@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from distroml.accounts import Role
-from distroml.model.host_failures import FailedJob, HostFailures
-from distroml.model.inventory import Inventory
-from distroml.reports import NodeReport
+from distroml.model.accounts import Role
+from distroml.model.nodes.host_failures import FailedJob, HostFailures
+from distroml.model.nodes.inventory import Inventory
+from distroml.model.reports import NodeReport
 from tests.http.callers import add_project, headers_of
 from tests.http.node import Api, Observed
 

@@ -8,15 +8,15 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from distroml.cli.incidents import print_incidents
-from distroml.cli.jobs import show_job
-from distroml.commands import CancelJob, FinishRun
+from distroml.cli.commands.incidents import print_incidents
+from distroml.cli.commands.jobs import show_job
 from distroml.http.views.jobs import facts_of, job_view
 from distroml.model import JobStatus, PlatformUse, Result
+from distroml.model.commands import CancelJob, FinishRun
 from distroml.runtime.history.newest import Newest
 from tests.builders import commit
 from tests.http.node import Api, MemoryNode, Observed
-from tests.runtime.coordinator.test_numerics import EPYC, XEON
+from tests.runtime.coordinator.lifecycle.test_numerics import EPYC, XEON
 
 
 def document(node: MemoryNode, **metrics: float) -> Any:

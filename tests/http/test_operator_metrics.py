@@ -9,18 +9,18 @@ import pytest
 from msgspec.structs import replace
 from prometheus_client.parser import text_string_to_metric_families
 
-from distroml import commands as c
-from distroml.accounts import Role
 from distroml.http.metrics import telemetry
 from distroml.http.metrics.jobs import MAX_JOBS
 from distroml.http.metrics.timesheets import LAG_S
 from distroml.model import NodeStatus
-from distroml.projects import Quota
-from distroml.reports import WorkerPhase
-from distroml.runtime.agent.worker_facts import progressed
+from distroml.model import commands as c
+from distroml.model.accounts import Role
+from distroml.model.projects import Quota
+from distroml.model.reports import WorkerPhase
+from distroml.runtime.agent.processes.worker_facts import progressed
 from distroml.runtime.control.messages import Progress
 from tests.builders import commit, fail
-from tests.consensus.test_folders import commit_folder
+from tests.consensus.handlers.test_folders import commit_folder
 from tests.http.callers import add_project, headers_of
 from tests.http.node import Api, MemoryNode
 

@@ -7,12 +7,12 @@ import json
 import pytest
 from blake3 import blake3
 
-from distroml.dataset_tasks import KEY_CHARACTERS, ORDER_VARIABLE
-from distroml.http import writes
+from distroml.http.handling import writes
+from distroml.model.datasets.task_jobs import KEY_CHARACTERS, ORDER_VARIABLE
 from tests.consensus.dataset_commands import register
 from tests.http.node import Api, MemoryNode
-from tests.http.test_datasets import KEY, at_level, post
-from tests.runtime.blobs.world import BlobWorld
+from tests.http.routes.test_datasets import KEY, at_level, post
+from tests.runtime.storage.blobs.world import BlobWorld
 
 PATH = "/api/datasets/wiki/prepare"
 AT_LEVEL_9 = {

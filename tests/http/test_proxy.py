@@ -14,11 +14,12 @@ import msgspec
 import pytest
 
 from distroml import errors
-from distroml.client import AsyncClient, failover
-from distroml.http import patience
+from distroml.client import AsyncClient
+from distroml.client.transport import failover
+from distroml.http.handling import slow_responses
 from distroml.http.streams import messages
 from tests.http.node import WAIT_S, Api, metric
-from tests.http.test_jobs import SPEC, finish
+from tests.http.routes.test_jobs import SPEC, finish
 from tests.http.test_streams import running
 
 NGINX = shutil.which("nginx", path="/usr/sbin:/usr/local/sbin:/usr/bin:/bin")
@@ -97,7 +98,7 @@ async def test_each_event_arrives_before_the_next_one_happens(
 async def test_a_long_answer_shows_at_once_that_it_will_come(
     api: Api, proxy: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(patience, "FIRST_WORD_S", 0.01)
+    monkeypatch.setattr(slow_responses, "FIRST_WORD_S", 0.01)
     surveyed = asyncio.Event()
 
     async def survey(store: str, *, thorough: bool) -> object:

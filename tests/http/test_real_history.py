@@ -10,17 +10,17 @@ from typing import Any
 
 import pytest
 
-from distroml.commands import FinishRun
 from distroml.http.streams import messages
 from distroml.http.streams.messages import MessageType, Reader, Wanted
 from distroml.model import Cause, FailureKind, JobStatus, Result
-from distroml.node.history_view import HistoryView
+from distroml.model.commands import FinishRun
+from distroml.node.services.history_view import HistoryView
 from distroml.runtime.control.messages import MetricRecord
 from distroml.runtime.history.cursors import Position
 from distroml.runtime.history.records import StreamKey, encode_log, encode_metric
-from distroml.runtime.history.store import HistoryStore
+from distroml.runtime.history.storage.store import HistoryStore
 from tests.http.node import WAIT_S, Api, MemoryNode, served
-from tests.http.test_jobs import finish
+from tests.http.routes.test_jobs import finish
 from tests.http.test_streams import read, read_all, running
 
 MOST_IN_A_ROW = 64

@@ -6,10 +6,10 @@ import time
 
 from msgspec.structs import replace
 
-from distroml import commands as c
 from distroml.cli.progress import traffic
 from distroml.model import Cause, FailureKind
-from distroml.reports import StepTiming
+from distroml.model import commands as c
+from distroml.model.reports import StepTiming
 from tests.http.node import Api
 
 TIMING = StepTiming(

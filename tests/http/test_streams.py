@@ -10,12 +10,12 @@ import aiohttp
 import msgspec
 import pytest
 
-from distroml.commands import RemoveJob, StopJob
-from distroml.http.limits import HttpSettings
+from distroml.http.server.limits import HttpSettings
 from distroml.http.streams import messages
 from distroml.http.streams.cursor import MAX_CURSOR_CHARACTERS
+from distroml.model.commands import RemoveJob, StopJob
 from tests.http.node import WAIT_S, Api, MemoryNode, log_line, metric, served, until
-from tests.http.test_jobs import finish
+from tests.http.routes.test_jobs import finish
 
 
 @pytest.fixture(autouse=True)
@@ -152,7 +152,7 @@ async def test_resume_at_another_node_without_loss_or_repetition(api: Api) -> No
 
 
 def mirror(other: MemoryNode, entry: Any) -> None:
-    from distroml.commands import encode_entry
+    from distroml.model.commands import encode_entry
 
     other.replica.apply(other.state().index + 1, encode_entry(entry))
 

@@ -6,10 +6,10 @@ import time
 
 from prometheus_client.parser import text_string_to_metric_families
 
-from distroml import commands as c
 from distroml.consensus.state import encode_state
 from distroml.http.metrics.tally import Tally
 from distroml.model import Cause, FailureKind, JobStatus
+from distroml.model import commands as c
 from tests.builders import checkpoint
 from tests.http.node import Api, MemoryNode
 

@@ -6,13 +6,12 @@ import contextlib
 
 import pytest
 
-from distroml.accounts import Role
 from distroml.errors import ConfigError, TooManyRequests
-from distroml.http import limits
-from distroml.http.limits import HttpSettings
-from distroml.http.server import throttling
+from distroml.http.server import limits, throttling
 from distroml.http.server.addresses import client_address, parse_proxies
+from distroml.http.server.limits import HttpSettings
 from distroml.http.server.throttling import RateLimit
+from distroml.model.accounts import Role
 from tests.http.callers import headers_of
 from tests.http.node import MemoryNode, served
 

@@ -15,8 +15,8 @@ import pytest
 from distroml.client import AsyncClient
 from distroml.errors import InvalidRequest, Unavailable
 from distroml.http.app import HttpServer
-from distroml.http.limits import HttpSettings
 from distroml.http.server import tls
+from distroml.http.server.limits import HttpSettings
 from distroml.security.server_certificate import ServerCertificate
 from tests.http.node import MemoryNode
 from tests.security.issuing import Issued
@@ -31,7 +31,7 @@ TRUST = ssl.create_default_context(cadata=ROOT.chain.decode())
 @pytest.fixture(autouse=True)
 def quick(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
     monkeypatch.setattr(tls, "RELOAD_INTERVAL_S", 0.02)
-    monkeypatch.setattr("distroml.client.failover.UNREACHED_ROUNDS", 1)
+    monkeypatch.setattr("distroml.client.transport.failover.UNREACHED_ROUNDS", 1)
     caplog.set_level("INFO", tls.__name__)
 
 

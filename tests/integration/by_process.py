@@ -6,7 +6,7 @@ import os
 from pathlib import Path
 from typing import Any
 
-from distroml.runtime.training.dist import Dist
+from distroml.runtime.training.step.dist import Dist
 from tests.integration.recording import Recording
 
 

@@ -15,7 +15,7 @@ import botocore.session
 
 from chaos.object_proxy import Asked, Harm, ObjectProxy
 from distroml.client import AsyncClient, Json
-from tests.runtime.checkpoint.object_server import ACCESS_KEY, BUCKET, SECRET_KEY, object_server
+from tests.runtime.storage.stores.object_server import ACCESS_KEY, BUCKET, SECRET_KEY, object_server
 
 TIMEOUT_S = 300
 RECORDING = "tests.integration.recording:Recording"

@@ -7,8 +7,8 @@ import time
 from pathlib import Path
 from typing import Any
 
-from distroml.runtime.training.builtin import BuiltinAdapter
-from distroml.runtime.training.dist import Dist
+from distroml.runtime.training.adapter.builtin.adapter import BuiltinAdapter
+from distroml.runtime.training.step.dist import Dist
 
 LOOK_S = 0.05
 _begin_step = Dist.begin_step

@@ -19,8 +19,8 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 import distroml
-from distroml.runtime.training.adapter import FrameworkAdapter
-from distroml.runtime.training.dist import Dist
+from distroml.runtime.training.adapter.base import FrameworkAdapter
+from distroml.runtime.training.step.dist import Dist
 from distroml.spec import JobSpec
 from tests.runtime.datasets.samples import number_of, record
 

@@ -8,7 +8,7 @@ import sys
 from typing import Any
 
 from distroml.node import process
-from distroml.runtime.registry.indexes import Indexes
+from distroml.runtime.datasets.registry.indexes import Indexes
 
 MARK = "TEST_DEATH_MARK"
 _store = Indexes.store

@@ -7,7 +7,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-from distroml.runtime.training.builtin import BuiltinAdapter
+from distroml.runtime.training.adapter.builtin.adapter import BuiltinAdapter
 
 STEP_S = 0.3
 LOOK_S = 0.02

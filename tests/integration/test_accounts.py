@@ -8,10 +8,10 @@ from pathlib import Path
 import aiohttp
 import pytest
 
-from distroml import tokens
 from distroml.client import AsyncClient, Json
 from distroml.errors import Unauthorized
 from distroml.local_cluster import LocalCluster, LocalNode
+from distroml.security import tokens
 from tests.http.auth.tokens import bearer, id_of
 
 pytestmark = pytest.mark.slow

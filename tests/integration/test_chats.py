@@ -13,7 +13,7 @@ from distroml.local_cluster import LocalCluster
 from tests.cli.conftest import Cli
 from tests.cli.conftest import cli as cli
 from tests.integration.jobs import SLOW_NODES
-from tests.runtime.dataset_jobs.chat_models import PLAIN, generated, write_lines, write_model
+from tests.runtime.datasets.tasks.chat_models import PLAIN, generated, write_lines, write_model
 from tests.warm.client import warm
 
 pytestmark = pytest.mark.slow

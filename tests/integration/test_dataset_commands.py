@@ -19,19 +19,19 @@ import pytest
 
 import distroml
 from chaos.object_proxy import Asked, Harm
-from distroml.cli.datasets_text import standing
+from distroml.cli.commands.datasets.text import standing
 from distroml.client import Client, Json
+from distroml.common.missing_packages import FOR_TRAINING
 from distroml.errors import InvalidDataset, InvalidRequest, NotFound
-from distroml.external.registry import DatasetRegistry
-from distroml.lacking import FOR_TRAINING
 from distroml.local_cluster import LocalCluster
+from distroml.sdk.registry import DatasetRegistry
 from tests.cli.conftest import Cli, finish, program
 from tests.cli.conftest import cli as cli
 from tests.integration.dataset_jobs import Bucket
 from tests.integration.jobs import SLOW_NODES
-from tests.runtime.checkpoint.object_server import CREDENTIALS, object_server
-from tests.runtime.dataset_jobs.ranks import write_documents, write_tokenizer
 from tests.runtime.datasets.samples import number_of, write_dataset
+from tests.runtime.datasets.tasks.ranks import write_documents, write_tokenizer
+from tests.runtime.storage.stores.object_server import CREDENTIALS, object_server
 from tests.warm.client import warm
 
 pytestmark = pytest.mark.slow

@@ -11,9 +11,9 @@ import pytest
 from distroml.client import AsyncClient, Json
 from distroml.runtime.datasets.stores.opening import open_store
 from tests.integration.conftest import StartCluster
-from tests.runtime.checkpoint.conftest import aws, one_proxy, proxy, s3_server
-from tests.runtime.checkpoint.object_server import FaultProxy
-from tests.runtime.chunks.world import fresh_url, is_range
+from tests.runtime.datasets.cache.server.world import fresh_url, is_range
+from tests.runtime.storage.stores.conftest import aws, one_proxy, proxy, s3_server
+from tests.runtime.storage.stores.object_server import FaultProxy
 
 __all__ = ["aws", "one_proxy", "proxy", "s3_server"]
 

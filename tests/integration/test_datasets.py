@@ -36,8 +36,8 @@ from tests.integration.dataset_jobs import (
     steps_in,
 )
 from tests.integration.jobs import SLOW_NODES, until_checkpoint, until_status
-from tests.runtime.checkpoint.object_server import CREDENTIALS
 from tests.runtime.datasets.samples import write_dataset
+from tests.runtime.storage.stores.object_server import CREDENTIALS
 from tests.warm.client import warm
 
 pytestmark = [

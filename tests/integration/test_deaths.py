@@ -20,7 +20,7 @@ from chaos.under_test import deaths
 from distroml.client import AsyncClient
 from distroml.errors import NotFound
 from distroml.local_cluster import LocalCluster
-from distroml.runtime.checkpoint.stores.file import TEMPORARY_PREFIX
+from distroml.runtime.storage.stores.file import TEMPORARY_PREFIX
 from tests.integration.jobs import (
     UNHURRIED,
     kill_workers,

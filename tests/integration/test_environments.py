@@ -13,7 +13,7 @@ import pytest
 import pytest_asyncio
 
 from distroml.local_cluster import LocalCluster
-from tests.runtime.environments.wheels import build_wheel
+from tests.runtime.workspace.environments.wheels import build_wheel
 from tests.warm.client import warm
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="module")]

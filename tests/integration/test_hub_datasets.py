@@ -12,8 +12,8 @@ from distroml.local_cluster import LocalCluster
 from tests.cli.conftest import Cli
 from tests.cli.conftest import cli as cli
 from tests.integration.jobs import SLOW_NODES
-from tests.runtime.chunks.conftest import hub as hub
-from tests.runtime.chunks.hub_server import REPOSITORY, TOKEN, URL, Hub
+from tests.runtime.datasets.cache.server.conftest import hub as hub
+from tests.runtime.datasets.cache.server.hub_server import REPOSITORY, TOKEN, URL, Hub
 from tests.warm.client import warm
 
 pytestmark = pytest.mark.slow

@@ -12,8 +12,8 @@ import pytest
 
 from distroml.errors import Conflict, DistroMLError, InvalidSpec, NotFound, Unavailable
 from distroml.local_cluster import LocalCluster
-from distroml.runtime.checkpoint.shard_check import damage
-from distroml.runtime.checkpoint.stores.file import FileStore
+from distroml.runtime.checkpoint.format.shard_check import damage
+from distroml.runtime.storage.stores.file import FileStore
 from distroml.security.credentials import new_key
 from tests.integration.conftest import StartCluster
 from tests.integration.jobs import SEED_SPEC, endless_spec, long_spec, until_status, until_step

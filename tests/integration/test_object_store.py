@@ -16,7 +16,7 @@ from distroml.errors import StoreError
 from distroml.local_cluster import LocalCluster
 from tests.integration.conftest import StartCluster
 from tests.integration.jobs import long_spec, until_step
-from tests.runtime.checkpoint.object_server import (
+from tests.runtime.storage.stores.object_server import (
     CREDENTIALS,
     SECRET_KEY,
     SESSION_TOKEN,

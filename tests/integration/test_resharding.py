@@ -9,10 +9,10 @@ import pytest
 from safetensors.torch import load_file
 
 from distroml.client import AsyncClient
-from distroml.runtime.training.state.digest import state_digest
+from distroml.runtime.training.checkpointing.digest import state_digest
 from distroml.runtime.training.state.train_state import StateBlob
 from tests.integration.conftest import StartCluster
-from tests.runtime.strategies.harness import job
+from tests.runtime.training.strategies.harness import job
 
 pytestmark = pytest.mark.slow
 

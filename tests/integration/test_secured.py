@@ -104,7 +104,7 @@ async def test_signing_in_at_an_identity_provider(
             await shell(login)
             assert USER_CODE in capsys.readouterr().err
             async with AsyncClient() as client:
-                assert await client.upload_code(MANUAL.parent / "scripts")
+                assert await client.upload_code(MANUAL.parent / "guides" / "scripts")
                 job = await client.submit({"name": "signed-in"})
                 assert job["submitted_by"] == "researcher"
                 await asyncio.to_thread(lambda: Job(job["job_id"]).cancel())

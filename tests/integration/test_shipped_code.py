@@ -6,7 +6,7 @@ from pathlib import Path
 
 import aiohttp
 
-from distroml import trees
+from distroml.model import trees
 from tests.integration.conftest import StartCluster
 
 SCRIPT = (

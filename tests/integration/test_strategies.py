@@ -15,7 +15,7 @@ from distroml.local_cluster import LocalCluster
 from distroml.spec import JobSpec
 from tests.integration.conftest import StartCluster
 from tests.integration.jobs import kill_workers, until_checkpoint
-from tests.runtime.strategies.harness import job
+from tests.runtime.training.strategies.harness import job
 from tests.soak.play import Played, outcome, until_warm
 
 pytestmark = pytest.mark.slow

@@ -6,7 +6,7 @@ import pytest
 import standardwebhooks
 
 from distroml.cli.main import run
-from tests.runtime.notifications.receiver import receiving
+from tests.runtime.integrations.webhooks.receiver import receiving
 
 pytestmark = pytest.mark.slow
 

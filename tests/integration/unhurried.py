@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from typing import Any
 
-from distroml.runtime.training.builtin import BuiltinAdapter
+from distroml.runtime.training.adapter.builtin.adapter import BuiltinAdapter
 
 STEP_S = 0.03
 

@@ -51,10 +51,10 @@ def _mutant(**changes: str) -> Mutant:
         "name": "sound",
         "hazard": "none",
         "breaks": "nothing",
-        "target": "consensus.storage:snapshot_name",
+        "target": "consensus.raft.storage.directory:snapshot_name",
         "old": "snapshot-",
         "new": "other-",
-        "caught_by": "tests/consensus/test_snapshot.py::test_compaction_keeps_the_trailing_window",
+        "caught_by": "tests/consensus/raft/test_snapshot.py::test_compaction_keeps_the_trailing_window",
     }
     return Mutant(**(sound | changes))
 
@@ -66,7 +66,10 @@ def _mutant(**changes: str) -> Mutant:
         ({"old": "no such text"}, "did not run"),
         ({"new": "snapshot-{undefined}-"}, "is broken itself: NameError"),
         ({}, ""),
-        ({"caught_by": "tests/consensus/test_wal.py::test_no_such_test"}, "did not run"),
+        (
+            {"caught_by": "tests/consensus/raft/storage/test_wal.py::test_no_such_test"},
+            "did not run",
+        ),
         ({"old": "snapshot-", "new": "snapshot-"}, "survived"),
     ],
 )

@@ -12,8 +12,8 @@ from pathlib import Path
 from types import CodeType, FrameType
 from typing import Any
 
-from distroml.config.checked import load
 from distroml.local_cluster import free_ports
+from distroml.node.config.checked import load
 from distroml.node.lifecycle import Node
 from tests.consensus.live import until
 

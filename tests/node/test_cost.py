@@ -17,7 +17,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from distroml.commands import RaiseLevel
+from distroml.model.commands import RaiseLevel
 from distroml.node.lifecycle import Node
 from distroml.spec import JobSpec
 from tests.node.counting import Calls, Clock, Loop, three_nodes

@@ -8,22 +8,22 @@ import sys
 
 import pytest
 
-from distroml.consensus.peers import Address, PeerLinks
+from distroml.consensus.transport.peers import Address, PeerLinks
 from distroml.errors import ConfigError
-from distroml.node import endings
+from distroml.node import exits
 from distroml.node.registration import Reincarnate
 
 HANGS = """
 import asyncio
 from distroml.errors import ConfigError
-from distroml.node import endings
+from distroml.node import exits
 
 async def start():
-    async with endings.stopping_parts() as stack:
+    async with exits.stopping_parts() as stack:
         stack.push_async_callback(asyncio.Event().wait)
         raise ConfigError("the port is taken")
 
-endings.STOP_LIMIT_S = 0.05
+exits.STOP_LIMIT_S = 0.05
 asyncio.run(start())
 """
 
@@ -52,10 +52,10 @@ async def test_a_part_that_fails_to_stop_does_not_hide_the_error(
     error: Exception, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     limit, stopped = asyncio.get_running_loop().create_future(), []
-    monkeypatch.setattr(endings, "leave_within", lambda *_: limit)
+    monkeypatch.setattr(exits, "leave_within", lambda *_: limit)
 
     async def start() -> None:
-        async with endings.stopping_parts() as stack:
+        async with exits.stopping_parts() as stack:
             stack.callback(stopped.append, "first")
             stack.callback(lambda: 1 / 0)
             raise error

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from distroml.config.checked import NodeConfig, load
-from distroml.node import endings, lifecycle, process, registration
-from distroml.node.endings import NodeBroken, raise_for_dead
+from distroml.node import exits, lifecycle, process, registration
+from distroml.node.config.checked import NodeConfig, load
+from distroml.node.exits import NodeBroken, raise_for_dead
 from distroml.node.lifecycle import Node
 
 OPERATIONS = Path(__file__).parents[2] / "docs/operations.md"
@@ -55,7 +55,7 @@ async def test_the_limit_of_the_stop_begins_after_ranks_have_saved_their_state(
     monkeypatch.setattr(lifecycle, "leave_within", told.append)
     monkeypatch.setattr(node.registration, "leave", leave)
     await node._farewell()
-    assert told == ["left", endings.STOP_LIMIT_S]
+    assert told == ["left", exits.STOP_LIMIT_S]
 
 
 async def test_a_node_is_given_the_time_for_all_its_waits_and_no_more(
@@ -77,5 +77,5 @@ async def test_a_node_is_given_the_time_for_all_its_waits_and_no_more(
     (limit_s,) = limits
     saved_s = registration.MOVE_TIMEOUT_S + registration.SAVE_TIMEOUT_S
     said_goodbye_s = saved_s + 2 * registration.FAREWELL_TIMEOUT_S
-    assert said_goodbye_s + endings.STOP_LIMIT_S < limit_s
+    assert said_goodbye_s + exits.STOP_LIMIT_S < limit_s
     assert f"{limit_s:g} s" in OPERATIONS.read_text(), "who sets up an init system reads it there"

@@ -8,12 +8,12 @@ from collections.abc import AsyncIterator
 import aiohttp
 import pytest
 
-from distroml import tokens
-from distroml.client.trace_headers import trace_headers
+from distroml.client.transport.trace_headers import trace_headers
 from distroml.errors import Unavailable
 from distroml.http.app import HttpServer
-from distroml.node.otlp import TraceExport
-from distroml.node.tracing import traces_url
+from distroml.node.features.otlp import TraceExport
+from distroml.node.features.tracing import traces_url
+from distroml.security import tokens
 from tests.http.node import MemoryNode
 from tests.node.collector import Collector, attributes_of
 
@@ -44,7 +44,7 @@ async def traced(node: MemoryNode, collector: Collector) -> AsyncIterator[aiohtt
 
 @pytest.fixture(autouse=True)
 def _patient(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("distroml.node.otlp.SHUTDOWN_S", 30.0)
+    monkeypatch.setattr("distroml.node.features.otlp.SHUTDOWN_S", 30.0)
 
 
 async def test_a_request_is_a_server_span_in_the_callers_trace(collector: Collector) -> None:

@@ -11,12 +11,12 @@ from typing import Any
 
 import pytest
 
-from distroml import trees
 from distroml.client import AsyncClient
 from distroml.client.calls.backups import verify_backup
 from distroml.errors import InvalidRequest, NotFound, PermissionDenied, StoreError
 from distroml.local_cluster import LocalCluster, LocalNode
-from distroml.runtime.blobs.directory import BlobDirectory
+from distroml.model import trees
+from distroml.runtime.storage.blobs.local.directory import BlobDirectory
 from tests.integration.conftest import StartCluster
 from tests.integration.jobs import SLOW_NODES, long_spec, until_status
 from tests.operations.procedures import Procedure, ended, voters

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.host.small_disk import mounted
+from tests.common.host.small_disk import mounted
 from tests.integration.conftest import StartCluster
 from tests.integration.jobs import until_status
 from tests.operations.procedures import Procedure

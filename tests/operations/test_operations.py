@@ -13,9 +13,9 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
-from distroml import trees
 from distroml.errors import StoreError
 from distroml.local_cluster import LocalCluster, free_ports
+from distroml.model import trees
 from tests.integration.conftest import StartCluster
 from tests.node.collector import Collector
 from tests.operations.procedures import DOCS, Procedure, ended

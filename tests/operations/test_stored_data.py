@@ -7,7 +7,7 @@ import re
 
 import pytest
 
-from distroml.runtime.checkpoint.stores.file import FileStore
+from distroml.runtime.storage.stores.file import FileStore
 from tests.integration.conftest import StartCluster
 from tests.operations.procedures import Procedure
 from tests.runtime.checkpoint.shards import JOB, committed

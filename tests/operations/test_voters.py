@@ -9,7 +9,7 @@ import signal
 import pytest
 from msgspec.structs import replace
 
-from distroml.consensus.snapshot import Snapshot, decode_file, encode_file
+from distroml.consensus.raft.snapshot import Snapshot, decode_file, encode_file
 from distroml.consensus.state import decode_state, encode_state
 from distroml.errors import Conflict, NotFound
 from distroml.local_cluster import LocalCluster

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from distroml.accounts import Role
+from distroml.model.accounts import Role
 from distroml.security.claims import Grant, name_of, roles_of, why_no_roles
 
 GRANTS = (Grant("team", "vision", Role.SUBMIT), Grant("staff", "vision", Role.READ))

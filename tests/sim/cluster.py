@@ -10,8 +10,8 @@ from typing import Any
 
 import msgspec
 
-from distroml.consensus.frames import Channel, LinkLimits
-from distroml.consensus.raft_types import ConsensusError, RaftSettings
+from distroml.consensus.raft.types import ConsensusError, RaftSettings
+from distroml.consensus.transport.frames import Channel, LinkLimits
 from tests.sim.disk import SimDisk
 from tests.sim.invariants import Checker
 from tests.sim.lossy import Lossy

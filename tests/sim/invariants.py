@@ -8,12 +8,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from distroml.commands import Entry, Outcome, SubmitJob
-from distroml.consensus.library_fields import LEADER
-from distroml.consensus.membership import MEMBERS, membership_entry, membership_in
-from distroml.consensus.messages import REGULAR, AppendReply, Message, RequestVote, VoteGranted
-from distroml.consensus.raft_core import Turn
-from distroml.consensus.raft_log import AppendRecords, EntryRecord, LogImage, TruncateRecord
+from distroml.consensus.raft.core import Turn
+from distroml.consensus.raft.library.fields import LEADER
+from distroml.consensus.raft.log import AppendRecords, EntryRecord, LogImage, TruncateRecord
+from distroml.consensus.raft.membership import MEMBERS, membership_entry, membership_in
+from distroml.consensus.raft.messages import REGULAR, AppendReply, Message, RequestVote, VoteGranted
+from distroml.model.commands import Entry, Outcome, SubmitJob
 
 if TYPE_CHECKING:
     from tests.sim.cluster import Cluster

@@ -10,9 +10,9 @@ import random
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from distroml import levels
-from distroml.consensus.frames import Channel, LinkLimits
-from distroml.consensus.membership import Membership, Voter
+from distroml.consensus.raft.membership import Membership, Voter
+from distroml.consensus.transport.frames import Channel, LinkLimits
+from distroml.model import levels
 from tests.sim.loop import NodeLoop
 from tests.sim.streams import Cuts
 from tests.sim.world import World

@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from distroml.commands import Outcome, decode_entry, first_entry
-from distroml.consensus.frames import Channel
-from distroml.consensus.messages import decode
-from distroml.consensus.raft_core import RaftCore, Turn
-from distroml.consensus.raft_types import Role
+from distroml.consensus.raft.core import RaftCore, Turn
+from distroml.consensus.raft.messages import decode
+from distroml.consensus.raft.types import Role
+from distroml.consensus.transport.frames import Channel
+from distroml.model.commands import Outcome, decode_entry, first_entry
 from distroml.security.credentials import ClusterKeys
 from tests.sim.disk import SimDisk
 from tests.sim.loop import NodeLoop

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import functools
 import importlib
-import importlib.util
 from types import ModuleType
 
 from tests.compat.versions import FIRST, importable
@@ -21,17 +20,26 @@ class Product:
     """
 
     def __init__(self, package: str) -> None:
-        def module(name: str) -> ModuleType:
+        def module(today: str, at_first: str = "") -> ModuleType:
+            name = today if package == "distroml" else at_first or today
             return importlib.import_module(f"{package}.{name}")
 
-        self.commands, self.errors = module("commands"), module("errors")
+        self.commands, self.errors = module("model.commands", "commands"), module("errors")
         self.model, self.spec = module("model"), module("spec")
-        self.authentication = module("consensus.authentication")
-        self.frames, self.peers = module("consensus.frames"), module("consensus.peers")
+        self.authentication = module(
+            "consensus.transport.authentication", "consensus.authentication"
+        )
+        self.frames, self.peers = (
+            module("consensus.transport.frames", "consensus.frames"),
+            module("consensus.transport.peers", "consensus.peers"),
+        )
         self.proposer, self.replica = module("consensus.proposer"), module("consensus.replica")
-        self.raft, self.raft_types = module("consensus.raft"), module("consensus.raft_types")
+        self.raft, self.raft_types = (
+            module("consensus.raft.driver", "consensus.raft"),
+            module("consensus.raft.types", "consensus.raft_types"),
+        )
         self.state = module("consensus.state")
-        self.has_levels = importlib.util.find_spec(f"{package}.levels") is not None
+        self.has_levels = package == "distroml"
         """Whether its nodes can be told to use less than they know."""
 
 

@@ -10,7 +10,7 @@ import time
 
 import msgspec
 
-from distroml import levels
+from distroml.model import levels
 from tests.sim.cluster import Cluster, Config
 from tests.sim.faults import Fault, Nemesis, plan, plan_rolls
 from tests.sim.product import TODAY

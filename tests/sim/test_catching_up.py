@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from distroml.consensus.snapshot import STALL_S
+from distroml.consensus.raft.snapshot import STALL_S
 from tests.sim.cluster import Cluster, Config
 from tests.sim.process import Process
 from tests.sim.workload import Workload

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from distroml.consensus.raft import RaftNode
+from distroml.consensus.raft.driver import RaftNode
 from tests.sim.disk import SimDisk
 from tests.sim.run import Result, draw_config, kind_of, run, shrink
 

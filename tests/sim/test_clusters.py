@@ -7,9 +7,9 @@ from typing import Any
 import msgspec
 import pytest
 
-from distroml.commands import SubmitJob
-from distroml.consensus.raft_types import NotLeader
+from distroml.consensus.raft.types import NotLeader
 from distroml.errors import DistroMLError
+from distroml.model.commands import SubmitJob
 from distroml.spec import JobSpec
 from tests.sim.cluster import Cluster, Config
 from tests.sim.faults import Fault, plan

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from distroml.consensus.raft_log import AppendRecords, EntryRecord, LogImage, RewriteLog, TermRecord
-from distroml.consensus.storage import Recovered, Storage, open_storage
-from distroml.consensus.wal import Identity
+from distroml.consensus.raft.log import AppendRecords, EntryRecord, LogImage, RewriteLog, TermRecord
+from distroml.consensus.raft.storage.directory import Recovered, Storage, open_storage
+from distroml.consensus.raft.storage.wal import Identity
 from tests.sim.disk import Failpoint, SimDisk
 from tests.sim.loop import ProcessKilled
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from distroml.consensus.storage import COPIED
+from distroml.consensus.raft.storage.directory import COPIED
 from tests.sim.cluster import Cluster, Copy
 from tests.sim.test_clusters import converge, cut_off, elected, submit
 

@@ -12,9 +12,8 @@ import asyncio
 from collections.abc import Coroutine
 from typing import Any
 
-from distroml import levels
-from distroml.commands import RaiseLevel
-from distroml.model import NodeStatus
+from distroml.model import NodeStatus, levels
+from distroml.model.commands import RaiseLevel
 from tests.sim.cluster import Cluster
 from tests.sim.process import Process
 

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from distroml.local_cluster import LocalCluster
-from distroml.spec_strategies import METHODS, STRATEGIES
+from distroml.spec.strategies import METHODS, STRATEGIES
 from tests.soak.play import Bits, digits_job, play, until_warm
 from tests.soak.schedules import draw
 

@@ -10,7 +10,7 @@ from typing import TypeVar
 
 import pytest
 
-_GROUP = "tests/runtime/training/group"
+_GROUP = "tests/runtime/training/communication"
 EXPECTED: dict[str, tuple[str, ...]] = {
     f"{_GROUP}/test_nccl.py": (
         "needs a GPU",

@@ -144,7 +144,7 @@ def _connected(address: str) -> socket.socket:
 @functools.cache
 def _start(kind: str, number: int = 0) -> str:
     """Returns once it has done its imports: no test is to wait for that in vain."""
-    from distroml.host.huge_pages import MALLOC_TUNABLES  # earlier commits lack it
+    from distroml.common.host.memory.huge_pages import MALLOC_TUNABLES  # earlier commits lack it
 
     tunables = {"GLIBC_TUNABLES": MALLOC_TUNABLES} if kind == WORKERS else {}
     own = f"distroml-warm-{os.getpid()}-{kind}-{number}"

@@ -62,7 +62,7 @@ def _prepare_torch() -> None:
 
 
 def _prepare_nodes() -> None:
-    import distroml.node
+    import distroml.node.process
     from distroml.http.app import _description
 
     _description(distroml.__version__)

@@ -10,9 +10,9 @@ from urllib.parse import quote
 import msgspec
 
 from distroml.client.calls.base import Calls, blocking, new_key
-from distroml.client.transport import Json
+from distroml.client.transport.session import Json
 from distroml.errors import InvalidRequest
-from distroml.tokens import ID_DIGITS, hash_of, new_token
+from distroml.security.tokens import ID_DIGITS, hash_of, new_token
 
 
 class AccountCalls(Calls):

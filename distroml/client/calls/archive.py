@@ -5,7 +5,7 @@ from __future__ import annotations
 from urllib.parse import quote
 
 from distroml.client.calls.base import Calls, blocking, new_key
-from distroml.client.transport import Json
+from distroml.client.transport.session import Json
 from distroml.errors import InvalidRequest
 
 _RUNS = "/api/archive/runs"

@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from distroml.client.calls.base import Calls, blocking
-from distroml.client.responses import Json
-from distroml.durable import replace_durably
+from distroml.client.transport.responses import Json
+from distroml.common.files import replace_durably
 from distroml.errors import InvalidRequest, NotBuilt, StoreError, Unavailable
 
 if TYPE_CHECKING:
-    from distroml.backup_file import Backup
+    from distroml.model.backup_file import Backup
 
 BACKUP_TIMEOUT_S = 7 * 24 * 3600.0
 """All files of a cluster may take days; a silent node is abandoned much earlier."""
@@ -26,7 +26,7 @@ _PATH = "/api/cluster/backup"
 
 def verify_backup(path: str | os.PathLike[str]) -> Json:
     """Read all of a backup, and describe it. Raises ``StoreError`` for one that is not whole."""
-    from distroml import backup_file  # with tarfile, which no other command needs
+    from distroml.model import backup_file  # with tarfile, which no other command needs
 
     return _described(backup_file.read(Path(path).expanduser()))
 

@@ -8,7 +8,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any, Concatenate, ParamSpec, TypeVar
 from urllib.parse import quote
 
-from distroml.client.transport import Transport
+from distroml.client.transport.session import Transport
 
 LONG_TIMEOUT_S = 4 * 3600.0
 """Timeout of calls that read whole checkpoints; a silent node is abandoned much earlier."""

@@ -10,7 +10,7 @@ import msgspec
 
 from distroml.client.calls.base import LONG_TIMEOUT_S, blocking, job_path, new_key
 from distroml.client.calls.jobs import TERMINAL_NAMES, WAIT_POLL_S, JobCalls
-from distroml.client.transport import Json
+from distroml.client.transport.session import Json
 from distroml.errors import Conflict, Unavailable
 
 SAVE_TIMEOUT_S = 300.0

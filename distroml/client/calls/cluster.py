@@ -7,7 +7,7 @@ from urllib.parse import quote
 import msgspec
 
 from distroml.client.calls.base import Calls, blocking
-from distroml.client.transport import Json
+from distroml.client.transport.session import Json
 
 
 class ClusterCalls(Calls):

@@ -17,9 +17,9 @@ from distroml.client.calls.base import LONG_TIMEOUT_S, Calls, blocking, new_key
 from distroml.client.calls.jobs import WAIT_POLL_S
 from distroml.client.code.preparing import Place, packed
 from distroml.client.code.upload import upload
-from distroml.client.transport import Json
-from distroml.dataset_tasks import TooLong
+from distroml.client.transport.session import Json
 from distroml.errors import InvalidRequest, Unavailable
+from distroml.model.datasets.task_jobs import TooLong
 
 RUNNING, DONE = "running", "done"
 """Statuses of a task; the third is ``failed``."""
@@ -64,7 +64,7 @@ class DatasetCalls(Calls):
             shard_size, shuffle: as for ``DatasetRegistry.register``.
             workers: of its job; default: one on each node.
             reread: read all files, also those that seem unchanged since the last version.
-            parsing: fields of ``distroml.datasets.Parsing``, such as ``format="csv"``.
+            parsing: fields of ``distroml.model.datasets.dataset.Parsing``, such as ``format="csv"``.
         """
         return await self._begin(
             _PATH,
@@ -191,7 +191,7 @@ class DatasetCalls(Calls):
             tokenizer: a ``tokenizer.json`` on this machine, or its directory.
             chat: the samples are chats, of which the answers are learned.
             chat_template: a file, or the name of one of the tokenizer's templates; implies ``chat``.
-            context, field, eos, chat_date, split_turns, isolate, too_long, lot_bytes: see ``distroml.dataset_tasks.Preparation``.
+            context, field, eos, chat_date, split_turns, isolate, too_long, lot_bytes: see ``distroml.model.datasets.task_jobs.Preparation``.
             transform: ``module:function``; it returns None, a sample, or several.
             code: the directory that goes along; default: the current one, if it has the transform's module.
             to: an empty directory or prefix for the new files; default: below those of the source.

@@ -8,8 +8,8 @@ from collections.abc import Iterable, Iterator, Mapping
 from msgspec.structs import replace
 
 from distroml.client.calls.base import Calls, blocking
-from distroml.client.target import Target
-from distroml.client.transport import Json, Transport
+from distroml.client.transport.session import Json, Transport
+from distroml.client.transport.target import Target
 from distroml.errors import ConfigError, DistroMLError, PermissionDenied, Unauthorized
 
 ASK_TIMEOUT_S = 5.0

@@ -10,9 +10,9 @@ from urllib.parse import quote
 import msgspec
 
 from distroml.client.calls.base import Calls, blocking, job_path, new_key
-from distroml.client.transport import Json, Params
+from distroml.client.transport.session import Json, Params
 from distroml.errors import InvalidRequest
-from distroml.labels import plain_tags
+from distroml.spec.labels import plain_tags
 
 TagsLike = str | Sequence[str] | Mapping[str, str | int | float | None]
 """``name`` or ``name=value``, several of these, or values by name."""

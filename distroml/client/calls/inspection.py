@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from distroml.client.calls.base import Calls, blocking, job_path
-from distroml.client.responses import Json
+from distroml.client.transport.responses import Json
 
 if TYPE_CHECKING:
     from distroml.client.remote_command import Sink, Source

@@ -8,16 +8,15 @@ import time
 
 import msgspec
 
-from distroml import levels
 from distroml.client.calls.base import Calls, blocking, job_path, new_key
 from distroml.client.calls.experiments import TagsLike, choosing
 from distroml.client.code.package import Package, pack
 from distroml.client.code.upload import upload
-from distroml.client.transport import Json
+from distroml.client.transport.session import Json
 from distroml.errors import Unavailable
-from distroml.model import TERMINAL
-from distroml.projects import DEFAULT_PROJECT
+from distroml.model import TERMINAL, levels
 from distroml.spec import JobSpec
+from distroml.spec.names import DEFAULT_PROJECT
 
 WAIT_POLL_S = 0.25
 

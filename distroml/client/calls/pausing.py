@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from distroml.client.calls.base import Calls, blocking, job_path, new_key
-from distroml.client.responses import Json
+from distroml.client.transport.responses import Json
 
 
 class PausingCalls(Calls):

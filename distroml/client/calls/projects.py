@@ -5,9 +5,9 @@ from __future__ import annotations
 import msgspec
 
 from distroml.client.calls.base import Calls, blocking, new_key
-from distroml.client.responses import Json
+from distroml.client.transport.responses import Json
 from distroml.errors import InvalidRequest
-from distroml.projects import NAME_RULE, ProjectName
+from distroml.model.projects import NAME_RULE, ProjectName
 
 
 class ProjectCalls(Calls):

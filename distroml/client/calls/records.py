@@ -6,7 +6,7 @@ from pathlib import Path
 from urllib.parse import quote
 
 from distroml.client.calls.base import LONG_TIMEOUT_S, Calls, blocking, job_path
-from distroml.client.transport import Json
+from distroml.client.transport.session import Json
 
 FILES_PER_PAGE = 10_000
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from distroml.client.calls.base import Calls, blocking
-from distroml.client.transport import Json
+from distroml.client.transport.session import Json
 
 
 class SignInCalls(Calls):

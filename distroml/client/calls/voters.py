@@ -5,7 +5,7 @@ from __future__ import annotations
 from urllib.parse import quote
 
 from distroml.client.calls.base import Calls, blocking
-from distroml.client.transport import Json
+from distroml.client.transport.session import Json
 
 _PATH = "/api/cluster/voters"
 

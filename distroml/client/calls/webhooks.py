@@ -8,7 +8,7 @@ from urllib.parse import quote
 import msgspec
 
 from distroml.client.calls.base import Calls, blocking, new_key
-from distroml.client.transport import Json
+from distroml.client.transport.session import Json
 
 _PATH = "/api/webhooks"
 

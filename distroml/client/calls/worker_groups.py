@@ -13,9 +13,9 @@ from typing import Any
 from urllib.parse import quote
 
 from distroml.client.calls.base import Calls, blocking, new_key
-from distroml.client.transport import Json
+from distroml.client.transport.session import Json
 from distroml.errors import InvalidRequest, TooManyRequests, Unavailable
-from distroml.worker_groups import HEARTBEAT_TIMEOUT_S, Rule
+from distroml.model.worker_groups import HEARTBEAT_TIMEOUT_S, Rule
 
 WAIT_TIMEOUT_S = 600.0
 POLL_S = 3.0

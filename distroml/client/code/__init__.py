@@ -3,5 +3,5 @@
 
 ``paths`` and ``editable`` make a job use those files, not the ones that its user goes on editing.
 
-``upload`` brings it to a node. How nodes keep it belongs to ``runtime.blobs``.
+``upload`` brings it to a node. How nodes keep it belongs to ``storage.blobs``.
 """

@@ -7,9 +7,9 @@ import os
 from pathlib import Path
 from typing import Any, Final
 
-from distroml import trees
+from distroml.common.text.decoding import decode
 from distroml.errors import UNDECODABLE, InvalidSpec
-from distroml.text.decoding import decode
+from distroml.model import trees
 
 _TEMPLATE: Final = "chat_template"
 _ADDED: Final = "added_tokens_decoder"

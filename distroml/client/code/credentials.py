@@ -9,11 +9,11 @@ import ssl
 from pathlib import Path
 from typing import Final
 
-from distroml import tokens
+from distroml.common.text.decoding import recoded
 from distroml.errors import ConfigError
+from distroml.security import tokens
 from distroml.security.credentials import KEY_HEADING, URI_SCHEME, read_public
 from distroml.security.trust import certificates_in
-from distroml.text.decoding import recoded
 
 MAX_CREDENTIAL_BYTES: Final = 512
 """None of them is larger, so most files need not be opened."""

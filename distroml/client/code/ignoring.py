@@ -12,8 +12,8 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Final
 
+from distroml.common.text.decoding import Unreadable, decode
 from distroml.errors import InvalidSpec
-from distroml.text.decoding import Unreadable, decode
 
 IGNORE_FILE: Final = ".distromlignore"
 _LIST_IGNORED: Final = (

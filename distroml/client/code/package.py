@@ -12,12 +12,12 @@ from typing import Final
 import msgspec
 from blake3 import blake3
 
-from distroml import trees
 from distroml.client.code.ignoring import IGNORE_FILE
 from distroml.client.code.selection import Reason, Selection, select
-from distroml.client.sizes import files_and_size, size
+from distroml.common.text.sizes import files_and_size, size
 from distroml.errors import InvalidSpec
-from distroml.trees import Entry, Tree, is_within
+from distroml.model import trees
+from distroml.model.trees import Entry, Tree, is_within
 
 CHUNK_BYTES: Final = 256 * 1024
 MAX_NAMED: Final = 8

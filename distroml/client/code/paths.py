@@ -14,8 +14,8 @@ from distroml.client.code import editable
 from distroml.client.code.package import Package
 from distroml.client.code.selection import Reason
 from distroml.errors import InvalidSpec
-from distroml.launchers import python_command
-from distroml.spec_scripts import command_of
+from distroml.spec.launchers import python_command
+from distroml.spec.scripts import command_of
 
 _NAMED: Final = re.compile(r"([-+\w.]+=)?(.*)", re.DOTALL)
 """A word, or ``name=word`` as in options and in Hydra's overrides."""

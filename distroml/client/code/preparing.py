@@ -10,10 +10,10 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from distroml import trees
 from distroml.client.code.package import Package, pack
 from distroml.errors import UNDECODABLE, InvalidSpec
-from distroml.trees import is_within
+from distroml.model import trees
+from distroml.model.trees import is_within
 
 Place = str | os.PathLike[str]
 

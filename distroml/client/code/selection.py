@@ -17,8 +17,8 @@ from distroml.client.code.ignoring import (
     ignored_from_above,
     read_from_gitignore,
 )
-from distroml.client.logins import CredentialsFile
-from distroml.trees import Entry
+from distroml.client.login.credentials_file import CredentialsFile
+from distroml.model.trees import Entry
 
 _VERSION_CONTROL: Final = frozenset({".git", ".hg", ".jj", ".svn"})
 _ENVIRONMENTS: Final = frozenset({".nox", ".pixi", ".tox", ".venv", "node_modules"})

@@ -6,11 +6,11 @@ import asyncio
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from distroml import trees
-from distroml.client.authorization import Throttled
 from distroml.client.code.package import CHUNK_BYTES, Package
-from distroml.client.transport import Json, Transport
+from distroml.client.transport.authorization import Throttled
+from distroml.client.transport.session import Json, Transport
 from distroml.errors import CodeMissing, MethodNotAllowed, NotBuilt, NotFound, Unavailable
+from distroml.model import trees
 
 ATTEMPTS_PER_NODE: Final = 3
 SHORTEST_WAIT_S: Final = 1.0

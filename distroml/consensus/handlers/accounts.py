@@ -7,11 +7,11 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from distroml.accounts import ALL_PROJECTS, ANYBODY, Role, Token, TokenStatus
-from distroml.commands import Command, Requested
-from distroml.commands import accounts as c
 from distroml.consensus.handlers.change import Change, Context, Handlers, Refused
 from distroml.consensus.state import ClusterState
+from distroml.model.accounts import ALL_PROJECTS, ANYBODY, Role, Token, TokenStatus
+from distroml.model.commands import Command, Requested
+from distroml.model.commands import accounts as c
 
 MAX_TOKENS: Final = 5000
 """Active tokens."""

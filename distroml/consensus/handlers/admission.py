@@ -4,12 +4,11 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from distroml import levels
-from distroml.consensus import usage
+from distroml.consensus.accounting import usage
 from distroml.consensus.handlers.change import Refused
 from distroml.consensus.state import ClusterState
-from distroml.model import ADMITTED, Job, JobStatus
-from distroml.projects import Project, Quota
+from distroml.model import ADMITTED, Job, JobStatus, levels
+from distroml.model.projects import Project, Quota
 from distroml.spec import MAX_VARIABLES, JobSpec
 
 _RAISE = "ask an administrator to raise the quota"

@@ -13,12 +13,12 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from distroml import levels
-from distroml.accounts import ALL_PROJECTS
-from distroml.commands import Entry, Outcome, Requested, SetNodeStatus
-from distroml.commands.datasets import StartDatasetTask
 from distroml.consensus.audit import OK, REMOVED, AuditRecord
 from distroml.consensus.state import ClusterState
+from distroml.model import levels
+from distroml.model.accounts import ALL_PROJECTS
+from distroml.model.commands import Entry, Outcome, Requested, SetNodeStatus
+from distroml.model.commands.datasets import StartDatasetTask
 
 MAX_NAMED_JOBS: Final = 5
 MAX_TEXT_CHARACTERS: Final = 200

@@ -6,9 +6,9 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from distroml.commands.backups import BeginBackup, RecordBackup
 from distroml.consensus.handlers.change import Change, Context, Handlers, Refused
 from distroml.consensus.state import ClusterState
+from distroml.model.commands.backups import BeginBackup, RecordBackup
 
 
 def _begin(state: ClusterState, context: Context, command: BeginBackup) -> Change:

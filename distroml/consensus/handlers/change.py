@@ -11,12 +11,11 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from distroml import levels
+from distroml.consensus.accounting.shares import SHARES_LEVEL, beyond_their_part
+from distroml.consensus.accounting.timesheets import counted
 from distroml.consensus.handlers.leftovers import with_leftovers_of
-from distroml.consensus.shares import SHARES_LEVEL, beyond_their_part
 from distroml.consensus.state import MAX_ENDED_BYTES, MAX_ENDED_INCIDENTS, ClusterState
-from distroml.consensus.timekeeping import counted
-from distroml.model import TERMINAL, TRANSITIONS, Event, Incident, Job, JobStatus
+from distroml.model import TERMINAL, TRANSITIONS, Event, Incident, Job, JobStatus, levels
 
 
 class Refused(Exception):

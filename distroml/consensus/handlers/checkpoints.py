@@ -8,7 +8,6 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from distroml import commands as c
 from distroml.consensus.handlers.admission import check_storage, find_project
 from distroml.consensus.handlers.change import (
     Change,
@@ -24,9 +23,10 @@ from distroml.consensus.handlers.change import (
 )
 from distroml.consensus.handlers.jobs import with_new_job
 from distroml.consensus.handlers.leftovers import is_going
-from distroml.consensus.keeping import indispensable, leaving, referred
+from distroml.consensus.protected_checkpoints import indispensable, leaving, referred
 from distroml.consensus.state import MAX_CHECKPOINTS, ClusterState
 from distroml.model import ASSIGNED, Checkpoint, CheckpointStatus, Event, Job, JobStatus
+from distroml.model import commands as c
 
 S = JobStatus
 _TRAINING = (S.RUNNING, S.CHECKPOINTING)

@@ -6,11 +6,11 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from distroml import commands as c
-from distroml.commands.cluster import EraseRun, IdentifyCluster, TransferLeadership
-from distroml.commands.voters import AddVoter
 from distroml.consensus.handlers.change import Change, Context, Handlers, Refused
 from distroml.consensus.state import ClusterState
+from distroml.model import commands as c
+from distroml.model.commands.cluster import EraseRun, IdentifyCluster, TransferLeadership
+from distroml.model.commands.voters import AddVoter
 
 
 def _raise_level(state: ClusterState, context: Context, command: c.RaiseLevel) -> Change:

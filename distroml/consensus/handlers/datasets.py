@@ -8,7 +8,6 @@ from typing import Any, Final
 
 from msgspec.structs import asdict, replace
 
-from distroml.commands import datasets as c
 from distroml.consensus.handlers.admission import find_project
 from distroml.consensus.handlers.change import (
     Change,
@@ -21,12 +20,20 @@ from distroml.consensus.handlers.change import (
 from distroml.consensus.handlers.jobs import submit_job
 from distroml.consensus.handlers.pins import find_version
 from distroml.consensus.state import ClusterState
-from distroml.dataset_tasks import Order, failure_of
-from distroml.datasets import DatasetVersion, Shelf, listed, name_problem, resolve, versions_of
 from distroml.errors import NotFound
 from distroml.model import Job, JobStatus
-from distroml.model.dataset_tasks import DatasetTask, TaskStatus
-from distroml.spec_datasets import held_out_of
+from distroml.model.commands import datasets as c
+from distroml.model.datasets.dataset import (
+    DatasetVersion,
+    Shelf,
+    listed,
+    name_problem,
+    resolve,
+    versions_of,
+)
+from distroml.model.datasets.task import DatasetTask, TaskStatus
+from distroml.model.datasets.task_jobs import Order, failure_of
+from distroml.spec.datasets import held_out_of
 
 MAX_VERSIONS = 2000
 """Of one project, as are the next three limits: no project can crowd out another."""

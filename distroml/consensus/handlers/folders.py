@@ -6,7 +6,6 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from distroml import commands as c
 from distroml.consensus.handlers.change import (
     Change,
     Context,
@@ -17,6 +16,7 @@ from distroml.consensus.handlers.change import (
 )
 from distroml.consensus.state import ClusterState
 from distroml.model import ACTIVE, KeptFolder
+from distroml.model import commands as c
 
 MAX_SET_ASIDE: Final = 256
 """Trees of a job. What is set aside beyond them stays on its node."""

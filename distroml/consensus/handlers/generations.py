@@ -7,7 +7,6 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from distroml import commands as c
 from distroml.consensus import restarts
 from distroml.consensus.handlers.admission import charged, check_ranks
 from distroml.consensus.handlers.change import (
@@ -41,7 +40,8 @@ from distroml.model import (
     Member,
     NodeStatus,
 )
-from distroml.model.owners import owners_problem
+from distroml.model import commands as c
+from distroml.model.jobs.owners import owners_problem
 
 S = JobStatus
 _TRAINING = (S.RUNNING, S.CHECKPOINTING)

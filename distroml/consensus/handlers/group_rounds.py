@@ -11,10 +11,10 @@ from collections.abc import Container
 import msgspec
 from msgspec.structs import replace
 
-from distroml.commands.worker_groups import ArriveAtRound, ReportRankFile
 from distroml.consensus.handlers.change import Refused
 from distroml.errors import UNDECODABLE
-from distroml.worker_groups import (
+from distroml.model.commands.worker_groups import ArriveAtRound, ReportRankFile
+from distroml.model.worker_groups import (
     MAX_ROUND_BYTES,
     MAX_VALUE_BYTES,
     ExternalWorker,

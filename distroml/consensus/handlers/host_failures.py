@@ -14,11 +14,11 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from distroml.accounts import ALL_PROJECTS
 from distroml.consensus.handlers.change import Change, Context, new_event
 from distroml.consensus.state import ClusterState
 from distroml.model import ENDURANCE_S, Job, JobStatus, NodeStatus
-from distroml.model.host_failures import FailedJob, HostFailures, host_faults
+from distroml.model.accounts import ALL_PROJECTS
+from distroml.model.nodes.host_failures import FailedJob, HostFailures, host_faults
 
 HOST_FAILURES_LEVEL: Final = 10
 JOBS: Final = 3

@@ -7,13 +7,6 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from distroml.commands.housekeeping import (
-    PURGE_BATCH,
-    ConfirmDeletions,
-    DeleteLeftovers,
-    LabelJob,
-    PurgeJobs,
-)
 from distroml.consensus.handlers.change import (
     Change,
     Context,
@@ -26,10 +19,17 @@ from distroml.consensus.handlers.change import (
     updated,
 )
 from distroml.consensus.handlers.leftovers import deletion_of
-from distroml.consensus.keeping import begun_with_jobs
+from distroml.consensus.protected_checkpoints import begun_with_jobs
 from distroml.consensus.state import ClusterState
-from distroml.labels import MAX_TAGS
-from distroml.model.leftovers import LEADER
+from distroml.model.commands.housekeeping import (
+    PURGE_BATCH,
+    ConfirmDeletions,
+    DeleteLeftovers,
+    LabelJob,
+    PurgeJobs,
+)
+from distroml.model.jobs.leftovers import LEADER
+from distroml.spec.labels import MAX_TAGS
 
 
 def _label_job(state: ClusterState, context: Context, command: LabelJob) -> Change:

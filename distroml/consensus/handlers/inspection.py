@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Final
 
-from distroml.commands.inspection import ExecInJob
 from distroml.consensus.handlers.change import Change, Context, Handlers, Refused, find_job
 from distroml.consensus.state import ClusterState
 from distroml.model import ASSIGNED, Job, JobStatus
+from distroml.model.commands.inspection import ExecInJob
 
 
 def without_ranks(job: Job) -> str:

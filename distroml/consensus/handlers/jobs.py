@@ -10,8 +10,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from distroml import commands as c
-from distroml.accounts import ANYBODY, Actor
+from distroml.consensus.accounting.shares import SHARES_LEVEL, beyond_their_part, equal_part
 from distroml.consensus.handlers.admission import check_submission, without_unnamed_gpus
 from distroml.consensus.handlers.chains import linked
 from distroml.consensus.handlers.change import (
@@ -27,12 +26,13 @@ from distroml.consensus.handlers.change import (
     unstarted_event,
 )
 from distroml.consensus.handlers.pins import inheriting, pinned
-from distroml.consensus.shares import SHARES_LEVEL, beyond_their_part, equal_part
 from distroml.consensus.state import MAX_JOBS, ClusterState
 from distroml.model import TERMINAL, Checkpoint, CheckpointStatus, Event, Job, JobStatus
-from distroml.projects import MAX_PROJECTS
+from distroml.model import commands as c
+from distroml.model.accounts import ANYBODY, Actor
+from distroml.model.projects import MAX_PROJECTS
 from distroml.spec import JobSpec
-from distroml.tracking import Progress, targets_of
+from distroml.spec.tracking import Progress, targets_of
 
 S = JobStatus
 

@@ -8,13 +8,12 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from distroml import levels
+from distroml.consensus.accounting.shares import beyond_their_part
 from distroml.consensus.audit import REMOVED
-from distroml.consensus.shares import beyond_their_part
 from distroml.consensus.state import ClusterState
-from distroml.model import GONE, Job
-from distroml.model.leftovers import LEADER, Deletion, Leftover
-from distroml.store_urls import LOCAL
+from distroml.model import GONE, Job, levels
+from distroml.model.jobs.leftovers import LEADER, Deletion, Leftover
+from distroml.spec.store_urls import LOCAL
 
 MAX_LEFTOVERS: Final = 20_000
 """Beyond these, the smallest ones of the projects that have the most are no longer listed; their files stay."""

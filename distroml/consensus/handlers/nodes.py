@@ -6,12 +6,12 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from distroml import commands as c
-from distroml.commands.voters import RemoveVoter
 from distroml.consensus.handlers.change import Change, Context, Handlers, Refused, new_event
 from distroml.consensus.state import MAX_NODES, ClusterState
 from distroml.model import GONE, Node, NodeStatus
-from distroml.model.host_failures import HostFailures
+from distroml.model import commands as c
+from distroml.model.commands.voters import RemoveVoter
+from distroml.model.nodes.host_failures import HostFailures
 
 ROSTER_LEVEL: Final = 7
 

@@ -9,7 +9,6 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from distroml.commands.pausing import ClaimSlots, PauseJob, PreemptRun, ReleaseSlots, ResumeJob
 from distroml.consensus.handlers.chains import waiting_for
 from distroml.consensus.handlers.change import (
     Change,
@@ -23,6 +22,13 @@ from distroml.consensus.handlers.change import (
 )
 from distroml.consensus.state import ClusterState
 from distroml.model import LIMITABLE, Job, JobStatus, Preemption, Release
+from distroml.model.commands.pausing import (
+    ClaimSlots,
+    PauseJob,
+    PreemptRun,
+    ReleaseSlots,
+    ResumeJob,
+)
 
 S = JobStatus
 _PAUSED: Final = "paused on request"

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from distroml.commands import SubmitJob
 from distroml.consensus.handlers.change import Refused
 from distroml.consensus.state import ClusterState
-from distroml.datasets import DatasetVersion, PinnedDataset, resolve
 from distroml.errors import InvalidSpec, NotFound
 from distroml.model import Job
-from distroml.spec_datasets import dataset_text, registered_in
+from distroml.model.commands import SubmitJob
+from distroml.model.datasets.dataset import DatasetVersion, PinnedDataset, resolve
+from distroml.model.datasets.references import registered_in
+from distroml.spec.datasets import dataset_text
 
 MAX_LINEAGE = 4
 """Of a longer one the first and the last jobs are kept."""

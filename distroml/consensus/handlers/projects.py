@@ -6,14 +6,15 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from distroml.commands.projects import ChangeProject, CreateProject, RemoveProject
 from distroml.consensus.handlers.admission import find_project
 from distroml.consensus.handlers.change import Change, Context, Handlers, Refused
 from distroml.consensus.handlers.datasets import without_datasets_of
 from distroml.consensus.handlers.leftovers import disowned
 from distroml.consensus.handlers.webhooks import without_webhooks_of
 from distroml.consensus.state import ClusterState
-from distroml.projects import DEFAULT_PROJECT, MAX_PROJECTS, Project, patched
+from distroml.model.commands.projects import ChangeProject, CreateProject, RemoveProject
+from distroml.model.projects import MAX_PROJECTS, Project, patched
+from distroml.spec.names import DEFAULT_PROJECT
 
 
 def _create_project(state: ClusterState, context: Context, command: CreateProject) -> Change:

@@ -6,10 +6,10 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from distroml.commands.tracking import RecordTracking
 from distroml.consensus.handlers.change import Change, Context, Handlers, Refused, find_job, updated
 from distroml.consensus.state import ClusterState
-from distroml.tracking import joined
+from distroml.model.commands.tracking import RecordTracking
+from distroml.spec.tracking import joined
 
 
 def _record_tracking(state: ClusterState, context: Context, command: RecordTracking) -> Change:

@@ -8,11 +8,11 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from distroml.commands import webhooks as c
 from distroml.consensus.handlers.change import Change, Context, Handlers, Refused, find_job
 from distroml.consensus.state import ClusterState
 from distroml.model import Job, JobStatus
-from distroml.webhooks import (
+from distroml.model.commands import webhooks as c
+from distroml.model.webhooks import (
     LEASE_S,
     MAX_ATTEMPTS,
     RETRY_AFTER_S,

@@ -6,11 +6,17 @@ from operator import attrgetter
 
 from msgspec.structs import replace
 
-from distroml.commands import worker_groups as c
 from distroml.consensus.handlers.change import Change, Context, Handlers, Refused
 from distroml.consensus.handlers.group_rounds import arrive, holder, losses, report
 from distroml.consensus.state import ClusterState
-from distroml.worker_groups import MAX_GROUPS, MAX_RANKS, MAX_WORLD_SIZE, WorkerGroup, WorkerStatus
+from distroml.model.commands import worker_groups as c
+from distroml.model.worker_groups import (
+    MAX_GROUPS,
+    MAX_RANKS,
+    MAX_WORLD_SIZE,
+    WorkerGroup,
+    WorkerStatus,
+)
 
 
 def find_group(state: ClusterState, project: str, name: str) -> WorkerGroup:

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from distroml.accounts import ALL_PROJECTS, Caller, Role
 from distroml.consensus.state import ClusterState
 from distroml.errors import PermissionDenied
-from distroml.http.table import Access, check_project_role
+from distroml.http.handling.table import Access, check_project_role
+from distroml.model.accounts import ALL_PROJECTS, Caller, Role
 
 _ROLES = {Access.READ: Role.READ, Access.SUBMIT: Role.SUBMIT, Access.ADMIN: Role.ADMIN}
 

@@ -18,15 +18,15 @@ from typing import Final, Protocol
 
 from aiohttp import hdrs, web
 
-from distroml import levels, tokens
-from distroml.accounts import ANYBODY, NOBODY, Caller, Token, TokenStatus
-from distroml.commands import Entry, Outcome
-from distroml.commands.accounts import InstallAdminToken
 from distroml.consensus.state import ClusterState
 from distroml.errors import DistroMLError, TooManyRequests, Unauthorized, Unavailable
 from distroml.http.auth.attempts import Attempts
 from distroml.http.auth.lease import LEASE_S, RENEW_AFTER_S, Lease
-from distroml.model import Event
+from distroml.model import Event, levels
+from distroml.model.accounts import ANYBODY, NOBODY, Caller, Token, TokenStatus
+from distroml.model.commands import Entry, Outcome
+from distroml.model.commands.accounts import InstallAdminToken
+from distroml.security import tokens
 
 COOKIE: Final = "distroml_session"
 USE_RESOLUTION_S: Final = 600.0

@@ -14,8 +14,8 @@ import jwt
 import msgspec
 from msgspec import Meta, Struct
 
-from distroml.accounts import Caller
 from distroml.errors import Unauthorized, Unavailable
+from distroml.model.accounts import Caller
 from distroml.security.claims import name_of, roles_of, why_no_roles
 from distroml.security.identity_provider import OidcSettings, ask, discover
 

@@ -7,14 +7,14 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from distroml.accounts import ALL_PROJECTS, Caller, Role
 from distroml.consensus.state import ClusterState
 from distroml.errors import InvalidSpec, PermissionDenied
 from distroml.model import Job
-from distroml.model.lineage import Link, not_continued
-from distroml.runtime.blobs.possession import Sender
+from distroml.model.accounts import ALL_PROJECTS, Caller, Role
+from distroml.model.jobs.lineage import Link, not_continued
+from distroml.runtime.storage.blobs.possession import Sender
 from distroml.spec import JobSpec
-from distroml.store_urls import (
+from distroml.spec.store_urls import (
     LOCAL,
     is_on_disk,
     is_within,

@@ -12,13 +12,13 @@ from typing import Any, TypeVar
 from msgspec import Struct
 from msgspec.structs import asdict, replace
 
-from distroml.accounts import ALL_PROJECTS, Caller
-from distroml.commands import AnyCommand, Outcome, Requested, Write
 from distroml.consensus.state import ClusterState
 from distroml.errors import NotFound
 from distroml.http.services import ObservedNode, Services
 from distroml.model import Job
-from distroml.reports import NodeReport
+from distroml.model.accounts import ALL_PROJECTS, Caller
+from distroml.model.commands import AnyCommand, Outcome, Requested, Write
+from distroml.model.reports import NodeReport
 
 _V = TypeVar("_V")
 

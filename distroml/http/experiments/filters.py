@@ -18,7 +18,7 @@ from msgspec import Struct
 from distroml.http.experiments.fields import NUMBERS, TIMES, Field, Kind, Run
 from distroml.http.experiments.params import Value, typed
 from distroml.http.experiments.scanner import Scanner
-from distroml.http.job_pages import STATUSES
+from distroml.http.handling.job_pages import STATUSES
 
 _ORDERS: dict[str, Callable[[Any, Any], bool]] = {
     "<": operator.lt,

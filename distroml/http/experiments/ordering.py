@@ -18,7 +18,7 @@ from distroml.errors import UNDECODABLE, InvalidRequest
 from distroml.http.experiments.fields import Field, Run
 from distroml.http.experiments.params import Value, typed
 from distroml.http.experiments.scanner import Scanner
-from distroml.http.job_pages import decode_cursor, encode_cursor
+from distroml.http.handling.job_pages import decode_cursor, encode_cursor
 from distroml.model import Job
 
 MAX_FIELDS = 8

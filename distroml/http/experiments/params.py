@@ -11,11 +11,11 @@ from typing import Any
 
 from msgspec.structs import asdict
 
-from distroml.datasets import PinnedDataset
-from distroml.launchers import python_command
+from distroml.model.datasets.dataset import PinnedDataset
 from distroml.spec import MODEL_OPTIONS, JobSpec
-from distroml.spec_checks import dataset_options_of
-from distroml.spec_datasets import Mix, dataset_text
+from distroml.spec.checks import dataset_options_of
+from distroml.spec.datasets import Mix, dataset_text
+from distroml.spec.launchers import python_command
 
 Value = bool | int | float | str
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import re
 
+from distroml.common.text.suggestions import meant
 from distroml.errors import InvalidRequest
 from distroml.http.experiments.fields import ATTRIBUTES, Field, Kind
-from distroml.misspelt import meant
 
 _KINDS = {
     **{spelling: kind for kind in Kind for spelling in (kind.value, kind.removesuffix("s"))},

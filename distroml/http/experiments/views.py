@@ -14,8 +14,8 @@ from distroml.http.experiments.params import Value, params_of
 from distroml.http.views.jobs import OUTCOME_MEANING, JobView, Metrics, NotFinite, Timestamp
 from distroml.http.views.summaries import Duration, duration_s
 from distroml.model import Checkpoint, CheckpointStatus, Job, JobStatus
+from distroml.model.trees import Entry
 from distroml.spec import JobSpec
-from distroml.trees import Entry
 
 MAX_ARTIFACTS = 1000
 

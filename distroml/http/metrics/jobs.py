@@ -12,7 +12,7 @@ from distroml.consensus.state import ClusterState
 from distroml.http.services import Services
 from distroml.http.views import jobs as views
 from distroml.model import ASSIGNED, WITHOUT_SLOTS, Job
-from distroml.reports import StepTiming
+from distroml.model.reports import StepTiming
 
 MAX_JOBS = 256
 """Active jobs with series of their own. Projects take turns: each with those that have left the queue, then its oldest."""

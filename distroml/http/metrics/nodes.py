@@ -8,7 +8,7 @@ from prometheus_client.core import GaugeMetricFamily, Metric
 
 from distroml.http.services import Services
 from distroml.model import GONE, NodeStatus
-from distroml.reports import NodeReport
+from distroml.model.reports import NodeReport
 from distroml.security.renewal import TITLES
 
 

@@ -10,7 +10,7 @@ from prometheus_client.core import GaugeMetricFamily, Metric
 
 from distroml.http.views.projects import project_view
 from distroml.model import Job
-from distroml.projects import Project
+from distroml.model.projects import Project
 
 ProjectJobs = Sequence[tuple[Project, Sequence[Job]]]
 """Projects, each with all its jobs."""

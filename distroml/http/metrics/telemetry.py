@@ -14,10 +14,9 @@ from prometheus_client import disable_created_metrics, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from distroml.accounts import ALL_PROJECTS, Caller, Role
-from distroml.consensus import timekeeping
+from distroml.consensus.accounting import timesheets
+from distroml.consensus.accounting.usage import stored_bytes
 from distroml.consensus.state import ClusterState
-from distroml.consensus.usage import stored_bytes
 from distroml.http.metrics.host_failures import set_aside
 from distroml.http.metrics.jobs import job_metrics
 from distroml.http.metrics.nodes import node_metrics
@@ -27,7 +26,8 @@ from distroml.http.metrics.timesheets import node_failures, timesheet_metrics
 from distroml.http.server.throttling import Gate, RateLimit
 from distroml.http.services import Services
 from distroml.model import Job
-from distroml.projects import DEFAULT_PROJECT
+from distroml.model.accounts import ALL_PROJECTS, Caller, Role
+from distroml.spec.names import DEFAULT_PROJECT
 
 
 class Telemetry:
@@ -90,7 +90,7 @@ class _Single(Collector):
 def _has_current_timesheets(services: Services) -> bool:
     """Counters must not fall. A node that replays its log would show too little, and one that is cut off too much."""
     follows = services.caught_up() and services.raft().leader is not None
-    return follows and services.state().level >= timekeeping.LEVEL
+    return follows and services.state().level >= timesheets.LEVEL
 
 
 def _projects_of(state: ClusterState, caller: Caller) -> ProjectJobs:

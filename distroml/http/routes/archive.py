@@ -8,23 +8,23 @@ from aiohttp import web
 from msgspec import Meta, Struct
 from msgspec.structs import asdict
 
-from distroml.accounts import ALL_PROJECTS, Role
-from distroml.commands.cluster import EraseRun
 from distroml.errors import Conflict, InvalidRequest, NotFound, PermissionDenied
-from distroml.http import limits
-from distroml.http.job_pages import NamePattern, ProjectName
-from distroml.http.limits import Query
+from distroml.http.handling.job_pages import NamePattern, ProjectName
+from distroml.http.handling.table import Access, Answer, Call, Route, json_response
+from distroml.http.handling.writes import proposed
 from distroml.http.routes.checkpoints import checkpoints_response
 from distroml.http.routes.job_records import MetricsQuery, MetricsView, metrics_response
+from distroml.http.server import limits
+from distroml.http.server.limits import Query
 from distroml.http.services import Archive, LatestMetrics, ReadSeries, Series
-from distroml.http.table import Access, Answer, Call, Route, json_response
 from distroml.http.views.checkpoints import CheckpointList
 from distroml.http.views.incidents import IncidentList, incident_view
 from distroml.http.views.jobs import JobView, Timestamp, job_view, timestamp_or_none
-from distroml.http.writes import proposed
-from distroml.runtime.archive.found import ArchivedRun, Search
+from distroml.model.accounts import ALL_PROJECTS, Role
+from distroml.model.commands.cluster import EraseRun
 from distroml.runtime.history.newest import Newest
 from distroml.runtime.history.queries import MAX_NAMES
+from distroml.runtime.integrations.postgres.found import ArchivedRun, Search
 
 
 class ArchiveQuery(Query, frozen=True, kw_only=True):

@@ -10,11 +10,11 @@ from aiohttp import web
 from msgspec import Meta, Struct
 from msgspec.structs import asdict
 
-from distroml.accounts import ALL_PROJECTS, Role
 from distroml.consensus.audit import OK, AuditRecord
-from distroml.http.limits import Read
-from distroml.http.table import Access, Answer, Call, Route, json_response
+from distroml.http.handling.table import Access, Answer, Call, Route, json_response
+from distroml.http.server.limits import Read
 from distroml.http.views.jobs import Timestamp, timestamp
+from distroml.model.accounts import ALL_PROJECTS, Role
 
 _Text = Annotated[str, Meta(min_length=1, max_length=200)]
 

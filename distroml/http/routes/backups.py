@@ -8,14 +8,14 @@ from typing import Annotated
 from aiohttp import web
 from msgspec import Meta, Struct
 
-from distroml import levels
-from distroml.commands.backups import BeginBackup, RecordBackup
 from distroml.errors import Conflict, NotBuilt
-from distroml.http.attachments import attachment, send
-from distroml.http.limits import BYTES_TYPE, Query, Read
-from distroml.http.table import Access, Answer, Call, Route
-from distroml.http.writes import body_as, proposed
+from distroml.http.handling.attachments import attachment, send
+from distroml.http.handling.table import Access, Answer, Call, Route
+from distroml.http.handling.writes import body_as, proposed
+from distroml.http.server.limits import BYTES_TYPE, Query, Read
+from distroml.model import levels
 from distroml.model.backups import LastBackup
+from distroml.model.commands.backups import BeginBackup, RecordBackup
 
 
 class BackupQuery(Read, frozen=True, kw_only=True):

@@ -19,8 +19,6 @@ from aiohttp import web
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
-from distroml.accounts import Role
-from distroml.commands import ImportCheckpoints, RemoveCheckpoint, RequestCheckpoint
 from distroml.errors import (
     Conflict,
     CorruptCheckpoint,
@@ -29,21 +27,31 @@ from distroml.errors import (
     StoreError,
     Unavailable,
 )
-from distroml.http import limits
-from distroml.http.attachments import attachment, send
-from distroml.http.limits import Query, Read
-from distroml.http.patience import patient_answer
-from distroml.http.problems import from_outcome
+from distroml.http.handling.attachments import attachment, send
+from distroml.http.handling.slow_responses import patient_answer
+from distroml.http.handling.table import (
+    Access,
+    Answer,
+    Call,
+    Route,
+    job_of,
+    json_response,
+    project_of,
+)
+from distroml.http.handling.writes import body_as, proposed, replayed, write_of
+from distroml.http.server import limits
+from distroml.http.server.limits import Query, Read
+from distroml.http.server.problems import from_outcome
 from distroml.http.services import ReadSeries
-from distroml.http.table import Access, Answer, Call, Route, job_of, json_response, project_of
 from distroml.http.views import checkpoints as views
 from distroml.http.views import jobs as job_views
-from distroml.http.writes import body_as, proposed, replayed, write_of
 from distroml.model import Checkpoint, Job
-from distroml.runtime.checkpoint.examination import Found
+from distroml.model.accounts import Role
+from distroml.model.commands import ImportCheckpoints, RemoveCheckpoint, RequestCheckpoint
+from distroml.runtime.checkpoint.inspection import Found
 from distroml.runtime.checkpoint.ownership import destination, owners_of
 from distroml.spec import Checkpointing, JobSpec, Name
-from distroml.store_urls import parse_store
+from distroml.spec.store_urls import parse_store
 
 IMPORT_BATCH_BYTES = 16 * 1024
 """Limit on the encoded checkpoints in one log entry."""

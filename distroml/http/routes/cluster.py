@@ -11,8 +11,6 @@ import msgspec
 from aiohttp import web
 from msgspec import Meta, Struct
 
-from distroml import levels
-from distroml.commands.cluster import SetNodeStatus, TransferLeadership
 from distroml.errors import (
     UNDECODABLE,
     Conflict,
@@ -20,14 +18,15 @@ from distroml.errors import (
     InvalidRequest,
     NotFound,
 )
-from distroml.http import limits
 from distroml.http.deadlines import MAX_DEADLINE_S, deadline_of
-from distroml.http.limits import Query, Read
-from distroml.http.table import Access, Answer, Call, Route, json_response
+from distroml.http.handling.table import Access, Answer, Call, Route, json_response
+from distroml.http.server import limits
+from distroml.http.server.limits import Query, Read
 from distroml.http.views import cluster as views
-from distroml.model import GONE, NodeStatus
-from distroml.model.inventory import Inventory
-from distroml.runtime.coordinator.demand import demand_of, pool_demand_of
+from distroml.model import GONE, NodeStatus, levels
+from distroml.model.commands.cluster import SetNodeStatus, TransferLeadership
+from distroml.model.nodes.inventory import Inventory
+from distroml.runtime.coordinator.scheduling.demand import demand_of, pool_demand_of
 
 TRANSFER_TIMEOUT_S = 5.0
 """Time within which another leader must be seen; shorter than clients wait for an answer."""

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from aiohttp import web
 
-from distroml import levels, trees
-from distroml.commands import SubmitJob
 from distroml.errors import CodeMissing, InvalidRequest, InvalidTree, NotBuilt, StoreError
-from distroml.http import limits
 from distroml.http.auth.references import sender_of
-from distroml.http.limits import Query
-from distroml.http.patience import patient_answer
-from distroml.http.table import Access, Answer, Call, Route
-from distroml.runtime.blobs.uploads import Upload
+from distroml.http.handling.slow_responses import patient_answer
+from distroml.http.handling.table import Access, Answer, Call, Route
+from distroml.http.server import limits
+from distroml.http.server.limits import Query
+from distroml.model import levels, trees
+from distroml.model.commands import SubmitJob
+from distroml.runtime.storage.blobs.uploads import Upload
 from distroml.spec import JobSpec
 
 

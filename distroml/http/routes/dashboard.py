@@ -11,8 +11,8 @@ from aiohttp import web
 from msgspec import Struct
 
 from distroml.errors import NotFound
-from distroml.http.limits import Query
-from distroml.http.table import Access, Answer, Call, Route
+from distroml.http.handling.table import Access, Answer, Call, Route
+from distroml.http.server.limits import Query
 
 PAGE = "index.html"
 POLICY = (

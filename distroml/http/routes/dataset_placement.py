@@ -9,16 +9,16 @@ from typing import TYPE_CHECKING, Annotated, Final
 from aiohttp import web
 from msgspec import Meta
 
-from distroml.accounts import Role
-from distroml.datasets import PinnedDataset
 from distroml.errors import Conflict, NotFound
+from distroml.http.handling.table import Access, Answer, Call, Route, json_response, project_of
 from distroml.http.routes.datasets import DATASET_PARAMETERS, READ_ERRORS, DatasetQuery, version_of
-from distroml.http.table import Access, Answer, Call, Route, json_response, project_of
 from distroml.http.views import dataset_placement as views
 from distroml.model import Generation, Job
+from distroml.model.accounts import Role
+from distroml.model.datasets.dataset import PinnedDataset
 
 if TYPE_CHECKING:
-    from distroml.runtime.datasets.holdings import Holding
+    from distroml.runtime.datasets.registry.holdings import Holding
 
 MAX_FILES_PER_PAGE: Final = 1000
 
@@ -41,7 +41,7 @@ async def get_placement(call: Call, query: PlacementQuery) -> web.StreamResponse
     version = await version_of(call) if pinned is None else pinned.dataset
     index = await call.services.datasets.index(version)
     # A node without slots may lack numpy, and has to start all the same.
-    from distroml.runtime.datasets.holdings import placed, read_by
+    from distroml.runtime.datasets.registry.holdings import placed, read_by
 
     nodes = _nodes_of_shards(job, generation) if job and generation else ()
     if pinned is None:

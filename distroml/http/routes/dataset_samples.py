@@ -14,8 +14,8 @@ from distroml.errors import (
     InvalidRequest,
     TooManyRequests,
 )
+from distroml.http.handling.table import Access, Answer, Call, Route, json_response
 from distroml.http.routes.datasets import DATASET_PARAMETERS, READ_ERRORS, DatasetQuery, version_of
-from distroml.http.table import Access, Answer, Call, Route, json_response
 from distroml.runtime.datasets.previews.documents import MAX_SAMPLES, Preview, Wanted, Which
 
 _LARGEST = 2**63 - 1

@@ -10,12 +10,6 @@ from aiohttp import web
 from msgspec import UNSET, Meta, Raw, Struct, field, json
 from msgspec.structs import replace
 
-from distroml import levels
-from distroml.accounts import Role
-from distroml.commands import Outcome
-from distroml.commands.datasets import StartDatasetTask
-from distroml.dataset_tasks import Order, Preparation, preparing, spec_of, verification
-from distroml.datasets import Parsing, name_problem, versions_of
 from distroml.errors import (
     CodeMissing,
     DataAway,
@@ -28,21 +22,26 @@ from distroml.errors import (
     StoreError,
 )
 from distroml.http.auth.references import check_place, sender_of
-from distroml.http.limits import Query, Read
+from distroml.http.handling.table import Access, Answer, Call, Route, json_response
+from distroml.http.handling.writes import body_as, proposed, replayed, write_fields
 from distroml.http.routes.datasets import (
     DATASET_PARAMETERS,
     WriteQuery,
     named_version,
     project_to_write,
 )
+from distroml.http.server.limits import Query, Read
 from distroml.http.server.observing import REQUEST_SPAN
-from distroml.http.table import Access, Answer, Call, Route, json_response
 from distroml.http.views.datasets import TaskView, task_view
-from distroml.http.writes import body_as, proposed, replayed, write_fields
-from distroml.model import NodeStatus
+from distroml.model import NodeStatus, levels
+from distroml.model.accounts import Role
+from distroml.model.commands import Outcome
+from distroml.model.commands.datasets import StartDatasetTask
+from distroml.model.datasets.dataset import Parsing, name_problem, versions_of
+from distroml.model.datasets.task_jobs import Order, Preparation, preparing, spec_of, verification
 from distroml.runtime.datasets.stores.opening import at_commit
 from distroml.spec import MAX_WORKERS
-from distroml.store_urls import HUB, data_url, parse_data_url
+from distroml.spec.store_urls import HUB, data_url, parse_data_url
 
 _Name = Annotated[
     str, Meta(max_length=255, description="of the dataset; the cluster numbers its versions")

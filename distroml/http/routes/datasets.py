@@ -9,15 +9,16 @@ from typing import Annotated, Final
 from aiohttp import web
 from msgspec import Meta
 
-from distroml.accounts import Role
-from distroml.commands.datasets import RemoveDataset
-from distroml.datasets import MAX_REFERENCE_CHARACTERS, DatasetVersion, resolve
 from distroml.errors import FilesAway, FilesLost, NotBuilt, NotFound, Unavailable
-from distroml.http import limits
-from distroml.http.limits import Query, Read
-from distroml.http.table import Access, Answer, Call, Route, json_response, project_of
+from distroml.http.handling.table import Access, Answer, Call, Route, json_response, project_of
+from distroml.http.handling.writes import proposed, replayed, write_fields
+from distroml.http.server import limits
+from distroml.http.server.limits import Query, Read
 from distroml.http.views import datasets as views
-from distroml.http.writes import proposed, replayed, write_fields
+from distroml.model.accounts import Role
+from distroml.model.commands.datasets import RemoveDataset
+from distroml.model.datasets.dataset import DatasetVersion, resolve
+from distroml.spec.names import MAX_REFERENCE_CHARACTERS
 
 CATCH_UP_S: Final = 1.0
 """How long a read waits to learn whether a name that this node does not know was registered a moment ago."""

@@ -11,6 +11,7 @@ from aiohttp import web
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
+from distroml.common.text.suggestions import meant
 from distroml.errors import FilesAway, FilesLost, InvalidRequest, NotFound, StoreError, Unavailable
 from distroml.http.experiments import comparison
 from distroml.http.experiments.comparison import Comparison, Direction
@@ -18,14 +19,13 @@ from distroml.http.experiments.fields import Kind, Run, needs_history
 from distroml.http.experiments.filters import parse_filter
 from distroml.http.experiments.ordering import Page, parse_sort
 from distroml.http.experiments.views import RunDetail, RunList, RunView, run_detail, run_view
-from distroml.http.job_pages import JobsQuery, in_turns, selected, with_views
-from distroml.http.limits import Read
+from distroml.http.handling.job_pages import JobsQuery, in_turns, selected, with_views
+from distroml.http.handling.table import Access, Answer, Call, Route, json_response, newest_of
+from distroml.http.handling.writes import body_as
 from distroml.http.server.admission import UNKNOWN_JOB_WAIT_S
-from distroml.http.table import Access, Answer, Call, Route, json_response, newest_of
+from distroml.http.server.limits import Read
 from distroml.http.views.files import without_set_aside
 from distroml.http.views.jobs import not_finite, with_result
-from distroml.http.writes import body_as
-from distroml.misspelt import meant
 from distroml.model import Job
 
 MAX_RUNS = 32

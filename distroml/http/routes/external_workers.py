@@ -15,12 +15,12 @@ from typing import Any, TypeVar
 import msgspec
 from aiohttp import web
 
-from distroml.accounts import Role
-from distroml.commands import worker_groups as c
 from distroml.consensus.handlers import group_rounds
 from distroml.consensus.handlers.change import Refused
 from distroml.consensus.handlers.worker_groups import find_group
 from distroml.errors import QuotaExceeded, TooManyRequests, Unavailable, WorkerFenced, WorkerLost
+from distroml.http.handling.table import Access, Answer, Call, Route, json_response, project_of
+from distroml.http.handling.writes import body_as, proposed
 from distroml.http.routes.worker_groups import (
     GROUP_PATH,
     PARAMETERS,
@@ -30,11 +30,11 @@ from distroml.http.routes.worker_groups import (
     refusals_as_errors,
 )
 from distroml.http.server.throttling import Share
-from distroml.http.table import Access, Answer, Call, Route, json_response, project_of
 from distroml.http.views import worker_groups as views
-from distroml.http.writes import body_as, proposed
-from distroml.runtime.worker_groups.expiry import Heartbeat
-from distroml.worker_groups import ExternalWorker, RankFile, WorkerGroup
+from distroml.model.accounts import Role
+from distroml.model.commands import worker_groups as c
+from distroml.model.worker_groups import ExternalWorker, RankFile, WorkerGroup
+from distroml.runtime.coordinator.worker_groups.expiry import Heartbeat
 
 CONFIRM_TIMEOUT_S = 2.0
 """A node that is cut off from the leader sends workers elsewhere after this."""

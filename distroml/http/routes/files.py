@@ -10,11 +10,11 @@ from aiohttp import web
 from msgspec import Meta
 
 from distroml.errors import FilesAway, FilesLost, InvalidRequest, StoreError
-from distroml.http.attachments import attachment, send
-from distroml.http.limits import BYTES_TYPE, Read
-from distroml.http.table import Access, Answer, Call, Route, job_of, json_response
+from distroml.http.handling.attachments import attachment, send
+from distroml.http.handling.table import Access, Answer, Call, Route, job_of, json_response
+from distroml.http.server.limits import BYTES_TYPE, Read
 from distroml.http.views import files as file_views
-from distroml.trees import MAX_PATH_BYTES
+from distroml.model.trees import MAX_PATH_BYTES
 
 
 class FilesQuery(Read, frozen=True, kw_only=True):

@@ -9,9 +9,6 @@ from aiohttp import web
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
-from distroml.accounts import ALL_PROJECTS, Role
-from distroml.commands import Outcome
-from distroml.commands.housekeeping import PURGE_BATCH, LabelJob, PurgeJobs
 from distroml.consensus.handlers.change import needed_jobs
 from distroml.consensus.state import MAX_JOBS
 from distroml.errors import (
@@ -23,15 +20,32 @@ from distroml.errors import (
     TooManyRequests,
     Unavailable,
 )
-from distroml.http.job_pages import NamePattern, ProjectName, TagFilters, in_turns, statuses
-from distroml.http.limits import Query
+from distroml.http.handling.job_pages import (
+    NamePattern,
+    ProjectName,
+    TagFilters,
+    in_turns,
+    statuses,
+)
+from distroml.http.handling.table import (
+    Access,
+    Answer,
+    Call,
+    Route,
+    job_of,
+    json_response,
+    project_of,
+)
+from distroml.http.handling.writes import body_as, proposed, replayed, write_fields
 from distroml.http.routes.jobs import job_response
-from distroml.http.table import Access, Answer, Call, Route, job_of, json_response, project_of
+from distroml.http.server.limits import Query
 from distroml.http.views.jobs import JobView
-from distroml.http.writes import body_as, proposed, replayed, write_fields
-from distroml.labels import MAX_TAGS, Group, LabelChange, Notes, plain_tags, split_tag
 from distroml.model import STOPPED, TERMINAL
-from distroml.selection import Selection
+from distroml.model.accounts import ALL_PROJECTS, Role
+from distroml.model.commands import Outcome
+from distroml.model.commands.housekeeping import PURGE_BATCH, LabelJob, PurgeJobs
+from distroml.model.jobs.selection import Selection
+from distroml.spec.labels import MAX_TAGS, Group, LabelChange, Notes, plain_tags, split_tag
 
 MAX_BATCHES = MAX_JOBS // PURGE_BATCH + 1
 _OUTCOMES = (*sorted(status.value for status in TERMINAL), STOPPED)

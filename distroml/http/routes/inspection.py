@@ -14,15 +14,15 @@ import msgspec
 from aiohttp import web
 from msgspec import Meta, Struct
 
-from distroml.commands.inspection import ExecInJob
 from distroml.consensus.handlers.inspection import without_ranks
 from distroml.errors import Conflict, InvalidRequest, NotBuilt, NotFound
-from distroml.http import limits
-from distroml.http.limits import Query, Read
-from distroml.http.table import Access, Answer, Call, Route, job_of, json_response
+from distroml.http.handling.table import Access, Answer, Call, Route, job_of, json_response
+from distroml.http.handling.writes import body_as, proposed
+from distroml.http.server import limits
+from distroml.http.server.limits import Query, Read
 from distroml.http.views.jobs import Timestamp, timestamp
-from distroml.http.writes import body_as, proposed
-from distroml.model.stacks import Stack, Unanswered
+from distroml.model.commands.inspection import ExecInJob
+from distroml.model.jobs.stacks import Stack, Unanswered
 from distroml.runtime.inspection import wire
 
 MAX_WORDS = 4096

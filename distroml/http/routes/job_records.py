@@ -9,10 +9,10 @@ from aiohttp import web
 from msgspec import Meta, Struct
 
 from distroml.errors import InvalidRequest
-from distroml.http.limits import Read
+from distroml.http.handling.table import Access, Answer, Call, Route, job_of, json_response
+from distroml.http.server.limits import Read
 from distroml.http.services import LatestMetrics, ReadSeries
 from distroml.http.streams.sending import LogStreamQuery, StreamQuery, events, log_stream, stream
-from distroml.http.table import Access, Answer, Call, Route, job_of, json_response
 from distroml.http.views import jobs as views
 from distroml.http.views.incidents import IncidentList, incident_view
 from distroml.http.views.series import SeriesView, series_view

@@ -15,12 +15,7 @@ from aiohttp import web
 from msgspec import Meta
 from msgspec.structs import replace
 
-from distroml import levels
-from distroml.accounts import Role
-from distroml.commands import CancelJob, Outcome, RemoveJob, StopJob, StopRecovering, SubmitJob
-from distroml.commands.datasets import StartDatasetTask
 from distroml.consensus.state import ClusterState
-from distroml.datasets import Pin
 from distroml.errors import (
     CodeMissing,
     Conflict,
@@ -32,15 +27,9 @@ from distroml.errors import (
     QuotaExceeded,
     StoreError,
 )
-from distroml.http import limits
 from distroml.http.auth.references import check_store, sender_of, with_origin, with_predecessors
-from distroml.http.job_pages import ListQuery, page_of
-from distroml.http.limits import Query, Read
-from distroml.http.pinning import check_caches, pins_for
-from distroml.http.routes.webhooks import check_receiver
-from distroml.http.server.connections import JsonResponse
-from distroml.http.server.observing import REQUEST_SPAN
-from distroml.http.table import (
+from distroml.http.handling.job_pages import ListQuery, page_of
+from distroml.http.handling.table import (
     Access,
     Answer,
     Call,
@@ -49,16 +38,33 @@ from distroml.http.table import (
     newest_of,
     project_of,
 )
+from distroml.http.handling.writes import accepted, proposed, replayed, request_digest, write_of
+from distroml.http.routes.pinning import check_caches, pins_for
+from distroml.http.routes.webhooks import check_receiver
+from distroml.http.server import limits
+from distroml.http.server.connections import JsonResponse
+from distroml.http.server.limits import Query, Read
+from distroml.http.server.observing import REQUEST_SPAN
 from distroml.http.views import jobs as views
-from distroml.http.writes import accepted, proposed, replayed, request_digest, write_of
-from distroml.model import STOPPED, Job, JobStatus
-from distroml.projects import DEFAULT_PROJECT
-from distroml.runtime.tracking.permissions import check_target
+from distroml.model import STOPPED, Job, JobStatus, levels
+from distroml.model.accounts import Role
+from distroml.model.commands import (
+    CancelJob,
+    Outcome,
+    RemoveJob,
+    StopJob,
+    StopRecovering,
+    SubmitJob,
+)
+from distroml.model.commands.datasets import StartDatasetTask
+from distroml.model.datasets.dataset import Pin
+from distroml.runtime.integrations.trackers.permissions import check_target
 from distroml.spec import JobSpec, Resources, parse_spec, without_implied_one_node
-from distroml.spec_datasets import is_built_in
-from distroml.spec_errors import plain_document
-from distroml.spec_scripts import MAY_SPREAD
-from distroml.tracking import targets_of
+from distroml.spec.datasets import is_built_in
+from distroml.spec.messages import plain_document
+from distroml.spec.names import DEFAULT_PROJECT
+from distroml.spec.scripts import MAY_SPREAD
+from distroml.spec.tracking import targets_of
 
 JOBS_PER_TURN = 100
 """Job bodies made before the event loop gets its turn again."""

@@ -8,17 +8,17 @@ from typing import Annotated
 from aiohttp import web
 from msgspec import Meta, Struct
 
-from distroml.accounts import Role
-from distroml.commands.housekeeping import PURGE_BATCH, DeleteLeftovers
 from distroml.consensus.handlers.leftovers import MAX_LEFTOVERS, is_going
-from distroml.consensus.keeping import begun_with_jobs
+from distroml.consensus.protected_checkpoints import begun_with_jobs
 from distroml.errors import InvalidRequest, NotFound, PermissionDenied
-from distroml.http.job_pages import ProjectName
-from distroml.http.limits import Query, Read
-from distroml.http.table import Access, Answer, Call, Route, json_response, project_of
+from distroml.http.handling.job_pages import ProjectName
+from distroml.http.handling.table import Access, Answer, Call, Route, json_response, project_of
+from distroml.http.handling.writes import body_as, proposed
+from distroml.http.server.limits import Query, Read
 from distroml.http.views.jobs import Timestamp, timestamp
-from distroml.http.writes import body_as, proposed
-from distroml.model.leftovers import Leftover
+from distroml.model.accounts import Role
+from distroml.model.commands.housekeeping import PURGE_BATCH, DeleteLeftovers
+from distroml.model.jobs.leftovers import Leftover
 
 
 class LeftoverQuery(Read, frozen=True, kw_only=True):

@@ -10,12 +10,12 @@ from msgspec import Meta
 from msgspec.structs import replace
 
 from distroml.errors import InvalidRequest, InvalidSpec
-from distroml.http import limits
-from distroml.http.limits import Query
+from distroml.http.handling.table import Call, Route
 from distroml.http.routes import housekeeping, job_records, jobs, summaries
-from distroml.http.table import Call, Route
+from distroml.http.server import limits
+from distroml.http.server.limits import Query
 from distroml.spec import MAX_WORKERS, JobSpec
-from distroml.spec_errors import plain_document
+from distroml.spec.messages import plain_document
 
 WorldSize = Annotated[int, Meta(ge=1, le=MAX_WORKERS, description="the same as resources.workers")]
 

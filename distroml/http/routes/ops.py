@@ -8,10 +8,10 @@ from aiohttp import web
 from msgspec import Meta
 
 from distroml.errors import NotFound, Unavailable
-from distroml.http import problems
-from distroml.http.limits import Query
+from distroml.http.handling.table import Access, Answer, Call, Route, json_response
+from distroml.http.server import problems
+from distroml.http.server.limits import Query
 from distroml.http.services import Services
-from distroml.http.table import Access, Answer, Call, Route, json_response
 from distroml.http.views.cluster import HealthView, ReadyView
 from distroml.http.views.diagnosis import Diagnosis, diagnosis
 

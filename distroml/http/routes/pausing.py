@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from aiohttp import web
 
-from distroml.commands.pausing import PauseJob, ResumeJob
 from distroml.errors import NotBuilt
-from distroml.http import limits
-from distroml.http.limits import Query
+from distroml.http.handling.table import Access, Answer, Call, Route, job_of
+from distroml.http.handling.writes import proposed, write_fields
 from distroml.http.routes.jobs import job_response
-from distroml.http.table import Access, Answer, Call, Route, job_of
+from distroml.http.server import limits
+from distroml.http.server.limits import Query
 from distroml.http.views import jobs as views
-from distroml.http.writes import proposed, write_fields
+from distroml.model.commands.pausing import PauseJob, ResumeJob
 
 
 async def pause(call: Call, query: Query) -> web.StreamResponse:

@@ -8,20 +8,21 @@ from collections.abc import Iterable
 
 from aiohttp import web
 
-from distroml.accounts import Role
-from distroml.commands import Outcome
-from distroml.commands.projects import ChangeProject, CreateProject, RemoveProject
+from distroml.consensus.accounting.usage import stored_bytes
 from distroml.consensus.state import ClusterState
-from distroml.consensus.usage import stored_bytes
 from distroml.errors import InvalidSpec, NotBuilt, NotFound
-from distroml.http import limits
-from distroml.http.limits import Query, Read
-from distroml.http.table import Access, Answer, Call, Route, json_response, project_of
+from distroml.http.handling.table import Access, Answer, Call, Route, json_response, project_of
+from distroml.http.handling.writes import body_as, proposed, replayed, write_fields
+from distroml.http.server import limits
+from distroml.http.server.limits import Query, Read
 from distroml.http.views.projects import ProjectList, ProjectView, project_view
-from distroml.http.writes import body_as, proposed, replayed, write_fields
 from distroml.model import Job
-from distroml.projects import DEFAULT_PROJECT, NewProject, Project, ProjectPatch, patched
-from distroml.store_urls import parse_project_store
+from distroml.model.accounts import Role
+from distroml.model.commands import Outcome
+from distroml.model.commands.projects import ChangeProject, CreateProject, RemoveProject
+from distroml.model.projects import NewProject, Project, ProjectPatch, patched
+from distroml.spec.names import DEFAULT_PROJECT
+from distroml.spec.store_urls import parse_project_store
 
 
 async def list_projects(call: Call, query: Read) -> web.StreamResponse:

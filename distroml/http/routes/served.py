@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from distroml.http.handling.table import Route
 from distroml.http.routes import (
     archive,
     audit,
@@ -35,7 +36,6 @@ from distroml.http.routes import (
     webhooks,
     worker_groups,
 )
-from distroml.http.table import Route
 
 ROUTES: tuple[Route, ...] = (
     *jobs.ROUTES,

@@ -13,17 +13,17 @@ import secrets
 from aiohttp import web
 from msgspec.structs import replace
 
-from distroml import tokens
-from distroml.accounts import NOBODY, Caller
-from distroml.commands.accounts import CloseSession, OpenSession
 from distroml.consensus.handlers.accounts import ACCOUNTS_OFF
 from distroml.errors import Conflict, PermissionDenied, TooManyRequests, Unauthorized, Unavailable
-from distroml.http import limits
-from distroml.http.limits import Query, Read
+from distroml.http.handling.table import Access, Answer, Call, Route, json_response
+from distroml.http.handling.writes import proposed
+from distroml.http.server import limits
 from distroml.http.server.addresses import network_of
-from distroml.http.table import Access, Answer, Call, Route, json_response
+from distroml.http.server.limits import Query, Read
 from distroml.http.views.accounts import CallerView, SessionView, caller_view
-from distroml.http.writes import proposed
+from distroml.model.accounts import NOBODY, Caller
+from distroml.model.commands.accounts import CloseSession, OpenSession
+from distroml.security import tokens
 
 SESSION_S = 12 * 3600
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from aiohttp import web
 from msgspec import Struct
 
-from distroml.http.limits import Read
-from distroml.http.table import Access, Answer, Call, Route, json_response
+from distroml.http.handling.table import Access, Answer, Call, Route, json_response
+from distroml.http.server.limits import Read
 
 
 class OidcView(Struct, frozen=True, kw_only=True):

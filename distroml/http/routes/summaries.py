@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from aiohttp import web
 
-from distroml.http.job_pages import ListQuery, page_of, with_views
-from distroml.http.limits import Read
-from distroml.http.table import Access, Answer, Call, Route, job_of, json_response
+from distroml.http.handling.job_pages import ListQuery, page_of, with_views
+from distroml.http.handling.table import Access, Answer, Call, Route, job_of, json_response
+from distroml.http.server.limits import Read
 from distroml.http.views.summaries import JobSummary, JobSummaryList, summary_of
 
 

@@ -9,19 +9,19 @@ from typing import Annotated
 from aiohttp import web
 from msgspec import Meta
 
-from distroml import tokens
-from distroml.accounts import ALL_PROJECTS, Role, TokenStatus
-from distroml.commands.accounts import CreateToken, RevokeToken
 from distroml.consensus.handlers.accounts import ACCOUNTS_OFF
 from distroml.errors import Conflict, NotFound, PermissionDenied
-from distroml.http import limits
-from distroml.http.limits import Query, Read
+from distroml.http.handling.table import Access, Answer, Call, Route, json_response, project_of
+from distroml.http.handling.writes import body_as, proposed, replayed, write_fields
+from distroml.http.server import limits
+from distroml.http.server.limits import Query, Read
 from distroml.http.services import Services
-from distroml.http.table import Access, Answer, Call, Route, json_response, project_of
 from distroml.http.views import accounts as views
 from distroml.http.views.jobs import timestamp
-from distroml.http.writes import body_as, proposed, replayed, write_fields
 from distroml.model import GONE, NodeStatus
+from distroml.model.accounts import ALL_PROJECTS, Role, TokenStatus
+from distroml.model.commands.accounts import CreateToken, RevokeToken
+from distroml.security import tokens
 
 CONFIRM_WAIT_S = 3.0
 """How long a revocation waits for the other nodes to report that they have applied it."""

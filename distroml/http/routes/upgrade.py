@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from aiohttp import web
 
-from distroml.commands import RaiseLevel
 from distroml.errors import Conflict
-from distroml.http import limits
-from distroml.http.limits import Query, Read
-from distroml.http.table import Access, Answer, Call, Route, json_response
+from distroml.http.handling.table import Access, Answer, Call, Route, json_response
+from distroml.http.handling.writes import proposed
+from distroml.http.server import limits
+from distroml.http.server.limits import Query, Read
 from distroml.http.views.upgrade import ClusterView, cluster_view
-from distroml.http.writes import proposed
+from distroml.model.commands import RaiseLevel
 
 
 def _view(call: Call) -> ClusterView:

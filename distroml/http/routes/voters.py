@@ -7,15 +7,14 @@ from typing import Annotated
 from aiohttp import web
 from msgspec import Meta, Struct
 
-from distroml import levels
-from distroml.commands.voters import AddVoter, RemoveVoter
 from distroml.errors import Conflict, NotBuilt, NotFound
-from distroml.http import limits
-from distroml.http.limits import Query, Read
+from distroml.http.handling.table import Access, Answer, Call, Route, json_response
+from distroml.http.handling.writes import proposed
+from distroml.http.server import limits
+from distroml.http.server.limits import Query, Read
 from distroml.http.services import Services
-from distroml.http.table import Access, Answer, Call, Route, json_response
-from distroml.http.writes import proposed
-from distroml.model import GONE
+from distroml.model import GONE, levels
+from distroml.model.commands.voters import AddVoter, RemoveVoter
 
 CHANGE_TIMEOUT_S = 5.0
 """Includes the time that a learner gets to catch up, and a leader to hand over."""

@@ -8,18 +8,19 @@ from typing import Annotated
 from aiohttp import web
 from msgspec import Meta, Struct
 
-from distroml.accounts import Role
-from distroml.commands import webhooks as c
 from distroml.errors import InvalidSpec, NotFound
-from distroml.http import limits
-from distroml.http.limits import Query, Read
-from distroml.http.table import Access, Answer, Call, Route, json_response, project_of
+from distroml.http.handling.table import Access, Answer, Call, Route, json_response, project_of
+from distroml.http.handling.writes import body_as, proposed, replayed, write_fields
+from distroml.http.server import limits
+from distroml.http.server.limits import Query, Read
 from distroml.http.views import webhooks as views
-from distroml.http.writes import body_as, proposed, replayed, write_fields
-from distroml.runtime.notifications.destinations import checked_url, parse_rule
-from distroml.runtime.notifications.message import new_secret
+from distroml.model.accounts import Role
+from distroml.model.commands import webhooks as c
+from distroml.model.webhooks import Occasion, Outbox, Webhook, ping_id_at, webhook_id_at
+from distroml.runtime.integrations.webhooks.destinations import checked_url, parse_rule
+from distroml.runtime.integrations.webhooks.message import new_secret
 from distroml.spec import Name
-from distroml.webhooks import Occasion, Outbox, Webhook, WebhookUrl, ping_id_at, webhook_id_at
+from distroml.spec.names import WebhookUrl
 
 _Destinations = Annotated[tuple[Annotated[str, Meta(max_length=260)], ...], Meta(max_length=50)]
 

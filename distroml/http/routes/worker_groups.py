@@ -10,19 +10,19 @@ from typing import Annotated
 from aiohttp import web
 from msgspec import Meta
 
-from distroml.accounts import Role
-from distroml.commands.worker_groups import RemoveWorkerGroup
 from distroml.consensus.handlers.change import Refused
 from distroml.consensus.handlers.worker_groups import find_group
 from distroml.errors import InvalidRequest, NotFound
-from distroml.http import limits
-from distroml.http.limits import Query, Read
-from distroml.http.problems import from_outcome
-from distroml.http.table import Access, Answer, Call, Route, json_response, project_of
+from distroml.http.handling.table import Access, Answer, Call, Route, json_response, project_of
+from distroml.http.handling.writes import proposed, replayed, write_fields
+from distroml.http.server import limits
+from distroml.http.server.limits import Query, Read
+from distroml.http.server.problems import from_outcome
 from distroml.http.views import worker_groups as views
-from distroml.http.writes import proposed, replayed, write_fields
-from distroml.runtime.data.shards import Count, Natural, Sharding
-from distroml.worker_groups import NAME_PATTERN, NAME_RULE
+from distroml.model.accounts import Role
+from distroml.model.commands.worker_groups import RemoveWorkerGroup
+from distroml.model.worker_groups import NAME_PATTERN, NAME_RULE
+from distroml.runtime.datasets.order.shards import Count, Natural, Sharding
 
 TAG = "external workers"
 GROUP_PATH = "/api/worker-groups/{group}"

@@ -10,22 +10,22 @@ from collections.abc import Mapping
 
 from aiohttp import hdrs, web
 
-from distroml.accounts import ALL_PROJECTS, NOBODY, Caller, Role
 from distroml.errors import Unavailable
-from distroml.http import limits
 from distroml.http.auth.access import authorize, finds_all
 from distroml.http.auth.lease import LEASE_S
 from distroml.http.auth.origin import check_origin
 from distroml.http.auth.scope import ScopedServices
-from distroml.http.job_bodies import JobBodies
-from distroml.http.limits import Query, Read
+from distroml.http.handling.job_bodies import JobBodies
+from distroml.http.handling.table import Access, Call, Route, Shared
 from distroml.http.metrics.telemetry import Telemetry
+from distroml.http.server import limits
 from distroml.http.server.addresses import client_address, network_of
 from distroml.http.server.closing import LastingRequests
 from distroml.http.server.connections import Request
+from distroml.http.server.limits import Query, Read
 from distroml.http.server.throttling import Gate, RateLimit
 from distroml.http.services import Services
-from distroml.http.table import Access, Call, Route, Shared
+from distroml.model.accounts import ALL_PROJECTS, NOBODY, Caller, Role
 
 UNKNOWN_JOB_WAIT_S = 2.0
 """How long a read waits to learn whether there is a job that is not known here."""

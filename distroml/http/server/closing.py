@@ -7,8 +7,8 @@ from collections.abc import Awaitable, Callable
 
 from aiohttp import web
 
-from distroml.accounts import Caller
 from distroml.errors import DistroMLError
+from distroml.model.accounts import Caller
 
 
 class Closing(asyncio.Event):

@@ -16,8 +16,8 @@ from aiohttp.http import SERVER_SOFTWARE, HttpVersion11
 from aiohttp.web_protocol import RequestHandler
 
 from distroml.errors import InvalidRequest
-from distroml.http import limits, problems
 from distroml.http.auth.authenticator import LastToken
+from distroml.http.server import limits, problems
 from distroml.http.server.crowd import refusal
 from distroml.http.services import Services
 

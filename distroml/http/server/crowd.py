@@ -8,8 +8,8 @@ import msgspec
 from msgspec.structs import replace
 
 from distroml.errors import DistroMLError, Unavailable
-from distroml.http.limits import HttpSettings
-from distroml.http.problems import PROBLEM_TYPE, RETRY_AFTER_S, Problem, new_request_id
+from distroml.http.server.limits import HttpSettings
+from distroml.http.server.problems import PROBLEM_TYPE, RETRY_AFTER_S, Problem, new_request_id
 
 
 def fitting(settings: HttpSettings, open_files: int) -> HttpSettings:

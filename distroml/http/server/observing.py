@@ -8,15 +8,15 @@ from typing import Final, Protocol
 
 from aiohttp import hdrs, web
 
-from distroml import tokens
-from distroml.http.problems import request_id_of
+from distroml.common.text.printable import printable
+from distroml.http.handling.table import Route
 from distroml.http.server.addresses import client_address
 from distroml.http.server.connections import Request
+from distroml.http.server.problems import request_id_of
 from distroml.http.server.router import METHODS, Router
 from distroml.http.services import Services
-from distroml.http.table import Route
-from distroml.model.traces import SpanContext
-from distroml.printable import printable
+from distroml.model.jobs.traces import SpanContext
+from distroml.security import tokens
 
 MAX_ATTRIBUTE_CHARACTERS: Final = 256
 REQUEST_SPAN: Final = web.RequestKey("request_span", str)

@@ -14,8 +14,8 @@ from collections.abc import Callable
 from typing import Final
 
 from distroml.errors import InvalidRequest
-from distroml.http.limits import HttpSettings
 from distroml.http.server.crowd import raw_response
+from distroml.http.server.limits import HttpSettings
 from distroml.security.renewal import RELOAD_INTERVAL_S, keep_current
 from distroml.security.server_certificate import ServerCertificate
 

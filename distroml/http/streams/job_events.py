@@ -13,9 +13,9 @@ from contextlib import AbstractContextManager
 
 from msgspec import Struct
 
-from distroml.commands import Entry, Outcome
 from distroml.http.streams.wakes import Wakes
 from distroml.model import Event
+from distroml.model.commands import Entry, Outcome
 
 
 class Position(Struct, frozen=True, order=True, array_like=True):

@@ -17,9 +17,9 @@ from aiohttp import WSCloseCode, WSMsgType, web
 from msgspec import Meta
 
 from distroml.errors import InvalidRequest, Unavailable
-from distroml.http.limits import Read
+from distroml.http.handling.table import Call, job_of
+from distroml.http.server.limits import Read
 from distroml.http.streams.messages import HEARTBEAT, Message, MessageType, Reader, Wanted
-from distroml.http.table import Call, job_of
 
 MAX_CLIENT_MESSAGE_BYTES = 4096
 MAX_CLIENT_MESSAGES = 1000

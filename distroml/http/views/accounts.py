@@ -6,8 +6,8 @@ from typing import Annotated, Any
 
 from msgspec import Meta, Struct
 
-from distroml.accounts import Caller, Role, Token, TokenStatus
 from distroml.http.views.jobs import Timestamp, timestamp, timestamp_or_none
+from distroml.model.accounts import Caller, Role, Token, TokenStatus
 from distroml.spec import Name
 
 MAX_ROLES = 64

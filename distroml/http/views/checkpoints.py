@@ -11,10 +11,10 @@ from msgspec import UNSET, Meta, Struct, UnsetType, structs
 from distroml.http.services import Series
 from distroml.http.views.jobs import Timestamp, not_finite, timestamp
 from distroml.model import Checkpoint, Job, JobStatus
-from distroml.reports import DataCursor
-from distroml.runtime.checkpoint.data_position import DataPosition, position_in
-from distroml.runtime.checkpoint.manifest import Manifest
-from distroml.runtime.checkpoint.regions import Region
+from distroml.model.reports import DataCursor
+from distroml.runtime.checkpoint.format.data_position import DataPosition, position_in
+from distroml.runtime.checkpoint.format.manifest import Manifest
+from distroml.runtime.checkpoint.format.regions import Region
 
 
 class CheckpointView(Struct, frozen=True, kw_only=True):

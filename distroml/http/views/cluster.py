@@ -7,14 +7,14 @@ from typing import Annotated, Any
 
 from msgspec import Meta, Struct
 
-from distroml.accounts import ALL_PROJECTS, Caller, Role
 from distroml.consensus.state import ClusterState
 from distroml.http.services import ObservedNode, RaftView
 from distroml.http.views.jobs import Pid, Timestamp, WorkerPid, pid_of, timestamp
 from distroml.model import Node, NodeStatus
-from distroml.model.inventory import Inventory
-from distroml.reports import StepTiming
-from distroml.runtime.coordinator.shortfall import named
+from distroml.model.accounts import ALL_PROJECTS, Caller, Role
+from distroml.model.nodes.inventory import Inventory
+from distroml.model.reports import StepTiming
+from distroml.runtime.coordinator.scheduling.pending_reason import named
 
 MemoryUsed = Annotated[int | None, Meta(description="in use of what the node may use")]
 MemoryLimit = Annotated[

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 from msgspec import Meta, Struct
 
 if TYPE_CHECKING:
-    from distroml.runtime.datasets.holdings import Holding
+    from distroml.runtime.datasets.registry.holdings import Holding
 
 
 class HostShare(Struct, frozen=True, kw_only=True):

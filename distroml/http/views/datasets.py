@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING, Annotated
 from msgspec import Meta, Struct
 from msgspec.structs import asdict
 
-from distroml.dataset_tasks import Kind
-from distroml.datasets import DatasetVersion, Lanes
 from distroml.http.views.jobs import Timestamp, timestamp, timestamp_or_none
-from distroml.model.dataset_tasks import DatasetTask, TaskStatus
-from distroml.runtime.data.sizing import lanes_for
+from distroml.model.datasets.dataset import DatasetVersion, Lanes
+from distroml.model.datasets.task import DatasetTask, TaskStatus
+from distroml.model.datasets.task_jobs import Kind
+from distroml.runtime.datasets.order.sizing import lanes_for
 
 if TYPE_CHECKING:  # a node without slots may have no numpy
     from distroml.runtime.datasets.index import Summary

@@ -8,14 +8,13 @@ from typing import Annotated, Final, Literal
 
 from msgspec import Meta, Struct
 
-from distroml import levels
-from distroml.accounts import ALL_PROJECTS
-from distroml.commands.backups import RecordBackup
 from distroml.consensus.state import ClusterState
 from distroml.http.services import ObservedNode, RaftView
 from distroml.http.views.upgrade import ClusterView, cluster_view
-from distroml.model import NodeStatus
-from distroml.reports import ALL_NODES, Condition, DiskFact
+from distroml.model import NodeStatus, levels
+from distroml.model.accounts import ALL_PROJECTS
+from distroml.model.commands.backups import RecordBackup
+from distroml.model.reports import ALL_NODES, Condition, DiskFact
 from distroml.security.renewal import TITLES, expiry, utc
 
 SILENT_S: Final = 10.0

@@ -8,7 +8,7 @@ from msgspec import Meta, Struct
 
 from distroml.errors import NotFound
 from distroml.http.views.jobs import Timestamp, timestamp
-from distroml.trees import SET_ASIDE, Entry, Tree, is_within
+from distroml.model.trees import SET_ASIDE, Entry, Tree, is_within
 
 MAX_LINKS = 40
 """Most links followed in one path, as in Linux."""

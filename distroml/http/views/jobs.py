@@ -15,16 +15,15 @@ from typing import Annotated, TypedDict
 
 from msgspec import Meta, Struct, structs
 
-from distroml import levels, tracking
 from distroml.http.services import ObservedNode
 from distroml.http.views import positions
 from distroml.http.views.layouts import LayoutView, layout_view
 from distroml.http.views.pins import PinView, pin_views
 from distroml.http.views.positions import Facts
-from distroml.model import WAITING, WITHOUT_SLOTS, Generation, Job, JobStatus
-from distroml.reports import Standby, StepTiming, WorkerFact, first_not_finite
+from distroml.model import WAITING, WITHOUT_SLOTS, Generation, Job, JobStatus, levels
+from distroml.model.reports import Standby, StepTiming, WorkerFact, first_not_finite
 from distroml.runtime.history.newest import Newest
-from distroml.spec import JobSpec
+from distroml.spec import JobSpec, tracking
 
 NotFiniteStep = Annotated[
     int | None, Meta(description="the first step of an adapter whose loss was NaN or infinite")

@@ -8,9 +8,9 @@ from typing import Annotated
 from msgspec import Meta, Struct
 
 from distroml.model import ASSIGNED, Job
-from distroml.runtime.layout.mesh import mesh_of
-from distroml.runtime.layout.placement import has_pieces, layout_of
-from distroml.spec_strategies import MESH_AXES
+from distroml.model.layout.mesh import mesh_of
+from distroml.model.layout.placement import has_pieces, layout_of
+from distroml.spec.strategies import MESH_AXES
 
 
 class LayoutView(Struct, frozen=True, kw_only=True):

@@ -6,8 +6,8 @@ from typing import Annotated
 
 from msgspec import Meta, Struct
 
-from distroml.datasets import Lanes
 from distroml.model import Job
+from distroml.model.datasets.dataset import Lanes
 
 
 class PinView(Struct, frozen=True, kw_only=True):

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from distroml import levels
-from distroml.model import ASSIGNED, WITHOUT_SLOTS, Job, Member
-from distroml.reports import WorkerFact
+from distroml.model import ASSIGNED, WITHOUT_SLOTS, Job, Member, levels
+from distroml.model.reports import WorkerFact
 from distroml.runtime.history.newest import Newest
 
 WorkerKey = tuple[str, int, int, str]

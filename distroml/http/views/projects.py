@@ -8,9 +8,9 @@ from collections.abc import Sequence
 from msgspec import Struct
 from msgspec.structs import asdict
 
-from distroml.consensus.usage import Usage, spares_of, stored_bytes, usage_of
+from distroml.consensus.accounting.usage import Usage, spares_of, stored_bytes, usage_of
 from distroml.model import ADMITTED, Job, JobStatus
-from distroml.projects import Project
+from distroml.model.projects import Project
 
 
 class UsageView(Struct, frozen=True, kw_only=True):

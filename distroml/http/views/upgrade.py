@@ -7,10 +7,9 @@ from typing import Annotated
 
 from msgspec import Meta, Struct
 
-from distroml import levels
 from distroml.consensus.state import ClusterState
 from distroml.http.services import ObservedNode, RaftView
-from distroml.model import GONE, Node
+from distroml.model import GONE, Node, levels
 
 
 class NodeVersion(Struct, frozen=True, kw_only=True):

@@ -5,8 +5,8 @@ from __future__ import annotations
 from msgspec import Struct
 
 from distroml.http.views.jobs import timestamp
-from distroml.runtime.notifications.destinations import shown
-from distroml.webhooks import Delivery, DeliveryStatus, Occasion, Webhook
+from distroml.model.webhooks import Delivery, DeliveryStatus, Occasion, Webhook
+from distroml.runtime.integrations.webhooks.destinations import shown
 
 
 class WebhookView(Struct, frozen=True, kw_only=True):

@@ -8,8 +8,7 @@ from msgspec import Meta, Struct
 from msgspec.structs import asdict
 
 from distroml.http.views.jobs import timestamp
-from distroml.runtime.data.shards import DataShard, Natural
-from distroml.worker_groups import (
+from distroml.model.worker_groups import (
     HEARTBEAT_TIMEOUT_S,
     MAX_STEP,
     MAX_WORLD_SIZE,
@@ -18,6 +17,7 @@ from distroml.worker_groups import (
     WorkerGroup,
     WorkerStatus,
 )
+from distroml.runtime.datasets.order.shards import DataShard, Natural
 
 Rank = Annotated[int, Meta(ge=0, lt=MAX_WORLD_SIZE)]
 WorldSize = Annotated[int, Meta(ge=1, le=MAX_WORLD_SIZE)]

@@ -25,11 +25,11 @@ from distroml.model import (
     Node,
     NodeStatus,
 )
-from distroml.reports import WorkerPhase
+from distroml.model.reports import WorkerPhase
 from distroml.runtime.agent.log_tail import log_path
 from distroml.runtime.control.messages import Join, WorkerPlan
-from distroml.runtime.environments.secrets import directory_of
-from distroml.store_urls import StoreSettings
+from distroml.runtime.workspace.secrets import directory_of
+from distroml.spec.store_urls import StoreSettings
 
 _AT_WORK = frozenset({WorkerPhase.TRAINING, WorkerPhase.FINISHING})
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 
-from distroml.reports import WorkerFact
+from distroml.model.reports import WorkerFact
 from distroml.runtime.control.messages import MetricRecord
 from distroml.runtime.history.records import (
     MAX_RECORD_BYTES,
@@ -13,7 +13,7 @@ from distroml.runtime.history.records import (
     encode_log,
     encode_metric,
 )
-from distroml.runtime.history.store import HistoryStore
+from distroml.runtime.history.storage.store import HistoryStore
 
 MAX_OWN_STREAMS = 4096
 

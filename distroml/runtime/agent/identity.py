@@ -13,13 +13,13 @@ from typing import IO
 import msgspec
 from msgspec import Struct
 
-from distroml.consensus.disk import ReservingDisk
-from distroml.consensus.storage import COPIED
-from distroml.durable import make_directory
+from distroml.common.files import make_directory
+from distroml.common.host.file_identity import inode_of
+from distroml.consensus.raft.storage.directory import COPIED
+from distroml.consensus.raft.storage.disk import ReservingDisk
 from distroml.errors import UNDECODABLE, ConfigError, StoreError
-from distroml.host.file_identity import inode_of
-from distroml.runtime.checkpoint.stores.file import FileStore
-from distroml.runtime.checkpoint.stores.interface import exists
+from distroml.runtime.storage.stores.file import FileStore
+from distroml.runtime.storage.stores.interface import exists
 
 _FILE = "node.json"
 _LOCK = "lock"

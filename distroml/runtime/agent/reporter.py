@@ -10,15 +10,16 @@ from typing import Protocol
 import msgspec
 from msgspec import Struct
 
-from distroml import __version__, levels
-from distroml.consensus.peers import Channel
-from distroml.host.capacity import capacity
-from distroml.host.usage import Usage
-from distroml.model.inventory import Inventory
-from distroml.reports import Condition, NodeReport, Reach, WorkerFact
+from distroml import __version__
+from distroml.common.host.capacity import capacity
+from distroml.common.host.usage import Usage
+from distroml.consensus.transport.peers import Channel
+from distroml.model import levels
+from distroml.model.nodes.inventory import Inventory
+from distroml.model.reports import Condition, NodeReport, Reach, WorkerFact
 from distroml.runtime.control.host_clock import host_time
 from distroml.runtime.control.protocol import WORKER_PROTOCOL
-from distroml.runtime.coordinator.worker_versions import for_others
+from distroml.runtime.coordinator.monitoring.worker_versions import for_others
 from distroml.runtime.wakeups import wait_and_clear
 
 GATHER_S = 0.001

@@ -21,28 +21,28 @@ import msgspec
 
 from distroml.consensus.state import ClusterState
 from distroml.model import CheckpointStatus, Job
-from distroml.reports import NodeReport, ProgramEnd, WorkerFact, WorkerPhase
+from distroml.model.reports import NodeReport, ProgramEnd, WorkerFact, WorkerPhase
 from distroml.runtime.agent.assignment import Process, SupervisorSettings, duties, next_join
-from distroml.runtime.agent.confinement import Confinement
-from distroml.runtime.agent.exits import Exits
-from distroml.runtime.agent.key_exchange import KeyExchange, have_joined
-from distroml.runtime.agent.local_worker import LocalWorker
-from distroml.runtime.agent.roster import Roster
-from distroml.runtime.agent.spawner import Spawner, SpawnEvents, WorkerId
-from distroml.runtime.agent.starts import Starts
-from distroml.runtime.agent.worker_facts import Misbehaved
-from distroml.runtime.agent.worker_output import HistorySink, WorkerOutput
-from distroml.runtime.agent.worker_server import WorkerLink, WorkerServer
+from distroml.runtime.agent.processes.confinement import Confinement
+from distroml.runtime.agent.processes.exits import Exits
+from distroml.runtime.agent.processes.local_worker import LocalWorker
+from distroml.runtime.agent.processes.roster import Roster
+from distroml.runtime.agent.processes.spawner import Spawner, SpawnEvents, WorkerId
+from distroml.runtime.agent.processes.starts import Starts
+from distroml.runtime.agent.processes.worker_facts import Misbehaved
+from distroml.runtime.agent.processes.worker_output import HistorySink, WorkerOutput
+from distroml.runtime.agent.processes.worker_server import WorkerLink, WorkerServer
+from distroml.runtime.agent.rendezvous_keys import KeyExchange, have_joined
+from distroml.runtime.checkpoint.replicas.for_workers import ALONE, ForWorkers
 from distroml.runtime.control import messages as control
 from distroml.runtime.control.barrier import MAX_OPEN, Barrier, NotTaken, RunGeneration
 from distroml.runtime.control.forkserver_messages import Running
 from distroml.runtime.control.messages import FromWorker, Join
 from distroml.runtime.control.protocol import forkserver_name
 from distroml.runtime.control.sockets import socket_path
-from distroml.runtime.folder.service import FolderService
-from distroml.runtime.isolation.sandboxes import Sandboxes
-from distroml.runtime.replicas.for_workers import ALONE, ForWorkers
 from distroml.runtime.wakeups import pause
+from distroml.runtime.workspace.isolation.sandboxes import Sandboxes
+from distroml.runtime.workspace.workdir.service import FolderService
 
 ADOPT_TIMEOUT_S = 4.0
 """How long workers of an earlier agent may take to connect; under the grace that they give it."""

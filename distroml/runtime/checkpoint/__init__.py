@@ -1,5 +1,5 @@
 """Checkpoints: layout and manifest (pure), stores, what a worker writes and reads, what the agent commits.
 
-Nothing in this package imports torch or numpy: a shard is named byte ranges. ``training.state.snapshot`` turns tensors
+Nothing in this package imports torch or numpy: a shard is named byte ranges. ``checkpointing.checkpointer`` turns tensors
 into them and back.
 """

@@ -17,8 +17,8 @@ from typing import TypeVar
 from blake3 import blake3
 from msgspec.structs import replace
 
-from distroml.runtime.checkpoint.codec import compress
-from distroml.runtime.checkpoint.shard_file import (
+from distroml.runtime.checkpoint.format.codec import compress
+from distroml.runtime.checkpoint.format.shard_file import (
     ITEM_BYTES,
     SHARDED_FORMAT,
     BytesEntry,
@@ -30,7 +30,7 @@ from distroml.runtime.checkpoint.shard_file import (
     cuts,
     encode_header,
 )
-from distroml.runtime.checkpoint.stores.interface import Buffer
+from distroml.runtime.storage.stores.interface import Buffer
 
 BATCH_BYTES = 2 * 1024 * 1024
 """Smaller pieces that follow each other are written as one."""

@@ -14,8 +14,8 @@ from collections.abc import Container
 from typing import NamedTuple
 
 from distroml.errors import ConfigError, CorruptCheckpoint, InvalidRequest, NotFound, StoreError
-from distroml.runtime.checkpoint.stores.interface import Buffer, CheckpointStore, MissingFile
-from distroml.worker_groups import MAX_STEP
+from distroml.model.worker_groups import MAX_STEP
+from distroml.runtime.storage.stores.interface import Buffer, CheckpointStore, MissingFile
 
 KEEP_LAST = 5
 _NAME = re.compile(r"step_(\d{12})\.(\d{1,9})\.([0-9a-f]{64})\.bin\Z")

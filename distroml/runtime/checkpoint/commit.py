@@ -16,9 +16,8 @@ from msgspec import UNSET
 
 from distroml.errors import CorruptCheckpoint, StoreError
 from distroml.model import Checkpoint
-from distroml.reports import ShardFact
-from distroml.runtime.checkpoint.concurrently import for_each
-from distroml.runtime.checkpoint.manifest import (
+from distroml.model.reports import ShardFact
+from distroml.runtime.checkpoint.format.manifest import (
     LATEST_FILE,
     MANIFEST_FILE,
     MAX_MANIFEST_BYTES,
@@ -34,10 +33,11 @@ from distroml.runtime.checkpoint.manifest import (
     path_of,
     referred_directories,
 )
-from distroml.runtime.checkpoint.shard_check import header_of
-from distroml.runtime.checkpoint.shard_file import ShardHeader, UnknownFormat
-from distroml.runtime.checkpoint.stores.interface import CheckpointStore, MissingFile
-from distroml.runtime.checkpoint.stores.opening import LOCAL
+from distroml.runtime.checkpoint.format.shard_check import header_of
+from distroml.runtime.checkpoint.format.shard_file import ShardHeader, UnknownFormat
+from distroml.runtime.storage.concurrently import for_each
+from distroml.runtime.storage.stores.interface import CheckpointStore, MissingFile
+from distroml.runtime.storage.stores.opening import LOCAL
 
 
 class UnfitShards(StoreError):

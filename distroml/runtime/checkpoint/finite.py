@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from distroml.runtime.checkpoint.shard_file import TensorBytes
+from distroml.runtime.checkpoint.format.shard_file import TensorBytes
 
 _INFINITY = {
     "F16": (2, 0x7C00),

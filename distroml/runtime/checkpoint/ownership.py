@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from distroml.consensus.audit import REMOVED
 from distroml.consensus.state import ClusterState
-from distroml.projects import DEFAULT_PROJECT
+from distroml.spec.names import DEFAULT_PROJECT
 
 
 class Destination(NamedTuple):

@@ -17,17 +17,15 @@ from msgspec import Struct
 
 from distroml.errors import CorruptCheckpoint, StoreError
 from distroml.model import Checkpoint
-from distroml.runtime.checkpoint.codec import decompress_into
-from distroml.runtime.checkpoint.concurrently import for_each
-from distroml.runtime.checkpoint.host_memory import allocate
-from distroml.runtime.checkpoint.manifest import (
+from distroml.runtime.checkpoint.format.codec import decompress_into
+from distroml.runtime.checkpoint.format.manifest import (
     Manifest,
     ShardRecord,
     decode_manifest,
     of_another_version,
     path_of,
 )
-from distroml.runtime.checkpoint.shard_file import (
+from distroml.runtime.checkpoint.format.shard_file import (
     ITEM_BYTES,
     Piece,
     TensorBytes,
@@ -35,7 +33,9 @@ from distroml.runtime.checkpoint.shard_file import (
     UnknownFormat,
     size_of,
 )
-from distroml.runtime.checkpoint.stores.interface import CheckpointStore, MissingFile
+from distroml.runtime.checkpoint.host_memory import allocate
+from distroml.runtime.storage.concurrently import for_each
+from distroml.runtime.storage.stores.interface import CheckpointStore, MissingFile
 
 JOINED_BYTES = 2 * 1024 * 1024
 """Small adjacent pieces are read together, up to this size."""

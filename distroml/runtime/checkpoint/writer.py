@@ -17,21 +17,21 @@ from typing import Any
 from msgspec import UNSET, Struct
 
 from distroml.errors import StoreError
-from distroml.reports import DataCursor, ShardFact
+from distroml.model.reports import DataCursor, ShardFact
 from distroml.runtime.checkpoint.assembly import Assembly, Base
-from distroml.runtime.checkpoint.host_memory import allocate, touch
-from distroml.runtime.checkpoint.manifest import checkpoint_directory, file_names
-from distroml.runtime.checkpoint.priority import give_way
-from distroml.runtime.checkpoint.regions import Region
-from distroml.runtime.checkpoint.shard_check import is_shard
-from distroml.runtime.checkpoint.shard_file import (
+from distroml.runtime.checkpoint.format.manifest import checkpoint_directory, file_names
+from distroml.runtime.checkpoint.format.regions import Region
+from distroml.runtime.checkpoint.format.shard_check import is_shard
+from distroml.runtime.checkpoint.format.shard_file import (
     FORMAT,
     SHARDED_FORMAT,
     Codec,
     ShardNote,
     TensorBytes,
 )
-from distroml.runtime.checkpoint.stores.interface import CheckpointStore, StagingStore, exists
+from distroml.runtime.checkpoint.host_memory import allocate, touch
+from distroml.runtime.storage.stores.interface import CheckpointStore, StagingStore, exists
+from distroml.runtime.storage.thread_priority import give_way
 
 MAX_ATTEMPTS = 5
 FIRST_BACKOFF_S = 0.2

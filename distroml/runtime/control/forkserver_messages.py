@@ -30,7 +30,7 @@ class Ready(Struct, frozen=True, tag=True, kw_only=True):
 
     pid: int
     level: int = 3
-    """The newest level whose specifications it can read (``distroml.levels``)."""
+    """The newest level whose specifications it can read (``distroml.model.levels``)."""
     isolation: str = ""
     """Fingerprint of the settings by which its workers are kept apart; empty: they are not."""
     torch_warning: str = ""

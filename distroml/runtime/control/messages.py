@@ -13,11 +13,11 @@ from typing import Generic, TypeVar
 import msgspec
 from msgspec import Struct
 
-from distroml.commands import CommitFolder
-from distroml.datasets import PinnedDataset
-from distroml.host.sandbox_plan import Sandbox
+from distroml.common.host.isolation.sandbox_plan import Sandbox
 from distroml.model import NEWEST_ARITHMETIC, Checkpoint, FailureKind, KeptFolder
-from distroml.reports import (
+from distroml.model.commands import CommitFolder
+from distroml.model.datasets.dataset import PinnedDataset
+from distroml.model.reports import (
     Marks,
     ProgramEnd,
     ShardFact,
@@ -29,7 +29,7 @@ from distroml.reports import (
 )
 from distroml.runtime.control.barrier import BarrierName, BarrierValue
 from distroml.spec import JobSpec
-from distroml.store_urls import LOCAL, StoreSettings
+from distroml.spec.store_urls import LOCAL, StoreSettings
 
 MAX_FRAME_BYTES = 4 * 1024 * 1024
 HEADER = struct.Struct(">I")

@@ -2,7 +2,7 @@
 
 During an upgrade some nodes run older workers than others. Ranks of different versions would send each other what the
 other one cannot read, or compute a step differently, so a generation has workers of one version only. Whoever leads sees to it
-(``coordinator.worker_versions``). As a last guard, ranks of another version never find each other: the keys
+(``monitoring.worker_versions``). As a last guard, ranks of another version never find each other: the keys
 through which they meet have the version in them.
 """
 
@@ -12,7 +12,7 @@ from typing import Final
 
 FIRST_PROTOCOL: Final = 1
 """Version of workers on nodes that do not report one."""
-WORKER_PROTOCOL: Final = 8
+WORKER_PROTOCOL: Final = 9
 """Version of this program's workers. Raise it when a worker of the version before could not take
 part in the same generation, or could not be looked after by an agent of this one: when messages of
 ``control``, or anything that ranks send each other, change so that the other side misreads them,

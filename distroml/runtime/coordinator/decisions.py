@@ -4,19 +4,19 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from distroml.commands import AnyCommand
 from distroml.model import Generation, Job
-from distroml.reports import ShardFact, WorkerFact
-from distroml.runtime.coordinator.facts import (
+from distroml.model.commands import AnyCommand
+from distroml.model.reports import ShardFact, WorkerFact
+from distroml.runtime.coordinator.monitoring.facts import (
     Facts,
     Now,
     ReconcilerSettings,
     members_facts,
     ranks_of,
 )
-from distroml.runtime.coordinator.node_survey import Survey
-from distroml.runtime.coordinator.placement import Placement
-from distroml.runtime.coordinator.scheduler import Schedule
+from distroml.runtime.coordinator.scheduling.node_survey import Survey
+from distroml.runtime.coordinator.scheduling.placement import Placement
+from distroml.runtime.coordinator.scheduling.scheduler import Schedule
 
 
 class WriteManifest(Struct, frozen=True, kw_only=True):

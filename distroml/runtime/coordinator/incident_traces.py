@@ -14,10 +14,10 @@ from typing import Final
 
 from msgspec import Struct
 
-from distroml.commands import Entry, Outcome
 from distroml.consensus.state import ClusterState
 from distroml.model import Event, Incident, Job, JobStatus
-from distroml.model.traces import SpanContext, derived_id
+from distroml.model.commands import Entry, Outcome
+from distroml.model.jobs.traces import SpanContext, derived_id
 
 ROOT_NAME: Final = "recovery"
 AttributeValue = str | int | float | bool | tuple[int, ...]

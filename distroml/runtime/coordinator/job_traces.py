@@ -12,10 +12,16 @@ from typing import Final
 from msgspec import Struct
 from msgspec.structs import replace
 
-from distroml.commands import AbandonCheckpoint, CommitCheckpoint, CommitFolder, Entry, Outcome
 from distroml.consensus.state import ClusterState
 from distroml.model import ASSIGNED, Event, Generation, Job, JobStatus
-from distroml.model.traces import SpanContext, derived_id, parse_traceparent
+from distroml.model.commands import (
+    AbandonCheckpoint,
+    CommitCheckpoint,
+    CommitFolder,
+    Entry,
+    Outcome,
+)
+from distroml.model.jobs.traces import SpanContext, derived_id, parse_traceparent
 from distroml.runtime.coordinator.incident_traces import (
     AttributeValue,
     Span,

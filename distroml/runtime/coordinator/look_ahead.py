@@ -11,11 +11,11 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from distroml.commands import Entry, FailGeneration, FormGeneration, MarkCheckpointCorrupt
 from distroml.consensus.machine import apply_entry
 from distroml.consensus.state import ClusterState
+from distroml.model.commands import Entry, FailGeneration, FormGeneration, MarkCheckpointCorrupt
 from distroml.runtime.coordinator.decisions import Decision, WriteManifest
-from distroml.runtime.coordinator.facts import Facts, Now, ReconcilerSettings, look
+from distroml.runtime.coordinator.monitoring.facts import Facts, Now, ReconcilerSettings, look
 from distroml.runtime.coordinator.reconciler import reconcile
 
 _PROPOSER = "look-ahead"

@@ -19,7 +19,11 @@ from typing import Protocol
 
 from msgspec import Struct
 
-from distroml.commands import (
+from distroml.consensus.replica import Replica
+from distroml.consensus.state import ClusterState
+from distroml.errors import DistroMLError
+from distroml.model import GONE, WAITING, Event
+from distroml.model.commands import (
     AnyCommand,
     Entry,
     FailGeneration,
@@ -27,23 +31,29 @@ from distroml.commands import (
     RegisterNode,
     SetNodeStatus,
 )
-from distroml.consensus.replica import Replica
-from distroml.consensus.state import ClusterState
-from distroml.errors import DistroMLError
-from distroml.model import GONE, WAITING, Event
-from distroml.runtime.checkpoint.stores.opening import Stores
-from distroml.runtime.coordinator.committing import Committer
+from distroml.runtime.coordinator.checkpoints.committing import Committer
+from distroml.runtime.coordinator.checkpoints.storage_quota import StorageMeter
 from distroml.runtime.coordinator.decisions import Decision, WriteManifest
-from distroml.runtime.coordinator.facts import Facts, NodeFacts, Now, ReconcilerSettings, look
-from distroml.runtime.coordinator.failure_detector import DetectorSettings, Listening, assess
-from distroml.runtime.coordinator.log_clock import LogClock, is_measured
 from distroml.runtime.coordinator.look_ahead import with_next_generations
-from distroml.runtime.coordinator.observations import Observations
-from distroml.runtime.coordinator.queue_window import PresentPart, only_queues
+from distroml.runtime.coordinator.monitoring.facts import (
+    Facts,
+    NodeFacts,
+    Now,
+    ReconcilerSettings,
+    look,
+)
+from distroml.runtime.coordinator.monitoring.failure_detector import (
+    DetectorSettings,
+    Listening,
+    assess,
+)
+from distroml.runtime.coordinator.monitoring.log_clock import LogClock, is_measured
+from distroml.runtime.coordinator.monitoring.observations import Observations
+from distroml.runtime.coordinator.monitoring.run_clocks import RunClocks
+from distroml.runtime.coordinator.monitoring.steady import is_steady
 from distroml.runtime.coordinator.reconciler import reconcile, waiting_reasons
-from distroml.runtime.coordinator.run_clocks import RunClocks
-from distroml.runtime.coordinator.steady import is_steady
-from distroml.runtime.coordinator.storage_quota import StorageMeter
+from distroml.runtime.coordinator.scheduling.queue_window import PresentPart, only_queues
+from distroml.runtime.storage.stores.opening import Stores
 from distroml.runtime.wakeups import wait_and_clear
 
 TURN_S = 0.1

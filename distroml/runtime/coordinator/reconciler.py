@@ -7,7 +7,7 @@ that it is about, and the state machine refuses it if another one was formed mea
 
 A job's life cycle is the ``_HANDLERS`` table: one function per status. The parts live beside this
 module: ``node_survey`` (who is gone, who may get work), ``evidence`` (why a generation failed),
-``failing`` (what follows), ``checkpoint_progress`` (which checkpoints are whole), ``completion``
+``failing`` (what follows), ``checkpoints.progress`` (which checkpoints are whole), ``completion``
 (how a run ends), ``forming`` (the next generation), ``scheduler`` (who runs next), ``preemption`` (who makes room), ``pausing``
 (when slots are released).
 """
@@ -19,7 +19,9 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from distroml.commands import (
+from distroml.consensus.state import ClusterState
+from distroml.model import WAITING, Job, JobStatus
+from distroml.model.commands import (
     FailGeneration,
     FinishRun,
     FormGeneration,
@@ -27,23 +29,17 @@ from distroml.commands import (
     MarkStepped,
     RetireCheckpoints,
 )
-from distroml.commands.pausing import ReleaseSlots
-from distroml.consensus.state import ClusterState
-from distroml.model import WAITING, Job, JobStatus
-from distroml.reports import WorkerOutcome
-from distroml.runtime.coordinator.checkpoint_progress import (
+from distroml.model.commands.pausing import ReleaseSlots
+from distroml.model.reports import WorkerOutcome
+from distroml.runtime.coordinator.checkpoints.progress import (
     Progress,
     checkpoint_decisions,
     left_behind,
     progress,
     write_decisions,
 )
-from distroml.runtime.coordinator.completion import (
-    conclude,
-    have_diverged,
-    outcomes_of,
-    stopped_by_failure,
-)
+from distroml.runtime.coordinator.checkpoints.retention import describe_policy, surplus
+from distroml.runtime.coordinator.checkpoints.storage_quota import requeue_if_full
 from distroml.runtime.coordinator.decisions import (
     Decision,
     Running,
@@ -52,9 +48,13 @@ from distroml.runtime.coordinator.decisions import (
     at_work,
     running,
 )
-from distroml.runtime.coordinator.evidence import Evidence
-from distroml.runtime.coordinator.facts import Facts, Now, ReconcilerSettings, sighting_of
-from distroml.runtime.coordinator.failing import (
+from distroml.runtime.coordinator.lifecycle.completion import (
+    conclude,
+    have_diverged,
+    outcomes_of,
+    stopped_by_failure,
+)
+from distroml.runtime.coordinator.lifecycle.failing import (
     evidence_of,
     fail_generation,
     fail_when_known,
@@ -65,24 +65,33 @@ from distroml.runtime.coordinator.failing import (
     unasked_stop,
     verdict_on,
 )
-from distroml.runtime.coordinator.fair_share import tenants_of
-from distroml.runtime.coordinator.forming import (
+from distroml.runtime.coordinator.lifecycle.failure_cause import Evidence
+from distroml.runtime.coordinator.lifecycle.forming import (
     change,
     on_recovering,
     on_waiting,
     request_of,
     undo,
 )
-from distroml.runtime.coordinator.node_survey import survey
-from distroml.runtime.coordinator.pausing import release_at_once, release_when_saved
-from distroml.runtime.coordinator.preemption import claim, preempt
-from distroml.runtime.coordinator.resizing import changes
-from distroml.runtime.coordinator.retention import describe_policy, surplus
-from distroml.runtime.coordinator.scheduler import Schedule, schedule
-from distroml.runtime.coordinator.scripts import tell_restart
-from distroml.runtime.coordinator.storage_quota import requeue_if_full
-from distroml.runtime.coordinator.time_limit import end_overdue, reach_limit
-from distroml.runtime.coordinator.vacating import ask_to_vacate, end_when_vacated, has_no_successor
+from distroml.runtime.coordinator.lifecycle.migration import (
+    ask_to_vacate,
+    end_when_vacated,
+    has_no_successor,
+)
+from distroml.runtime.coordinator.lifecycle.pausing import release_at_once, release_when_saved
+from distroml.runtime.coordinator.lifecycle.preemption import claim, preempt
+from distroml.runtime.coordinator.lifecycle.resizing import changes
+from distroml.runtime.coordinator.lifecycle.scripts import tell_restart
+from distroml.runtime.coordinator.lifecycle.time_limit import end_overdue, reach_limit
+from distroml.runtime.coordinator.monitoring.facts import (
+    Facts,
+    Now,
+    ReconcilerSettings,
+    sighting_of,
+)
+from distroml.runtime.coordinator.scheduling.fair_share import tenants_of
+from distroml.runtime.coordinator.scheduling.node_survey import survey
+from distroml.runtime.coordinator.scheduling.scheduler import Schedule, schedule
 
 __all__ = [
     "Decision",

@@ -28,12 +28,12 @@ from blake3 import blake3
 from msgspec import Struct
 from numpy.typing import NDArray
 
-from distroml.datasets import Extent, FormatName
 from distroml.errors import UNDECODABLE, InvalidDataset
-from distroml.runtime.data import paging
-from distroml.runtime.data.sums import PrefixSums
+from distroml.model.datasets.dataset import Extent, FormatName
+from distroml.runtime.datasets.order import paging
+from distroml.runtime.datasets.order.sums import PrefixSums
+from distroml.runtime.datasets.schema.value_types import ValueType
 from distroml.runtime.datasets.spooling import spooled
-from distroml.runtime.datasets.value_types import ValueType
 
 FORMAT: Final = 1
 WITH_QUERY: Final = 2

@@ -15,8 +15,8 @@ from typing import NamedTuple
 
 from distroml.runtime.history.cursors import Position, parse_token
 from distroml.runtime.history.records import KINDS, Kind, StreamKey, record_time
-from distroml.runtime.history.store import HistoryStore
-from distroml.runtime.history.subscriptions import Subscription, Written
+from distroml.runtime.history.storage.store import HistoryStore
+from distroml.runtime.history.storage.subscriptions import Subscription, Written
 
 REPLAY_BYTES_PER_S = 16 * 1024 * 1024
 """Bound on what one follower reads from disk, so that many cannot starve the node."""

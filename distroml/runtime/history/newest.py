@@ -18,8 +18,8 @@ from distroml.runtime.history.records import (
     UndecodableRecord,
     decode_metric,
 )
-from distroml.runtime.history.store import HistoryStore
-from distroml.runtime.history.subscriptions import Written
+from distroml.runtime.history.storage.store import HistoryStore
+from distroml.runtime.history.storage.subscriptions import Written
 
 MAX_VALUES = 300_000
 """Limit on values held in memory, about 150 bytes each; the most recently recorded jobs are kept. A search by a metric

@@ -27,7 +27,7 @@ from distroml.runtime.history.records import (
     decode_metric,
 )
 from distroml.runtime.history.series import Column, MetricPoint, extreme, merge, thinned
-from distroml.runtime.history.store import HistoryStore
+from distroml.runtime.history.storage.store import HistoryStore
 
 MAX_POINTS = 10_000
 MAX_TAIL_LINES = 10_000

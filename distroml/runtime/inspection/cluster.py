@@ -9,13 +9,12 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
-from distroml import levels
-from distroml.commands import MAX_ENTRY_BYTES, AnyCommand, FailGeneration, FinishRun, Outcome
 from distroml.consensus.state import ClusterState
 from distroml.errors import Conflict, DistroMLError, NotFound
-from distroml.model import GONE, Cause, FailureKind, Job, NodeStatus
-from distroml.model.stacks import Stacks
-from distroml.runtime.agent.local_worker import LocalWorker
+from distroml.model import GONE, Cause, FailureKind, Job, NodeStatus, levels
+from distroml.model.commands import MAX_ENTRY_BYTES, AnyCommand, FailGeneration, FinishRun, Outcome
+from distroml.model.jobs.stacks import Stacks
+from distroml.runtime.agent.processes.local_worker import LocalWorker
 from distroml.runtime.coordinator.loop import Propose
 from distroml.runtime.inspection import wire
 from distroml.runtime.inspection.dumps import fitted, merged, unanswered

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Sequence
 import msgspec
 from msgspec.structs import replace
 
-from distroml.model.stacks import MAIN_THREAD, OMITTED, Stack, Stacks, Unanswered
+from distroml.model.jobs.stacks import MAIN_THREAD, OMITTED, Stack, Stacks, Unanswered
 
 MAX_TEXT_CHARS = 300
 """Of a frame, and of a thread's name."""

@@ -11,7 +11,7 @@ from typing import Protocol, TypeVar
 
 import msgspec
 
-from distroml.consensus.frames import Channel
+from distroml.consensus.transport.frames import Channel
 from distroml.errors import (
     UNDECODABLE,
     Conflict,

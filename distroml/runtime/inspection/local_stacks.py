@@ -6,10 +6,10 @@ import asyncio
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 
-from distroml.host.process_tree import descendants_of
-from distroml.model.stacks import Stacks
-from distroml.reports import WorkerFact
-from distroml.runtime.agent.local_worker import LocalWorker
+from distroml.common.host.process_tree import descendants_of
+from distroml.model.jobs.stacks import Stacks
+from distroml.model.reports import WorkerFact
+from distroml.runtime.agent.processes.local_worker import LocalWorker
 from distroml.runtime.control.masking import Mask
 from distroml.runtime.inspection.dumps import fitted, merged, parsed, unanswered
 from distroml.runtime.inspection.probing import Dump, dumps_of, why_silent

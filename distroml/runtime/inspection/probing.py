@@ -14,7 +14,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from distroml.host.process_tree import read_proc, status_of, threads_of
+from distroml.common.host.process_tree import read_proc, status_of, threads_of
 
 ASK, FORCE = 58, 59
 THREAD_NAME, FILE_NAME, END = "dml-stacks", "distroml-stacks", "End of stacks\n"

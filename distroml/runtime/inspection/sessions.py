@@ -18,7 +18,7 @@ from pathlib import Path
 import msgspec
 
 from distroml.errors import UNDECODABLE, Conflict, NotFound, Unavailable
-from distroml.runtime.agent.local_worker import LocalWorker
+from distroml.runtime.agent.processes.local_worker import LocalWorker
 from distroml.runtime.control.messages import Exec, ExecReply
 from distroml.runtime.control.sockets import exec_path
 from distroml.runtime.inspection.session import Session

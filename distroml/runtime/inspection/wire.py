@@ -6,7 +6,7 @@ from typing import Annotated
 
 from msgspec import Meta, Struct
 
-from distroml.model.stacks import Stacks
+from distroml.model.jobs.stacks import Stacks
 
 CHUNK_BYTES = 512 * 1024
 """Most bytes of one stream of a command that travel at once, and about as many wait on its node."""

@@ -13,11 +13,8 @@ from pathlib import Path
 from typing import NoReturn
 
 from distroml.errors import DistroMLError
-from distroml.reports import WorkerFailure, WorkerOutcome, kind_of
-from distroml.runtime.control.console import say
-from distroml.runtime.control.error_text import printed, summary_of, traceback_of
+from distroml.model.reports import WorkerFailure, WorkerOutcome, kind_of
 from distroml.runtime.control.host_clock import host_time
-from distroml.runtime.control.link import ControlLink, hello_of
 from distroml.runtime.control.messages import (
     Exec,
     Failed,
@@ -28,13 +25,16 @@ from distroml.runtime.control.messages import (
     ToWorker,
     WorkerPlan,
 )
-from distroml.runtime.script.alarm import Alarm
+from distroml.runtime.control.worker_side.console import say
+from distroml.runtime.control.worker_side.error_text import printed, summary_of, traceback_of
+from distroml.runtime.control.worker_side.link import ControlLink, hello_of
 from distroml.runtime.script.execs import start_exec
-from distroml.runtime.script.keeper import Keeper
-from distroml.runtime.script.membership import Left, Membership, Surroundings
+from distroml.runtime.script.generation import Left, Membership, Surroundings
 from distroml.runtime.script.orders import Orders
-from distroml.runtime.script.processes import StillThere, adopt_orphans, end_all
-from distroml.runtime.script.progress import Saves
+from distroml.runtime.script.processes.alarm import Alarm
+from distroml.runtime.script.processes.descendants import StillThere, adopt_orphans, end_all
+from distroml.runtime.script.processes.manager import Keeper
+from distroml.runtime.script.progress.tracker import Saves
 from distroml.runtime.script.relay import Relay
 
 FAILED_EXIT = 1

@@ -14,12 +14,12 @@ from pathlib import Path
 
 import msgspec
 
-from distroml.runtime.control import data_waits
 from distroml.runtime.control.messages import Exec, ExecReply
 from distroml.runtime.control.sockets import exec_path
-from distroml.runtime.script import contract
-from distroml.runtime.script.processes import apart
-from distroml.runtime.script.programs import Launch
+from distroml.runtime.control.worker_side import data_waits
+from distroml.runtime.script.processes import torchrun_env
+from distroml.runtime.script.processes.descendants import apart
+from distroml.runtime.script.processes.program import Launch
 
 CONNECT_TIMEOUT_S = 5.0
 MAX_PROBLEM_CHARS = 500
@@ -41,7 +41,7 @@ def start_exec(order: Exec, control_path: str, launch: Callable[[], Launch | Non
 
 def own_launch() -> Launch:
     """For a worker that is the job's program itself."""
-    return Launch([], contract.inherited(os.environ, sys.executable), Path.cwd())
+    return Launch([], torchrun_env.inherited(os.environ, sys.executable), Path.cwd())
 
 
 def _serve(order: Exec, control_path: str, launch: Callable[[], Launch | None]) -> None:
@@ -82,7 +82,7 @@ def _words(launch: Launch, command: tuple[str, ...]) -> list[str]:
     """As at submit, ``python`` is the job's own. Its directory is the first on the path, but may have only ``python3``."""
     first = launch.environment.get("PATH", "").partition(os.pathsep)[0]
     python = shutil.which("python", path=first) or shutil.which("python3", path=first)
-    return contract.command(command, python) if python else list(command)
+    return torchrun_env.command(command, python) if python else list(command)
 
 
 def _environment(launch: Launch) -> dict[str, str]:

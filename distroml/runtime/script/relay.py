@@ -16,9 +16,8 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Protocol
 
+from distroml.common.host.isolation.users import peer_of
 from distroml.errors import UNDECODABLE
-from distroml.host.users import peer_of
-from distroml.runtime.control.console import say
 from distroml.runtime.control.messages import (
     Abort,
     Join,
@@ -29,6 +28,7 @@ from distroml.runtime.control.messages import (
     ToWorker,
     Vacate,
 )
+from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.script.relay_wire import (
     Channel,
     FromScript,

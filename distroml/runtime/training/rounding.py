@@ -11,7 +11,7 @@ from functools import cache
 import torch
 
 from distroml.model import Platform
-from distroml.runtime.training.state.tensor_bytes import tensor_view
+from distroml.runtime.training.state.values.tensor_bytes import tensor_view
 
 CPU_INFO = "/proc/cpuinfo"
 INSTRUCTION_SETTINGS = ("MKL_ENABLE_INSTRUCTIONS", "MKL_CBWR", "ONEDNN_MAX_CPU_ISA")

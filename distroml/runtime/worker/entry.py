@@ -15,11 +15,8 @@ import time
 
 import torch
 
-from distroml.reports import CHECKPOINT_ERRORS, WorkerFailure, WorkerPhase, kind_of
-from distroml.runtime.control.console import say
-from distroml.runtime.control.error_text import clip, printed, summary_of, traceback_of
+from distroml.model.reports import CHECKPOINT_ERRORS, WorkerFailure, WorkerPhase, kind_of
 from distroml.runtime.control.host_clock import host_time
-from distroml.runtime.control.link import ControlLink, Position, hello_of
 from distroml.runtime.control.messages import (
     Exec,
     Failed,
@@ -31,24 +28,27 @@ from distroml.runtime.control.messages import (
     ToWorker,
     WorkerPlan,
 )
-from distroml.runtime.control.user_code import loaded
-from distroml.runtime.datasets.link_variable import variables_of
-from distroml.runtime.environments.secrets import secrets_of
-from distroml.runtime.folder.code import unpack_code
+from distroml.runtime.control.worker_side.console import say
+from distroml.runtime.control.worker_side.error_text import clip, printed, summary_of, traceback_of
+from distroml.runtime.control.worker_side.link import ControlLink, Position, hello_of
+from distroml.runtime.control.worker_side.user_code import loaded
+from distroml.runtime.datasets.cache.address import variables_of
 from distroml.runtime.script.execs import own_launch, start_exec
 from distroml.runtime.script.inside import stacks
-from distroml.runtime.training.dist import VACATE
-from distroml.runtime.training.group.process_group import RankGroup
-from distroml.runtime.training.group.rendezvous import Bereft, CollectiveBroken
-from distroml.runtime.training.leftovers import explaining_ddp_leftovers
-from distroml.runtime.training.state.first_weights import OtherWeights
-from distroml.runtime.training.state.spilled import spill_to
+from distroml.runtime.training.adapter.ddp_hints import explaining_ddp_leftovers
+from distroml.runtime.training.communication.backends.gloo import RankGroup
+from distroml.runtime.training.communication.rendezvous import Bereft, CollectiveBroken
+from distroml.runtime.training.state.initialization.initial_weights import OtherWeights
+from distroml.runtime.training.state.initialization.spilled import spill_to
+from distroml.runtime.training.step.dist import VACATE
 from distroml.runtime.worker import program
 from distroml.runtime.worker.first_checkpoint import first_checkpoint
 from distroml.runtime.worker.membership import Membership
 from distroml.runtime.worker.orders import Orders
 from distroml.runtime.worker.prepared import Prepared, prepare
 from distroml.runtime.worker.program_end import END_LIMIT_S, ProgramEnd
+from distroml.runtime.workspace.secrets import secrets_of
+from distroml.runtime.workspace.workdir.code import unpack_code
 
 MAX_REASON_BYTES = 400
 FAILED_EXIT = 1

@@ -10,17 +10,17 @@ from torch import Tensor, nn
 
 from distroml.errors import CorruptCheckpoint
 from distroml.model import Checkpoint
-from distroml.runtime.checkpoint.manifest import MODEL_PREFIX
+from distroml.runtime.checkpoint.format.manifest import MODEL_PREFIX
+from distroml.runtime.checkpoint.format.regions import Region
 from distroml.runtime.checkpoint.reader import read_manifest
-from distroml.runtime.checkpoint.regions import Region
-from distroml.runtime.checkpoint.stores.opening import LOCAL, Stores
-from distroml.runtime.control.console import say
-from distroml.runtime.control.link import ControlLink
 from distroml.runtime.control.messages import Join, WorkerPlan
-from distroml.runtime.training.state.first_weights import OtherWeights
-from distroml.runtime.training.state.module_names import own_names, plain_names
-from distroml.runtime.training.state.snapshot import read_regions, shapes_of
-from distroml.runtime.training.state.tensor_bytes import all_from_stored
+from distroml.runtime.control.worker_side.console import say
+from distroml.runtime.control.worker_side.link import ControlLink
+from distroml.runtime.storage.stores.opening import LOCAL, Stores
+from distroml.runtime.training.checkpointing.checkpointer import read_regions, shapes_of
+from distroml.runtime.training.state.initialization.initial_weights import OtherWeights
+from distroml.runtime.training.state.modules.module_names import own_names, plain_names
+from distroml.runtime.training.state.values.tensor_bytes import all_from_stored
 
 T = TypeVar("T")
 

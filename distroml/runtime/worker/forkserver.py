@@ -24,9 +24,8 @@ from collections import deque
 from pathlib import Path
 from typing import NoReturn
 
-from distroml import levels
-from distroml.host import open_files
-from distroml.runtime.checkpoint.stores.opening import preload as preload_store
+from distroml.common.host import open_files
+from distroml.model import levels
 from distroml.runtime.control.forkserver_messages import (
     Close,
     Exited,
@@ -38,11 +37,12 @@ from distroml.runtime.control.forkserver_messages import (
     SpawnFailed,
     Unfit,
 )
-from distroml.runtime.control.last_words import LastWords
 from distroml.runtime.control.messages import AGENT_GRACE_S, FrameReader, encode_frame
-from distroml.runtime.worker.forked import become_worker
-from distroml.runtime.worker.next_worker import NextWorker
-from distroml.runtime.worker.preloading import preload, why_unfit
+from distroml.runtime.control.worker_side.final_message import LastWords
+from distroml.runtime.storage.stores.opening import preload as preload_store
+from distroml.runtime.worker.startup.forked import become_worker
+from distroml.runtime.worker.startup.next_worker import NextWorker
+from distroml.runtime.worker.startup.preloading import preload, why_unfit
 
 READ_BYTES = 65_536
 MAX_WORKERS = 1024

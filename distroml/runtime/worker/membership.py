@@ -12,34 +12,34 @@ from functools import partial
 
 import msgspec
 
-from distroml.host import own_memory
-from distroml.reports import Marks, WorkerOutcome, WorkerPhase
-from distroml.runtime.control.console import say
-from distroml.runtime.control.data_waits import WaitMeter
+from distroml.common.host.memory import own_memory
+from distroml.model.layout.placement import layout_of
+from distroml.model.reports import Marks, WorkerOutcome, WorkerPhase
 from distroml.runtime.control.host_clock import host_time
-from distroml.runtime.control.link import ControlLink, Position
 from distroml.runtime.control.messages import Join
+from distroml.runtime.control.worker_side.console import say
+from distroml.runtime.control.worker_side.data_waits import WaitMeter
+from distroml.runtime.control.worker_side.link import ControlLink, Position
 from distroml.runtime.datasets.reading import waits
 from distroml.runtime.datasets.stores.retrying import AWAY_LIMIT_S
-from distroml.runtime.layout.placement import layout_of
 from distroml.runtime.training.batches.indexed import BatchSource
-from distroml.runtime.training.dist import STOP, VACATE, Dist
-from distroml.runtime.training.group.device import CPU
-from distroml.runtime.training.group.device_group import DeviceGroup
-from distroml.runtime.training.group.host_line import HostLine
-from distroml.runtime.training.group.process_group import RankGroup
-from distroml.runtime.training.group.rendezvous import CollectiveBroken
-from distroml.runtime.training.loop import Training
-from distroml.runtime.training.pieces.digest import gathered_digest
-from distroml.runtime.training.run import Run
-from distroml.runtime.training.state.digest import state_digest
+from distroml.runtime.training.checkpointing.checkpointer import Checkpointer
+from distroml.runtime.training.checkpointing.digest import state_digest
+from distroml.runtime.training.communication.backends.gloo import RankGroup
+from distroml.runtime.training.communication.backends.nccl import DeviceGroup
+from distroml.runtime.training.communication.backends.same_host import HostLine
+from distroml.runtime.training.communication.device import CPU
+from distroml.runtime.training.communication.rendezvous import CollectiveBroken
+from distroml.runtime.training.loop.run_state import Run
+from distroml.runtime.training.loop.strategy import Seat
+from distroml.runtime.training.loop.training import Training
+from distroml.runtime.training.recovery.sharded_digest import gathered_digest
 from distroml.runtime.training.state.seeding import seed_build
-from distroml.runtime.training.state.snapshot import Checkpointer
-from distroml.runtime.training.strategies.strategy import Seat
-from distroml.runtime.worker.piece_settlement import PieceSettlement
+from distroml.runtime.training.step.dist import STOP, VACATE, Dist
+from distroml.runtime.worker.batch_sources import open_source, resume
 from distroml.runtime.worker.prepared import Prepared
-from distroml.runtime.worker.settlement import Settlement
-from distroml.runtime.worker.sources import open_source, resume
+from distroml.runtime.worker.recovery import Settlement
+from distroml.runtime.worker.sharded_recovery import PieceSettlement
 
 UNKNOWN_STEPS = 0
 """Sent to the other ranks if the number of steps is known only when the data ends."""

@@ -21,8 +21,8 @@ from distroml.runtime.control.messages import (
     Vacate,
 )
 from distroml.runtime.control.protocol import generation_in_key
-from distroml.runtime.training.dist import MOVE, STOP, VACATE
-from distroml.runtime.training.group.process_group import RankGroup
+from distroml.runtime.training.communication.backends.gloo import RankGroup
+from distroml.runtime.training.step.dist import MOVE, STOP, VACATE
 
 MAX_EARLY_KEYS = 4096
 """Keys of generations that this worker has not been told of yet."""

@@ -10,39 +10,43 @@ from typing import Any
 from torch import Tensor
 
 from distroml.model import Checkpoint
-from distroml.runtime.checkpoint.stores.opening import Stores
 from distroml.runtime.control.messages import WorkerPlan
-from distroml.runtime.control.user_code import loaded
+from distroml.runtime.control.worker_side.user_code import loaded
 from distroml.runtime.datasets.reading.dataset import Dataset as RegisteredDataset
-from distroml.runtime.training import arithmetic, job_labels
-from distroml.runtime.training.adapter import FrameworkAdapter, overrides
-from distroml.runtime.training.batch_norm import least_samples
-from distroml.runtime.training.batches.indexed import BatchSource, Dataset, as_dataset
-from distroml.runtime.training.batches.registered import Registered
-from distroml.runtime.training.batches.streamed import is_stream
-from distroml.runtime.training.builtin import load_adapter
-from distroml.runtime.training.dist import Dist
-from distroml.runtime.training.group.device import prepare_device
-from distroml.runtime.training.group.launched import is_adapter
-from distroml.runtime.training.job_data import (
+from distroml.runtime.storage.stores.opening import Stores
+from distroml.runtime.training import arithmetic
+from distroml.runtime.training.adapter import job_labels
+from distroml.runtime.training.adapter.base import FrameworkAdapter, overrides
+from distroml.runtime.training.adapter.builtin.adapter import load_adapter
+from distroml.runtime.training.adapter.job_data import (
     held_out_dataset,
     pinned_dataset,
     shaped_for,
     transformed,
 )
-from distroml.runtime.training.run import Run
-from distroml.runtime.training.state.first_weights import OtherWeights, first_weights_of
-from distroml.runtime.training.state.own_generators import generators_of_module
+from distroml.runtime.training.batches.indexed import BatchSource, Dataset, as_dataset
+from distroml.runtime.training.batches.min_batch import least_samples
+from distroml.runtime.training.batches.registered import Registered
+from distroml.runtime.training.batches.streamed import is_stream
+from distroml.runtime.training.checkpointing.checkpointer import Checkpointer
+from distroml.runtime.training.communication.device import prepare_device
+from distroml.runtime.training.communication.launched import is_adapter
+from distroml.runtime.training.loop.run_state import Run
+from distroml.runtime.training.loop.strategy import Strategy
+from distroml.runtime.training.state.initialization.initial_weights import (
+    OtherWeights,
+    first_weights_of,
+)
 from distroml.runtime.training.state.seeding import (
     keep_generators,
     key_unseeded_generators,
     seed_all,
     seed_build,
 )
-from distroml.runtime.training.state.snapshot import Checkpointer
 from distroml.runtime.training.state.train_state import TrainState
-from distroml.runtime.training.strategies.choosing import strategy_of
-from distroml.runtime.training.strategies.strategy import Strategy
+from distroml.runtime.training.state.user_generators import generators_of_module
+from distroml.runtime.training.step.dist import Dist
+from distroml.runtime.training.strategies.registry import strategy_of
 
 DATA = "data"
 """The word that seeds whatever builds data."""

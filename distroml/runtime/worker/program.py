@@ -15,7 +15,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, TextIO
 
-BUILT_IN = "distroml.runtime.training.builtin"
+BUILT_IN = "distroml.runtime.training.adapter.builtin.adapter"
 STREAMS = (("stdin", 0, "r"), ("stdout", 1, "w"), ("stderr", 2, "w"))
 
 

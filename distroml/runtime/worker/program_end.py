@@ -22,8 +22,8 @@ from functools import partial
 from os import _exit  # the user's code may replace os._exit
 from types import BuiltinFunctionType, FrameType, FunctionType, ModuleType
 
-from distroml.runtime.control.console import say
-from distroml.runtime.control.error_text import printed
+from distroml.runtime.control.worker_side.console import say
+from distroml.runtime.control.worker_side.error_text import printed
 
 END_LIMIT_S = 20.0
 """Time for a last upload. A thread that never ends would keep a plain program alive, but must not

@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from distroml import trees
 from distroml.client.code.git import shipping
 from distroml.client.code.git.changes import rule_below, without_credentials
 from distroml.client.code.package import pack
 from distroml.client.code.preparing import packed
-from distroml.tokens import new_token
+from distroml.model import trees
+from distroml.security.tokens import new_token
 from tests.client.projects import write
 
 QUESTIONS = (

@@ -8,13 +8,13 @@ from pathlib import Path
 
 import pytest
 
-from distroml import trees
 from distroml.client.code.package import pack
 from distroml.client.code.selection import Reason
 from distroml.errors import InvalidSpec
+from distroml.model import trees
 from distroml.security.certificates import make_authority, make_node
 from distroml.security.credentials import new_key
-from distroml.tokens import new_token
+from distroml.security.tokens import new_token
 from tests.client.projects import write
 
 

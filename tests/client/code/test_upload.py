@@ -10,11 +10,11 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
-from distroml import trees
 from distroml.client import AsyncClient
 from distroml.client.code.package import pack
-from distroml.client.transport import Transport
+from distroml.client.transport.session import Transport
 from distroml.errors import InvalidSpec, NotBuilt, Unavailable
+from distroml.model import trees
 from tests.client.projects import write
 from tests.fake_nodes import Answer, dies, fake_nodes, problem, says
 

@@ -12,14 +12,14 @@ import msgspec
 from cyclopts import App
 
 from distroml.cli.main import EPILOGUE, app
-from distroml.config.settings import (
+from distroml.demo.__main__ import main as demo
+from distroml.node.config.settings import (
     ENV_PREFIX,
     OTHER_VARIABLES,
     NodeSettings,
     build_parser,
 )
-from distroml.config.sources import unknown_variables
-from distroml.demo.__main__ import main as demo
+from distroml.node.config.sources import unknown_variables
 from tests.compat.surface.documents import bare, inlined
 
 _TYPES: dict[Any, str] = {bool: "boolean", int: "integer", float: "number", list: "array"}

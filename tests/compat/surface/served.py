@@ -10,11 +10,11 @@ from typing import Any, cast
 from msgspec.structs import replace
 from prometheus_client.parser import text_string_to_metric_families
 
-from distroml import commands as c
-from distroml.http.problems import PROBLEM_TYPE
+from distroml.http.server.problems import PROBLEM_TYPE
 from distroml.model import Cause, FailureKind
-from distroml.node.services import NodeServices
-from distroml.reports import StepTiming
+from distroml.model import commands as c
+from distroml.model.reports import StepTiming
+from distroml.node.services.api import NodeServices
 from tests.compat.surface.documents import bare
 from tests.http.node import Api, MemoryNode, metric, served
 

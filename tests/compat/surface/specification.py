@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 
 from distroml.spec import DATASET_OPTIONS, MODEL_OPTIONS, JobSpec, Option
-from distroml.spec_checks import _CHOICES
+from distroml.spec.checks import _CHOICES
 from tests.compat.surface.documents import bare, inlined
 
 _TYPES = {bool: "boolean", int: "integer", float: "number", str: "string"}

@@ -7,7 +7,7 @@ import pytest
 from tests.http.access.rules import MARKER
 from tests.http.access.tenants import Tenants
 from tests.http.node import Api
-from tests.runtime.blobs.world import BlobWorld
+from tests.runtime.storage.blobs.world import BlobWorld
 
 
 @pytest.fixture

@@ -10,9 +10,9 @@ from typing import Any
 
 from msgspec import Struct
 
-from distroml import trees
-from tests.runtime.blobs.world import tree_with
+from distroml.model import trees
 from tests.runtime.checkpoint.shards import JOB, RUN
+from tests.runtime.storage.blobs.world import tree_with
 
 CALLERS = ("nobody", "outsider", "read", "submit", "admin", "root")
 _TABLE = """

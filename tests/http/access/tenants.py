@@ -8,25 +8,25 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
-from distroml import commands as c
-from distroml.accounts import Actor, Role
-from distroml.commands.webhooks import AddWebhook, AllowWebhooks, SetWebhookSecret
-from distroml.commands.worker_groups import RegisterWorker
-from distroml.http.table import Route
-from distroml.node.checkpoint_files import CheckpointFiles
-from distroml.runtime.checkpoint.stores.file import FileStore
-from distroml.runtime.checkpoint.stores.opening import Stores
+from distroml.http.handling.table import Route
+from distroml.model import commands as c
+from distroml.model.accounts import Actor, Role
+from distroml.model.commands.webhooks import AddWebhook, AllowWebhooks, SetWebhookSecret
+from distroml.model.commands.worker_groups import RegisterWorker
+from distroml.model.webhooks import Webhook, webhook_id_at
+from distroml.model.worker_groups import ExternalWorker
+from distroml.node.services.checkpoint_files import CheckpointFiles
+from distroml.runtime.storage.stores.file import FileStore
+from distroml.runtime.storage.stores.opening import Stores
 from distroml.spec import JobSpec
-from distroml.webhooks import Webhook, webhook_id_at
-from distroml.worker_groups import ExternalWorker
 from tests.http.access.rules import CODE, MARKER, SAMPLES, STORE, TASK, Sample
 from tests.http.archive import ArchiveOfState
 from tests.http.auth.tokens import id_of, make_token
 from tests.http.callers import add_project, headers_of
 from tests.http.datasets import plant
 from tests.http.node import WAIT_S, Api, Reply, log_line, metric
-from tests.runtime.blobs.world import BlobWorld
 from tests.runtime.checkpoint.shards import JOB, RUN, committed
+from tests.runtime.storage.blobs.world import BlobWorld
 
 OWN_JOB = "job-speech"
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from distroml.client.lookup import Use, choose
-from distroml.commands import CancelJob, CommitFolder, FinishRun
 from distroml.errors import InvalidRequest
 from distroml.model import FolderPart, JobStatus
+from distroml.model.commands import CancelJob, CommitFolder, FinishRun
 from tests.http.access.tenants import JOB, MARKER, Tenants
 from tests.http.access.test_outsiders import plain, submit
 from tests.http.node import Api, Reply

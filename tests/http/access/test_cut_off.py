@@ -8,8 +8,8 @@ import aiohttp
 import pytest
 
 from distroml.http.auth import authenticator, lease
+from distroml.http.handling.table import Access, Route
 from distroml.http.routes.served import ROUTES
-from distroml.http.table import Access, Route
 from tests.http.access.tenants import Tenants
 from tests.http.node import WAIT_S, Raft
 from tests.runtime.checkpoint.shards import JOB

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from distroml import commands as c
+from distroml.model import commands as c
 from distroml.spec import InitFrom
 from tests.builders import imports, submit
 from tests.http.access.tenants import Tenants

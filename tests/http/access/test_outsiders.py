@@ -8,17 +8,17 @@ from typing import Any
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from distroml import trees
-from distroml.commands import CancelJob
+from distroml.http.handling.table import Access
 from distroml.http.routes.served import ROUTES
-from distroml.http.table import Access
-from distroml.runtime.blobs import possession
+from distroml.model import trees
+from distroml.model.commands import CancelJob
+from distroml.runtime.storage.blobs import possession
 from tests.http.access.rules import CODE, CODE_NAME, MARKER
 from tests.http.access.tenants import OWN_JOB, Tenants
 from tests.http.callers import add_project
 from tests.http.node import WAIT_S, Reply
-from tests.runtime.blobs.world import tree_with, upload_of
 from tests.runtime.checkpoint.shards import JOB, RUN
+from tests.runtime.storage.blobs.world import tree_with, upload_of
 
 SHARED = {"getClusterResources", "getClusterNodes", "getPrometheus", "getClusterDigest"}
 """They show how many slots are in use, and a hash of the whole state."""

@@ -11,12 +11,12 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from distroml.accounts import Caller, Role
-from distroml.http.limits import JSON_TYPE
+from distroml.http.handling.table import Access
 from distroml.http.routes.served import ROUTES
-from distroml.http.table import Access
+from distroml.http.server.limits import JSON_TYPE
 from distroml.model import Job
-from distroml.trees import Entry
+from distroml.model.accounts import Caller, Role
+from distroml.model.trees import Entry
 from tests.http.access.rules import CALLERS, STATUSES
 from tests.http.access.tenants import OWN_JOB, Tenants
 from tests.http.auth.tokens import bearer, id_of, make_token

@@ -9,13 +9,13 @@ import pytest
 from aiohttp.test_utils import make_mocked_request
 from msgspec.structs import replace
 
-from distroml import tokens
-from distroml.accounts import ANYBODY, Caller
-from distroml.commands.accounts import InstallAdminToken, RecordTokenUse, RevokeToken
 from distroml.consensus.state import decode_state, encode_state
 from distroml.errors import TooManyRequests, Unauthorized, Unavailable
 from distroml.http.auth import attempts, lease
 from distroml.http.auth.authenticator import USE_RESOLUTION_S, Authenticator, LastToken
+from distroml.model.accounts import ANYBODY, Caller
+from distroml.model.commands.accounts import InstallAdminToken, RecordTokenUse, RevokeToken
+from distroml.security import tokens
 from tests.http.auth.tokens import bearer, found, id_of, make_token
 from tests.http.node import WAIT_S, MemoryNode
 

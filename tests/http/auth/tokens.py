@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from distroml import tokens
-from distroml.accounts import Role
-from distroml.commands.accounts import CreateToken, InstallAdminToken
+from distroml.model.accounts import Role
+from distroml.model.commands.accounts import CreateToken, InstallAdminToken
+from distroml.security import tokens
 from tests.http.node import MemoryNode
 
 

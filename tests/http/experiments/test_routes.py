@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
-from distroml.accounts import Role
 from distroml.errors import FilesAway
-from distroml.node.history_view import HistoryView
-from distroml.runtime.history.store import HistoryStore
+from distroml.model.accounts import Role
+from distroml.node.services.history_view import HistoryView
+from distroml.runtime.history.storage.store import HistoryStore
 from tests.http.callers import add_project, headers_of
 from tests.http.node import Api, MemoryNode, Reply
 from tests.http.runs import add, ended

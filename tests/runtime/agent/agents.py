@@ -12,11 +12,11 @@ from pathlib import Path
 
 from distroml.consensus.state import ClusterState
 from distroml.model import Member
-from distroml.reports import WorkerFact
+from distroml.model.reports import WorkerFact
 from distroml.runtime.agent.assignment import SupervisorSettings
-from distroml.runtime.agent.spawner import SpawnEvents, WorkerId
+from distroml.runtime.agent.processes.spawner import SpawnEvents, WorkerId
+from distroml.runtime.agent.processes.worker_output import HistorySink
 from distroml.runtime.agent.supervisor import Supervisor
-from distroml.runtime.agent.worker_output import HistorySink
 from distroml.runtime.control.barrier import Barrier, NotTaken
 from distroml.runtime.control.messages import (
     FrameReader,

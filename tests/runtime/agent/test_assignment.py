@@ -7,9 +7,9 @@ from collections.abc import Sequence
 from hypothesis import given
 from hypothesis import strategies as st
 
-from distroml import commands as c
 from distroml.model import Culprit, JobStatus, Member
-from distroml.reports import WorkerPhase
+from distroml.model import commands as c
+from distroml.model.reports import WorkerPhase
 from distroml.runtime.agent.assignment import (
     Duties,
     Process,

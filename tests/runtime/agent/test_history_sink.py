@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from distroml.reports import WorkerFact, WorkerPhase
+from distroml.model.reports import WorkerFact, WorkerPhase
 from distroml.runtime.agent import history_sink as module
 from distroml.runtime.agent.history_sink import HistoryWriter
 from distroml.runtime.control.messages import MetricRecord

@@ -8,9 +8,9 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from distroml import commands as c
 from distroml.model import Cause, Culprit, FailureKind, Member, NodeStatus
-from distroml.reports import (
+from distroml.model import commands as c
+from distroml.model.reports import (
     DataCursor,
     Former,
     Marks,
@@ -20,7 +20,7 @@ from distroml.reports import (
     WorkerOutcome,
     WorkerPhase,
 )
-from distroml.runtime.agent import exits
+from distroml.runtime.agent.processes import exits
 from distroml.runtime.control.messages import (
     Abort,
     Finished,

@@ -12,11 +12,11 @@ from pathlib import Path
 
 import pytest
 
-from distroml import commands as c
-from distroml.reports import WorkerPhase
-from distroml.runtime.agent import other_versions
+from distroml.model import commands as c
+from distroml.model.reports import WorkerPhase
 from distroml.runtime.agent import supervisor as module
-from distroml.runtime.agent.spawner import Spawner, SpawnEvents
+from distroml.runtime.agent.processes import other_versions
+from distroml.runtime.agent.processes.spawner import Spawner, SpawnEvents
 from distroml.runtime.control.forkserver_messages import Close, Ready, Running
 from distroml.runtime.control.messages import Hello, Join, Progress, WorkerPlan, encode_frame
 from distroml.runtime.control.protocol import FIRST_PROTOCOL, WORKER_PROTOCOL, forkserver_name

@@ -11,13 +11,13 @@ from pathlib import Path
 
 import pytest
 
-from distroml import commands as c
-from distroml.consensus.frames import Channel
-from distroml.reports import WorkerFact, WorkerPhase
+from distroml.consensus.transport.frames import Channel
+from distroml.model import commands as c
+from distroml.model.reports import WorkerFact, WorkerPhase
 from distroml.runtime.agent.assignment import SupervisorSettings
-from distroml.runtime.agent.barrier_wire import BarrierWire
+from distroml.runtime.agent.barrier_relay import BarrierWire
+from distroml.runtime.agent.processes.worker_output import HistorySink
 from distroml.runtime.agent.supervisor import Supervisor
-from distroml.runtime.agent.worker_output import HistorySink
 from distroml.runtime.control.barrier import Barrier, RunGeneration
 from distroml.spec import Checkpointing
 from tests.builders import Log, fail, form, members, node, submit

@@ -10,9 +10,9 @@ from collections import Counter
 import pytest
 
 from distroml.model import JobStatus
-from distroml.reports import WorkerPhase
-from distroml.runtime.agent.local_worker import LocalWorker
-from distroml.runtime.agent.worker_server import WorkerLink
+from distroml.model.reports import WorkerPhase
+from distroml.runtime.agent.processes.local_worker import LocalWorker
+from distroml.runtime.agent.processes.worker_server import WorkerLink
 from distroml.runtime.control import messages as control
 from distroml.spec import Checkpointing
 from tests.builders import fail

@@ -8,9 +8,9 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from distroml.consensus.peers import Channel
+from distroml.consensus.transport.peers import Channel
 from distroml.model import FailureKind
-from distroml.reports import NodeReport, WorkerFact, WorkerFailure, WorkerPhase
+from distroml.model.reports import NodeReport, WorkerFact, WorkerFailure, WorkerPhase
 from distroml.runtime.agent import reporter as module
 from distroml.runtime.agent.reporter import Reporter, ReporterSources
 from tests.consensus.live import until

@@ -11,9 +11,9 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from distroml import commands as c
 from distroml.model import FailureKind
-from distroml.reports import (
+from distroml.model import commands as c
+from distroml.model.reports import (
     DataCursor,
     NodeReport,
     ShardFact,
@@ -22,9 +22,14 @@ from distroml.reports import (
     WorkerOutcome,
     WorkerPhase,
 )
-from distroml.runtime.agent import exits, worker_server
 from distroml.runtime.agent.log_tail import log_path
-from distroml.runtime.agent.worker_facts import MAX_ABANDONED, MAX_RENDEZVOUS_BYTES, MAX_SHARDS
+from distroml.runtime.agent.processes import exits, worker_server
+from distroml.runtime.agent.processes.worker_facts import (
+    MAX_ABANDONED,
+    MAX_RENDEZVOUS_BYTES,
+    MAX_SHARDS,
+)
+from distroml.runtime.checkpoint.replicas.for_workers import ForWorkers
 from distroml.runtime.control.barrier import Barrier, RunGeneration
 from distroml.runtime.control.messages import (
     Arrive,
@@ -45,7 +50,6 @@ from distroml.runtime.control.messages import (
     Stop,
     encode_frame,
 )
-from distroml.runtime.replicas.for_workers import ForWorkers
 from distroml.spec import Checkpointing
 from tests.builders import checkpoint, form, members, node, submit
 from tests.consensus.live import until

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from distroml.cli.cluster import _reason
-from distroml.runtime.agent.spawner import Spawner, SpawnEvents
-from distroml.runtime.worker.preloading import why_unfit
+from distroml.cli.commands.cluster import _reason
+from distroml.runtime.agent.processes.spawner import Spawner, SpawnEvents
+from distroml.runtime.worker.startup.preloading import why_unfit
 from tests.consensus.live import until
 
 ROOT = Path(__file__).parents[3]

@@ -13,19 +13,19 @@ import msgspec
 
 from chaos.under_test.deaths import around
 from distroml.model import Checkpoint
-from distroml.reports import ShardFact
+from distroml.model.reports import ShardFact
 from distroml.runtime.checkpoint import commit
 from distroml.runtime.checkpoint.assembly import Base
-from distroml.runtime.checkpoint.manifest import base_for, partition
+from distroml.runtime.checkpoint.format.manifest import base_for, partition
+from distroml.runtime.checkpoint.format.shard_file import TensorBytes
 from distroml.runtime.checkpoint.reader import read_manifest
-from distroml.runtime.checkpoint.shard_file import TensorBytes
-from distroml.runtime.checkpoint.stores.file import FileStore
-from distroml.runtime.checkpoint.stores.interface import CheckpointStore
-from distroml.runtime.checkpoint.stores.s3 import S3Store
-from distroml.runtime.checkpoint.stores.s3_upload import Upload
-from distroml.store_urls import StoreSettings, parse_store
-from tests.runtime.checkpoint.object_server import HAVE_PART_BYTES, SMALL_PART_BYTES
+from distroml.runtime.storage.stores.file import FileStore
+from distroml.runtime.storage.stores.interface import CheckpointStore
+from distroml.runtime.storage.stores.s3.store import S3Store
+from distroml.runtime.storage.stores.s3.upload import Upload
+from distroml.spec.store_urls import StoreSettings, parse_store
 from tests.runtime.checkpoint.shards import CURSOR, JOB, RUN, writer
+from tests.runtime.storage.stores.object_server import HAVE_PART_BYTES, SMALL_PART_BYTES
 
 FILE_POINTS: dict[str, tuple[Any, str]] = {
     "write": (os, "pwrite"),

@@ -8,14 +8,14 @@ from functools import partial
 from typing import Any
 
 from distroml.model import Checkpoint
-from distroml.reports import DataCursor, ShardFact
+from distroml.model.reports import DataCursor, ShardFact
 from distroml.runtime.checkpoint.assembly import Base
 from distroml.runtime.checkpoint.commit import write_manifest
-from distroml.runtime.checkpoint.manifest import partition
+from distroml.runtime.checkpoint.format.manifest import partition
+from distroml.runtime.checkpoint.format.shard_file import Codec, TensorBytes
 from distroml.runtime.checkpoint.reader import read_manifest, read_tensors
-from distroml.runtime.checkpoint.shard_file import Codec, TensorBytes
-from distroml.runtime.checkpoint.stores.interface import CheckpointStore
 from distroml.runtime.checkpoint.writer import ShardIdentity, ShardWriter
+from distroml.runtime.storage.stores.interface import CheckpointStore
 
 JOB, RUN = "job-1", "run-1"
 CURSOR = DataCursor(epoch=2, batch=5)

@@ -14,11 +14,12 @@ from blake3 import blake3
 from msgspec.structs import replace
 
 from distroml.errors import CorruptCheckpoint, StoreError
-from distroml.runtime.checkpoint import manifest as manifest_format
-from distroml.runtime.checkpoint import reader, shard_check, shard_file
+from distroml.runtime.checkpoint import reader
 from distroml.runtime.checkpoint.commit import publish_latest, write_manifest
+from distroml.runtime.checkpoint.format import manifest as manifest_format
+from distroml.runtime.checkpoint.format import shard_check, shard_file
 from distroml.runtime.checkpoint.reader import read_into, read_manifest, read_tensors
-from distroml.runtime.checkpoint.stores.file import FileStore
+from distroml.runtime.storage.stores.file import FileStore
 from tests.runtime.checkpoint.shards import JOB, RUN, STATE, committed, tensor, write_shards
 
 
@@ -237,7 +238,7 @@ def test_a_tensor_in_two_shards_is_refused(store: FileStore) -> None:
 def test_the_coordinators_side_imports_neither_torch_nor_numpy() -> None:
     code = (
         "import sys; import distroml.runtime.checkpoint.commit, distroml.runtime.checkpoint.reader, "
-        "distroml.runtime.checkpoint.writer, distroml.runtime.data.order, distroml.runtime.control.messages; "
+        "distroml.runtime.checkpoint.writer, distroml.runtime.datasets.order.permutation, distroml.runtime.control.messages; "
         "bad = {'torch', 'numpy', 'safetensors', 'asyncio'} & set(sys.modules); "
         "sys.exit(f'imports {bad}' if bad else 0)"
     )

@@ -11,12 +11,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from distroml.errors import CorruptCheckpoint
-from distroml.runtime.checkpoint import shard_file
-from distroml.runtime.checkpoint.codec import compress, decompress_into
-from distroml.runtime.checkpoint.manifest import encode_manifest
+from distroml.runtime.checkpoint.format import shard_file
+from distroml.runtime.checkpoint.format.codec import compress, decompress_into
+from distroml.runtime.checkpoint.format.manifest import encode_manifest
+from distroml.runtime.checkpoint.format.shard_file import TensorBytes
 from distroml.runtime.checkpoint.reader import read_manifest, read_tensors
-from distroml.runtime.checkpoint.shard_file import TensorBytes
-from distroml.runtime.checkpoint.stores.file import FileStore
+from distroml.runtime.storage.stores.file import FileStore
 from tests.runtime.checkpoint.shards import committed, tensor
 
 

@@ -17,13 +17,13 @@ import pytest
 
 from distroml.model import Checkpoint
 from distroml.runtime.checkpoint.commit import read_header, write_manifest
-from distroml.runtime.checkpoint.manifest import decode_manifest
-from distroml.runtime.checkpoint.shard_check import damage
-from distroml.runtime.checkpoint.stores.file import TEMPORARY_PREFIX, FileStore
-from distroml.runtime.checkpoint.stores.interface import CheckpointStore, MissingFile
-from distroml.runtime.checkpoint.stores.loop_thread import loop_thread
-from distroml.runtime.checkpoint.stores.s3 import S3Store
-from tests.host.small_disk import mounted
+from distroml.runtime.checkpoint.format.manifest import decode_manifest
+from distroml.runtime.checkpoint.format.shard_check import damage
+from distroml.runtime.storage.stores.file import TEMPORARY_PREFIX, FileStore
+from distroml.runtime.storage.stores.interface import CheckpointStore, MissingFile
+from distroml.runtime.storage.stores.loop_thread import loop_thread
+from distroml.runtime.storage.stores.s3.store import S3Store
+from tests.common.host.small_disk import mounted
 from tests.runtime.checkpoint.crash_victim import (
     FILE_POINTS,
     RANKS,
@@ -32,8 +32,8 @@ from tests.runtime.checkpoint.crash_victim import (
     run,
     state_of,
 )
-from tests.runtime.checkpoint.object_server import BUCKET
 from tests.runtime.checkpoint.shards import CURSOR, JOB, RUN, tensor, verify, write_shards, writer
+from tests.runtime.storage.stores.object_server import BUCKET
 
 VICTIM = "tests.runtime.checkpoint.crash_victim"
 MOST_OCCURRENCES = 40

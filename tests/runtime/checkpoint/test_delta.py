@@ -12,10 +12,10 @@ from distroml.errors import CorruptCheckpoint, StoreError
 from distroml.model import Checkpoint
 from distroml.runtime.checkpoint.assembly import Base
 from distroml.runtime.checkpoint.commit import write_manifest
-from distroml.runtime.checkpoint.manifest import base_for, checkpoint_directory
+from distroml.runtime.checkpoint.format.manifest import base_for, checkpoint_directory
+from distroml.runtime.checkpoint.format.shard_file import Codec, TensorBytes
 from distroml.runtime.checkpoint.reader import read_manifest, read_tensors
-from distroml.runtime.checkpoint.shard_file import Codec, TensorBytes
-from distroml.runtime.checkpoint.stores.file import FileStore
+from distroml.runtime.storage.stores.file import FileStore
 from tests.runtime.checkpoint.shards import JOB, RUN, STATE, committed, tensor, verify, write_shards
 
 

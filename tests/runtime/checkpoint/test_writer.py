@@ -6,10 +6,10 @@ from pathlib import Path
 import pytest
 
 from distroml.errors import StoreError
-from distroml.runtime.checkpoint.manifest import checkpoint_directory
-from distroml.runtime.checkpoint.shard_check import damage
-from distroml.runtime.checkpoint.stores.file import FileStore
+from distroml.runtime.checkpoint.format.manifest import checkpoint_directory
+from distroml.runtime.checkpoint.format.shard_check import damage
 from distroml.runtime.checkpoint.writer import MAX_ATTEMPTS
+from distroml.runtime.storage.stores.file import FileStore
 from tests.runtime.checkpoint.shards import CURSOR, JOB, RUN, STATE, copied, tensor, writer
 
 DIRECTORY = checkpoint_directory(JOB, RUN, 100)

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from distroml import commands as c
-from distroml.consensus.frames import Channel
 from distroml.consensus.state import ClusterState
-from distroml.runtime.agent.barrier_wire import BarrierWire
+from distroml.consensus.transport.frames import Channel
+from distroml.model import commands as c
+from distroml.runtime.agent.barrier_relay import BarrierWire
 from distroml.runtime.control import messages as control
 from distroml.runtime.control.barrier import ASK_S, Barrier, RunGeneration
 from tests.builders import Log, fail, form, members, node, submit

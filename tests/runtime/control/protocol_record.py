@@ -24,21 +24,21 @@ from distroml.runtime.control.protocol import WORKER_PROTOCOL
 from distroml.spec import JobSpec
 
 RECORD = Path(__file__).parent / "protocol.json"
-_PACKAGE = Path(messages.__file__).parents[1]
+_PACKAGE = Path(messages.__file__).parents[2]
 BETWEEN_RANKS = (
-    "layout/placement.py",
-    "layout/versions.py",
-    "training/gradients/host_sum.py",
-    "training/gradients/layout.py",
-    "training/group/host_line.py",
-    "training/group/logical_shards.py",
-    "training/pieces/state_transfer.py",
-    "training/pieces/transfer.py",
-    "training/sharded/transport.py",
-    "training/step_notes.py",
-    "worker/piece_settlement.py",
-    "worker/settlement.py",
-    "worker/standings.py",
+    "model/layout/placement.py",
+    "model/layout/versions.py",
+    "runtime/training/gradients/host_sum.py",
+    "runtime/training/gradients/layout.py",
+    "runtime/training/communication/backends/same_host.py",
+    "runtime/training/communication/logical_shards.py",
+    "runtime/training/recovery/state_transfer.py",
+    "runtime/training/recovery/transfer.py",
+    "runtime/training/strategies/sharding/transport.py",
+    "runtime/training/step/notes.py",
+    "runtime/worker/sharded_recovery.py",
+    "runtime/worker/recovery.py",
+    "runtime/training/recovery/rank_status.py",
 )
 _LAYOUT = {
     tokenize.COMMENT, tokenize.NL, tokenize.NEWLINE, tokenize.INDENT, tokenize.DEDENT, tokenize.ENCODING,

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from distroml.consensus.state import ClusterState
-from distroml.runtime.agent import barrier_wire as wire_module
+from distroml.runtime.agent import barrier_relay as wire_module
 from distroml.runtime.control import barrier as module
 from distroml.runtime.control.barrier import (
     ASK_S,

@@ -10,11 +10,11 @@ from urllib.parse import quote_plus
 
 import pytest
 
-from distroml.reports import WorkerPhase
+from distroml.model.reports import WorkerPhase
 from distroml.runtime.agent.log_tail import FINAL_READ_BYTES, MAX_LINE_CHARS, LogTail
-from distroml.runtime.control import error_text
 from distroml.runtime.control.masking import Mask
 from distroml.runtime.control.messages import MetricRecord, Progress
+from distroml.runtime.control.worker_side import error_text
 
 SECRET = 's3cr\\ét /"s'
 

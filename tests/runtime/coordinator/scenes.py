@@ -6,9 +6,9 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from distroml import commands as c
 from distroml.model import FailureKind, Job
-from distroml.reports import (
+from distroml.model import commands as c
+from distroml.model.reports import (
     DataCursor,
     NodeReport,
     ShardFact,
@@ -17,7 +17,8 @@ from distroml.reports import (
     WorkerOutcome,
     WorkerPhase,
 )
-from distroml.runtime.coordinator.facts import (
+from distroml.runtime.coordinator.checkpoints.storage_quota import full_projects
+from distroml.runtime.coordinator.monitoring.facts import (
     CheckpointKey,
     Facts,
     NodeFacts,
@@ -25,14 +26,13 @@ from distroml.runtime.coordinator.facts import (
     ReconcilerSettings,
     look,
 )
-from distroml.runtime.coordinator.failure_detector import Health
+from distroml.runtime.coordinator.monitoring.failure_detector import Health
 from distroml.runtime.coordinator.reconciler import (
     Decision,
     WriteManifest,
     reconcile,
     waiting_reasons,
 )
-from distroml.runtime.coordinator.storage_quota import full_projects
 from tests.builders import Log, checkpoint, fail, form, members, node, submit
 
 DIGEST = "d" * 64

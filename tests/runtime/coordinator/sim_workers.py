@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from distroml.consensus.state import ClusterState
 from distroml.model import ASSIGNED, CheckpointStatus, FailureKind, Job
-from distroml.reports import (
+from distroml.model.reports import (
     DataCursor,
     Marks,
     NodeReport,
@@ -29,8 +29,8 @@ from distroml.reports import (
 from distroml.runtime.agent.assignment import Process, duties, next_join
 from distroml.runtime.control.messages import Join
 from distroml.runtime.control.protocol import WORKER_PROTOCOL
-from distroml.runtime.coordinator.facts import Now
-from distroml.runtime.coordinator.occupancy import is_alive
+from distroml.runtime.coordinator.monitoring.facts import Now
+from distroml.runtime.coordinator.scheduling.occupancy import is_alive
 from tests.builders import Log
 
 TICK_S = 0.1

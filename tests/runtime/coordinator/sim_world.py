@@ -10,24 +10,28 @@ from collections import Counter
 
 from msgspec.structs import replace
 
-from distroml import commands as c
-from distroml.commands.pausing import PauseJob, ResumeJob
 from distroml.consensus.state import ClusterState
 from distroml.model import ASSIGNED, Checkpoint, Generation, Job, JobStatus, NodeStatus
-from distroml.reports import NodeReport, WorkerFact
+from distroml.model import commands as c
+from distroml.model.commands.pausing import PauseJob, ResumeJob
+from distroml.model.reports import NodeReport, WorkerFact
 from distroml.runtime.control.protocol import FIRST_PROTOCOL, WORKER_PROTOCOL
-from distroml.runtime.coordinator.facts import (
+from distroml.runtime.coordinator.look_ahead import with_next_generations
+from distroml.runtime.coordinator.monitoring.facts import (
     CheckpointKey,
     Facts,
     NodeFacts,
     ReconcilerSettings,
     look,
 )
-from distroml.runtime.coordinator.failure_detector import Listening, NodeObservation, assess
-from distroml.runtime.coordinator.hang import HangSettings
-from distroml.runtime.coordinator.look_ahead import with_next_generations
-from distroml.runtime.coordinator.occupancy import may_go_on
+from distroml.runtime.coordinator.monitoring.failure_detector import (
+    Listening,
+    NodeObservation,
+    assess,
+)
+from distroml.runtime.coordinator.monitoring.hang import HangSettings
 from distroml.runtime.coordinator.reconciler import Decision, WriteManifest, reconcile
+from distroml.runtime.coordinator.scheduling.occupancy import may_go_on
 from tests.builders import drain, node, submit
 from tests.runtime.coordinator.sim_workers import Fleet, SimNode
 

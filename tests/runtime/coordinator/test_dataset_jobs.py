@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from distroml.dataset_tasks import PROGRAM
-from distroml.runtime.coordinator.failure_detector import Health
+from distroml.model.datasets.task_jobs import PROGRAM
+from distroml.runtime.coordinator.monitoring.failure_detector import Health
 from distroml.spec import Resources
 from tests.runtime.coordinator.scenes import Scene, reasons, recovering, why_waiting
 

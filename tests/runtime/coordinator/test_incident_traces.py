@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from distroml import commands as c
 from distroml.model import JobStatus
+from distroml.model import commands as c
 from distroml.runtime.coordinator.incident_traces import IncidentTrace, IncidentWatch
 from tests.builders import Log, fail, form, members, node, submit
 

@@ -5,10 +5,9 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from distroml import commands as c
-from distroml import levels
-from distroml.commands.pausing import PauseJob, ResumeJob
-from distroml.model import FolderPart
+from distroml.model import FolderPart, levels
+from distroml.model import commands as c
+from distroml.model.commands.pausing import PauseJob, ResumeJob
 from distroml.runtime.coordinator.job_traces import JobSpan, JobWatch
 from tests.builders import Log, checkpoint, fail, form, members, node, submit
 

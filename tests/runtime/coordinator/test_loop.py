@@ -8,19 +8,19 @@ from collections.abc import AsyncIterator, Callable, Sequence
 
 import pytest
 
-from distroml import commands as c
-from distroml.commands import AnyCommand, Entry, Outcome, encode_entry
 from distroml.consensus.replica import Replica
 from distroml.consensus.state import ClusterState
 from distroml.errors import OutcomeUnknown, StoreError, Unavailable
 from distroml.model import Checkpoint, Event, JobStatus, NodeStatus
-from distroml.reports import DataCursor, NodeReport, ShardFact
-from distroml.runtime.checkpoint.stores.opening import Stores
-from distroml.runtime.coordinator import committing
+from distroml.model import commands as c
+from distroml.model.commands import AnyCommand, Entry, Outcome, encode_entry
+from distroml.model.reports import DataCursor, NodeReport, ShardFact
 from distroml.runtime.coordinator import loop as module
+from distroml.runtime.coordinator.checkpoints import committing
 from distroml.runtime.coordinator.decisions import Decision, WriteManifest
 from distroml.runtime.coordinator.loop import Coordinator, CoordinatorSettings
-from distroml.runtime.coordinator.observations import Observations
+from distroml.runtime.coordinator.monitoring.observations import Observations
+from distroml.runtime.storage.stores.opening import Stores
 from tests.builders import checkpoint, form, members, node, submit
 from tests.consensus.live import until
 

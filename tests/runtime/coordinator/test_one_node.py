@@ -6,13 +6,13 @@ from typing import Any
 
 import pytest
 
-from distroml import commands as c
-from distroml.commands.pausing import PreemptRun, ReleaseSlots
-from distroml.runtime.coordinator.demand import demand_of
-from distroml.runtime.coordinator.queue_window import queue_window
+from distroml.model import commands as c
+from distroml.model.commands.pausing import PreemptRun, ReleaseSlots
+from distroml.runtime.coordinator.scheduling.demand import demand_of
+from distroml.runtime.coordinator.scheduling.queue_window import queue_window
 from distroml.spec import Resources
 from tests.builders import drain, form, members, node
-from tests.consensus.test_projects import create
+from tests.consensus.handlers.test_projects import create
 from tests.runtime.coordinator.scenes import Scene, names, only, why_waiting
 
 SCRIPT = "python train.py"

@@ -5,12 +5,12 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from distroml import commands as c
 from distroml.model import FailureKind, Generation, JobStatus, NodeStatus
-from distroml.reports import WorkerPhase
+from distroml.model import commands as c
+from distroml.model.reports import WorkerPhase
 from distroml.runtime.coordinator import reconciler
 from distroml.runtime.coordinator.decisions import WriteManifest
-from distroml.runtime.coordinator.failure_detector import Health
+from distroml.runtime.coordinator.monitoring.failure_detector import Health
 from distroml.spec import Resources
 from tests.builders import checkpoint, node, submit
 from tests.builders import commit as commit_of

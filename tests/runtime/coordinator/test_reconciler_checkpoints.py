@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from distroml import commands as c
 from distroml.model import Checkpoint, FailureKind, JobStatus
+from distroml.model import commands as c
 from distroml.runtime.coordinator.reconciler import WriteManifest
 from distroml.spec import Checkpointing, InitFrom
 from tests.builders import commit, fail, form, members
@@ -118,7 +118,7 @@ class TestInitFrom:
         assert "job job-1" in ended.reason
 
     def corrupt(self, scene: Scene) -> Any:
-        from distroml.reports import WorkerFact, WorkerFailure, WorkerPhase
+        from distroml.model.reports import WorkerFact, WorkerFailure, WorkerPhase
 
         failure = WorkerFailure(
             kind=FailureKind.CORRUPT_CHECKPOINT,

@@ -6,11 +6,11 @@ from typing import Any
 
 import pytest
 
-from distroml import commands as c
 from distroml.model import Checkpoint, CheckpointStatus, FailureKind, JobStatus
-from distroml.reports import WorkerPhase
-from distroml.runtime.coordinator import committing
-from distroml.runtime.coordinator.facts import ReconcilerSettings
+from distroml.model import commands as c
+from distroml.model.reports import WorkerPhase
+from distroml.runtime.coordinator.checkpoints import committing
+from distroml.runtime.coordinator.monitoring.facts import ReconcilerSettings
 from distroml.runtime.coordinator.reconciler import WriteManifest
 from distroml.spec import Checkpointing
 from tests.builders import checkpoint

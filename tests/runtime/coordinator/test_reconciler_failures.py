@@ -5,13 +5,13 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from distroml import commands as c
 from distroml.model import FailureKind, JobStatus
-from distroml.reports import StepTiming, WorkerPhase
-from distroml.runtime.coordinator.facts import Now
-from distroml.runtime.coordinator.failure_detector import Health
-from distroml.runtime.coordinator.hang import HangSettings
+from distroml.model import commands as c
+from distroml.model.reports import StepTiming, WorkerPhase
 from distroml.runtime.coordinator.look_ahead import with_next_generations
+from distroml.runtime.coordinator.monitoring.facts import Now
+from distroml.runtime.coordinator.monitoring.failure_detector import Health
+from distroml.runtime.coordinator.monitoring.hang import HangSettings
 from distroml.runtime.coordinator.reconciler import Decision
 from tests.builders import checkpoint, node
 from tests.runtime.coordinator.scenes import (

@@ -5,10 +5,11 @@ from __future__ import annotations
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from distroml.commands.projects import CreateProject
 from distroml.model import JobStatus
-from distroml.projects import DEFAULT_PROJECT, PreemptionPolicy, Project, Quota
+from distroml.model.commands.projects import CreateProject
+from distroml.model.projects import PreemptionPolicy, Project, Quota
 from distroml.spec import Checkpointing, Resources
+from distroml.spec.names import DEFAULT_PROJECT
 from tests.runtime.coordinator.sim_workers import digest_at
 from tests.runtime.coordinator.sim_world import World
 

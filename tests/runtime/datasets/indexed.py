@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from distroml.datasets import Parsing
+from distroml.model.datasets.dataset import Parsing
 from distroml.runtime.datasets.formats.decoding import rows_of
 from distroml.runtime.datasets.formats.interface import Sample
 from distroml.runtime.datasets.index import Index, decode, encode

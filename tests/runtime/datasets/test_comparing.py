@@ -11,15 +11,15 @@ import pyarrow.parquet as pq
 import pytest
 from pyarrow import feather
 
-from distroml.dataset_tasks import LOT_SUFFIX
-from distroml.datasets import Parsing
 from distroml.errors import InvalidDataset
-from distroml.runtime.dataset_jobs import indexing, lots
-from distroml.runtime.dataset_jobs.rank import Rank
+from distroml.model.datasets.dataset import Parsing
+from distroml.model.datasets.task_jobs import LOT_SUFFIX
 from distroml.runtime.datasets.index import Field
 from distroml.runtime.datasets.indexing.comparing import Comparison
 from distroml.runtime.datasets.indexing.planning import plan
 from distroml.runtime.datasets.stores.local import LocalStore
+from distroml.runtime.datasets.tasks import indexing, lots
+from distroml.runtime.datasets.tasks.rank import Rank
 
 
 def _write(path: Path, column: str, rows: int = 30_000) -> None:

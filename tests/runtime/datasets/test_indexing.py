@@ -14,8 +14,8 @@ import msgspec
 import pytest
 import zstandard
 
-from distroml.datasets import Parsing
 from distroml.errors import DataAway, DatasetChanged, InvalidDataset
+from distroml.model.datasets.dataset import Parsing
 from distroml.runtime.datasets import index as indexes
 from distroml.runtime.datasets.formats.decoding import rows_of
 from distroml.runtime.datasets.indexing import scanning, streams

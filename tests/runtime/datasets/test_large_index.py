@@ -18,10 +18,10 @@ import zstandard
 from blake3 import blake3
 
 from distroml.errors import InvalidDataset
-from distroml.runtime.data import paging, sums
 from distroml.runtime.datasets import index as indexes
 from distroml.runtime.datasets import spooling
 from distroml.runtime.datasets.index import CHUNK_ROW, FILE_ROW, Index, Summary
+from distroml.runtime.datasets.order import paging, sums
 from distroml.runtime.datasets.reading.dataset import Dataset, Member
 from distroml.runtime.datasets.stores.direct import DirectSupply
 from distroml.runtime.datasets.stores.local import LocalStore

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 from fsspec.implementations.memory import MemoryFileSystem
 
-from distroml.datasets import Parsing
 from distroml.errors import InvalidDataset
+from distroml.model.datasets.dataset import Parsing
 from distroml.runtime.datasets.indexing.build import build_index
 from distroml.runtime.datasets.stores.fsspec_store import FsspecDataStore
 from distroml.runtime.datasets.stores.opening import open_store, place_of

@@ -12,8 +12,8 @@ from typing import Any
 
 import pytest
 
-from distroml.datasets import Parsing
 from distroml.errors import InvalidDataset
+from distroml.model.datasets.dataset import Parsing
 from distroml.runtime.datasets.formats.known import format_named
 from distroml.runtime.datasets.indexing.planning import plan
 from distroml.runtime.datasets.stores.interface import Listed

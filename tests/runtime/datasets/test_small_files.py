@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from distroml.datasets import Parsing
 from distroml.errors import DatasetChanged, InvalidDataset
+from distroml.model.datasets.dataset import Parsing
 from distroml.runtime.datasets.indexing import scanning
 from distroml.runtime.datasets.indexing.build import build_index
 from distroml.runtime.datasets.indexing.planning import plan

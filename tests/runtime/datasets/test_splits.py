@@ -9,9 +9,9 @@ from typing import Any
 import numpy as np
 import pytest
 
-from distroml.datasets import Parsing
-from distroml.runtime.datasets.indexing import cards, split_files
+from distroml.model.datasets.dataset import Parsing
 from distroml.runtime.datasets.indexing.planning import plan
+from distroml.runtime.datasets.indexing.splits import cards, split_files
 from distroml.runtime.datasets.stores.opening import open_store
 from tests.runtime.datasets.indexed import index_of, samples_of
 from tests.runtime.datasets.samples import image_bytes

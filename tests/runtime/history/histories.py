@@ -6,12 +6,12 @@ import random
 from collections.abc import Callable
 from pathlib import Path
 
-from distroml.consensus.frames import Channel
+from distroml.consensus.transport.frames import Channel
 from distroml.runtime.control.messages import MetricRecord
-from distroml.runtime.history.copying import HistoryReplicator
-from distroml.runtime.history.limits import HistoryLimits
 from distroml.runtime.history.records import Kind, StreamKey, encode_log, encode_metric
-from distroml.runtime.history.store import HistoryStore
+from distroml.runtime.history.replication.service import HistoryReplicator
+from distroml.runtime.history.storage.limits import HistoryLimits
+from distroml.runtime.history.storage.store import HistoryStore
 
 JOB = "job-1"
 

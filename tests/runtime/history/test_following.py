@@ -22,9 +22,9 @@ from distroml.runtime.history.cursors import (
     parse_token,
 )
 from distroml.runtime.history.following import Entry, Follower, follow
-from distroml.runtime.history.limits import HistoryLimits
 from distroml.runtime.history.records import KINDS, StreamKey
-from distroml.runtime.history.store import HistoryStore
+from distroml.runtime.history.storage.limits import HistoryLimits
+from distroml.runtime.history.storage.store import HistoryStore
 from tests.runtime.history.histories import JOB, key, lines, metric
 
 LIMIT_S = 10.0

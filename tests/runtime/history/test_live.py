@@ -13,13 +13,13 @@ from pathlib import Path
 
 import pytest
 
-from distroml.consensus.frames import Address
-from distroml.consensus.peers import PeerLinks
-from distroml.runtime.history import writeback
-from distroml.runtime.history.copying import HistoryReplicator, Links
+from distroml.consensus.transport.frames import Address
+from distroml.consensus.transport.peers import PeerLinks
 from distroml.runtime.history.following import follow
-from distroml.runtime.history.limits import HistoryLimits
-from distroml.runtime.history.store import HistoryStore
+from distroml.runtime.history.replication.service import HistoryReplicator, Links
+from distroml.runtime.history.storage import writeback
+from distroml.runtime.history.storage.limits import HistoryLimits
+from distroml.runtime.history.storage.store import HistoryStore
 from tests.runtime.history.histories import JOB, key, lines
 
 LIMIT_S = 20.0
@@ -27,8 +27,8 @@ LIMIT_S = 20.0
 WRITER = """
     import asyncio, sys
     from pathlib import Path
-    from distroml.runtime.history.store import HistoryStore
-    from distroml.runtime.history.limits import HistoryLimits
+    from distroml.runtime.history.storage.store import HistoryStore
+    from distroml.runtime.history.storage.limits import HistoryLimits
     from tests.runtime.history.histories import key, lines
 
     async def main() -> None:

@@ -8,7 +8,7 @@ import pytest
 
 from distroml.runtime.history import newest
 from distroml.runtime.history.newest import MAX_NAMES, Newest, NewestValues
-from distroml.runtime.history.store import HistoryStore
+from distroml.runtime.history.storage.store import HistoryStore
 from tests.runtime.history.histories import JOB, key, metric
 
 

@@ -11,11 +11,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from distroml.errors import InvalidRequest
-from distroml.runtime.history.limits import HistoryLimits
 from distroml.runtime.history.queries import COLUMN_POINTS, MAX_NAMES, HistoryQueries
 from distroml.runtime.history.records import decode_log, encode_log
 from distroml.runtime.history.series import Column, MetricPoint, merge, thin
-from distroml.runtime.history.store import HistoryStore
+from distroml.runtime.history.storage.limits import HistoryLimits
+from distroml.runtime.history.storage.store import HistoryStore
 from tests.runtime.history.histories import JOB, key, lines, metric
 
 

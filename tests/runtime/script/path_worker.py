@@ -9,10 +9,10 @@ import subprocess
 import sys
 from pathlib import Path
 
-from distroml.host import mount_point
-from distroml.host.sandbox import PR_SET_DUMPABLE
-from distroml.host.system_calls import call
-from distroml.runtime.script.same_path import SamePath
+from distroml.common.host.isolation import mount_point
+from distroml.common.host.isolation.sandbox import PR_SET_DUMPABLE
+from distroml.common.host.isolation.system_calls import call
+from distroml.runtime.script.processes.same_path import SamePath
 
 
 def main(run, parent, uid):

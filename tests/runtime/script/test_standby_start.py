@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from distroml.runtime.script.inside import line
-from distroml.runtime.script.programs import Launch, Program
-from distroml.runtime.script.standby import Activity, is_due
+from distroml.runtime.script.processes.program import Launch, Program
+from distroml.runtime.script.processes.standby import Activity, is_due
 
 NOW_S = 1000.0
 

@@ -8,10 +8,10 @@ from typing import Any, cast
 import pytest
 from torch import nn
 
-from distroml.runtime.training.dist import MOVE, STOP, VACATE, Dist
-from distroml.runtime.training.group.process_group import RankGroup
-from distroml.runtime.training.loop import Training
-from distroml.runtime.training.run import Course
+from distroml.runtime.training.communication.backends.gloo import RankGroup
+from distroml.runtime.training.loop.run_state import Course
+from distroml.runtime.training.loop.training import Training
+from distroml.runtime.training.step.dist import MOVE, STOP, VACATE, Dist
 from distroml.runtime.training.strategies.data_parallel import DataParallel
 from distroml.spec import convert_spec
 

@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
-from distroml.reports import DataCursor
+from distroml.model.reports import DataCursor
 from distroml.runtime.training.batches.indexed import LocalBatch
-from distroml.runtime.training.dist import Dist
-from distroml.runtime.training.group.rendezvous import CollectiveBroken
+from distroml.runtime.training.communication.rendezvous import CollectiveBroken
 from distroml.runtime.training.state.train_state import TrainState
+from distroml.runtime.training.step.dist import Dist
 from tests.runtime.worker.loops import Plain, Rank, ranks_of, same_weights, shards_of, train
 
 

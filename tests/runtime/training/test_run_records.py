@@ -7,8 +7,8 @@ import copy
 import pytest
 
 from distroml.runtime.control.messages import MetricRecord
-from distroml.runtime.training.builtin import load_adapter
-from distroml.runtime.training.run import MAX_KEPT_METRICS, Run
+from distroml.runtime.training.adapter.builtin.adapter import load_adapter
+from distroml.runtime.training.loop.run_state import MAX_KEPT_METRICS, Run
 from tests.runtime.worker.test_training import spec_of
 
 

@@ -19,7 +19,7 @@ from packaging.requirements import Requirement
 from distroml.errors import DistroMLError
 from distroml.runtime.training import torch_compat
 from distroml.runtime.training.torch_compat import Part
-from distroml.runtime.worker.preloading import why_unfit
+from distroml.runtime.worker.startup.preloading import why_unfit
 from tests.runtime.training.private_names import private_names
 
 ROOT = Path(__file__).parents[3]
@@ -36,16 +36,16 @@ OF_PYTHON = re.compile(
 OF_OTHER_LIBRARIES = re.compile(r"(jax|h5py|numpy|np)\..*|_resolve_filesystem_and_path")
 OURS = re.compile(r"_distroml_.*|_T")
 NOT_OF_TORCH = {
-    "runtime/script/metrics/line_forms.py": {"_epoch"},
+    "runtime/script/progress/metrics/line_forms.py": {"_epoch"},
     "runtime/training/batches/indexed.py": {"_samples"},
-    "runtime/training/group/communicator.py": {
+    "runtime/training/communication/communicator.py": {
         "parent._group",
         "parent._world",
         "self._parent._begin",
     },
-    "runtime/training/mesh/dry_run.py": {"_like"},
-    "runtime/training/mesh/sliced.py": {"tensors[0]._each"},
-    "runtime/training/state/first_weights.py": {
+    "runtime/training/strategies/mesh/pipeline/dry_run.py": {"_like"},
+    "runtime/training/strategies/mesh/tensor/sliced.py": {"tensors[0]._each"},
+    "runtime/training/state/initialization/initial_weights.py": {
         *[
             "_adapter",
             "_copies",
@@ -58,8 +58,8 @@ NOT_OF_TORCH = {
             "_zeroed",
         ]
     },
-    "runtime/training/state/library_init.py": {"owner._init_weights"},
-    "runtime/training/state/pretrained/hugging_face.py": {
+    "runtime/training/state/initialization/library_init.py": {"owner._init_weights"},
+    "runtime/training/state/initialization/pretrained/hugging_face.py": {
         "_weight_conversions",
         "model._adjust_missing_and_unexpected_keys",
     },

@@ -17,9 +17,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from distroml.model import Checkpoint
-from distroml.reports import Marks, ShardFact, WorkerFailure, WorkerOutcome, WorkerPhase
+from distroml.model.reports import Marks, ShardFact, WorkerFailure, WorkerOutcome, WorkerPhase
 from distroml.runtime.checkpoint.commit import publish_latest, write_manifest
-from distroml.runtime.checkpoint.stores.file import FileStore
 from distroml.runtime.control.forkserver_messages import (
     Exited,
     FromForkserver,
@@ -51,6 +50,7 @@ from distroml.runtime.control.messages import (
     WorkerPlan,
     encode_frame,
 )
+from distroml.runtime.storage.stores.file import FileStore
 from distroml.spec import JobSpec
 from tests.warm.client import fork
 

@@ -12,9 +12,9 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from distroml.runtime.training.builtin import BuiltinAdapter
-from distroml.runtime.training.dist import Dist
-from distroml.runtime.training.group import shared_memory
+from distroml.runtime.training.adapter.builtin.adapter import BuiltinAdapter
+from distroml.runtime.training.communication.backends import shared_memory
+from distroml.runtime.training.step.dist import Dist
 
 VICTIM, STEP = 2, 2
 FREED_WITHIN_S = 20.0

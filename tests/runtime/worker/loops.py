@@ -9,15 +9,15 @@ from typing import Any, cast
 import torch
 from torch import Tensor, nn
 
-from distroml.reports import DataCursor
+from distroml.model.reports import DataCursor
 from distroml.runtime.control.messages import MetricRecord
-from distroml.runtime.training.adapter import FrameworkAdapter
+from distroml.runtime.training.adapter.base import FrameworkAdapter
 from distroml.runtime.training.batches.indexed import LocalBatch
-from distroml.runtime.training.dist import Dist
-from distroml.runtime.training.group.process_group import RankGroup
-from distroml.runtime.training.loop import Training
-from distroml.runtime.training.run import Run
+from distroml.runtime.training.communication.backends.gloo import RankGroup
+from distroml.runtime.training.loop.run_state import Run
+from distroml.runtime.training.loop.training import Training
 from distroml.runtime.training.state.train_state import TrainState
+from distroml.runtime.training.step.dist import Dist
 from distroml.runtime.training.strategies.data_parallel import DataParallel
 from distroml.spec import JobSpec, convert_spec
 from tests.runtime.worker.rank_threads import run_ranks

@@ -6,7 +6,7 @@ import threading
 from collections.abc import Callable
 from typing import TypeVar
 
-from distroml.runtime.training.group.process_group import RankGroup
+from distroml.runtime.training.communication.backends.gloo import RankGroup
 
 TIMEOUT_S = 60.0
 Result = TypeVar("Result")

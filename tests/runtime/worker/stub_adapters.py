@@ -18,8 +18,8 @@ from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader, TensorDataset
 
 import distroml
-from distroml.runtime.checkpoint.stores.file import FileStore
-from distroml.runtime.training.builtin import BuiltinAdapter
+from distroml.runtime.storage.stores.file import FileStore
+from distroml.runtime.training.adapter.builtin.adapter import BuiltinAdapter
 
 NOT_A_CLASS = 1
 SLOW_FROM_STEP = 30

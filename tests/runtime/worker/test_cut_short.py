@@ -11,13 +11,13 @@ import torch
 from torch import Tensor, nn
 
 from distroml.errors import DistroMLError
-from distroml.runtime.training.adapter import FrameworkAdapter
+from distroml.runtime.training.adapter.base import FrameworkAdapter
 from distroml.runtime.training.batches.indexed import LocalBatch
-from distroml.runtime.training.dist import Dist
-from distroml.runtime.training.group.process_group import RankGroup
-from distroml.runtime.training.group.rendezvous import CollectiveBroken
+from distroml.runtime.training.communication.backends.gloo import RankGroup
+from distroml.runtime.training.communication.rendezvous import CollectiveBroken
+from distroml.runtime.training.loop.take_step import take_step
 from distroml.runtime.training.state.train_state import TrainState
-from distroml.runtime.training.step import take_step
+from distroml.runtime.training.step.dist import Dist
 from distroml.spec import JobSpec, convert_spec
 from tests.runtime.worker.rank_threads import run_ranks
 

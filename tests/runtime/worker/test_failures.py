@@ -11,7 +11,7 @@ import msgspec
 import pytest
 
 from distroml.model import FailureKind
-from distroml.reports import WorkerFailure
+from distroml.model.reports import WorkerFailure
 from tests.runtime.worker.agent_stub import AgentStub, StubWorker
 from tests.runtime.worker.test_training import finished, spec_of, user_spec
 from tests.warm.client import ADDRESS, name

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from distroml.reports import WorkerOutcome, WorkerPhase
+from distroml.model.reports import WorkerOutcome, WorkerPhase
 from distroml.runtime.control.messages import Vacate
 from distroml.spec import Checkpointing, JobSpec
 from tests.runtime.worker.agent_stub import AgentStub, StubWorker

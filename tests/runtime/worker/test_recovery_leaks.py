@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 import torch
 
-from distroml.runtime.training.group.process_group import RankGroup
-from distroml.runtime.training.group.rendezvous import CollectiveBroken
+from distroml.runtime.training.communication.backends.gloo import RankGroup
+from distroml.runtime.training.communication.rendezvous import CollectiveBroken
 
 RECOVERIES = int(os.environ.get("RECOVERIES", "60"))
 """`RECOVERIES=1000` is the long run."""

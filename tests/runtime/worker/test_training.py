@@ -10,9 +10,9 @@ import msgspec
 import pytest
 
 from distroml.model import Checkpoint
-from distroml.reports import WorkerPhase
+from distroml.model.reports import WorkerPhase
 from distroml.runtime.control.messages import MAX_METRIC_NAMES, Committed, Save
-from distroml.runtime.training.state.snapshot import read_checkpoint
+from distroml.runtime.training.checkpointing.checkpointer import read_checkpoint
 from distroml.spec import JobSpec, convert_spec
 from tests.runtime.worker.agent_stub import AgentStub, StubWorker
 

@@ -14,8 +14,8 @@ import time
 from pathlib import Path
 from typing import Any
 
-from distroml.runtime.training.dist import Dist
-from distroml.runtime.training.group.process_group import RankGroup
+from distroml.runtime.training.communication.backends.gloo import RankGroup
+from distroml.runtime.training.step.dist import Dist
 
 POLL_S = 0.01
 SLOWED_STEP_S = 0.1

@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from distroml.client.code.git.checkout import Checkout
 from distroml.client.code.git.formats import LINK, SUBMODULE, IndexEntry
-from distroml.trees import parents_of
+from distroml.model.trees import parents_of
 
 
 class Tracked(NamedTuple):

@@ -9,14 +9,14 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
-from distroml import trees
 from distroml.client.code.credentials import may_be_credential
 from distroml.client.code.git import changes, checkout, formats
 from distroml.client.code.git.checkout import Checkout
 from distroml.client.code.git.formats import Object
 from distroml.client.code.git.program import GitFailed
 from distroml.client.code.ignoring import IGNORE_FILE, asked_of_git
-from distroml.trees import Entry, parents_of
+from distroml.model import trees
+from distroml.model.trees import Entry, parents_of
 
 RECORD: Final = ".git/SUBMITTED"
 """The commit and the changed files as text, for nodes without git."""

@@ -14,8 +14,8 @@ import numpy as np
 from numpy.lib import format as npy
 from numpy.typing import NDArray
 
+from distroml.common.text.quantities import first_of
 from distroml.runtime.datasets.formats.tally import Broken
-from distroml.text.quantities import first_of
 
 MAGIC: Final = b"\x93NUMPY"
 MAX_HEADER_BYTES: Final = 10_240

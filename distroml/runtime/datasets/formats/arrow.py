@@ -13,7 +13,7 @@ from typing import Any, BinaryIO
 
 import pyarrow as pa
 
-from distroml.datasets import Parsing
+from distroml.model.datasets.dataset import Parsing
 from distroml.runtime.datasets.formats import columns, saved, tables
 from distroml.runtime.datasets.formats.arrow_framing import (
     BATCH,

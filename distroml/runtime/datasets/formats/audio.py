@@ -10,7 +10,7 @@ import numpy as np
 import soundfile
 from numpy.typing import NDArray
 
-from distroml.datasets import Parsing
+from distroml.model.datasets.dataset import Parsing
 from distroml.runtime.datasets.formats.audio_framing import framing_of
 from distroml.runtime.datasets.formats.folders import CHANNELS, SAMPLING_RATE, Folder
 from distroml.runtime.datasets.formats.interface import Chunk, Format, Sample

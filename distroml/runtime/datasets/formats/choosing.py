@@ -11,9 +11,9 @@ from typing import TypeVar
 import msgspec
 
 from distroml.errors import UNDECODABLE, InvalidDataset
-from distroml.runtime.datasets.fields import all_fields, field_of, is_index, type_of
 from distroml.runtime.datasets.index import Field
-from distroml.runtime.datasets.value_types import ANY, joined
+from distroml.runtime.datasets.schema.fields import all_fields, field_of, is_index, type_of
+from distroml.runtime.datasets.schema.value_types import ANY, joined
 
 _T = TypeVar("_T")
 

@@ -19,15 +19,14 @@ import pyarrow as pa
 from numpy.typing import NDArray
 from pyarrow import types
 
-from distroml.runtime.datasets.fields import field_of, type_of
 from distroml.runtime.datasets.formats import pictures
 from distroml.runtime.datasets.formats.by_column import ByColumn, Getter
 from distroml.runtime.datasets.formats.interface import Joined, Rows, Sample
 from distroml.runtime.datasets.formats.spilling import Sliced
 from distroml.runtime.datasets.formats.tally import Broken
 from distroml.runtime.datasets.index import Field
-from distroml.runtime.datasets.spooling import WRITE_BYTES
-from distroml.runtime.datasets.value_types import (
+from distroml.runtime.datasets.schema.fields import field_of, type_of
+from distroml.runtime.datasets.schema.value_types import (
     MAP,
     NO_FLOATS,
     STRUCT,
@@ -35,6 +34,7 @@ from distroml.runtime.datasets.value_types import (
     is_whole_decimal,
     list_of,
 )
+from distroml.runtime.datasets.spooling import WRITE_BYTES
 
 UNREADABLE: Final = (pa.ArrowException, OSError, ValueError, EOFError)
 """What pyarrow raises for broken bytes."""

@@ -10,7 +10,7 @@ import re
 from collections.abc import Callable, Iterator
 from typing import Any, BinaryIO, Final, NamedTuple
 
-from distroml.datasets import Parsing
+from distroml.model.datasets.dataset import Parsing
 from distroml.runtime.datasets.formats import csv_dialects, csv_layout, csv_values, partitions
 from distroml.runtime.datasets.formats.csv_layout import Dialect, Layout, Record, filled
 from distroml.runtime.datasets.formats.encodings import is_utf8
@@ -33,7 +33,7 @@ from distroml.runtime.datasets.formats.lines import (
 )
 from distroml.runtime.datasets.index import Field
 from distroml.runtime.datasets.queries.query import query_in, query_of
-from distroml.runtime.datasets.value_types import NUMBERS
+from distroml.runtime.datasets.schema.value_types import NUMBERS
 
 MAX_SWALLOWED_LINES = 5_000_000
 """Of one file. What follows a quote that is not closed is read again, and with many that would take for ever."""

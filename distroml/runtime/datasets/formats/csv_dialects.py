@@ -6,7 +6,7 @@ import re
 from dataclasses import dataclass
 from typing import Final
 
-from distroml.datasets import Parsing
+from distroml.model.datasets.dataset import Parsing
 from distroml.runtime.datasets.formats.csv_layout import Dialect
 
 _ESCAPE: Final = re.compile(rb"\\[\\\"'tnr,;|\t\n\r]")

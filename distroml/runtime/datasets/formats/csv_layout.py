@@ -9,8 +9,8 @@ from collections.abc import Iterable, Iterator
 from itertools import islice, pairwise
 from typing import Final, NamedTuple
 
-from distroml.datasets import Parsing
 from distroml.errors import InvalidDataset
+from distroml.model.datasets.dataset import Parsing
 from distroml.runtime.datasets.formats import csv_escapes
 from distroml.runtime.datasets.formats.csv_values import MISSING
 from distroml.runtime.datasets.formats.lines import MAX_LINE_BYTES

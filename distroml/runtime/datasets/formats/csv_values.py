@@ -15,11 +15,11 @@ from typing import Any, Final
 import msgspec
 from msgspec import Struct
 
-from distroml.datasets import Parsing
 from distroml.errors import InvalidDataset
+from distroml.model.datasets.dataset import Parsing
 from distroml.runtime.datasets.index import Field
 from distroml.runtime.datasets.queries.filters import Placeholder
-from distroml.runtime.datasets.value_types import NUMBERS
+from distroml.runtime.datasets.schema.value_types import NUMBERS
 
 MISSING: Final = frozenset(
     {"", "NA", "N/A", "n/a", "NULL", "null", "None", "\\N", "-", "?"}

@@ -13,8 +13,9 @@ from typing import Any, BinaryIO, Final
 import msgspec
 import numpy as np
 
-from distroml.datasets import Parsing
+from distroml.common.text.quantities import counted, first_of
 from distroml.errors import InvalidDataset
+from distroml.model.datasets.dataset import Parsing
 from distroml.runtime.datasets.formats import metadata
 from distroml.runtime.datasets.formats.interface import (
     Chunk,
@@ -27,7 +28,6 @@ from distroml.runtime.datasets.formats.splits import is_split, refuse_mixed_spli
 from distroml.runtime.datasets.formats.tally import Broken, Tally, read_exactly, scan_with
 from distroml.runtime.datasets.index import Field, Index
 from distroml.runtime.datasets.queries.query import SETTING as QUERY
-from distroml.text.quantities import counted, first_of
 
 MAX_FILE_BYTES = 2**30
 LABEL: Final = "label"

@@ -9,8 +9,8 @@ from dataclasses import dataclass, field
 from itertools import accumulate
 from typing import Any, BinaryIO, NamedTuple, Protocol
 
-from distroml.datasets import Parsing
 from distroml.errors import InvalidDataset
+from distroml.model.datasets.dataset import Parsing
 from distroml.runtime.datasets.formats.spilling import Keeper
 from distroml.runtime.datasets.index import MAX_FINDINGS, Field, Finding
 

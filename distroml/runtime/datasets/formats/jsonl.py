@@ -11,9 +11,8 @@ from typing import Any, BinaryIO, Final
 
 import msgspec
 
-from distroml.datasets import Parsing
 from distroml.errors import UNDECODABLE, InvalidDataset
-from distroml.runtime.datasets.fields import field_of, type_of
+from distroml.model.datasets.dataset import Parsing
 from distroml.runtime.datasets.formats import encodings, json_documents
 from distroml.runtime.datasets.formats.interface import (
     BrokenFile,
@@ -34,7 +33,8 @@ from distroml.runtime.datasets.formats.lines import (
 )
 from distroml.runtime.datasets.index import Field, hash_of
 from distroml.runtime.datasets.queries.query import Query, query_in, query_of
-from distroml.runtime.datasets.value_types import NULL, Seen, ValueType, joined
+from distroml.runtime.datasets.schema.fields import field_of, type_of
+from distroml.runtime.datasets.schema.value_types import NULL, Seen, ValueType, joined
 
 MAX_FIELDS = 1000
 """How many are listed; samples keep all of theirs."""

@@ -6,8 +6,8 @@ import functools
 import importlib
 from typing import Final, get_args
 
-from distroml.datasets import FormatName
 from distroml.errors import InvalidDataset
+from distroml.model.datasets.dataset import FormatName
 from distroml.runtime.datasets.formats.interface import Format
 from distroml.runtime.datasets.index import PREPARED
 

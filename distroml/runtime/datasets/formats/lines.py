@@ -18,8 +18,8 @@ from typing import Any, BinaryIO, Final
 import numpy as np
 from numpy.typing import NDArray
 
-from distroml.datasets import Parsing
 from distroml.errors import InvalidDataset
+from distroml.model.datasets.dataset import Parsing
 from distroml.runtime.datasets.formats import encodings
 from distroml.runtime.datasets.formats.interface import BrokenFile, Chunk, Cut, Scanned, Selection
 from distroml.runtime.datasets.formats.splits import refuse_mixed_splits

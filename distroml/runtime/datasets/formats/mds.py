@@ -13,9 +13,8 @@ import msgspec
 import numpy as np
 from msgspec import Struct
 
-from distroml.datasets import Parsing
 from distroml.errors import UNDECODABLE, InvalidDataset
-from distroml.runtime.datasets.fields import SeenFields
+from distroml.model.datasets.dataset import Parsing
 from distroml.runtime.datasets.formats.choosing import same_fields, side_file, without
 from distroml.runtime.datasets.formats.interface import (
     Chunk,
@@ -36,6 +35,7 @@ from distroml.runtime.datasets.formats.tally import (
     without_left_out,
 )
 from distroml.runtime.datasets.index import Field
+from distroml.runtime.datasets.schema.fields import SeenFields
 
 INDEX = "index.json"
 _UNREAD_COMPRESSIONS = (".mds.br", ".mds.snappy")

@@ -10,9 +10,8 @@ from typing import Any, BinaryIO, Final
 import numpy as np
 from numpy.typing import NDArray
 
-from distroml.datasets import Parsing
 from distroml.errors import InvalidDataset
-from distroml.runtime.datasets.fields import field_of
+from distroml.model.datasets.dataset import Parsing
 from distroml.runtime.datasets.formats import arrays
 from distroml.runtime.datasets.formats.choosing import same_fields
 from distroml.runtime.datasets.formats.interface import (
@@ -26,7 +25,8 @@ from distroml.runtime.datasets.formats.interface import (
 from distroml.runtime.datasets.formats.splits import refuse_mixed_splits
 from distroml.runtime.datasets.formats.tally import Broken, Tally, read_exactly, scan_with
 from distroml.runtime.datasets.index import Field
-from distroml.runtime.datasets.value_types import STRUCT, ValueType
+from distroml.runtime.datasets.schema.fields import field_of
+from distroml.runtime.datasets.schema.value_types import STRUCT, ValueType
 
 FIELD: Final = "array"
 """Of the rows of an array that has no named members."""

@@ -15,15 +15,15 @@ from typing import Any, BinaryIO
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from distroml.datasets import Parsing
+from distroml.common.lru import Recent
 from distroml.errors import InvalidDataset
+from distroml.model.datasets.dataset import Parsing
 from distroml.runtime.datasets.formats import columns, int96, tables
 from distroml.runtime.datasets.formats.choosing import same_fields
 from distroml.runtime.datasets.formats.interface import Chunk, Format, Rows, Scanned, Selection
 from distroml.runtime.datasets.formats.splits import refuse_mixed_splits
 from distroml.runtime.datasets.formats.tally import Broken, Tally, Tape, read_exactly, scan_with
 from distroml.runtime.datasets.index import Field
-from distroml.runtime.datasets.recent import Recent
 
 _MAGIC = b"PAR1"
 _ENCRYPTED = b"PARE"

@@ -8,8 +8,8 @@ from collections.abc import Sequence
 from typing import Any, Final
 from urllib.parse import unquote
 
-from distroml.datasets import Parsing
 from distroml.errors import InvalidDataset
+from distroml.model.datasets.dataset import Parsing
 from distroml.runtime.datasets.formats.interface import Chunk, Rows, Sample, View
 from distroml.runtime.datasets.index import Field
 from distroml.runtime.datasets.queries.query import SETTING as QUERY

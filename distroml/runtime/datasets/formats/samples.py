@@ -16,8 +16,8 @@ import msgspec
 import numpy as np
 from msgspec.msgpack import Decoder, Ext
 
-from distroml.datasets import Parsing
 from distroml.errors import UNDECODABLE, InvalidDataset
+from distroml.model.datasets.dataset import Parsing
 from distroml.runtime.datasets.formats import packed, pictures
 from distroml.runtime.datasets.formats.arrays import array_of
 from distroml.runtime.datasets.formats.interface import (
@@ -30,7 +30,7 @@ from distroml.runtime.datasets.formats.interface import (
 )
 from distroml.runtime.datasets.formats.tally import Broken, Tally, Tape, scan_with
 from distroml.runtime.datasets.index import PREPARED, Field
-from distroml.runtime.datasets.value_types import NULL, Seen, ValueType, joined
+from distroml.runtime.datasets.schema.value_types import NULL, Seen, ValueType, joined
 
 MAGIC: Final = b"DistroML samples 1\n"
 FIELDS: Final = "fields"

@@ -7,13 +7,13 @@ import pyarrow as pa
 from numpy.typing import NDArray
 from pyarrow import types
 
-from distroml.runtime.datasets import labels
 from distroml.runtime.datasets.formats import columns, partitions, pictures
 from distroml.runtime.datasets.formats.interface import Chunk, Rows
 from distroml.runtime.datasets.formats.lines import HEAD_BYTES
 from distroml.runtime.datasets.formats.spilled_tables import kept_table
 from distroml.runtime.datasets.formats.tally import Broken, Tally, without_left_out
 from distroml.runtime.datasets.index import Field
+from distroml.runtime.datasets.schema import labels
 
 _SMALL_VALUE_BYTES = 8
 

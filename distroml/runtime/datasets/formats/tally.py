@@ -12,7 +12,7 @@ from bisect import bisect_left
 from collections.abc import Callable, Iterable, Sequence
 from typing import BinaryIO
 
-from distroml.datasets import Parsing
+from distroml.model.datasets.dataset import Parsing
 from distroml.runtime.datasets.formats import partitions
 from distroml.runtime.datasets.formats.interface import (
     BrokenFile,

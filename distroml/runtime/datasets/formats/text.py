@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from itertools import pairwise
 from typing import Any, BinaryIO, Final
 
-from distroml.datasets import Parsing
+from distroml.model.datasets.dataset import Parsing
 from distroml.runtime.datasets.formats.encodings import is_utf8
 from distroml.runtime.datasets.formats.interface import (
     BrokenFile,

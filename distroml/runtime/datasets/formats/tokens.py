@@ -14,8 +14,9 @@ import numpy as np
 from msgspec import Meta, Struct
 from numpy.typing import NDArray
 
-from distroml.datasets import Parsing
+from distroml.common.text.quantities import first_of
 from distroml.errors import InvalidDataset
+from distroml.model.datasets.dataset import Parsing
 from distroml.runtime.datasets.formats import arrays
 from distroml.runtime.datasets.formats.choosing import same_fields, side_file, without
 from distroml.runtime.datasets.formats.interface import (
@@ -29,7 +30,6 @@ from distroml.runtime.datasets.formats.interface import (
 from distroml.runtime.datasets.formats.splits import refuse_mixed_splits
 from distroml.runtime.datasets.formats.tally import Broken, Tally, read_exactly, scan_with
 from distroml.runtime.datasets.index import Field, Finding
-from distroml.text.quantities import first_of
 
 DESCRIPTION = "tokens.json"
 DTYPES = ("uint8", "uint16", "uint32", "uint64", "int8", "int16", "int32", "int64")

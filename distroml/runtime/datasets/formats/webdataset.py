@@ -7,8 +7,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from typing import Any, BinaryIO
 
-from distroml.datasets import Parsing
-from distroml.runtime.datasets.fields import SeenFields, all_fields
+from distroml.model.datasets.dataset import Parsing
 from distroml.runtime.datasets.formats import tar
 from distroml.runtime.datasets.formats.interface import (
     Chunk,
@@ -28,6 +27,7 @@ from distroml.runtime.datasets.formats.tally import (
     without_left_out,
 )
 from distroml.runtime.datasets.index import Field
+from distroml.runtime.datasets.schema.fields import SeenFields, all_fields
 
 KEY = "__key__"
 MAX_EXTENSIONS = 256

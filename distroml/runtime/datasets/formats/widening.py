@@ -8,7 +8,7 @@ import numpy as np
 
 from distroml.runtime.datasets.formats.interface import Rows, Sample, View
 from distroml.runtime.datasets.index import Field
-from distroml.runtime.datasets.value_types import LIST, NUMBERS
+from distroml.runtime.datasets.schema.value_types import LIST, NUMBERS
 
 _EXACT_IN_FLOAT = 2**53
 

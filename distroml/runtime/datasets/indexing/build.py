@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from distroml.datasets import Parsing
+from distroml.model.datasets.dataset import Parsing
 from distroml.runtime.datasets.index import Index
 from distroml.runtime.datasets.indexing.merging import merge
 from distroml.runtime.datasets.indexing.planning import plan

@@ -11,12 +11,12 @@ from typing import Final, NamedTuple
 
 from pathspec import GitIgnoreSpec
 
-from distroml.datasets import Parsing
+from distroml.common.text.quantities import first_of
 from distroml.errors import InvalidDataset
+from distroml.model.datasets.dataset import Parsing
 from distroml.runtime.datasets.formats import detection, tokens
 from distroml.runtime.datasets.formats.compression import plain_name
 from distroml.runtime.datasets.stores.interface import Listed
-from distroml.text.quantities import first_of
 
 MAX_LOOKS = 64
 """Of how many files the first bytes are fetched to tell their format."""

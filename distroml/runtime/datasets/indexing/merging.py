@@ -12,8 +12,6 @@ import numpy as np
 from numpy.typing import NDArray
 
 from distroml.errors import InvalidDataset
-from distroml.runtime.datasets import labels
-from distroml.runtime.datasets.fields import index_warnings
 from distroml.runtime.datasets.formats import folders, partitions
 from distroml.runtime.datasets.formats.known import format_named
 from distroml.runtime.datasets.index import (
@@ -28,6 +26,8 @@ from distroml.runtime.datasets.indexing import querying
 from distroml.runtime.datasets.indexing.choosing import some
 from distroml.runtime.datasets.indexing.parts import Long, Notes, Part, Remarks
 from distroml.runtime.datasets.indexing.planning import Plan
+from distroml.runtime.datasets.schema import labels
+from distroml.runtime.datasets.schema.fields import index_warnings
 
 
 def merge(plan: Plan, parts: Iterable[Part]) -> Index:

@@ -12,14 +12,14 @@ import tarfile
 from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
+from distroml.common.text.suggestions import meant
 from distroml.errors import UNDECODABLE
-from distroml.misspelt import meant
 from distroml.runtime.datasets.formats import detection, encodings, jsonl, lines, partitions
 from distroml.runtime.datasets.indexing.streams import read_range
 from distroml.runtime.datasets.queries import paths
 from distroml.runtime.datasets.queries.query import query_in
+from distroml.runtime.datasets.schema.value_types import ANY
 from distroml.runtime.datasets.stores.interface import DataStore, Listed
-from distroml.runtime.datasets.value_types import ANY
 
 MAX_LOOKS = 16
 LEAST_BYTES = 2**24

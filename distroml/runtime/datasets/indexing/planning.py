@@ -10,25 +10,19 @@ import msgspec
 from blake3 import blake3
 from msgspec import Struct
 
-from distroml.datasets import Parsing
 from distroml.errors import InvalidDataset
+from distroml.model.datasets.dataset import Parsing
 from distroml.runtime.datasets.formats import encodings, partitions, pictures
 from distroml.runtime.datasets.formats.interface import Format
 from distroml.runtime.datasets.formats.known import format_named
 from distroml.runtime.datasets.formats.lines import HEAD_BYTES
 from distroml.runtime.datasets.formats.metadata import Metadata
 from distroml.runtime.datasets.index import name_problem
-from distroml.runtime.datasets.indexing import (
-    cards,
-    choosing,
-    comparing,
-    misspelt_fields,
-    naming,
-    queried_metadata,
-    split_files,
-)
+from distroml.runtime.datasets.indexing import choosing, comparing, misspelt_fields
 from distroml.runtime.datasets.indexing.choosing import some
-from distroml.runtime.datasets.indexing.describing import described
+from distroml.runtime.datasets.indexing.metadata import queried_metadata
+from distroml.runtime.datasets.indexing.metadata.describing import described
+from distroml.runtime.datasets.indexing.splits import cards, naming, split_files
 from distroml.runtime.datasets.indexing.streams import once_back, read_range
 from distroml.runtime.datasets.queries import query
 from distroml.runtime.datasets.stores.interface import DataStore, Listed

@@ -11,9 +11,9 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from distroml.datasets import Parsing
+from distroml.common.text.quantities import counted
 from distroml.errors import InvalidDataset
-from distroml.runtime.datasets import labels
+from distroml.model.datasets.dataset import Parsing
 from distroml.runtime.datasets.formats import (
     encodings,
     lines,
@@ -28,8 +28,8 @@ from distroml.runtime.datasets.index import MAX_LONGEST, Field, Summary, hash_of
 from distroml.runtime.datasets.queries import filters, paths
 from distroml.runtime.datasets.queries.casts import Lossy
 from distroml.runtime.datasets.queries.query import SETTING, Query, advice_on, as_struct, query_in
-from distroml.runtime.datasets.value_types import ANY, MAX_SEEN_PARTS, NULL, ValueType
-from distroml.text.quantities import counted
+from distroml.runtime.datasets.schema import labels
+from distroml.runtime.datasets.schema.value_types import ANY, MAX_SEEN_PARTS, NULL, ValueType
 
 WITHOUT_SCHEMA: Final = ("jsonl", "webdataset", "images", "audio")
 """Their samples need not have the same fields, so only all files together show that one is unknown."""

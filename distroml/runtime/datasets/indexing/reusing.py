@@ -21,8 +21,8 @@ from blake3 import blake3
 from msgspec import Struct
 
 import distroml
-from distroml.datasets import Parsing
 from distroml.errors import UNDECODABLE
+from distroml.model.datasets.dataset import Parsing
 from distroml.runtime.datasets import index
 from distroml.runtime.datasets.formats import detection
 from distroml.runtime.datasets.formats.interface import Cut, Scanned
@@ -40,7 +40,7 @@ MAX_STAMPS = 16
 _KEY_BYTES: Final = 12
 _CHOOSING_FILES: Final = ("include", "exclude", "missing_shards", "split", "subset")
 """Options that no scan looks at. Any other, also a future one, counts."""
-_NOT_SCANNING: Final = ("previews", "reading", "stores")
+_NOT_SCANNING: Final = ("cache", "order", "previews", "reading", "registry", "stores", "tasks")
 """Packages beside this one whose code no scan depends on."""
 _DECODING_LIBRARIES: Final = ("pyarrow", "pillow", "soundfile")
 
@@ -219,7 +219,9 @@ def _code_key() -> bytes:
     """Of the source itself: a number that has to be raised by hand would be forgotten."""
     package = Path(__file__).parent.parent
     paths = [
-        path for path in sorted(package.rglob("*.py")) if path.parent.name not in _NOT_SCANNING
+        path
+        for path in sorted(package.rglob("*.py"))
+        if path.relative_to(package).parts[0] not in _NOT_SCANNING
     ]
     return _key([distroml.__version__, *(path.read_bytes() for path in paths)])
 

@@ -14,7 +14,7 @@ from typing import BinaryIO, Final, NamedTuple, cast
 
 from blake3 import blake3
 
-from distroml.datasets import Parsing
+from distroml.model.datasets.dataset import Parsing
 from distroml.runtime.datasets.formats import compression, detection, pictures
 from distroml.runtime.datasets.formats.decoding import as_one_chunk
 from distroml.runtime.datasets.formats.interface import BrokenFile, Cut, Scanned

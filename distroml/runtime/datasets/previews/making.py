@@ -13,8 +13,8 @@ from typing import Final
 
 import msgspec
 
+from distroml.common.text.printable import printable
 from distroml.errors import UNDECODABLE, DataAway, InvalidDataset
-from distroml.printable import printable
 from distroml.runtime.datasets.index import Index, Span, encode
 from distroml.runtime.datasets.previews import decoder
 from distroml.runtime.datasets.previews.documents import MAX_ANSWER_BYTES, Preview, Wanted

@@ -14,7 +14,7 @@ import numpy as np
 from msgspec.structs import replace
 from numpy.typing import NDArray
 
-from distroml.runtime.datasets.value_types import (
+from distroml.runtime.datasets.schema.value_types import (
     ANY,
     ARRAY,
     LIST,

@@ -14,11 +14,11 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 import numpy as np
 
-from distroml.misspelt import meant
-from distroml.runtime.datasets import labels
+from distroml.common.text.suggestions import meant
 from distroml.runtime.datasets.queries import casts, paths
 from distroml.runtime.datasets.queries.filter_syntax import Literal, Name, Node, Operation, nodes_in
-from distroml.runtime.datasets.value_types import ValueType
+from distroml.runtime.datasets.schema import labels
+from distroml.runtime.datasets.schema.value_types import ValueType
 
 Hint: TypeAlias = str | dict[str, int]
 """What a field's values do not show: ``time``, a narrow float, or the labels of the classes that the filter names."""

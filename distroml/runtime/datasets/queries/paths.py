@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from distroml.runtime.datasets.value_types import (
+from distroml.runtime.datasets.schema.value_types import (
     ANY,
     ARRAY,
     LIST,

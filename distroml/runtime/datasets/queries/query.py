@@ -9,14 +9,14 @@ from typing import Any, Final
 
 import msgspec
 
-from distroml.datasets import Parsing
+from distroml.common.text.suggestions import meant
 from distroml.errors import InvalidDataset
-from distroml.misspelt import meant
-from distroml.runtime.datasets import labels
-from distroml.runtime.datasets.fields import field_of, type_of
+from distroml.model.datasets.dataset import Parsing
 from distroml.runtime.datasets.index import Field
 from distroml.runtime.datasets.queries import casts, filter_syntax, paths
-from distroml.runtime.datasets.value_types import ANY, NULL, NUMBERS, STRUCT, ValueType
+from distroml.runtime.datasets.schema import labels
+from distroml.runtime.datasets.schema.fields import field_of, type_of
+from distroml.runtime.datasets.schema.value_types import ANY, NULL, NUMBERS, STRUCT, ValueType
 
 SETTING: Final = "query"
 """Its key in a dataset's settings, and in the notes of its files."""

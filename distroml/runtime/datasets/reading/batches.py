@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any
 
 from distroml.errors import InvalidDataset
-from distroml.runtime.data.order import Schedule
+from distroml.runtime.datasets.order.permutation import Schedule
 from distroml.runtime.datasets.reading.feed import Feed
 
 if TYPE_CHECKING:

@@ -11,10 +11,10 @@ from typing import Any, TypeAlias
 import numpy as np
 from numpy.typing import NDArray
 
-from distroml.runtime.datasets import value_types
-from distroml.runtime.datasets.fields import type_of
 from distroml.runtime.datasets.reading.member import Member
-from distroml.runtime.datasets.value_types import ValueType
+from distroml.runtime.datasets.schema import value_types
+from distroml.runtime.datasets.schema.fields import type_of
+from distroml.runtime.datasets.schema.value_types import ValueType
 
 _NUMBERS = (bool, int, float, np.number, np.bool_)
 _INT64_END = 2**63

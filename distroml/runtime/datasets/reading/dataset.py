@@ -16,17 +16,17 @@ from typing import Any, Literal, SupportsIndex
 import numpy as np
 
 from distroml.errors import InvalidDataset
-from distroml.runtime.data.keyed import Numbers
-from distroml.runtime.data.mixing import shares_of
-from distroml.runtime.data.order import Schedule
-from distroml.runtime.datasets import labels
 from distroml.runtime.datasets.index import Field
+from distroml.runtime.datasets.order.keyed import Numbers
+from distroml.runtime.datasets.order.mixing import shares_of
+from distroml.runtime.datasets.order.permutation import Schedule
 from distroml.runtime.datasets.reading import collating
 from distroml.runtime.datasets.reading.batches import Batches, Collate
 from distroml.runtime.datasets.reading.decoded import DecodedChunks
 from distroml.runtime.datasets.reading.member import Member as Member
 from distroml.runtime.datasets.reading.transforms import Transform, Transforms
 from distroml.runtime.datasets.reading.typed_collate import TypedCollate
+from distroml.runtime.datasets.schema import labels
 
 WARN_AFTER_BYTES = 2 * 1024**3
 WARN_AT_WASTE = 20

@@ -12,16 +12,16 @@ from functools import partial
 
 import numpy as np
 
-from distroml.runtime.data import paging
-from distroml.runtime.data.keyed import Numbers
-from distroml.runtime.datasets import labels
+from distroml.common.lru import Recent
 from distroml.runtime.datasets.formats.decoding import rows_of
 from distroml.runtime.datasets.formats.interface import Rows, Sample
 from distroml.runtime.datasets.formats.spilling import Budget, Keeper
-from distroml.runtime.datasets.opening import given_bytes
+from distroml.runtime.datasets.order import paging
+from distroml.runtime.datasets.order.keyed import Numbers
 from distroml.runtime.datasets.reading import threads, waits
 from distroml.runtime.datasets.reading.member import Member
-from distroml.runtime.datasets.recent import Recent
+from distroml.runtime.datasets.reading.opening import given_bytes
+from distroml.runtime.datasets.schema import labels
 from distroml.runtime.datasets.stores.direct import DirectSupply
 from distroml.runtime.datasets.stores.retrying import retried
 

@@ -12,11 +12,11 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 from msgspec import Struct
 
-from distroml.runtime.data.keyed import Numbers
-from distroml.runtime.data.mixing import MixedOrder
-from distroml.runtime.data.order import Schedule
 from distroml.runtime.datasets.formats.by_column import columns_of
 from distroml.runtime.datasets.formats.interface import Rows
+from distroml.runtime.datasets.order.keyed import Numbers
+from distroml.runtime.datasets.order.mixing import MixedOrder
+from distroml.runtime.datasets.order.permutation import Schedule
 from distroml.runtime.datasets.reading.decoded import DecodedChunks
 from distroml.runtime.datasets.reading.typed_collate import TypedCollate
 from distroml.runtime.datasets.reading.waits import Check

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from distroml.datasets import Lanes
-from distroml.runtime.data.lanes import LaneOrder
-from distroml.runtime.data.sizing import lanes_for
+from distroml.model.datasets.dataset import Lanes
 from distroml.runtime.datasets.index import Index
+from distroml.runtime.datasets.order.lanes import LaneOrder
+from distroml.runtime.datasets.order.sizing import lanes_for
 from distroml.runtime.datasets.stores.interface import Supply
 
 

@@ -15,7 +15,7 @@ from contextvars import ContextVar
 from typing import TypeVar
 
 from distroml.errors import DataAway
-from distroml.runtime.control.data_waits import tell_worker
+from distroml.runtime.control.worker_side.data_waits import tell_worker
 from distroml.runtime.datasets.reading import threads
 from distroml.runtime.datasets.stores.retrying import AWAY_LIMIT_S, retried
 

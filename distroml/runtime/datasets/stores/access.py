@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from distroml.store_urls import ANONYMOUS, REQUESTER_PAYS, StoreUrl
+from distroml.spec.store_urls import ANONYMOUS, REQUESTER_PAYS, StoreUrl
 
 _PAYING = {"s3": "requester_pays=true", "gs": "requester_pays=PROJECT"}
 

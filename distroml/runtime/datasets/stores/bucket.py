@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from distroml.errors import InvalidDataset
 from distroml.runtime.datasets.stores import names
 from distroml.runtime.datasets.stores.interface import Listed
-from distroml.store_urls import StoreUrl, data_url
+from distroml.spec.store_urls import StoreUrl, data_url
 
 
 class BucketStore(ABC):

@@ -8,7 +8,7 @@ from blake3 import blake3
 
 from distroml.errors import DatasetChanged
 from distroml.runtime.datasets.stores.interface import DataStore
-from distroml.store_urls import is_on_disk
+from distroml.spec.store_urls import is_on_disk
 
 if TYPE_CHECKING:
     from distroml.runtime.datasets.index import Span

@@ -11,12 +11,12 @@ from functools import partial
 from typing import Any
 
 from distroml.errors import DataAway, DistroMLError, InvalidDataset, StoreError
-from distroml.runtime.checkpoint.stores.fsspec_store import connected
-from distroml.runtime.checkpoint.stores.redaction import redacted
 from distroml.runtime.datasets.stores import access, names, ranges
 from distroml.runtime.datasets.stores.bucket import BucketStore
 from distroml.runtime.datasets.stores.interface import Listed, Range
-from distroml.store_urls import StoreUrl
+from distroml.runtime.storage.stores.fsspec_store import connected
+from distroml.runtime.storage.stores.redaction import redacted
+from distroml.spec.store_urls import StoreUrl
 
 _DENYING_STATUSES = (401, 403)
 _DENYING_CLASSES = ("ClientAuthenticationError", "DefaultCredentialsError")

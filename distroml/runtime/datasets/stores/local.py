@@ -16,11 +16,11 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import BinaryIO
 
-from distroml.durable import sync_directory
+from distroml.common.files import sync_directory
 from distroml.errors import DataAway, DistroMLError, InvalidDataset
 from distroml.runtime.datasets.stores import names
 from distroml.runtime.datasets.stores.interface import Listed, Range
-from distroml.store_urls import StoreUrl, data_url
+from distroml.spec.store_urls import StoreUrl, data_url
 
 READING = os.O_RDONLY | os.O_NONBLOCK | os.O_NOCTTY
 """A pipe that has taken a file's place must not make ``open`` wait."""

@@ -7,7 +7,7 @@ import os
 from distroml.errors import InvalidDataset, InvalidSpec
 from distroml.runtime.datasets.stores.interface import DataStore
 from distroml.runtime.datasets.stores.local import LocalStore
-from distroml.store_urls import HUB, StoreSettings, StoreUrl, parse_data_url
+from distroml.spec.store_urls import HUB, StoreSettings, StoreUrl, parse_data_url
 
 
 def place_of(url: str | os.PathLike[str]) -> StoreUrl:
@@ -26,7 +26,7 @@ def at_commit(url: str) -> str:
     place = place_of(url)
     if place.scheme != HUB:
         return url
-    from distroml.runtime.datasets.stores.hub import HubStore
+    from distroml.runtime.datasets.stores.hub.store import HubStore
 
     return HubStore(place).at_commit()
 
@@ -43,12 +43,12 @@ def open_store(
     if place.scheme == "file":
         return LocalStore(place.place, node)
     if place.scheme == HUB:
-        from distroml.runtime.datasets.stores.hub import HubStore
+        from distroml.runtime.datasets.stores.hub.store import HubStore
 
         return HubStore(place)
     if place.scheme == "s3":
         try:
-            from distroml.runtime.datasets.stores.s3 import S3DataStore
+            from distroml.runtime.datasets.stores.s3.store import S3DataStore
         except ImportError:
             raise InvalidDataset(
                 "s3:// needs the package aiobotocore wherever it is read: pip install 'distroml[s3]'."

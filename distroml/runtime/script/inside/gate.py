@@ -38,7 +38,7 @@ class Gate:
         self._line, self._imports = line, imports
         with open(os.path.join(directory, ORDERS), "rb") as file:
             self.orders = json.load(file)
-        """As ``script.programs.StandbyOrders``."""
+        """As ``processes.program.StandbyOrders``."""
         self.on_open: list[Callable[[], object]] = []
         self.arguments = sys.argv
         """Gets the words that are added to the command."""

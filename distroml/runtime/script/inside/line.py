@@ -16,7 +16,7 @@ PIPE, IMPORTS, HELD_OUTPUT, ORDERS = "pipe", "imports", "output", "standby.json"
 FILES, BOUNDARIES = "../../files", "../../keeping/boundaries"
 """From that directory: the working directory, and where each process that trains has a file named by its pid."""
 COUNT, PASSED_NS, WAITS_AT, DECLARED, DECLARED_NS, HOLD_AT, HOLD_NS, ANSWERED = range(8)
-"""The 64-bit numbers that such a file begins with; ``folder.boundaries`` explains them. The worker writes the last three."""
+"""The 64-bit numbers that such a file begins with; ``detection.boundaries`` explains them. The worker writes the last three."""
 FIELDS_BYTES, BOUNDARIES_BYTES = 64, 4096
 """After the numbers come the paths that threads are saving, each ended by NUL, and one more NUL."""
 LOCK = "../../keeping/lock"
@@ -37,7 +37,7 @@ class Line:
         os.set_blocking(self._pipe, True)
 
     def tell(self, kind: str, *fields: object) -> None:
-        """Send one of the messages of ``script.news``."""
+        """Send one of the messages of ``progress.pipe``."""
         if self._pipe is not None:
             try:
                 os.write(self._pipe, json.dumps([kind, *fields]).encode() + b"\n")

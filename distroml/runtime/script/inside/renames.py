@@ -1,6 +1,6 @@
 """Renames and hard links between the working directory and the rest of its file system.
 
-The kernel refuses both across mounts, even of one file system, and the working directory is a mount (``script.same_path``). Its real
+The kernel refuses both across mounts, even of one file system, and the working directory is a mount (``processes.same_path``). Its real
 path is still there, so what is refused is tried again with that.
 """
 

@@ -17,16 +17,16 @@ from torch.utils.data import ConcatDataset, DataLoader, Subset, default_collate
 from torch.utils.data import Dataset as TorchDataset
 
 from distroml.errors import DistroMLError
-from distroml.reports import DataCursor
-from distroml.runtime.checkpoint.data_position import DataPosition
-from distroml.runtime.data.mixing import STAND_IN_SAMPLES
-from distroml.runtime.data.order import Schedule
+from distroml.model.reports import DataCursor
+from distroml.runtime.checkpoint.format.data_position import DataPosition
+from distroml.runtime.datasets.order.mixing import STAND_IN_SAMPLES
+from distroml.runtime.datasets.order.permutation import Schedule
+from distroml.runtime.training.batches.builtin import Synthetic, TensorPairs, Windows
 from distroml.runtime.training.batches.collated import Collate, CollatedDataset
-from distroml.runtime.training.batches.datasets import Synthetic, TensorPairs, Windows
 from distroml.runtime.training.batches.ledger import NO_IDS, digest_ids
 from distroml.runtime.training.batches.parts import Cutting
 from distroml.runtime.training.batches.sample_order import Indices, SampleOrder
-from distroml.runtime.training.group.logical_shards import LogicalShards
+from distroml.runtime.training.communication.logical_shards import LogicalShards
 from distroml.runtime.training.state.seeding import seed_all
 
 _BUILT_IN = (Synthetic, TensorPairs, Windows)
@@ -110,7 +110,7 @@ class BatchSource(Protocol):
 
 
 class IndexedBatches(BatchSource):
-    """Batches of a dataset in the deterministic order of ``runtime.data.order``.
+    """Batches of a dataset in the deterministic order of ``order.permutation``.
 
     Args:
         least_samples: what the model needs at a time (``batch_norm``).

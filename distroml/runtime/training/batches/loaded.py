@@ -13,13 +13,13 @@ from torch import Tensor
 from torch.utils.data import BatchSampler, DataLoader
 
 from distroml.errors import DistroMLError
-from distroml.reports import DataCursor
-from distroml.runtime.data.epochs import EpochEnds
+from distroml.model.reports import DataCursor
+from distroml.runtime.datasets.order.epochs import EpochEnds
 from distroml.runtime.training import arithmetic, torch_compat
 from distroml.runtime.training.batches.indexed import BatchSource, LocalBatch, Ranks
 from distroml.runtime.training.batches.parts import Cutting, Parts, check_rows
-from distroml.runtime.training.state.own_generators import OwnGenerators
 from distroml.runtime.training.state.seeding import seed_all
+from distroml.runtime.training.state.user_generators import OwnGenerators
 
 UNKNOWN = -1.0
 """Sent to the other ranks instead of a number of batches that is not known."""

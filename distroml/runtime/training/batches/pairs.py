@@ -11,12 +11,12 @@ import torch
 from numpy.typing import NDArray
 from torch.nn import functional
 
+from distroml.common.text.suggestions import meant
 from distroml.errors import InvalidDataset
-from distroml.misspelt import meant
-from distroml.runtime.datasets.fields import is_index
 from distroml.runtime.datasets.formats.packed import INPUT_IDS, is_packed
 from distroml.runtime.datasets.reading.collating import dtypes_of
 from distroml.runtime.datasets.reading.dataset import Dataset
+from distroml.runtime.datasets.schema.fields import is_index
 
 Pair = tuple[NDArray[Any], NDArray[Any]]
 TOKENS, IMAGE, LABEL = "tokens", "image", "label"

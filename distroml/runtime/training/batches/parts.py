@@ -16,8 +16,8 @@ import torch
 from torch import Tensor
 
 from distroml.errors import DistroMLError
-from distroml.runtime.control.console import say
-from distroml.runtime.data.order import rank_slice
+from distroml.runtime.control.worker_side.console import say
+from distroml.runtime.datasets.order.permutation import rank_slice
 from distroml.runtime.training import arithmetic
 
 _say_once = cache(say)

@@ -11,8 +11,8 @@ from typing import Any
 import msgspec
 
 from distroml.errors import InvalidDataset
-from distroml.reports import DataCursor
-from distroml.runtime.checkpoint.data_position import (
+from distroml.model.reports import DataCursor
+from distroml.runtime.checkpoint.format.data_position import (
     MAX_PLACED_SHARDS,
     MAX_PLACES,
     DataPosition,

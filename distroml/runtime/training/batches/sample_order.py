@@ -1,4 +1,4 @@
-"""``runtime.data.order`` computed with numpy, a block of positions at a time, for the step loop.
+"""``order.permutation`` computed with numpy, a block of positions at a time, for the step loop.
 
 A worker asks for a few consecutive positions per step. The permutation of a whole block costs little more than
 that of one position, so blocks are computed when first touched and kept until the loop leaves them.
@@ -9,7 +9,12 @@ from __future__ import annotations
 import numpy as np
 from numpy.typing import NDArray
 
-from distroml.runtime.data.order import MULTIPLIER_1, MULTIPLIER_2, half_bits, round_keys
+from distroml.runtime.datasets.order.permutation import (
+    MULTIPLIER_1,
+    MULTIPLIER_2,
+    half_bits,
+    round_keys,
+)
 
 BLOCK_POSITIONS = 16_384
 Indices = NDArray[np.int64]

@@ -10,10 +10,10 @@ from typing import Any
 from torch.utils.data import IterableDataset
 
 from distroml.errors import DistroMLError
-from distroml.reports import DataCursor
-from distroml.runtime.data.epochs import EpochEnds
-from distroml.runtime.data.mixing import STAND_IN_SAMPLES
-from distroml.runtime.data.order import rank_slice
+from distroml.model.reports import DataCursor
+from distroml.runtime.datasets.order.epochs import EpochEnds
+from distroml.runtime.datasets.order.mixing import STAND_IN_SAMPLES
+from distroml.runtime.datasets.order.permutation import rank_slice
 from distroml.runtime.training.batches.collated import Collate, join
 from distroml.runtime.training.batches.indexed import (
     BatchSource,
@@ -22,8 +22,8 @@ from distroml.runtime.training.batches.indexed import (
     is_indexed,
 )
 from distroml.runtime.training.batches.parts import Cutting
-from distroml.runtime.training.state.own_generators import OwnGenerators
 from distroml.runtime.training.state.seeding import seed_all
+from distroml.runtime.training.state.user_generators import OwnGenerators
 
 
 def is_stream(samples: Any) -> bool:

@@ -12,9 +12,9 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
+from distroml.runtime.training.communication.collectives import TAGS, Group, summing_dtype
+from distroml.runtime.training.communication.topology import Topology
 from distroml.runtime.training.gradients.buckets import Bucket
-from distroml.runtime.training.group.collectives import TAGS, Group, summing_dtype
-from distroml.runtime.training.group.topology import Topology
 
 BLOCK_BYTES = 512 * 1024
 MAX_BLOCKS = 32

@@ -10,13 +10,13 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
-from distroml.runtime.data.order import rank_slice
+from distroml.runtime.datasets.order.permutation import rank_slice
+from distroml.runtime.training.communication.backends.gloo import RankGroup
+from distroml.runtime.training.communication.backends.same_host import HostLine
+from distroml.runtime.training.communication.backends.shared_memory import share
+from distroml.runtime.training.communication.collectives import summing_dtype
+from distroml.runtime.training.communication.logical_shards import LogicalShards
 from distroml.runtime.training.gradients.buckets import Bucket, even
-from distroml.runtime.training.group.collectives import summing_dtype
-from distroml.runtime.training.group.host_line import HostLine
-from distroml.runtime.training.group.logical_shards import LogicalShards
-from distroml.runtime.training.group.process_group import RankGroup
-from distroml.runtime.training.group.shared_memory import share
 
 BLOCK_ELEMENTS = 65_536
 """Elements that are added up at a time, so that they stay in the processor's cache."""

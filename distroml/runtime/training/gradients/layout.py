@@ -8,10 +8,10 @@ from typing import Protocol
 
 from torch import nn
 
+from distroml.runtime.training.communication.device import CPU, Stream
+from distroml.runtime.training.communication.logical_shards import LogicalShards
 from distroml.runtime.training.gradients.buckets import Bucket, make_buckets
 from distroml.runtime.training.gradients.reduction import SMALL_BYTES, FastSum, Line, OrderedSum
-from distroml.runtime.training.group.device import CPU, Stream
-from distroml.runtime.training.group.logical_shards import LogicalShards
 
 Arrival = Callable[["GradientLayout", int, nn.Parameter], None]
 

@@ -15,13 +15,13 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
+from distroml.runtime.training.communication.backends.gloo import RankGroup
+from distroml.runtime.training.communication.backends.same_host import HostLine
+from distroml.runtime.training.communication.collectives import Group, summing_dtype
+from distroml.runtime.training.communication.logical_shards import LogicalShards
 from distroml.runtime.training.gradients.buckets import BUCKET_BYTES, Bucket
 from distroml.runtime.training.gradients.host_sum import HostSum
 from distroml.runtime.training.gradients.sum_choice import SumChoice
-from distroml.runtime.training.group.collectives import Group, summing_dtype
-from distroml.runtime.training.group.host_line import HostLine
-from distroml.runtime.training.group.logical_shards import LogicalShards
-from distroml.runtime.training.group.process_group import RankGroup
 
 SMALL_BYTES = 256 * 1024
 """For buckets up to this size latency matters, not bandwidth."""

@@ -13,12 +13,12 @@ from typing import NamedTuple
 
 import torch
 
-from distroml.runtime.control.console import say
+from distroml.runtime.control.worker_side.console import say
+from distroml.runtime.training.communication.collectives import Group, summing_dtype
+from distroml.runtime.training.communication.logical_shards import LogicalShards
+from distroml.runtime.training.communication.topology import Topology
 from distroml.runtime.training.gradients.buckets import Bucket
 from distroml.runtime.training.gradients.hierarchical_sum import HierarchicalSum
-from distroml.runtime.training.group.collectives import Group, summing_dtype
-from distroml.runtime.training.group.logical_shards import LogicalShards
-from distroml.runtime.training.group.topology import Topology
 
 MEASURE_AFTER = 3
 """Sums of a bucket that are flat and not timed, so that measuring is no part of a recovery."""

@@ -19,13 +19,13 @@ import torch
 from torch import Tensor, nn
 
 from distroml.errors import DistroMLError
+from distroml.runtime.training.communication.backends.gloo import COLLECTIVE_TIMEOUT_S, RankGroup
+from distroml.runtime.training.communication.logical_shards import LogicalShards
 from distroml.runtime.training.gradients.buckets import Bucket
 from distroml.runtime.training.gradients.lane import Lane
 from distroml.runtime.training.gradients.layout import Compressing, GradientLayout
 from distroml.runtime.training.gradients.reduction import Line
 from distroml.runtime.training.gradients.trained_parameters import TrainedParameters
-from distroml.runtime.training.group.logical_shards import LogicalShards
-from distroml.runtime.training.group.process_group import COLLECTIVE_TIMEOUT_S, RankGroup
 
 MAX_LAYOUTS = 4
 """Most layouts that are kept. Two competing networks freeze each other in turn, several times per step."""

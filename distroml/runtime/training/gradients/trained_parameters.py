@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from distroml.runtime.training.arithmetic import is_first
-from distroml.runtime.training.state.module_names import parameters_by_name
+from distroml.runtime.training.state.modules.module_names import parameters_by_name
 from distroml.runtime.training.torch_compat import module_table, parameter_table, version_of
 
 _is_trained = attrgetter("requires_grad")

@@ -8,8 +8,8 @@ import torch
 from torch import Tensor
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
-from distroml.runtime.training.state.plain_values import Aside, from_plain, to_plain
 from distroml.runtime.training.state.train_state import by_name
+from distroml.runtime.training.state.values.plain_values import Aside, from_plain, to_plain
 
 
 def advance(schedulers: Any, loss: float) -> None:

@@ -17,9 +17,13 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from distroml.errors import DistroMLError
-from distroml.runtime.training.state.memory_layout import kept_strides, laid_out, usual_strides
-from distroml.runtime.training.state.module_names import own_names, unwrapped
-from distroml.runtime.training.state.plain_values import Aside, from_plain, to_plain
+from distroml.runtime.training.state.modules.module_names import own_names, unwrapped
+from distroml.runtime.training.state.values.memory_layout import (
+    kept_strides,
+    laid_out,
+    usual_strides,
+)
+from distroml.runtime.training.state.values.plain_values import Aside, from_plain, to_plain
 
 OWN_SLOT = "#value"
 """The slot that holds a parameter itself, where no model does."""

@@ -4,7 +4,7 @@ The seed of a step is a function of (seed, step, rank), so nothing a generator w
 a run that was resumed draws what the undisturbed one would have drawn.
 
 That holds for the global generators of torch, numpy and ``random``, for those that the user's objects keep
-(``own_generators``), and for numpy's generators without a seed. It cannot hold for what takes its randomness from the
+(``user_generators``), and for numpy's generators without a seed. It cannot hold for what takes its randomness from the
 system each time: ``random.Random()`` and ``torch.seed()`` in the middle of a step, ``secrets``, ``os.urandom``, ``uuid4``.
 """
 
@@ -17,7 +17,7 @@ import numpy as np
 import torch
 from numpy.random import bit_generator
 
-from distroml.runtime.training.state.own_generators import OwnGenerators
+from distroml.runtime.training.state.user_generators import OwnGenerators
 
 _kept = OwnGenerators()
 """Those of the user's adapter, modules and data."""

@@ -10,9 +10,9 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
-from distroml.runtime.checkpoint.regions import Region
-from distroml.runtime.training.state.as_built import AsBuilt
-from distroml.runtime.training.state.module_names import parameters_by_name
+from distroml.runtime.checkpoint.format.regions import Region
+from distroml.runtime.training.state.modules.as_built import AsBuilt
+from distroml.runtime.training.state.modules.module_names import parameters_by_name
 from distroml.runtime.training.state.optimizer_state import Groups, groups_of
 from distroml.runtime.training.state.precision import LossScale
 

@@ -10,26 +10,30 @@ from typing import Any
 
 from torch import Tensor
 
-from distroml.runtime.checkpoint.regions import Region
-from distroml.runtime.layout.pieces import COMMON
-from distroml.runtime.layout.versions import moves_to
-from distroml.runtime.training.adapter import FrameworkAdapter
+from distroml.model.layout.pieces import COMMON
+from distroml.model.layout.versions import moves_to
+from distroml.runtime.checkpoint.format.regions import Region
+from distroml.runtime.training.adapter.base import FrameworkAdapter
 from distroml.runtime.training.batches.indexed import LocalBatch
-from distroml.runtime.training.compression.feedback import BASIS_PREFIX, ErrorFeedback, error_prefix
-from distroml.runtime.training.compression.sums import Compressor
-from distroml.runtime.training.dist import Dist
+from distroml.runtime.training.communication.backends.gloo import RankGroup
+from distroml.runtime.training.communication.logical_shards import LogicalShards
+from distroml.runtime.training.gradients.compression.feedback import (
+    BASIS_PREFIX,
+    ErrorFeedback,
+    error_prefix,
+)
+from distroml.runtime.training.gradients.compression.sums import Compressor
 from distroml.runtime.training.gradients.reduction import Line
 from distroml.runtime.training.gradients.sync import GradientSync
 from distroml.runtime.training.gradients.trained_parameters import TrainedParameters
-from distroml.runtime.training.group.logical_shards import LogicalShards
-from distroml.runtime.training.group.process_group import RankGroup
-from distroml.runtime.training.pieces.copies import copy_to_buddies, keep
-from distroml.runtime.training.pieces.transfer import send_pieces
-from distroml.runtime.training.run import Run
-from distroml.runtime.training.scaled_loss import scale_of
+from distroml.runtime.training.loop.run_state import Run
+from distroml.runtime.training.recovery.copies import copy_to_buddies, keep
+from distroml.runtime.training.recovery.transfer import send_pieces
 from distroml.runtime.training.state.train_state import StateBlob, TrainState
-from distroml.runtime.training.step_notes import StepTotals
-from distroml.runtime.training.step_rules import GradientExchange
+from distroml.runtime.training.step.dist import Dist
+from distroml.runtime.training.step.notes import StepTotals
+from distroml.runtime.training.step.rules import GradientExchange
+from distroml.runtime.training.step.scaled_loss import scale_of
 from distroml.runtime.training.strategies.data_parallel import DataParallel
 
 

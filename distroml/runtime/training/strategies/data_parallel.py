@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from distroml.runtime.training.strategies.strategy import Strategy
+from distroml.runtime.training.loop.strategy import Strategy
 
 
 class DataParallel(Strategy):

@@ -15,23 +15,23 @@ from torch import nn
 
 from distroml.runtime.training import arithmetic, torch_compat
 from distroml.runtime.training.batches.indexed import LocalBatch
-from distroml.runtime.training.dist import Dist
+from distroml.runtime.training.communication.backends.gloo import RankGroup
+from distroml.runtime.training.communication.logical_shards import LogicalShards
 from distroml.runtime.training.gradients.reduction import Line
 from distroml.runtime.training.gradients.trained_parameters import TrainedParameters
-from distroml.runtime.training.group.logical_shards import LogicalShards
-from distroml.runtime.training.group.process_group import RankGroup
-from distroml.runtime.training.pieces.vote import copy_of
-from distroml.runtime.training.sharded.cutting import Cut, balanced
-from distroml.runtime.training.sharded.optimizers import better_whole
-from distroml.runtime.training.sharded.pieces import saved_names
-from distroml.runtime.training.sharded.reduce_scatter import ReduceScatter
-from distroml.runtime.training.state.module_names import parameters_by_name
+from distroml.runtime.training.loop.take_step import take_step
+from distroml.runtime.training.recovery.vote import copy_of
+from distroml.runtime.training.state.modules.module_names import parameters_by_name
 from distroml.runtime.training.state.train_state import TrainState, optimizers_of
-from distroml.runtime.training.step import take_step
-from distroml.runtime.training.step_notes import StepTotals
-from distroml.runtime.training.step_rules import GradientExchange
+from distroml.runtime.training.step.dist import Dist
+from distroml.runtime.training.step.notes import StepTotals
+from distroml.runtime.training.step.rules import GradientExchange
 from distroml.runtime.training.strategies.compressed import Compressed
-from distroml.runtime.training.strategies.sharded import ShardedStrategy
+from distroml.runtime.training.strategies.sharding.base import ShardedStrategy
+from distroml.runtime.training.strategies.sharding.cutting import Cut, balanced
+from distroml.runtime.training.strategies.sharding.optimizers.kinds import better_whole
+from distroml.runtime.training.strategies.sharding.pieces import saved_names
+from distroml.runtime.training.strategies.sharding.reduce_scatter import ReduceScatter
 
 REUSED_BLOCK_BYTES = 30 * 1024 * 1024
 """Just below the largest size from which glibc's allocator learns."""

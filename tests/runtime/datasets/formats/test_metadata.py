@@ -14,15 +14,15 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from distroml.datasets import Parsing
 from distroml.errors import DatasetChanged
-from distroml.runtime.datasets.indexing import metadata_files
+from distroml.model.datasets.dataset import Parsing
+from distroml.runtime.datasets.indexing.metadata import metadata_files
 from distroml.runtime.datasets.indexing.planning import plan
 from distroml.runtime.datasets.stores.local import LocalStore
-from tests.runtime.dataset_jobs.test_indexing import verified
 from tests.runtime.datasets.indexed import index_of, samples_of, types_of
 from tests.runtime.datasets.previews.test_previews import preview
 from tests.runtime.datasets.samples import audio_bytes, image_bytes
+from tests.runtime.datasets.tasks.test_indexing import verified
 from tests.runtime.datasets.written import Files, read, refusal, write
 
 ROWS = [

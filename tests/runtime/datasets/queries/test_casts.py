@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from distroml.runtime.datasets.queries.casts import Lossy, caster
-from distroml.runtime.datasets.value_types import NUMBERS
+from distroml.runtime.datasets.schema.value_types import NUMBERS
 
 
 @pytest.mark.parametrize(

@@ -16,9 +16,8 @@ import pytest
 import zstandard
 
 import distroml
-from distroml.datasets import Parsing
 from distroml.errors import InvalidDataset
-from distroml.runtime.dataset_jobs.packing import fits_lines
+from distroml.model.datasets.dataset import Parsing
 from distroml.runtime.datasets.formats import pictures
 from distroml.runtime.datasets.index import encode
 from distroml.runtime.datasets.indexing import misspelt_fields, scanning
@@ -31,6 +30,7 @@ from distroml.runtime.datasets.previews.picking import pick
 from distroml.runtime.datasets.reading.dataset import Dataset
 from distroml.runtime.datasets.stores.direct import DirectSupply
 from distroml.runtime.datasets.stores.local import LocalStore
+from distroml.runtime.datasets.tasks.packing import fits_lines
 from tests.runtime.datasets.indexed import dataset_of, index_of, member_of, samples_of, types_of
 from tests.runtime.datasets.samples import (
     FORMATS,

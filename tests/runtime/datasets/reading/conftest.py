@@ -6,8 +6,8 @@ import threading
 
 import pytest
 
-from distroml.datasets import Parsing
 from distroml.errors import DataAway
+from distroml.model.datasets.dataset import Parsing
 from distroml.runtime.datasets.indexing.build import build_index
 from distroml.runtime.datasets.reading.member import Member
 from distroml.runtime.datasets.stores.direct import DirectSupply

@@ -13,7 +13,7 @@ import torch
 
 from distroml.runtime.datasets.index import Field
 from distroml.runtime.datasets.reading.dataset import Dataset
-from distroml.runtime.datasets.value_types import MAX_SEEN_PARTS
+from distroml.runtime.datasets.schema.value_types import MAX_SEEN_PARTS
 from tests.runtime.datasets.indexed import dataset_of, member_of
 from tests.runtime.datasets.samples import write_mds, write_tar
 

@@ -8,9 +8,9 @@ import threading
 
 import pytest
 
-from distroml.datasets import Lanes
 from distroml.errors import DataAway, DatasetChanged
-from distroml.runtime.data.order import Schedule
+from distroml.model.datasets.dataset import Lanes
+from distroml.runtime.datasets.order.permutation import Schedule
 from distroml.runtime.datasets.reading import decoded, feed, waits
 from distroml.runtime.datasets.reading.dataset import Dataset
 from distroml.runtime.datasets.reading.feed import Feed

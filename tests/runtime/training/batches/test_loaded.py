@@ -13,8 +13,8 @@ from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 from distroml.errors import DistroMLError
 from distroml.runtime.training.batches.indexed import LocalBatch
 from distroml.runtime.training.batches.loaded import LoadedBatches, samples_in
-from distroml.runtime.training.dist import Dist
-from distroml.runtime.training.group.process_group import RankGroup
+from distroml.runtime.training.communication.backends.gloo import RankGroup
+from distroml.runtime.training.step.dist import Dist
 from tests.runtime.training.batches.test_streamed import alone
 from tests.runtime.worker.rank_threads import run_ranks
 

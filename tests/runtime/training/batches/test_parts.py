@@ -9,13 +9,13 @@ import torch
 from torch.utils.data import DataLoader
 
 from distroml.errors import DistroMLError
-from distroml.runtime.training.adapter import FrameworkAdapter
+from distroml.runtime.training.adapter.base import FrameworkAdapter
 from distroml.runtime.training.batches.indexed import IndexedBatches, as_dataset
 from distroml.runtime.training.batches.loaded import LoadedBatches, collating_in_parts
 from distroml.runtime.training.batches.parts import Cutting, check_rows, parts_of
 from distroml.runtime.training.batches.streamed import StreamedBatches
-from distroml.runtime.training.decoupled.solo import Alone
-from distroml.runtime.training.group.logical_shards import LogicalShards
+from distroml.runtime.training.communication.logical_shards import LogicalShards
+from distroml.runtime.training.strategies.asynchronous.solo import Alone
 
 Pair = namedtuple("Pair", "inputs targets")
 ROWS = torch.arange(10).view(5, 2)

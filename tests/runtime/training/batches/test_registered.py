@@ -14,22 +14,22 @@ import torch
 from torch import nn
 
 import distroml
-from distroml.datasets import Lanes
 from distroml.errors import DistroMLError, InvalidDataset, InvalidSpec
+from distroml.model.datasets.dataset import Lanes
 from distroml.runtime.datasets.reading.dataset import Dataset, Member
 from distroml.runtime.datasets.stores.direct import DirectSupply
 from distroml.runtime.datasets.stores.local import LocalStore
-from distroml.runtime.training import builtin
-from distroml.runtime.training.adapter import FrameworkAdapter
+from distroml.runtime.training.adapter.base import FrameworkAdapter
+from distroml.runtime.training.adapter.builtin import adapter as builtin
+from distroml.runtime.training.adapter.builtin.registered import read_by_built_in
+from distroml.runtime.training.adapter.job_data import shaped_for
 from distroml.runtime.training.batches.indexed import LocalBatch
 from distroml.runtime.training.batches.registered import Registered, RegisteredBatches
-from distroml.runtime.training.builtin_registered import read_by_built_in
-from distroml.runtime.training.decoupled.solo import Alone
-from distroml.runtime.training.group.logical_shards import LogicalShards
-from distroml.runtime.training.job_data import shaped_for
-from distroml.runtime.training.run import Run
-from distroml.runtime.training.weighting.shares import IGNORED
-from distroml.runtime.worker.sources import resume
+from distroml.runtime.training.communication.logical_shards import LogicalShards
+from distroml.runtime.training.loop.run_state import Run
+from distroml.runtime.training.step.weighting.shares import IGNORED
+from distroml.runtime.training.strategies.asynchronous.solo import Alone
+from distroml.runtime.worker.batch_sources import resume
 from distroml.spec import convert_spec
 from tests.runtime.datasets.indexed import dataset_of, index_of
 from tests.runtime.datasets.samples import CONTEXT, VOCABULARY, record, write_dataset

@@ -5,7 +5,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from distroml.runtime.data.order import round_keys, sample_at
+from distroml.runtime.datasets.order.permutation import round_keys, sample_at
 from distroml.runtime.training.batches.sample_order import BLOCK_POSITIONS, SampleOrder, permute
 
 

@@ -11,11 +11,11 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset, default_collate
 
 from distroml.errors import DistroMLError
-from distroml.reports import DataCursor
+from distroml.model.reports import DataCursor
 from distroml.runtime.training.batches.indexed import LocalBatch
 from distroml.runtime.training.batches.streamed import StreamedBatches, is_stream
-from distroml.runtime.training.dist import Dist
-from distroml.runtime.training.group.process_group import RankGroup
+from distroml.runtime.training.communication.backends.gloo import RankGroup
+from distroml.runtime.training.step.dist import Dist
 from tests.runtime.worker.rank_threads import run_ranks
 
 SHARDS = 3

@@ -9,7 +9,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from distroml.spec_strategies import CASTS, METHODS
+from distroml.spec.strategies import CASTS, METHODS
 from tests.runtime.training.generated import (
     data,
     files,

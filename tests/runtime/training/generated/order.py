@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from distroml.runtime.data.order import rank_slice, round_keys, sample_at
+from distroml.runtime.datasets.order.permutation import rank_slice, round_keys, sample_at
 from tests.runtime.training.generated.job import Job
 
 DIGEST, SEED = "generated", 0

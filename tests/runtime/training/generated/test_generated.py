@@ -7,7 +7,7 @@ from functools import partial
 import pytest
 from msgspec.structs import replace
 
-from distroml.spec_strategies import STRATEGIES
+from distroml.spec.strategies import STRATEGIES
 from tests.runtime.training.generated import plain
 from tests.runtime.training.generated.campaign import figures_of, shrunk, told
 from tests.runtime.training.generated.drawing import draw, is_sound

@@ -14,16 +14,16 @@ import torch
 from msgspec.structs import replace
 from torch import Tensor
 
-from distroml.runtime.checkpoint.manifest import MODEL_PREFIX
-from distroml.runtime.training.state.snapshot import read_checkpoint
+from distroml.runtime.checkpoint.format.manifest import MODEL_PREFIX
+from distroml.runtime.training.checkpointing.checkpointer import read_checkpoint
 from distroml.spec import JobSpec, convert_spec
-from tests.runtime.strategies.harness import Kill, Played, RankFailed, play
 from tests.runtime.training.generated import files, optimizers, plain, program
 from tests.runtime.training.generated.job import LOCAL, VARIABLE, Job
 from tests.runtime.training.generated.order import SEED, order_of
 from tests.runtime.training.generated.plain import Result
 from tests.runtime.training.generated.refusals import cause_of
 from tests.runtime.training.generated.stateful import WITHOUT_RULE
+from tests.runtime.training.strategies.harness import Kill, Played, RankFailed, play
 from tests.runtime.worker.agent_stub import AgentStub
 
 SHARE = 1e-3

@@ -7,15 +7,15 @@ import torch
 from msgspec.structs import replace
 from torch import nn
 
+from distroml.runtime.training.communication.backends.gloo import RankGroup
+from distroml.runtime.training.communication.logical_shards import LogicalShards
+from distroml.runtime.training.communication.topology import Topology
 from distroml.runtime.training.gradients import hierarchical_sum, sum_choice
 from distroml.runtime.training.gradients.buckets import Bucket
 from distroml.runtime.training.gradients.hierarchical_sum import HierarchicalSum
 from distroml.runtime.training.gradients.reduction import OrderedSum
 from distroml.runtime.training.gradients.sum_choice import MEASURE_AFTER, TRIALS, Cost, choose
-from distroml.runtime.training.group.logical_shards import LogicalShards
-from distroml.runtime.training.group.process_group import RankGroup
-from distroml.runtime.training.group.topology import Topology
-from tests.runtime.strategies.harness import Kill, job, play
+from tests.runtime.training.strategies.harness import Kill, job, play
 from tests.runtime.worker.agent_stub import AgentStub
 from tests.runtime.worker.rank_threads import run_ranks
 

@@ -9,17 +9,17 @@ import torch
 from torch import nn
 
 from distroml.errors import DistroMLError
-from distroml.runtime.training.adapter import FrameworkAdapter
+from distroml.runtime.training.adapter.base import FrameworkAdapter
 from distroml.runtime.training.batches.indexed import LocalBatch
-from distroml.runtime.training.dist import Dist
+from distroml.runtime.training.communication.backends.gloo import RankGroup
+from distroml.runtime.training.communication.logical_shards import LogicalShards
 from distroml.runtime.training.gradients import buckets, host_sum, reduction
 from distroml.runtime.training.gradients import layout as gradient_layout
 from distroml.runtime.training.gradients.buckets import Bucket
 from distroml.runtime.training.gradients.reduction import Line, OrderedSum
-from distroml.runtime.training.group.logical_shards import LogicalShards
-from distroml.runtime.training.group.process_group import RankGroup
+from distroml.runtime.training.loop.take_step import take_step
 from distroml.runtime.training.state.train_state import TrainState
-from distroml.runtime.training.step import take_step
+from distroml.runtime.training.step.dist import Dist
 from distroml.spec import JobSpec, convert_spec
 from tests.runtime.worker.rank_threads import run_ranks
 

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from distroml.runtime.training.builtin import BuiltinAdapter
-from distroml.runtime.training.dist import Dist
+from distroml.runtime.training.adapter.builtin.adapter import BuiltinAdapter
+from distroml.runtime.training.communication.backends import shared_memory
 from distroml.runtime.training.gradients import sum_choice
-from distroml.runtime.training.group import shared_memory
+from distroml.runtime.training.step.dist import Dist
 
 
 class TwoHosts(BuiltinAdapter):

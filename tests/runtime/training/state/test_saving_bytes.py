@@ -8,7 +8,7 @@ import pytest
 
 from distroml import CheckpointManager
 from distroml.errors import CorruptCheckpoint, DistroMLError, NotFound, StoreError
-from distroml.runtime.checkpoint.stores.file import FileStore
+from distroml.runtime.storage.stores.file import FileStore
 
 
 async def test_the_last_saves_stay_and_a_step_may_be_saved_again(tmp_path: Path) -> None:

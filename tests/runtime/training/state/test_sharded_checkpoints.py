@@ -15,22 +15,23 @@ from safetensors.torch import load_file
 
 from distroml.errors import CorruptCheckpoint, DistroMLError
 from distroml.model import Checkpoint
-from distroml.runtime.checkpoint import commit, examination
+from distroml.runtime.checkpoint import commit, inspection
 from distroml.runtime.checkpoint.commit import UnfitShards, recover, write_manifest
-from distroml.runtime.checkpoint.manifest import decode_manifest
-from distroml.runtime.checkpoint.plain_file import write_plain
+from distroml.runtime.checkpoint.export import write_plain
+from distroml.runtime.checkpoint.format.manifest import decode_manifest
+from distroml.runtime.checkpoint.format.regions import Region
 from distroml.runtime.checkpoint.reader import read_manifest
-from distroml.runtime.checkpoint.regions import Region
-from distroml.runtime.checkpoint.stores.file import FileStore
-from distroml.runtime.training.pieces.digest import gathered_digest
-from distroml.runtime.training.state import snapshot, spilled
-from distroml.runtime.training.state.digest import state_digest
-from distroml.runtime.training.state.snapshot import (
+from distroml.runtime.storage.stores.file import FileStore
+from distroml.runtime.training.checkpointing import checkpointer as snapshot
+from distroml.runtime.training.checkpointing.checkpointer import (
     Checkpointer,
     read_checkpoint,
     read_regions,
     shapes_of,
 )
+from distroml.runtime.training.checkpointing.digest import state_digest
+from distroml.runtime.training.recovery.sharded_digest import gathered_digest
+from distroml.runtime.training.state.initialization import spilled
 from distroml.runtime.training.state.train_state import StateBlob
 from distroml.spec import Checkpointing, JobSpec
 from tests.runtime.checkpoint.shards import CURSOR, JOB, RUN
@@ -186,7 +187,7 @@ def test_a_delta_has_only_the_regions_that_changed_whoever_owns_them_now(
     ]
     assert_same(blob.tensors, COMMON.tensors | changed)
     assert recover(store, second.directory) == second
-    survey = examination.survey(store, "local", thorough=True, stopped=lambda: False)
+    survey = inspection.survey(store, "local", thorough=True, stopped=lambda: False)
     assert [one.checkpoint for one in survey.found] == [first, second]
 
 
@@ -200,7 +201,7 @@ def test_a_changed_byte_of_any_region_is_noticed(store: FileStore, tmp_path: Pat
         path.write_bytes(bad)
         with pytest.raises(CorruptCheckpoint, match=record.file):
             read_checkpoint(store, checkpoint)
-        assert any(one.problem for one in examination.verify(store, checkpoint, [], lambda: False))
+        assert any(one.problem for one in inspection.verify(store, checkpoint, [], lambda: False))
         path.write_bytes(good)
 
 

@@ -1,0 +1,242 @@
+"""``distroml token``, ``whoami`` and ``audit``."""
+
+from __future__ import annotations
+
+import math
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import Annotated, Literal
+
+from cyclopts import Parameter
+
+from distroml.cli.context import Ctx, local_time, print_json, print_table, with_subcommands
+from distroml.cli.durations import parse_duration
+from distroml.cli.terminal import note, say
+from distroml.client import AsyncClient, Json
+from distroml.errors import Conflict, InvalidRequest, NotFound
+from distroml.model.accounts import ALL_PROJECTS, Role
+from distroml.security import tokens
+from distroml.security.certificates import write_new
+
+token = with_subcommands("token")
+
+
+@token.command(sort_key=0)
+def create(
+    name: str,
+    /,
+    *,
+    role: Role = Role.SUBMIT,
+    project: tuple[str, ...] = (),
+    all_projects: bool = False,
+    expires: str | None = None,
+    ctx: Ctx,
+) -> int:
+    """Create a token and print it, this one time.
+
+    Args:
+        name: who or what uses it; jobs and the audit trail show this.
+        role: what it may do.
+        project: where it has the role; may be repeated. PROJECT=ROLE or PROJECT:ROLE gives another role there.
+        all_projects: it has the role in all projects, also later ones.
+        expires: how long it lasts, such as 12h or 90d; default: as long as you may grant.
+    """
+    roles = _roles(role, project, all_projects)
+    expires_in_s = None if expires is None else math.ceil(parse_duration(expires, "--expires"))
+    made = ctx.run(lambda client: client.create_token(name, roles, expires_in_s=expires_in_s))
+    if ctx.json:
+        print_json(made)
+        return 0
+    note(f"Created {_described(made)}. It is not shown again:")
+    say(made["token"])
+    return 0
+
+
+def _roles(role: Role, projects: tuple[str, ...], all_projects: bool) -> dict[str, str]:
+    roles: dict[str, str] = {ALL_PROJECTS: role} if all_projects else {}
+    for text in (part for given in projects for part in given.split(",")):
+        name, has_own, own = (part.strip() for part in text.replace(":", "=").partition("="))
+        if not name or (has_own and own not in tuple(Role)):
+            raise InvalidRequest(
+                f"--project '{text}' must be PROJECT or PROJECT=ROLE; the roles are {', '.join(Role)}."
+            )
+        if name in roles:
+            raise InvalidRequest(f"--project names '{name}' twice.")
+        roles[name] = own or role
+    if not roles:
+        raise InvalidRequest(
+            "Say where the token has its role: --project NAME (such as 'default'), or --all-projects."
+        )
+    return roles
+
+
+@token.command(sort_key=1, alias="list")
+def ls(*, project: str | None = None, all: bool = False, ctx: Ctx) -> int:
+    """List the tokens that you manage, the newest first.
+
+    Args:
+        project: only those that open this project.
+        all: also revoked and expired ones.
+    """
+    answer = ctx.run(lambda client: client.tokens(project=project, ended=all))
+    if ctx.json:
+        print_json(answer)
+        return 0
+    print_table(
+        ("ID", "NAME", "ROLES", "STATUS", "CREATED BY", "EXPIRES", "LAST USED"),
+        (
+            (
+                row["token_id"],
+                row["name"],
+                _roles_text(row["roles"]),
+                row["status"],
+                row["created_by"],
+                local_time(row["expires_at"]),
+                local_time(row["last_used_at"]),
+            )
+            for row in answer["tokens"]
+        ),
+        empty="No tokens.",
+    )
+    return 0
+
+
+@token.command(sort_key=2)
+def revoke(
+    reference: Annotated[str, Parameter(name="ID")], /, *, force: bool = False, ctx: Ctx
+) -> int:
+    """End a token at all nodes. Jobs that it has submitted go on.
+
+    Args:
+        reference: its id, or its name if only one active token has that.
+        force: even if it is the last admin token of the cluster.
+    """
+
+    async def work(client: AsyncClient) -> Json:
+        rows = (await client.tokens(ended=True))["tokens"]
+        return await client.revoke_token(_id_of(reference, rows), force=force)
+
+    answer = ctx.run(work)
+    if ctx.json:
+        print_json(answer)
+        return 0
+    say(f"Revoked '{answer['name']}' ({answer['token_id']}).")
+    if nodes := answer["unconfirmed_nodes"]:
+        note(
+            f"Not confirmed by: {', '.join(nodes)}. It can read there for up to their --stale-reads-ms."
+        )
+    return 0
+
+
+def _id_of(reference: str, rows: list[Json]) -> str:
+    named = [row for row in rows if row["name"] == reference]
+    found = [row for row in named if row["status"] == "active"] or named[:1]
+    # An id comes first: anybody who may create a token can give it another's id as its name.
+    if not found or any(row["token_id"] == reference for row in rows):
+        if len(reference) != tokens.ID_DIGITS and not reference.startswith(tokens.PREFIX):
+            raise NotFound("No token has that id or name; 'distroml token ls' lists yours.")
+        return reference
+    if len(found) > 1:
+        ids = ", ".join(row["token_id"] for row in found)
+        raise Conflict(f"{len(found)} tokens have the name '{reference}'; give one id: {ids}.")
+    return str(found[0]["token_id"])
+
+
+@token.command(sort_key=3)
+def generate(*, out: Path | None = None, force: bool = False, ctx: Ctx) -> int:
+    """Make a token for a node's --admin-token-file. No node is asked.
+
+    Args:
+        out: the file to write, with mode 0600; default: standard output.
+        force: replace that file if it exists.
+    """
+    text = tokens.new_token()
+    token_id = tokens.id_of(tokens.hash_of(text))
+    if out is not None:
+        write_new(out, f"{text}\n".encode(), mode=0o600, force=force)
+    if ctx.json:
+        print_json({"token_id": token_id} | ({"file": str(out)} if out else {"token": text}))
+    elif out is None:
+        say(text)
+    else:
+        say(f"Wrote token {token_id} to {out}. Give it to a node as --admin-token-file.")
+    return 0
+
+
+def whoami(*, ctx: Ctx) -> int:
+    """Show who you are to the cluster, and your roles."""
+    caller = ctx.run(AsyncClient.whoami)
+    if ctx.json:
+        print_json(caller)
+    elif caller["accounts"]:
+        say(f"You are {_described(caller)}.")
+    else:
+        say("This cluster has no accounts: anybody who reaches it may do everything.")
+    return 0
+
+
+def audit(
+    *,
+    project: str | None = None,
+    who: str | None = None,
+    action: str | None = None,
+    target: str | None = None,
+    outcome: Literal["ok", "refused"] | None = None,
+    since: str | None = None,
+    limit: int = 50,
+    cursor: str | None = None,
+    ctx: Ctx,
+) -> int:
+    """Show who did what, the newest first.
+
+    Args:
+        project: only in this project.
+        who: a name, or the id of a token.
+        action: such as submit-job or revoke-token.
+        target: the id of a job or token, or a name.
+        outcome: only what was done, or only what was refused.
+        since: how far back, such as 30m or 7d.
+        limit: how many records, up to 1000.
+        cursor: go on after an earlier page.
+    """
+    back = None if since is None else timedelta(seconds=parse_duration(since, "--since"))
+    page = ctx.run(
+        lambda client: client.audit(
+            project=project,
+            who=who,
+            action=action,
+            target=target,
+            outcome=outcome,
+            since=None if back is None else datetime.now(UTC) - back,
+            limit=limit,
+            cursor=cursor,
+        )
+    )
+    if ctx.json:
+        print_json(page)
+        return 0
+    columns = ("who", "address", "action", "project", "target", "outcome")
+    print_table(
+        ("TIME", *map(str.upper, columns)),
+        ((local_time(row["at"]), *(row[name] for name in columns)) for row in page["records"]),
+        empty="No records.",
+    )
+    if page["next_cursor"]:
+        note(f"There are older records: add --cursor {page['next_cursor']}")
+    return 0
+
+
+def _described(holder: Json) -> str:
+    """A token or a caller, as a part of a sentence."""
+    token_id = f" (token {holder['token_id']})" if holder["token_id"] else ""
+    until = f", until {local_time(holder['expires_at'])}" if holder["expires_at"] else ""
+    return f"'{holder['name']}'{token_id}: {_roles_text(holder['roles'])}{until}"
+
+
+def _roles_text(roles: dict[str, str]) -> str:
+    """Roles by project, in words."""
+    each = (
+        f"{role} in {'all projects' if name == ALL_PROJECTS else name}"
+        for name, role in roles.items()
+    )
+    return ", ".join(each) or "no role"

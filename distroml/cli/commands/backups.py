@@ -1,0 +1,65 @@
+"""Backups of the whole cluster."""
+
+from __future__ import annotations
+
+from datetime import datetime
+from pathlib import Path
+
+from distroml.cli.context import Ctx
+from distroml.client import Json
+from distroml.client.calls.backups import verify_backup
+from distroml.common.text.quantities import counted
+from distroml.common.text.sizes import size
+from distroml.errors import Conflict, InvalidRequest, NotFound, StoreError
+
+NEVER_IN_IT = "the values of secrets, certificates and keys, the nodes' settings, files of forgotten jobs, and what is in buckets or databases"
+
+
+def backup(
+    file: Path, /, *, files: bool = False, force: bool = False, verify: bool = False, ctx: Ctx
+) -> int:
+    """Write a backup of the cluster, or verify one.
+
+    It has all jobs, projects, datasets and accounts as of one moment. "distroml-node --restore FILE" founds a cluster from it.
+
+    Args:
+        file: a tar archive. Keep it private: it has the hashes of tokens, the keys that sign webhooks, and all jobs' variables.
+        files: with the files on the nodes' disks: checkpoints, code, what scripts wrote, indexes of datasets, metrics and logs.
+        force: replace FILE where it exists.
+        verify: only read FILE and check all of it; needs no cluster.
+    """
+    if verify and (files or force):
+        raise InvalidRequest("--verify only reads FILE; leave out --files and --force.")
+    try:
+        if verify:
+            made = verify_backup(file)
+        else:
+            made = ctx.run(lambda client: client.backup(file, files=files, force=force))
+    except NotFound:
+        raise Conflict(
+            "The node that answered is too old to make backups; ask an upgraded one, with --url."
+        ) from None
+    ctx.show(made, *_lines(file, made))
+    if count := made["missing"]["count"]:
+        raise StoreError(
+            f"{file} can be restored, but lacks files that no node gave ({counted(count, 'case')}). "
+            "Bring back the nodes that are away, or remove what is lost, and make another one."
+        )
+    return 0
+
+
+def _lines(file: Path, made: Json) -> list[str]:
+    at = datetime.fromtimestamp(made["at"]).astimezone()
+    with_files = f" and {counted(made['files'], 'file')}" if made["with_files"] else ""
+    without = "" if made["with_files"] else "the files on the nodes' disks (--files), "
+    lines = [
+        f"{file}: verified, {size(made['size_bytes'])}. Cluster '{made['cluster_id']}' as of {at:%Y-%m-%d %H:%M:%S} "
+        f"(log index {made['index']}), with {counted(made['jobs'], 'job')}{with_files}.",
+        f"Not in it: {without}{NEVER_IN_IT}.",
+        *(f"Missing: {reason}" for reason in made["missing"]["reasons"]),
+    ]
+    if made.get("noted") is False:
+        lines.append(
+            "The cluster could not note this backup: it is being upgraded, or has no leader."
+        )
+    return lines

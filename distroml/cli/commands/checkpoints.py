@@ -1,0 +1,439 @@
+"""``distroml checkpoint``: list, show, verify, ask for, export, import and remove checkpoints; free those of forgotten jobs."""
+
+from __future__ import annotations
+
+import importlib
+import secrets
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from typing import Annotated
+
+from cyclopts import Parameter
+
+from distroml.cli.commands.cursors import cursor_lines, show_places
+from distroml.cli.context import (
+    Ctx,
+    JobReference,
+    local_time,
+    print_json,
+    print_table,
+    with_subcommands,
+)
+from distroml.cli.lookup import Use, find_job
+from distroml.cli.selectors import Project, Switch, chosen_project
+from distroml.cli.terminal import note, say
+from distroml.client import SAVE_TIMEOUT_S, AsyncClient, Json
+from distroml.common.text.sizes import size
+from distroml.errors import InvalidRequest, NotFound, StoreError, Unavailable
+
+SAFETENSORS, TORCH = ".safetensors", ".pt"
+MAX_SHOWN_TENSORS = 200
+
+_NONE = "No checkpoint is committed yet. For what a script saves, see 'distroml files'."
+
+checkpoint = with_subcommands("checkpoint")
+
+Step = Annotated[int | None, Parameter(name="--step")]
+
+
+@checkpoint.command(name="list", sort_key=0)
+def list_(job_id: JobReference, /, *, ctx: Ctx) -> int:
+    """List a job's committed checkpoints that are kept."""
+
+    async def work(client: AsyncClient) -> Json:
+        return await client.checkpoints((await find_job(client, job_id))["job_id"])
+
+    page = ctx.run(work)
+    if ctx.json:
+        print_json(page)
+    else:
+        show_checkpoints(page)
+    return 0
+
+
+def show_checkpoints(page: Json) -> None:
+    """Print the table of a job's checkpoints."""
+    print_table(
+        (
+            "STEP",
+            "EPOCH",
+            "GENERATION",
+            "SHARDS",
+            "SIZE",
+            "STATUS",
+            "METRIC",
+            "COMMITTED",
+            "DIRECTORY",
+        ),
+        (
+            (
+                *(row.get(name) for name in ("step", "epoch", "generation", "shards")),
+                size(row.get("size_bytes")),
+                _status(row),
+                _metric(row),
+                local_time(row.get("committed_at")),
+                row.get("directory"),
+            )
+            for row in page["checkpoints"]
+        ),
+        empty=_NONE,
+        right=("STEP", "EPOCH", "GENERATION", "SHARDS", "SIZE", "METRIC"),
+    )
+
+
+@checkpoint.command(sort_key=1)
+def show(job_id: JobReference, /, step: Step = None, *, ctx: Ctx) -> int:
+    """Show a checkpoint's place in the data, its files and its tensors.
+
+    Args:
+        step: of the checkpoint; default: the newest committed.
+    """
+
+    found = ctx.run(_with_step(job_id, step, AsyncClient.checkpoint))
+    if ctx.json:
+        print_json(found)
+        return 0
+    for name, value in (
+        ("job", found["job_id"]),
+        ("step", found["step"]),
+        ("status", f"{_status(found)} {found['reason']}".strip()),
+        ("store", f"{found['store']} {found['directory']}"),
+        ("manifest", f"{found['manifest']} {found['manifest_sha256']}"),
+        ("size", size(found["size_bytes"])),
+        ("metric", _metric(found)),
+        ("ranks", f"{found['world_size']} ({found['strategy']}, {found['backend']})"),
+        *cursor_lines(found),
+        ("refers to", ", ".join(found["refers_to"]) or "-"),
+    ):
+        say(f"{name:<12} {value}")
+    say()
+    show_places(found)
+    print_table(
+        ("FILE", "SIZE", "SHA-256"),
+        ((row["file"], size(row["size_bytes"]), row["header_sha256"]) for row in found["files"]),
+        empty="No files.",
+        right=("SIZE",),
+    )
+    say()
+    print_table(
+        ("TENSOR", "TYPE", "SHAPE", "SIZE", "FILE"),
+        (
+            (row["name"], row["dtype"], str(row["shape"]), size(row["length"]), row["file"])
+            for row in found["tensors"][:MAX_SHOWN_TENSORS]
+        ),
+        empty="No tensors.",
+        right=("SIZE",),
+    )
+    more = len(found["tensors"]) - MAX_SHOWN_TENSORS
+    if more > 0:
+        note(f"There are {more} more tensors; see --json.")
+    return 0
+
+
+@checkpoint.command(sort_key=2)
+def verify(job_id: JobReference, /, step: Step = None, *, ctx: Ctx) -> int:
+    """Have a node read every byte and compare it with what was committed; exits 74 if something differs.
+
+    Args:
+        step: of one checkpoint; default: all that are listed, but for those known to be corrupt.
+    """
+
+    async def work(client: AsyncClient) -> list[Json]:
+        found = await find_job(client, job_id)
+        page = await client.checkpoints(found["job_id"])
+        steps = [r["step"] for r in page["checkpoints"] if r["status"] == "COMMITTED"]
+        wanted = steps if step is None else [step]
+        return [await client.verify_checkpoint(found["job_id"], one) for one in wanted]
+
+    results = ctx.run(work)
+    if ctx.json:
+        print_json({"verified": results})
+    else:
+        print_table(
+            ("STEP", "FILE", "SIZE", "RESULT"),
+            (
+                (
+                    one["step"],
+                    row["path"],
+                    size(row["size_bytes"]),
+                    row["problem"] or "as committed",
+                )
+                for one in results
+                for row in one["files"]
+            ),
+            empty=_NONE,
+            right=("STEP", "SIZE"),
+        )
+    bad = [str(one["step"]) for one in results if not one["ok"]]
+    if bad:
+        raise StoreError(f"Not as committed: checkpoint of step {', '.join(bad)}.")
+    return 0
+
+
+@checkpoint.command(sort_key=3)
+def now(
+    job_id: JobReference,
+    /,
+    *,
+    wait: Annotated[bool, Parameter(negative="--no-wait", show_default=False)] = True,
+    wait_s: float = SAVE_TIMEOUT_S,
+    ctx: Ctx,
+) -> int:
+    """Have a running job save a checkpoint at its next step boundary.
+
+    Args:
+        wait: wait until it is committed (the default), or only ask for it.
+        wait_s: how long to wait.
+    """
+
+    async def work(client: AsyncClient) -> Json:
+        found = await find_job(client, job_id, Use.STEER)
+        if not wait:
+            return await client.request_checkpoint(found["job_id"])
+        return await client.checkpoint_now(found["job_id"], wait_s)
+
+    try:
+        answer = ctx.run(work)
+    except TimeoutError as error:
+        raise Unavailable(str(error)) from None
+    if ctx.json:
+        print_json(answer)
+    elif wait:
+        say(
+            f"Step {answer['step']} is committed: {size(answer['size_bytes'])} in {answer['directory']}."
+        )
+    else:
+        say(f"Asked for a checkpoint; the job had done {answer['step']} steps.")
+    return 0
+
+
+@checkpoint.command(sort_key=4)
+def export(
+    job_id: JobReference,
+    /,
+    step: Step = None,
+    *,
+    output: Annotated[Path, Parameter(name=("-o", "--output"))],
+    all: bool = False,
+    force: bool = False,
+    ctx: Ctx,
+) -> int:
+    """Write a checkpoint's weights as one file that any tool can open.
+
+    Args:
+        output: FILE.safetensors, or FILE.pt for torch.load(FILE, weights_only=True).
+        step: of the checkpoint; default: the newest committed.
+        all: the optimizer's tensors too, under names that begin with 'optimizer.'.
+        force: replace FILE where it exists.
+    """
+    if output.suffix not in (SAFETENSORS, TORCH):
+        raise InvalidRequest(
+            f"{output} must end in {SAFETENSORS} or {TORCH}, which says what to write.",
+            field="--output",
+        )
+    if output.exists() and not force:
+        raise InvalidRequest(f"{output} exists; replace it with --force.", field="--output")
+    fetched = output
+    if output.suffix == TORCH:
+        fetched = output.with_name(f".{output.name}.{secrets.token_hex(4)}{SAFETENSORS}")
+
+    async def fetch(client: AsyncClient, job: str, at: int) -> Json:
+        count = await client.export_checkpoint(job, at, fetched, everything=all)
+        return {"job_id": job, "step": at, "file": str(output), "size_bytes": count}
+
+    try:
+        made = ctx.run(_with_step(job_id, step, fetch))
+        if fetched is not output:
+            _convert(fetched, output)
+            made["size_bytes"] = output.stat().st_size
+    except OSError as error:
+        raise StoreError(f"{output} cannot be written: {error.strerror or error}.") from None
+    finally:
+        if fetched is not output:
+            fetched.unlink(missing_ok=True)
+    ctx.show(
+        made,
+        f"Wrote {output}: step {made['step']} of job {made['job_id']}, {size(made['size_bytes'])}.",
+    )
+    return 0
+
+
+def _convert(source: Path, target: Path) -> None:
+    """Convert a safetensors file to ``torch.save``'s format; the only place where the command line
+    needs torch."""
+    try:
+        tensors = importlib.import_module("safetensors.torch").load_file(source)
+        importlib.import_module("torch").save(tensors, target)
+    except ImportError as error:
+        raise InvalidRequest(
+            f"Writing {TORCH} needs torch and safetensors on this machine ({error}); write {SAFETENSORS} instead.",
+            field="--output",
+        ) from None
+
+
+@checkpoint.command(name="import", sort_key=5)
+def import_(
+    store: Annotated[str, Parameter(name="STORE", help="as in a spec's checkpointing.store")],
+    /,
+    *,
+    job: str | None = None,
+    verify: bool = False,
+    project: str | None = None,
+    from_project: str | None = None,
+    ctx: Ctx,
+) -> int:
+    """Register the checkpoints that a store has, as those of jobs which have ended; for when a cluster is lost.
+
+    Args:
+        job: only those of the job with this id.
+        verify: read every byte first, and leave out what does not match.
+        project: only this project's jobs; it also gets those of which the store names none.
+        from_project: give the jobs of this project, and no others, to --project.
+    """
+    answer = ctx.run(
+        lambda client: client.import_checkpoints(
+            store, job=job, verify=verify, project=project, from_project=from_project
+        )
+    )
+    if ctx.json:
+        print_json(answer)
+        return 0
+    rows = [
+        (
+            one["job_id"],
+            one["run_id"],
+            len(one["steps"]),
+            max(one["steps"], default="-"),
+            answer.get("projects", {}).get(one["job_id"], "-"),
+            one["problem"],
+        )
+        for one in answer["jobs"]
+    ]
+    print_table(
+        ("JOB", "RUN", "CHECKPOINTS", "NEWEST", "PROJECT", "PROBLEM"),
+        rows,
+        empty=f"{store} has no checkpoints{f' of project {from_project!r}' if from_project else ''}.",
+        right=("CHECKPOINTS", "NEWEST"),
+    )
+    for one in answer["unusable"]:
+        note(f"left out: {one['directory']}: {one['reason']}")
+    for job_id in answer.get("assumed", ()):
+        note(
+            f"{job_id}: its checkpoints name no project; '{answer['projects'][job_id]}' was assumed"
+        )
+    return 0
+
+
+@checkpoint.command(sort_key=7)
+def leftovers(*, project: Project = None, ctx: Ctx) -> int:
+    """List the files that removed jobs have left in stores. They count against their project's quota."""
+    answer = ctx.run(lambda client: client.leftovers(project=chosen_project(project)))
+    if ctx.json:
+        print_json(answer)
+        return 0
+    rows = [
+        (
+            one["job_id"],
+            one["name"],
+            one["project"],
+            size(one["size_bytes"]) if one["size_bytes"] else "being deleted",
+            local_time(one["forgotten_at"]),
+            one["store"],
+        )
+        for one in answer["leftovers"]
+    ]
+    print_table(
+        ("JOB", "NAME", "PROJECT", "SIZE", "REMOVED", "STORE"),
+        rows,
+        empty="No removed job has left files.",
+        right=("SIZE",),
+    )
+    return 0
+
+
+@checkpoint.command(sort_key=8)
+def free(
+    *job_ids: Annotated[str, Parameter(name="ID", help="as 'checkpoint leftovers' lists it")],
+    everything: Annotated[Switch, Parameter(name="--all")] = False,
+    project: Project = None,
+    ctx: Ctx,
+) -> int:
+    """Delete the files that removed jobs have left, for good.
+
+    Args:
+        everything: those of all removed jobs, in the projects where you may submit.
+    """
+    if bool(job_ids) == everything:
+        raise InvalidRequest(
+            "Name removed jobs, or say --all; 'distroml checkpoint leftovers' lists them."
+        )
+    within = chosen_project(project)
+    answer = ctx.run(lambda client: client.free_leftovers(*job_ids, all=everything, project=within))
+    if ctx.json:
+        print_json(answer)
+        return 0
+    for job_id in answer["in_use"]:
+        note(f"{job_id} stays: a job that has not ended begins with its checkpoint")
+    count = len(answer["jobs"])
+    say(
+        f"Freed {size(answer['size_bytes'])} of {count} job{'' if count == 1 else 's'}; the files go soon."
+    )
+    return 0
+
+
+@checkpoint.command(sort_key=6)
+def rm(
+    job_id: JobReference,
+    /,
+    step: Annotated[int, Parameter(name="--step")],
+    *,
+    ctx: Ctx,
+) -> int:
+    """Forget a checkpoint and delete its files.
+
+    Args:
+        step: of the checkpoint. The newest of a job that goes on stays, and what others need.
+    """
+
+    async def work(client: AsyncClient) -> Json:
+        found = await find_job(client, job_id, Use.DELETE)
+        await client.remove_checkpoint(found["job_id"], step)
+        return {"job_id": found["job_id"], "step": step}
+
+    removed = ctx.run(work)
+    ctx.show(
+        removed,
+        f"The checkpoint of step {step} of job {removed['job_id']} is removed; its files go soon.",
+    )
+    return 0
+
+
+def _with_step(
+    reference: str,
+    step: int | None,
+    action: Callable[[AsyncClient, str, int], Awaitable[Json]],
+) -> Callable[[AsyncClient], Awaitable[Json]]:
+    """Run ``action`` on the checkpoint that was named, by default the newest committed one."""
+
+    async def work(client: AsyncClient) -> Json:
+        job_id = (await find_job(client, reference))["job_id"]
+        if step is not None:
+            return await action(client, job_id, step)
+        rows = (await client.checkpoints(job_id))["checkpoints"]
+        steps = [row["step"] for row in rows if row["status"] == "COMMITTED"]
+        if not steps:
+            raise NotFound(f"Job {job_id} has no committed checkpoint.")
+        return await action(client, job_id, max(steps))
+
+    return work
+
+
+def _status(row: Json) -> str:
+    return f"{row.get('status')}{', not finite' if row.get('finite') is False else ''}"
+
+
+def _metric(row: Json) -> str:
+    value = row.get("metric")
+    if value is None:
+        value = row.get("metric_not_finite")  # a text that float understands
+    return "-" if value is None else f"{float(value):.6g}"

@@ -1,0 +1,161 @@
+"""The cluster: its nodes, and a summary of the whole."""
+
+from __future__ import annotations
+
+import asyncio
+
+from distroml.cli.context import Ctx, print_json, print_table
+from distroml.cli.durations import parse_duration
+from distroml.cli.terminal import say
+from distroml.client import AsyncClient, Json
+from distroml.common.text.sizes import size
+from distroml.model import GONE, NodeStatus
+
+
+def nodes(*, ctx: Ctx) -> int:
+    """List the nodes and what each offers."""
+    page = ctx.run(AsyncClient.nodes)
+    if ctx.json:
+        print_json(page)
+        return 0
+    print_nodes(page)
+    return 0
+
+
+def cluster(*, ctx: Ctx) -> int:
+    """Show the leader, the nodes and how much is in use.
+
+    With --json: the answers of the API under "leader", "nodes" and "resources".
+    """
+
+    async def work(client: AsyncClient) -> dict[str, Json]:
+        answers = await asyncio.gather(client.leader(), client.nodes(), client.resources())
+        return dict(zip(("leader", "nodes", "resources"), answers, strict=True))
+
+    answer = ctx.run(work)
+    if ctx.json:
+        print_json(answer)
+        return 0
+    leader, listed = answer["leader"], answer["nodes"]["nodes"]
+    slots, by_status = answer["resources"]["slots"], answer["resources"]["jobs"]
+    alive = sum(node["status"] == NodeStatus.ALIVE for node in listed)
+    counts = ", ".join(f"{count} {status}" for status, count in by_status.items() if count)
+    say(f"leader  {leader['leader'] or 'none (an election runs)'}, term {leader['term']}")
+    say(f"nodes   {alive} of {len(listed)} alive")
+    say(f"slots   {slots['used']} of {slots['total']} in use")
+    say(f"jobs    {counts or 'none'}")
+    say()
+    print_nodes(answer["nodes"])
+    return 0
+
+
+def leader(node: str | None = None, /, *, ctx: Ctx) -> int:
+    """Show the leader, or hand leadership to another node.
+
+    Args:
+        node: voter that shall lead from now on; training goes on meanwhile.
+    """
+    if node is None:
+        answer = ctx.run(AsyncClient.leader)
+    else:
+        answer = ctx.run(lambda client: client.transfer_leadership(node))
+    if ctx.json:
+        print_json(answer)
+        return 0
+    say(
+        f"{answer['leader'] or 'none (an election runs)'}, term {answer['term']}"
+        + (f", {answer['url']}" if answer["url"] else "")
+    )
+    return 0
+
+
+def drain(node: str, /, *, undo: bool = False, deadline: str | None = None, ctx: Ctx) -> int:
+    """Move a node's workers elsewhere after a whole step; it gets no new ones, also after a restart, until --undo.
+
+    Args:
+        node: name of the node; it may be down.
+        undo: let it have workers again, also if it was set aside.
+        deadline: such as 2m. Workers get that time to save, and end also if they have nowhere to go.
+    """
+    deadline_s = None if deadline is None else parse_duration(deadline, "--deadline")
+    page = ctx.run(lambda client: client.drain(node, undo=undo, deadline_s=deadline_s))
+    if ctx.json:
+        print_json(page)
+    else:
+        print_nodes(page)
+    return 0
+
+
+def print_nodes(page: Json) -> None:
+    """The table of nodes."""
+    print_table(
+        (
+            "NAME",
+            "STATUS",
+            "ROLE",
+            "SLOTS",
+            "INCARNATION",
+            "CPU",
+            "MEMORY",
+            "HTTP",
+            "RANKS AT",
+            "LABELS",
+            "REASON",
+        ),
+        (
+            (
+                row["name"],
+                row["status"],
+                "leader" if row["leader"] else row["role"],
+                f"{row['slots_used']}/{row['slots']}",
+                row["incarnation"],
+                _percent(row["cpu_percent"]),
+                _memory(row),
+                row["http"],
+                _ranks_at(row),
+                _labels(row),
+                _reason(row),
+            )
+            for row in page["nodes"]
+        ),
+        empty="No node is registered yet.",
+        right=("SLOTS", "INCARNATION", "CPU", "MEMORY"),
+    )
+
+
+def _ranks_at(row: Json) -> str | None:
+    """The address of a node's ranks; older nodes do not report it."""
+    at, apart = row.get("ranks_at"), row.get("apart_from")
+    if not apart:
+        return at
+    return f"{at}, cut off from {'all others' if apart == ['*'] else ', '.join(apart)}"
+
+
+def _labels(row: Json) -> str | None:
+    labels = row.get("labels", {})
+    return ",".join(f"{name}={value}" if value else name for name, value in labels.items()) or None
+
+
+def _memory(node: Json) -> str:
+    """Used and total memory; older nodes do not report the total."""
+    used, limit = size(node["memory_bytes"]), node.get("memory_limit_bytes")
+    return f"{used} of {size(limit)}" if limit else used
+
+
+def _reason(row: Json) -> str:
+    age_s = row.get("heartbeat_age_s")
+    if row["status"] == NodeStatus.ALIVE and age_s is not None and not row["connected"]:
+        # Without a majority nobody can change its status.
+        return f"not connected, last heard {age_s:.0f} s ago"
+    unfit, warning = row.get("unfit"), row.get("torch_warning")  # older nodes do not report these
+    if unfit:
+        return f"cannot start workers: {unfit}"
+    left = f"{row['notice_s']:.0f} s left" if row.get("notice_s") else ""
+    is_down = row["status"] in GONE
+    drained = "drained, also when it comes back" if row.get("drained") and is_down else ""
+    aside = (row.get("set_aside") or {}).get("reason")
+    return "; ".join(filter(None, (aside, row["reason"], drained, left, warning)))
+
+
+def _percent(value: float | None) -> str | None:
+    return None if value is None else f"{value:.0f}%"

@@ -1,0 +1,1 @@
+"""``distroml dataset``: its subcommands, and how datasets, tasks and samples are printed."""

@@ -1,0 +1,411 @@
+"""``distroml dataset``: register files as a dataset, look at it, check it, and make another of it."""
+
+from __future__ import annotations
+
+import csv
+import secrets
+from collections.abc import Sequence
+from dataclasses import asdict, dataclass
+from datetime import UTC, datetime
+from typing import Annotated, Literal
+
+from cyclopts import Parameter
+
+from distroml.cli.commands.datasets import text
+from distroml.cli.commands.datasets.samples import print_samples
+from distroml.cli.commands.datasets.tasks import run_task
+from distroml.cli.context import Ctx, local_time, print_json, print_table, with_subcommands
+from distroml.cli.lookup import find_job
+from distroml.cli.selectors import Project, Repeated, Switch, chosen_project
+from distroml.cli.terminal import note
+from distroml.client import AsyncClient, Json
+from distroml.client.calls.datasets import RUNNING
+from distroml.common.text.quantities import parse_size
+from distroml.common.text.sizes import size
+from distroml.errors import InvalidRequest
+from distroml.model.datasets.dataset import (
+    Escape,
+    FormatName,
+    MissingShards,
+    Orient,
+    Partitions,
+    Quote,
+    SampleBy,
+)
+from distroml.model.datasets.task_jobs import TooLong
+
+dataset = with_subcommands("dataset")
+
+Reference = Annotated[
+    str, Parameter(name="DATASET", help="such as wiki@3, or wiki for its newest version")
+]
+Workers = Annotated[int | None, Parameter(help="of its job; default: one on each node")]
+NoWait = Annotated[Switch, Parameter(help="return once the job is submitted")]
+
+
+@Parameter(name="*")
+@dataclass(frozen=True, kw_only=True)
+class Reading:
+    """How files are read.
+
+    Args:
+        format: default: found out from the files, like all of the following.
+        include: only these files, as a pattern of .gitignore's kind; may be repeated.
+        exclude: not these files; may be repeated.
+        on_error: what a broken line does: end the registration (refuse, the default), or be left out.
+        encoding: of text, such as utf-16 or latin-1.
+        delimiter: of CSV: one character, or 'tab'.
+        decimal: of numbers in CSV.
+        header_line: of CSV, from 1; 0: there is none.
+        quote: around values of CSV; none: quotes are ordinary characters.
+        escape: in which values of CSV a backslash escapes: quoted (Spark), all (MySQL, PostgreSQL) or none.
+        orient: how a JSON file holds its samples: one on each line, or as pandas' to_json names it.
+        records_key: the key under which a JSON file has its samples, such as data.
+        partitions: the fields that folders such as year=2024 add; typed: whole numbers are integers.
+        missing_shards: what happens where the names of files show that some are missing; default: warn.
+        dtype: of tokens in .bin files, such as uint16.
+        context: tokens that a sample predicts.
+        chunk_bytes: size of the parts in which files are fetched and mixed; default: 1MiB.
+        images: rgb (default); stored: with their own channels and values, as masks need it; bytes: not decoded.
+        audio: decoded (default): as waveforms; bytes: not decoded.
+        sample_by: what a sample of a text file is; default: a line.
+        split: only the files of this split, such as train.
+        subset: the configuration of a hub dataset that has several.
+        columns: only these fields, with commas between them; may be repeated.
+        cast: FIELD=TYPE, such as score=float32; may be repeated.
+        filter: only the samples for which this holds, such as "lang == 'en' and score > 0.5".
+    """
+
+    format: FormatName | None = None
+    include: Repeated = None
+    exclude: Repeated = None
+    on_error: Literal["refuse", "skip"] | None = None
+    encoding: str | None = None
+    delimiter: str | None = None
+    decimal: Literal[".", ","] | None = None
+    header_line: int | None = None
+    quote: Quote | None = None
+    escape: Escape | None = None
+    orient: Orient | None = None
+    records_key: str | None = None
+    partitions: Partitions | None = None
+    missing_shards: MissingShards | None = None
+    dtype: str | None = None
+    context: int | None = None
+    chunk_bytes: str | None = None
+    images: Literal["rgb", "stored", "bytes"] | None = None
+    audio: Literal["decoded", "bytes"] | None = None
+    sample_by: SampleBy | None = None
+    split: str | None = None
+    subset: str | None = None
+    columns: Repeated = None
+    cast: Repeated = None
+    filter: str | None = None
+
+    def keywords(self) -> Json:
+        """As the client's method takes them."""
+        given = asdict(self)
+        del given["cast"]
+        return given | {
+            "columns": _names(self.columns) if self.columns else None,
+            "casts": _casts(self.cast) if self.cast else None,
+            "delimiter": "\t" if self.delimiter in ("tab", "\\t") else self.delimiter,
+            "chunk_bytes": _bytes(self.chunk_bytes, "--chunk-bytes"),
+        }
+
+
+def _names(lists: Sequence[str]) -> list[str]:
+    """Each is read as a line of CSV, so a name with a comma goes in double quotes."""
+    return [name for line in csv.reader(lists, skipinitialspace=True) for name in line]
+
+
+def _casts(pairs: Sequence[str]) -> dict[str, str]:
+    casts: dict[str, str] = {}
+    for pair in pairs:
+        field, _, kind = pair.rpartition("=")
+        if not field or not kind:
+            raise InvalidRequest(
+                f"--cast takes FIELD=TYPE, such as score=float32; not {pair!r}.", field="--cast"
+            )
+        if casts.setdefault(field, kind) != kind:
+            raise InvalidRequest(f"--cast gives {field!r} two types.", field="--cast")
+    return casts
+
+
+_FOUND_OUT = Reading()
+
+
+@dataset.command(sort_key=0)
+def add(
+    name: str,
+    place: str,
+    /,
+    *,
+    reading: Reading = _FOUND_OUT,
+    shuffle: Annotated[bool | None, Parameter(negative="--no-shuffle")] = None,
+    total_samples: int | None = None,
+    reread: Switch = False,
+    workers: Workers = None,
+    no_wait: NoWait = False,
+    project: Project = None,
+    ctx: Ctx,
+) -> int:
+    """Register files as the next version of a dataset. They stay where they are.
+
+    Args:
+        name: of the dataset.
+        place: a directory or file that all nodes see, or a URL: s3://, gs://, az://, hf://.
+        shuffle: whether each epoch has an order of its own (the default).
+        total_samples: fail unless there are exactly so many.
+        reread: read all files, also those that seem unchanged since the last version.
+    """
+    parsing = reading.keywords()
+    return run_task(
+        ctx,
+        lambda client: client.add_dataset(
+            name,
+            place,
+            project=chosen_project(project),
+            shuffle=shuffle,
+            total_samples=total_samples,
+            reread=reread or None,
+            workers=workers,
+            **parsing,
+        ),
+        waits=not no_wait,
+    )
+
+
+@dataset.command(alias="list", sort_key=1)
+def ls(*, project: Project = None, ctx: Ctx) -> None:
+    """List the versions of all datasets, and what is under way."""
+    page = ctx.run(lambda client: client.datasets(project=chosen_project(project)))
+    if ctx.json:
+        print_json(page)
+        return
+    print_table(
+        ("DATASET", "PROJECT", "FORMAT", "FILES", "SAMPLES", "SIZE", "CREATED", "PLACE"),
+        (
+            (
+                *(row[name] for name in ("reference", "project", "format")),
+                *(f"{row[name]:,}" for name in ("files", "samples")),
+                size(row["size_bytes"]),
+                local_time(row["created_at"]),
+                text.place(row["url"]),
+            )
+            for row in page["datasets"]
+        ),
+        empty="There are no datasets; 'distroml dataset add NAME PLACE' registers one.",
+        right=("FILES", "SAMPLES", "SIZE"),
+    )
+    for task in text.open_tasks(page["tasks"], datetime.now(UTC)):
+        state = "is under way" if task["status"] == RUNNING else f"has failed: {task['reason']}"
+        note(f"{text.DOING[task['kind']]} {task['name']} (job {task['job_id']}) {state}")
+
+
+@dataset.command(sort_key=2)
+def show(reference: Reference, /, *, project: Project = None, ctx: Ctx) -> None:
+    """Show a version with its fields, and what was left out of it."""
+    version = ctx.run(lambda client: client.dataset(reference, project=chosen_project(project)))
+    ctx.show(version, *text.described(version))
+
+
+@dataset.command(sort_key=3)
+def sample(
+    reference: Reference,
+    /,
+    *,
+    n: Annotated[int, Parameter(name="-n")] = 5,
+    at: int | None = None,
+    random: Switch = False,
+    seed: int | None = None,
+    longest: Switch = False,
+    project: Project = None,
+    ctx: Ctx,
+) -> None:
+    """Print some samples, by default the first.
+
+    Args:
+        n: how many.
+        at: begin with the sample of this id, from 0.
+        random: take any.
+        seed: with --random: take the same ones each time.
+        longest: take the largest.
+    """
+    if random + longest + (at is not None) > 1:
+        raise InvalidRequest("Give only one of --at, --random and --longest.")
+    if seed is not None and not random:
+        raise InvalidRequest("--seed has no effect without --random.", field="--seed")
+    if random and seed is None:
+        seed = secrets.randbelow(2**31)
+    which = "random" if random else "longest" if longest else "first"
+    page = ctx.run(
+        lambda client: client.dataset_samples(
+            reference, project=chosen_project(project), which=which, at=at, n=n, seed=seed
+        )
+    )
+    (print_json if ctx.json else print_samples)(page)
+
+
+@dataset.command(sort_key=4)
+def verify(
+    reference: Reference,
+    /,
+    *,
+    workers: Workers = None,
+    no_wait: NoWait = False,
+    project: Project = None,
+    ctx: Ctx,
+) -> int:
+    """Read all files again; exits with 1 if one was replaced or is missing."""
+    return run_task(
+        ctx,
+        lambda client: client.verify_dataset(
+            reference, project=chosen_project(project), workers=workers
+        ),
+        waits=not no_wait,
+    )
+
+
+@dataset.command(sort_key=5)
+def prepare(
+    reference: Reference,
+    /,
+    *,
+    name: Annotated[str, Parameter(name="--as")],
+    tokenizer: str | None = None,
+    context: int | None = None,
+    field: str | None = None,
+    eos: str | None = None,
+    chat: Switch = False,
+    chat_template: str | None = None,
+    chat_date: str | None = None,
+    split_turns: Switch = False,
+    isolate: Switch = False,
+    too_long: TooLong | None = None,
+    transform: str | None = None,
+    code: str | None = None,
+    to: str | None = None,
+    lot_bytes: str | None = None,
+    workers: Workers = None,
+    no_wait: NoWait = False,
+    project: Project = None,
+    ctx: Ctx,
+) -> int:
+    """Make another dataset of one: tokenized and packed, filtered, split, or just as plain JSON Lines.
+
+    Args:
+        name: of the new dataset.
+        tokenizer: a tokenizer.json on this machine, or its directory.
+        context: tokens that a sample predicts, or has with --chat or --isolate; default: 1024.
+        field: that has the text or the messages; default: text, or the usual fields of chats.
+        eos: the token that ends each document; default: the tokenizer's own.
+        chat: samples are chats: apply the chat template, learn only the answers, and pack as --isolate does.
+        chat_template: a file, or the name of one of the tokenizer's templates; implies --chat.
+        chat_date: what the template takes for today, such as 2026-01-31.
+        split_turns: where the template rewrites earlier turns, make several documents of a chat.
+        isolate: pack whole documents, with position_ids that keep attention within each.
+        too_long: what happens to a document that exceeds the context; default: refuse a chat, split a text.
+        transform: module:function that returns None, a sample or several for each sample.
+        code: directory that goes along; default: the current one, if it has the transform.
+        to: an empty directory or prefix for the new files; default: below those of the source.
+        lot_bytes: how much of the source a worker takes at a time; default: 32MiB.
+    """
+    lot_size = _bytes(lot_bytes, "--lot-bytes")
+    return run_task(
+        ctx,
+        lambda client: client.prepare_dataset(
+            reference,
+            name,
+            project=chosen_project(project),
+            tokenizer=tokenizer,
+            context=context,
+            field=field,
+            eos=eos,
+            chat=chat,
+            chat_template=chat_template,
+            chat_date=chat_date,
+            split_turns=split_turns,
+            isolate=isolate,
+            too_long=too_long,
+            transform=transform,
+            code=code,
+            to=to,
+            lot_bytes=lot_size,
+            workers=workers,
+            tell=note,
+        ),
+        waits=not no_wait,
+    )
+
+
+@dataset.command(sort_key=6)
+def placement(
+    reference: Reference,
+    /,
+    *,
+    job: str | None = None,
+    host: str | None = None,
+    project: Project = None,
+    ctx: Ctx,
+) -> None:
+    """Show how a dataset's files are shared out among the hosts.
+
+    Args:
+        job: as this job reads them: its id, a prefix of it, or its name.
+        host: list the files of this node.
+    """
+
+    async def work(client: AsyncClient) -> Json:
+        job_id = None if job is None else (await find_job(client, job, project=project))["job_id"]
+        return await client.dataset_placement(
+            reference, project=chosen_project(project), job_id=job_id, host=host
+        )
+
+    page = ctx.run(work)
+    if ctx.json:
+        print_json(page)
+    elif host is None:
+        shards = ("SHARDS",) if job else ()
+        rows = (
+            (one["node"], f"{one['files']:,}", size(one["size_bytes"]))
+            + ((",".join(map(str, one["shards"])),) if job else ())
+            for one in page["hosts"]
+        )
+        columns = ("NODE", "FILES", "SIZE", *shards)
+        print_table(columns, rows, empty="No node has slots.", right=columns[1:3])
+    else:
+        files = (
+            (one["name"], f"{one['samples']:,}", size(one["size_bytes"])) for one in page["files"]
+        )
+        columns = ("FILE", "SAMPLES", "SIZE")
+        print_table(columns, files, empty=f"{host} has no files.", right=columns[1:])
+
+
+@dataset.command(sort_key=7)
+def rm(
+    reference: Annotated[str, Parameter(name="DATASET", help="such as wiki@3")],
+    /,
+    *,
+    every: Annotated[Switch, Parameter(name="--all")] = False,
+    project: Project = None,
+    ctx: Ctx,
+) -> None:
+    """Forget a version. Its files stay.
+
+    Args:
+        every: all versions of this name.
+    """
+    answer = ctx.run(
+        lambda client: client.remove_dataset(
+            reference, project=chosen_project(project), all_versions=every
+        )
+    )
+    ctx.show(answer, f"{reference} is removed; its files stay where they are.")
+
+
+def _bytes(typed: str | None, option: str) -> int | None:
+    try:
+        return None if typed is None else parse_size(typed)
+    except ValueError as error:
+        raise InvalidRequest(f"{option}: {error}.", field=option) from None

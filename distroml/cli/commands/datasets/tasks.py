@@ -1,0 +1,108 @@
+"""Follows the job that indexes, verifies or prepares a dataset, and tells what came of it."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import shutil
+import sys
+import time
+from collections.abc import Awaitable, Callable
+
+from distroml.cli.commands.datasets import text
+from distroml.cli.context import Context, print_json
+from distroml.cli.terminal import note, say
+from distroml.client import AsyncClient, Json
+from distroml.client.calls.datasets import DONE
+from distroml.common.text.printable import printable
+from distroml.errors import DistroMLError, Unavailable
+
+EXIT_FAILED = 1
+LOOK_S = 0.5
+LINE_S = 10.0
+"""Between two lines of progress where there is no terminal."""
+
+
+def run_task(ctx: Context, begin: Callable[[AsyncClient], Awaitable[Json]], *, waits: bool) -> int:
+    """Begin a task, and return the exit code for it."""
+
+    async def work(client: AsyncClient) -> Json:
+        task = await begin(client)
+        return await _follow(client, task) if waits else task
+
+    task = ctx.run(work)
+    if not waits:
+        ctx.show(task, f"{_title(task)}; 'distroml dataset ls' shows what comes of it.")
+        return 0
+    if ctx.json:
+        print_json(task)
+    elif task["status"] == DONE:
+        _tell_success(task)
+    if task["status"] != DONE:
+        note(f"distroml: {task['reason']}")
+    return 0 if task["status"] == DONE else EXIT_FAILED
+
+
+def _title(task: Json) -> str:
+    return f"{text.DOING[task['kind']]} {task['name']} in job {task['job_id']}"
+
+
+def _tell_success(task: Json) -> None:
+    if task["kind"] == "verify":
+        for line in task["notes"]:
+            say(line)
+        return
+    say(text.headline(task["dataset"]))
+    for line in task["notes"]:
+        note(line)
+
+
+async def _follow(client: AsyncClient, task: Json) -> Json:
+    job_id = task["job_id"]
+    note(_title(task))
+    line = _ProgressLine()
+    showing = asyncio.create_task(_keep_showing(client, job_id, line))
+    try:
+        return await client.wait_for_dataset(job_id)
+    except asyncio.CancelledError:  # Ctrl-C
+        line.clear()
+        note(f"The job goes on; 'distroml cancel {job_id}' ends it.")
+        raise
+    finally:
+        showing.cancel()
+        line.clear()
+
+
+async def _keep_showing(client: AsyncClient, job_id: str, line: _ProgressLine) -> None:
+    with contextlib.suppress(DistroMLError):  # whoever waits for the task hears of that too
+        while True:
+            await asyncio.sleep(LOOK_S)
+            try:
+                line.show(text.standing(await client.job(job_id)))
+            except Unavailable:
+                line.show("no node answers; still trying")
+
+
+class _ProgressLine:
+    """On standard error: rewritten in a terminal, and else printed now and then."""
+
+    def __init__(self) -> None:
+        self._is_terminal = sys.stderr.isatty()
+        self._shown = ""
+        self._shown_s = time.monotonic()
+
+    def show(self, standing: str) -> None:
+        if self._is_terminal:
+            self._rewrite(printable(standing)[: shutil.get_terminal_size().columns - 1])
+        elif standing != self._shown and time.monotonic() - self._shown_s >= LINE_S:
+            self._shown, self._shown_s = standing, time.monotonic()
+            note(standing)
+
+    def clear(self) -> None:
+        if self._is_terminal and self._shown:
+            self._rewrite("")
+
+    def _rewrite(self, line: str) -> None:
+        sys.stderr.write(f"\r{line:<{len(self._shown)}}\r")
+        sys.stderr.flush()
+        self._shown = line

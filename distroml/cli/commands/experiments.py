@@ -1,0 +1,165 @@
+"""``distroml experiments``, ``experiment`` and ``compare``: runs with their parameters and metrics."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from typing import Annotated
+
+from cyclopts import Parameter
+
+from distroml.cli.commands.jobs import show_labels
+from distroml.cli.context import Ctx, JobReference, print_json, print_table
+from distroml.cli.lookup import find_job
+from distroml.cli.selectors import EVERY_JOB, Choice, Repeated, check_limit
+from distroml.cli.terminal import note, say
+from distroml.client import AsyncClient, Json
+from distroml.client.job_document import figure, figures, shown_status, shown_tags
+from distroml.common.text.printable import printable
+from distroml.common.text.sizes import size
+from distroml.errors import InvalidRequest
+
+MAX_LISTED = 1000
+COLUMNS = 3
+"""Parameters in a list of runs, and metrics, unless its filter and order name more."""
+
+
+def experiments(
+    filter: str | None = None,
+    *,
+    sort: Annotated[str | None, Parameter(allow_leading_hyphen=True)] = None,
+    choice: Choice = EVERY_JOB,
+    limit: int = 50,
+    ctx: Ctx,
+) -> int:
+    """List runs with their metrics and the parameters in which they differ.
+
+    Args:
+        filter: such as "metrics.loss < 0.5 and params.lr in (0.1, 0.01) and tags.data = 'v2'".
+        sort: such as metrics.loss or "metrics.accuracy desc"; default: the newest first.
+        limit: at most so many, 1 to 1000.
+    """
+    check_limit(limit, MAX_LISTED)
+    page = ctx.run(
+        lambda client: client.experiments(filter, sort=sort, limit=limit, **choice.keywords())
+    )
+    if ctx.json:
+        print_json(page)
+        return 0
+    _show_runs(page["runs"], asked=f"{sort or ''} {filter or ''}")
+    if page["next_cursor"]:
+        note(f"These are {limit} of {page['total']} runs; see --limit.")
+    return 0
+
+
+def _show_runs(runs: Sequence[Json], asked: str) -> None:
+    params, metrics = _columns(runs, "params", asked), _columns(runs, "metrics", asked)
+    of_params = [printable(f"params.{name}") for name in params]
+    of_metrics = [printable(f"metrics.{name}") for name in metrics]
+    rows = (
+        (
+            run["job_id"],
+            run["name"],
+            shown_status(run),
+            run["step"],
+            *map(run["params"].get, params),
+            *map(figures(run, ".6g").get, metrics),
+            shown_tags(run),
+        )
+        for run in runs
+    )
+    columns = ("ID", "NAME", "STATUS", "STEP", *of_params, *of_metrics, "TAGS")
+    print_table(columns, rows, empty="No runs.", right=("STEP", *of_metrics))
+
+
+def _columns(runs: Sequence[Json], kind: str, asked: str) -> list[str]:
+    """The ``params`` or ``metrics`` worth a column: those that were asked about, then those that most runs have."""
+    counts = Counter(name for run in runs for name in run[kind])
+    names = sorted(counts, key=lambda name: (-counts[name], "loss" not in name, name))
+    named = [
+        name for name in names if re.search(rf"{kind}?\.\W?{re.escape(name)}(?![\w/.])", asked)
+    ]
+    if kind == "params":
+        names = [name for name in names if len({run[kind].get(name) for run in runs}) > 1]
+    return list(dict.fromkeys(named + names))[: max(COLUMNS, len(named))]
+
+
+def experiment(job_id: JobReference, /, *, ctx: Ctx) -> int:
+    """Show a run with its parameters, metrics and artifacts."""
+
+    async def work(client: AsyncClient) -> Json:
+        return await client.experiment((await find_job(client, job_id))["job_id"])
+
+    run = ctx.run(work)
+    if ctx.json:
+        print_json(run)
+        return 0
+    say(f"Run {run['run_id']} of job {run['job_id']} ({run['name']}): {shown_status(run)}")
+    show_labels(run)
+    artifacts = [(one["name"], one["type"], size(one["size_bytes"])) for one in run["artifacts"]]
+    for columns, rows in (
+        (("PARAMETER", "VALUE"), run["params"].items()),
+        (("METRIC", "VALUE"), figures(run, ".6g").items()),
+        (("ARTIFACT", "TYPE", "SIZE"), artifacts),
+    ):
+        say()
+        print_table(columns, rows, empty=f"No {columns[0].lower()}s.", right=("SIZE",))
+    if run["artifacts_problem"]:
+        note(run["artifacts_problem"])
+    elif run["artifacts_total"] > len(artifacts):
+        note(f"There are {run['artifacts_total']} artifacts; see 'distroml files {run['job_id']}'.")
+    return 0
+
+
+def compare(*job_ids: JobReference, metric: Repeated = None, ctx: Ctx) -> int:
+    """Show runs side by side: the parameters that differ, and each metric's final and best value.
+
+    Args:
+        metric: only this metric; may be repeated.
+    """
+    if len(job_ids) < 2:
+        raise InvalidRequest("Name at least two jobs, as in 'distroml compare baseline wider'.")
+
+    async def work(client: AsyncClient) -> Json:
+        found = [(await find_job(client, reference))["job_id"] for reference in job_ids]
+        return await client.compare(found, metrics=metric, max_points=None if ctx.json else 0)
+
+    compared = ctx.run(work)
+    if ctx.json:
+        print_json(compared)
+        return 0
+    print_table(("", *(run["name"] for run in compared["runs"])), _rows(compared), empty="")
+    same = "other" if compared["differing_params"] else "all"
+    say()
+    say(f"* marks the best run; {same} parameters are the same.")
+    if not metric and len(compared["metric_names"]) > len(compared["metrics"]):
+        note(f"There are {len(compared['metric_names'])} metrics; see --metric.")
+    return 0
+
+
+def _rows(compared: Json) -> Iterator[Sequence[object]]:
+    runs = compared["runs"]
+    yield "job", *(run["job_id"] for run in runs)
+    yield "status", *map(shown_status, runs)
+    yield "step", *(run["step"] for run in runs)
+    if any(run["tags"] for run in runs):
+        yield "tags", *map(shown_tags, runs)
+    for name, values in compared["differing_params"].items():
+        yield f"params.{name}", *values
+    for metric in compared["metrics"]:
+        yield (
+            f"metrics.{metric['name']}",
+            *(one and figure(one, "final", ".6g") for one in metric["runs"]),
+        )
+        yield f"  {metric['best_is']}", *_bests(metric)
+
+
+def _bests(metric: Json) -> Iterator[str | None]:
+    values = [one["best"] if one else None for one in metric["runs"]]
+    for one, value in zip(metric["runs"], values, strict=True):
+        if value is None:
+            yield None
+        else:
+            wins = one["run_id"] == metric["best_run"] and values.count(value) == 1
+            yield f"{value:.6g} at {one['best_step']}{' *' if wins else ''}"

@@ -1,0 +1,96 @@
+"""``distroml files``: what a script has written."""
+
+from __future__ import annotations
+
+import shutil
+import sys
+import tempfile
+from pathlib import Path
+from typing import Annotated
+
+from cyclopts import Parameter
+
+from distroml.cli.context import STDIN, Ctx, JobReference, local_time, print_json, print_table
+from distroml.cli.lookup import find_job
+from distroml.cli.terminal import say
+from distroml.client import AsyncClient, Json
+from distroml.client.downloads import download, folder_path
+from distroml.common.text.sizes import files_and_size, size
+from distroml.errors import InvalidRequest, NotFound
+
+
+def files(
+    job_id: JobReference,
+    action: Annotated[str, Parameter(name="ACTION")] = "list",
+    path: Annotated[str | None, Parameter(name="PATH")] = None,
+    /,
+    *,
+    output: Annotated[str | None, Parameter(name=("-o", "--output"))] = None,
+    force: Annotated[bool, Parameter(show_default=False)] = False,
+    ctx: Ctx,
+) -> int:
+    """List or fetch the files that a script has written.
+
+    Args:
+        action: list or get.
+        path: a file or directory of the job; . is all of them.
+        output: where to put it, or - for standard output; default: the current directory.
+        force: replace files that exist.
+    """
+    if action not in ("list", "get") or (action == "get" and path is None):
+        raise InvalidRequest(
+            "Write 'distroml files ID [list PATH]', or 'distroml files ID get PATH'; the path . is all files."
+        )
+    if action == "list" and (output or force):
+        raise InvalidRequest("--output and --force are for 'distroml files ID get PATH'.")
+    wanted = folder_path(path or "")
+
+    async def work(client: AsyncClient) -> None:
+        job = await find_job(client, job_id)
+        if not job["spec"].get("script"):
+            raise NotFound(
+                f"Job {job['job_id']} ({job['name']}) runs no script and so has no files; see 'distroml checkpoint list'."
+            )
+        if action == "list":
+            page = await client.files(job["job_id"], wanted or None)
+            print_json(page) if ctx.json else _show(page)
+        elif output in (STDIN, "-"):
+            await _print_file(client, job["job_id"], wanted)
+        else:
+            got = await download(client, job["job_id"], wanted, output or ".", force=force)
+            if ctx.json:
+                print_json({"job_id": job["job_id"], **got._asdict(), "target": str(got.target)})
+            else:
+                say(f"Wrote {got.target}: {files_and_size(got.file_count, got.size_bytes)}.")
+
+    ctx.run(work)
+    return 0
+
+
+def _show(page: Json) -> None:
+    columns = ("SIZE", "MODIFIED")
+    print_table(("PATH", *columns), map(_row, page["files"]), empty="No files.", right=("SIZE",))
+    if set_aside := page.get("set_aside"):
+        print()
+        print_table(
+            ("SET ASIDE BY RESTARTS", *columns), map(_row, set_aside), empty="", right=("SIZE",)
+        )
+
+
+def _row(file: Json) -> tuple[str, str, str]:
+    if file["type"] == "file":
+        return file["path"], size(file["size_bytes"]), local_time(file["modified_at"])
+    return file["path"] + (f" -> {file['link']}" if file["link"] else "/"), "", ""
+
+
+async def _print_file(client: AsyncClient, job_id: str, path: str) -> None:
+    """Print via a temporary file, since a download may have to restart on another node."""
+    with tempfile.TemporaryDirectory() as directory:
+        copy = Path(directory, "file")
+        await client.download_file(job_id, path, copy)
+        _copy_out(copy)
+
+
+def _copy_out(path: Path) -> None:
+    with path.open("rb") as file:
+        shutil.copyfileobj(file, sys.stdout.buffer)

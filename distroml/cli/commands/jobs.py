@@ -1,0 +1,223 @@
+"""Jobs: list, show, cancel, stop, remove."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterator
+
+from distroml.cli.commands.tracking import show_trackers, wait_for_trackers
+from distroml.cli.context import (
+    Ctx,
+    JobReference,
+    local_time,
+    print_json,
+    print_table,
+)
+from distroml.cli.lookup import Use, find_job
+from distroml.cli.progress import standby, traffic
+from distroml.cli.selectors import EVERY_JOB, Choice, check_limit
+from distroml.cli.terminal import note, say
+from distroml.client import AsyncClient, Json
+from distroml.client.job_document import NOT_FINITE, figures, shown_status, shown_tags, steps
+from distroml.common.text.sizes import size
+from distroml.model import STOPPED, Platform
+from distroml.spec.names import DEFAULT_PROJECT
+
+MAX_LISTED = 10_000
+
+
+def jobs(*, choice: Choice = EVERY_JOB, limit: int = 50, ctx: Ctx) -> int:
+    """List jobs, the newest first.
+
+    Args:
+        limit: at most so many, 1 to 10000.
+    """
+    check_limit(limit, MAX_LISTED)
+    chosen = choice.keywords()
+    page = ctx.run(lambda client: client.jobs(**chosen, limit=limit))
+    if ctx.json:
+        print_json(page)
+        return 0
+    show_jobs(page["jobs"])
+    if page.get("next_cursor"):
+        note(f"There are more than {limit} jobs; see --limit.")
+    return 0
+
+
+def show_jobs(listed: list[Json]) -> None:
+    """Project, group and tags have a column only where some job has one."""
+    used = [
+        name for name in ("project", "group", "tags") if any(name in _labels(job) for job in listed)
+    ]
+    counts = ("STEP", "GENERATION", "RESTARTS")
+    rows = (
+        (
+            job["job_id"],
+            job["name"],
+            shown_status(job),
+            steps(job),
+            job["generation"],
+            job["restarts"],
+            local_time(job.get("created_at")),
+            *map(_labels(job).get, used),
+            job.get("reason"),
+        )
+        for job in listed
+    )
+    columns = ("ID", "NAME", "STATUS", *counts, "CREATED", *map(str.upper, used), "REASON")
+    print_table(columns, rows, empty="No jobs.", right=counts)
+
+
+def show_labels(job: Json) -> None:
+    """Print whose a job is and what people have noted about it."""
+    for name, value in _labels(job).items():
+        for number, line in enumerate(value.splitlines()):
+            say(f"{'' if number else name:<12} {line}")
+
+
+def _labels(job: Json) -> dict[str, str]:
+    found = {
+        "project": None if job.get("project") == DEFAULT_PROJECT else job.get("project"),
+        "submitted_by": job.get("submitted_by"),
+        "group": job.get("group"),
+        "tags": shown_tags(job),
+        "notes": job.get("notes"),
+    }
+    return {name: value for name, value in found.items() if value}
+
+
+def job(job_id: JobReference, /, *, ctx: Ctx) -> int:
+    """Show a job, its workers and its result."""
+    found = ctx.run(lambda client: find_job(client, job_id))
+    if ctx.json:
+        print_json(found)
+    else:
+        show_job(found)
+    return 0
+
+
+def show_job(found: Json) -> None:
+    """Print a job for people."""
+    shown = {**found, "status": shown_status(found)}
+    for name in ("job_id", "run_id", "name", "status", "reason", "generation", "restarts"):
+        say(f"{name:<12} {shown.get(name, '-')}")
+    say(f"{'step':<12} {steps(found)}")
+    if (step := found.get("not_finite_step")) and not found.get("result"):
+        say(f"{'warning':<12} the loss was first not finite at step {step}")
+    layout = found.get("layout") or {}
+    for name, value in (*_program(found), *_strategy(layout)):
+        say(f"{name:<12} {value}")
+    if sent := traffic(found):
+        say(f"{'sent':<12} {sent}")
+    say(f"{'created':<12} {local_time(found.get('created_at'))}")
+    show_labels(found)
+    show_trackers(found)
+    for name, value in _result(found):
+        say(f"{'result':<12} {name}: {value}")
+    if workers := found.get("workers"):
+        say()
+        _show_workers(workers, layout.get("holders", []))
+
+
+def _program(job: Json) -> Iterator[tuple[str, object]]:
+    """What differs between a script and other jobs, by name."""
+    spec = job.get("spec", {})
+    if spec.get("script"):
+        yield "script", spec["script"]
+        yield "standby", standby(job)
+    else:
+        yield "epoch", job.get("epoch", "-")
+    names = ("code", "environment", "after", "continues")
+    yield from ((name, spec[name]) for name in names if spec.get(name))
+
+
+def _strategy(layout: Json) -> Iterator[tuple[str, object]]:
+    mesh = ", ".join(f"{axis} {length}" for axis, length in layout.get("mesh", {}).items())
+    shown = layout | {"mesh": mesh}
+    for name in ("strategy", "mesh", "compression", "warning"):
+        if shown.get(name):
+            yield name, shown[name]
+
+
+def _show_workers(workers: list[Json], holders: list[list[int]]) -> None:
+    columns = ["RANK", "NODE", "PID", "PHASE", "STEP"]
+    rows = [[worker.get(name.lower()) for name in columns] for worker in workers]
+    if any(worker.get("standby") for worker in workers):
+        columns.append("STANDBY")
+        for row, worker in zip(rows, workers, strict=True):
+            waiting = worker.get("standby")
+            row.append(
+                waiting
+                and f"{'ready' if waiting['ready'] else 'starting'}, {size(waiting['memory_bytes'])}"
+            )
+    if holders:
+        columns.append("PIECES")
+        for row, worker in zip(rows, workers, strict=True):
+            held = (piece for piece, ranks in enumerate(holders) if worker["rank"] in ranks)
+            row.append(", ".join(map(str, held)) or None)
+    print_table(columns, rows, empty="", right=("RANK", "PID", "STEP"))
+
+
+def _result(job: Json) -> Iterator[tuple[str, object]]:
+    """What a finished job left behind, by name."""
+    result = job.get("result") or {}
+    if job.get("spec", {}).get("script"):  # it has neither digests nor checkpoints
+        result = {name: value for name, value in result.items() if value}
+    for name, value in result.items():
+        if name == "metrics":
+            shown = figures(result, ".6g").items()
+            yield name, ", ".join(f"{metric}={number}" for metric, number in shown)
+        elif name == "platforms":
+            yield from (("platform", _platform(one)) for one in value)
+        elif name != NOT_FINITE:
+            yield name, value
+
+
+def _platform(one: Json) -> str:
+    platform = Platform(**{name: one[name] for name in Platform.__struct_fields__})
+    return f"{platform}, steps {one['first_step']} to {one['last_step']}"
+
+
+def cancel(job_id: JobReference, /, *, ctx: Ctx) -> int:
+    """End an active job now."""
+    return _write(ctx, job_id, AsyncClient.cancel, "is cancelled")
+
+
+def stop(job_id: JobReference, /, *, ctx: Ctx) -> int:
+    """End an active job after a final checkpoint."""
+    unsaved = "stops after this step; checkpoints are off, so its state is not kept"
+    return _write(
+        ctx, job_id, AsyncClient.stop, "stops after a final checkpoint", without_checkpoints=unsaved
+    )
+
+
+def rm(job_id: JobReference, /, *, ctx: Ctx) -> int:
+    """Forget a finished job."""
+    return _write(ctx, job_id, AsyncClient.remove, "is removed", use=Use.DELETE)
+
+
+def _write(
+    ctx: Ctx,
+    reference: str,
+    action: Callable[[AsyncClient, str], Awaitable[Json]],
+    done: str,
+    *,
+    use: Use = Use.STEER,
+    without_checkpoints: str = "",
+) -> int:
+    """Change a job and print ``done``, or the alternative wording for a job without checkpoints."""
+
+    async def work(client: AsyncClient) -> tuple[Json, Json]:
+        found = await find_job(client, reference, use)
+        if use is Use.DELETE:
+            await wait_for_trackers(client, found)
+        return found, await action(client, found["job_id"])
+
+    found, answer = ctx.run(work)
+    if without_checkpoints and not found["spec"]["checkpointing"]["enabled"]:
+        done = without_checkpoints
+    if action is AsyncClient.stop and found["spec"].get("script"):
+        done = "stops once its script has had time to save"
+    if answer.get("outcome") == STOPPED:
+        done = "is stopped"  # it did not run, or was stopped before
+    ctx.show(answer, f"Job {found['job_id']} ({found['name']}) {done}.")
+    return 0

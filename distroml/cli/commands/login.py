@@ -1,0 +1,218 @@
+"""``distroml login`` and ``logout``: which clusters this user has credentials for."""
+
+from __future__ import annotations
+
+import asyncio
+import getpass
+import os
+import sys
+import threading
+from pathlib import Path
+from typing import Annotated
+
+from cyclopts import Parameter
+from msgspec.structs import replace
+
+from distroml.cli.context import Context, Ctx, print_json
+from distroml.client.login import oidc as identity
+from distroml.client.login.credentials_file import CredentialsFile, Login
+from distroml.client.transport.session import Json, Transport
+from distroml.client.transport.target import GivenToken, SavedToken, Target, find_target, token_in
+from distroml.common.text.printable import printable
+from distroml.errors import ConfigError, DistroMLError, NotBuilt, NotFound
+from distroml.security.tokens import PREFIX
+
+MAX_TOKEN_BYTES = 64 * 1024
+MAX_PORT = 65_535
+
+Urls = Annotated[
+    str | None,
+    Parameter(
+        name="URL", help="the cluster's nodes, separated by commas; default: as for other commands"
+    ),
+]
+
+
+def login(
+    urls: Urls = None,
+    /,
+    *,
+    oidc: bool = False,
+    browser: bool = False,
+    port: int = 0,
+    ca_file: Path | None = None,
+    allow_http: bool = False,
+    ctx: Ctx,
+) -> int:
+    """Check a token and save it, so that later commands need no options.
+
+    The token is asked for, or read from standard input.
+
+    Args:
+        oidc: sign in at the cluster's identity provider instead, with a browser on any device.
+        browser: sign in there with a browser on this machine, where the device flow is blocked.
+        port: of this machine, to which that browser comes back; implies --browser; default: any.
+        ca_file: the authority of the nodes' certificates (ca.crt); a copy is saved.
+        allow_http: send the token without TLS, on a network that you trust.
+    """
+    if not 0 <= port <= MAX_PORT:
+        raise ConfigError(f"--port must be between 1 and {MAX_PORT}.")
+    browser = browser or bool(port)
+    oidc = oidc or browser
+    target = find_target(_named(urls, ctx), token="", ca_file=ca_file, allow_http=allow_http)
+    options = asyncio.run(_get(target, "/api/sign-in", ctx))
+    made = Login(urls=target.urls, authorities=target.authorities, allow_http=target.allow_http)
+    if options["accounts"]:
+        target.check_confidential()
+    if oidc:
+        made = asyncio.run(
+            identity.sign_in(made, _provider(options), _show, browser=browser, port=port)
+        )
+        origin = "the identity provider"
+    elif options["accounts"]:
+        origin = "your input"
+        made = replace(made, token=token_in(_read_token(options), origin))
+    if made.token:
+        target = replace(target, token=GivenToken(made.token, origin))
+    caller = asyncio.run(_get(target, "/api/whoami", ctx))
+    file = CredentialsFile.of_user()
+    asyncio.run(_save(file, made))
+    if ctx.json:
+        print_json(caller)
+    else:
+        print(printable(_welcome(caller, made)))
+        print(f"Saved in {file.path}.")
+    if (
+        oidc
+        and not caller["roles"]
+        and (why := identity.lack_of_roles(made.token or "", options["oidc"]))
+    ):
+        note(why)
+    warn_of_variables(made)
+    return 0
+
+
+def logout(urls: Urls = None, /, *, all: bool = False, ctx: Ctx) -> int:
+    """Forget a saved login. A token of the cluster stays valid until it is revoked.
+
+    Args:
+        all: forget every cluster.
+    """
+    named = _named(urls, ctx)
+    if all and named:
+        raise ConfigError("Name a cluster or give --all, not both.")
+    nodes = None if all else find_target(named, token="").urls
+    gone = asyncio.run(_forget(CredentialsFile.of_user(), nodes))
+    if ctx.json:
+        print_json({"logged_out": [one.urls for one in gone]})
+    elif gone:
+        print("\n".join(f"Logged out of {','.join(one.urls)}." for one in gone))
+    else:
+        print(f"No login is saved for {','.join(nodes or ['any cluster'])}.")
+    return 0
+
+
+def _named(urls: str | None, ctx: Context) -> str | None:
+    if urls and urls.startswith((PREFIX, "eyJ")):  # or it would be looked up as a host, and quoted
+        raise ConfigError(
+            "That is a token, not a URL. Run 'distroml login URL' and paste it when you are asked."
+        )
+    if urls and ctx.url and urls != ctx.url:
+        raise ConfigError("Name the cluster once: after the command, or with --url.")
+    return urls or ctx.url
+
+
+async def _get(target: Target, path: str, ctx: Context) -> Json:
+    transport = Transport(target, ctx.timeout_s)
+    try:
+        return await transport.call("GET", path)
+    except NotFound:
+        raise NotBuilt(
+            f"{target.urls[0]} has no sign-in. Check the URL; a cluster of an older version needs only DISTROML_URL."
+        ) from None
+    finally:
+        await transport.close()
+
+
+def _provider(options: Json) -> Json:
+    provider: Json | None = options["oidc"]
+    if not (provider and provider["client_id"]):
+        raise ConfigError(
+            "This cluster has no identity provider to sign in at (its nodes need --oidc-issuer and "
+            "--oidc-client-id); leave out --oidc."
+        )
+    return provider
+
+
+def _show(url: str, code: str) -> None:
+    if code:
+        note(f"Open {url} in a browser and confirm the code {code}. Waiting ...")
+        return
+    note(f"Open {url} in a browser on this machine. Waiting ...")
+    # Elsewhere a browser for text would take over the terminal.
+    if sys.platform == "darwin" or any(
+        map(os.environ.get, ("BROWSER", "DISPLAY", "WAYLAND_DISPLAY"))
+    ):
+        import webbrowser  # most commands have no need of it
+
+        threading.Thread(
+            target=webbrowser.open, args=(url,), daemon=True
+        ).start()  # it may wait for the browser's end
+
+
+def _read_token(options: Json) -> bytes:
+    if sys.stdin is None:
+        return b""
+    if not sys.stdin.isatty():
+        return sys.stdin.buffer.read(MAX_TOKEN_BYTES)
+    if options["oidc"] and options["oidc"]["client_id"]:
+        note(f"With --oidc you can sign in at {options['oidc']['issuer']} instead.")
+    try:
+        return os.fsencode(getpass.getpass("Token (not shown): "))
+    except EOFError:
+        return b""
+
+
+async def _save(file: CredentialsFile, made: Login) -> None:
+    async with file.editing() as logins:
+        logins[:] = [made, *(one for one in logins if not one.overlaps(made.urls))]
+
+
+async def _forget(file: CredentialsFile, urls: tuple[str, ...] | None) -> list[Login]:
+    if not file.read():
+        return []
+    async with file.editing() as logins:
+        gone = [one for one in logins if urls is None or one.overlaps(urls)]
+        logins[:] = [one for one in logins if one not in gone]
+    for renewal in (one.renewal for one in gone if one.renewal):
+        try:
+            await identity.revoke(renewal)
+        except DistroMLError as error:
+            note(f"The refresh token is deleted here, but was not revoked. {error.detail}")
+    return gone
+
+
+def _welcome(caller: Json, made: Login) -> str:
+    where = ",".join(made.urls)
+    if not caller["accounts"]:
+        return f"{where} has no accounts and needs no token."
+    roles = ", ".join(f"{project}:{role}" for project, role in caller["roles"].items())
+    return f"Logged in to {where} as {caller['name']} ({roles or 'no roles; ask an administrator for one'})."
+
+
+def warn_of_variables(made: Login) -> None:
+    """Say so if variables keep later commands from using this login."""
+    try:
+        used = find_target()
+    except ConfigError as error:
+        note(error.detail)
+        return
+    if not set(used.urls) <= set(made.urls):
+        note("DISTROML_URL names other nodes; unset it to use this login.")
+    if used.token and not isinstance(used.token, SavedToken):
+        note(f"The token from {used.token.origin} counts first; unset it to use this login.")
+
+
+def note(text: str) -> None:
+    """Tell the user something that is not the command's result."""
+    print(printable(text), file=sys.stderr, flush=True)

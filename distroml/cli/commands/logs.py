@@ -1,0 +1,141 @@
+"""``distroml logs``: what the workers of a job wrote."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from contextlib import aclosing
+from typing import Annotated
+
+from cyclopts import Parameter
+
+from distroml.cli.commands.watch import NOW, exit_code
+from distroml.cli.context import Ctx, JobReference, print_json, print_json_line
+from distroml.cli.lookup import find_job
+from distroml.cli.terminal import has_colours, log_line, note
+from distroml.client import AsyncClient, Json
+from distroml.client.job_document import shown_status
+from distroml.errors import Unavailable
+from distroml.model import TERMINAL, WAITING, JobStatus
+
+DEFAULT_TAIL = 200
+
+
+def logs(
+    job_id: JobReference,
+    /,
+    *,
+    follow: Annotated[bool, Parameter(name=("--follow", "-f"), show_default=False)] = False,
+    rank: int | None = None,
+    tail: int = DEFAULT_TAIL,
+    ctx: Ctx,
+) -> int:
+    """Print the output of a job's workers.
+
+    Args:
+        follow: go on until the job is finished; exits 0 if it is COMPLETED, else 1.
+        rank: only this rank's.
+        tail: start with so many lines.
+    """
+
+    async def work(client: AsyncClient) -> int:
+        job = await find_job(client, job_id)
+        missing = unknown_rank(job, rank)
+        if missing and not ctx.json:
+            note(missing)
+        if follow:
+            return await follow_logs(client, job["job_id"], rank, tail, as_json=ctx.json)
+        page = await client.logs(job["job_id"], rank=rank, tail=tail)
+        if ctx.json:
+            print_json(page)
+        else:
+            for line in page["lines"]:
+                _show({"type": "log", **line}, rank, as_json=False)
+            if tail and not page["lines"] and not missing:
+                note(f"Job {job['job_id']} ({job['name']}) has no output.")
+        return 0
+
+    return ctx.run(work)
+
+
+def unknown_rank(job: Json, rank: int | None) -> str:
+    """Why there is no output of ``rank`` and never will be; empty if there may be some."""
+    workers = job["spec"]["resources"]["workers"]
+    if rank is None or rank < workers:
+        return ""
+    ranks = f"its ranks are 0 to {workers - 1}" if workers > 1 else "its only rank is 0"
+    return f"Job {job['job_id']} ({job['name']}) has no rank {rank}: {ranks}."
+
+
+async def follow_logs(
+    client: AsyncClient, job_id: str, rank: int | None, tail: int, *, as_json: bool
+) -> int:
+    """Print the last lines, then new ones. The stream is opened first, with the state, so no line
+    falls in between."""
+    shown: set[tuple[object, ...]] = set()
+    greeted = False
+    async with aclosing(client.stream(job_id, NOW, types=("log",))) as events:
+        async for event in events:
+            if not greeted:
+                greeted = True
+                for line in (await client.logs(job_id, rank=rank, tail=tail))["lines"]:
+                    shown.add(_identity(line))
+                    _show({"type": "log", **line}, rank, as_json)
+            if event["type"] == "state":
+                continue  # says where the stream begins
+            wanted = event["type"] != "log" or rank in (None, event["rank"])
+            if wanted and _identity(event) not in shown:
+                _show(event, rank, as_json)
+    return exit_code(await client.job(job_id))
+
+
+async def follow_script(client: AsyncClient, job: Json, *, as_json: bool) -> int:
+    """All output of a job from its first line, and on standard error what happens to it; returns the exit code."""
+    job_id, status, told = job["job_id"], job["status"], ""
+    try:
+        async with aclosing(client.stream(job_id, types=("log", "state", "resource"))) as events:
+            async for event in events:
+                _show(event, None, as_json)
+                status = event["status"] if event["type"] == "state" else status
+                if not as_json and (reason := _news(event, status)) and reason != told:
+                    told = reason
+                    note(f"{status}: {told}")
+    except (KeyboardInterrupt, asyncio.CancelledError, Unavailable):
+        note(
+            f"The job goes on; see 'distroml logs -f {job_id}', or end it with 'distroml stop {job_id}'."
+        )
+        raise
+    job = await client.job(job_id)
+    if not as_json:
+        note(f"{shown_status(job)}: {job['reason']}")
+    return exit_code(job)
+
+
+def _news(event: Json, status: str) -> str | None:
+    """Why a job has changed or what it waits for. Its submission and its end have lines of their
+    own."""
+    has_changed = event["type"] == "state" and status not in (JobStatus.QUEUED, *TERMINAL)
+    waits = event["type"] == "resource" and status in WAITING
+    return event.get("reason") if has_changed or waits else None
+
+
+def _identity(line: Json) -> tuple[object, ...]:
+    return tuple(line.get(name) for name in ("generation", "rank", "at", "line"))
+
+
+def _show(event: Json, rank: int | None, as_json: bool) -> None:
+    if as_json:
+        print_json_line(event)
+    elif event["type"] == "log":
+        prefix = "" if rank is not None else f"[{event['rank']}] "
+        _write(prefix, event["line"])
+
+
+def _write(prefix: str, line: str) -> None:
+    """Print a worker's line; on a terminal, without control sequences."""
+    if sys.stdout.isatty():
+        sys.stdout.write(f"{prefix}{log_line(line, colours=has_colours())}\n")
+        sys.stdout.flush()
+    else:  # a file gets UTF-8 whatever the locale is, as with the output of the worker itself
+        sys.stdout.buffer.write(f"{prefix}{line}\n".encode(errors="replace"))
+        sys.stdout.buffer.flush()

@@ -1,0 +1,55 @@
+"""``distroml pause`` and ``distroml resume``."""
+
+from __future__ import annotations
+
+import asyncio
+
+from distroml.cli.context import Ctx, JobReference
+from distroml.cli.lookup import Use, find_job
+from distroml.client import AsyncClient, Json
+from distroml.client.job_document import shown_status
+from distroml.errors import Conflict
+from distroml.model import ADMITTED, JobStatus
+
+POLL_S = 0.25
+
+
+def pause(job_id: JobReference, /, *, wait: bool = False, ctx: Ctx) -> int:
+    """Save a job's state at a step boundary and free its slots, until 'distroml resume'.
+
+    Args:
+        wait: return only once it is PAUSED.
+    """
+
+    async def work(client: AsyncClient) -> Json:
+        job = await client.pause((await find_job(client, job_id, Use.STEER))["job_id"])
+        while wait and job["status"] in ADMITTED and job["pause_requested"]:
+            await asyncio.sleep(POLL_S)
+            job = await client.job(job["job_id"])
+        return job
+
+    job = ctx.run(work)
+    if job["status"] == JobStatus.PAUSED:
+        return _tell(ctx, job, f"is {job['reason']}")
+    if wait:
+        raise Conflict(f"Job {job['job_id']} is {shown_status(job)}, not paused: {job['reason']}.")
+    saved = "its script has had time to save" if job["spec"].get("script") else "its state is saved"
+    return _tell(ctx, job, f"pauses once {saved}")
+
+
+def resume(job_id: JobReference, /, *, ctx: Ctx) -> int:
+    """Let a paused job go on, from its place in the queue."""
+
+    async def work(client: AsyncClient) -> tuple[Json, Json]:
+        found = await find_job(client, job_id, Use.STEER)
+        return found, await client.resume(found["job_id"])
+
+    found, job = ctx.run(work)
+    if not found["pause_requested"]:
+        return _tell(ctx, job, f"was not paused; it is {job['status']}")
+    return _tell(ctx, job, "goes on as soon as it has slots")
+
+
+def _tell(ctx: Ctx, job: Json, what: str) -> int:
+    ctx.show(job, f"Job {job['job_id']} ({job['name']}) {what}.")
+    return 0

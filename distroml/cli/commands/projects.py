@@ -1,0 +1,198 @@
+"""``distroml project``: list, show, create, change and remove projects."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from typing import Annotated, Final, Literal
+
+from cyclopts import Parameter
+
+from distroml.cli.context import Ctx, print_json, print_table, with_subcommands
+from distroml.cli.terminal import say
+from distroml.client import Json
+from distroml.common.text.quantities import parse_size
+from distroml.common.text.sizes import size
+from distroml.errors import InvalidRequest
+
+_NONE: Final = ("none", "unlimited")
+_LIMITS: Final = {
+    "slots": "slots",
+    "gpus": "gpus",
+    "running_jobs": "running",
+    "stored_bytes": "stored",
+}
+"""How each limit of a quota is labelled."""
+_EXAMPLES: Final[dict[Callable[[str], float], str]] = {
+    int: "a whole number from 0 up",
+    float: "a number such as 2 or 0.5",
+    parse_size: "a size such as 500GB or 1.5TiB",
+}
+
+project = with_subcommands("project")
+
+
+@Parameter(name="*")
+@dataclass(frozen=True, kw_only=True)
+class Settings:
+    """The options of ``create`` and ``set``.
+
+    Args:
+        description: what it is for.
+        weight: its part of a busy cluster, relative to other projects; 1 at first.
+        slots: most slots that its jobs use together; 'none' lifts this limit, like each of the others.
+        gpus: most GPUs that its jobs use together.
+        running_jobs: most jobs that run at once.
+        storage: most that it stores in checkpoints, files and code, such as 500GB or 2TiB.
+        preempt: when its jobs make room: for a higher priority, for another project's fair share, or both.
+        opt_out: whether a job may say 'preemptible: false'.
+        min_run: seconds for which a job is not preempted after it started; 60 at first.
+        store: URL at or below which its members may keep checkpoints and register datasets; repeat it for several, or say 'none'.
+        worker_memory: most memory of one worker, such as 16GiB.
+        worker_cpus: most processors of one worker.
+    """
+
+    description: str | None = None
+    weight: int | None = None
+    slots: str | None = None
+    gpus: str | None = None
+    running_jobs: str | None = None
+    storage: str | None = None
+    preempt: Literal["never", "priority", "share", "both"] | None = None
+    opt_out: Annotated[bool | None, Parameter(negative="--no-opt-out")] = None
+    min_run: int | None = None
+    store: list[str] | None = None
+    worker_memory: str | None = None
+    worker_cpus: str | None = None
+
+    def document(self) -> Json:
+        """What was given, as the API takes it."""
+        quota = {
+            **_limit("slots", "--slots", self.slots, int),
+            **_limit("gpus", "--gpus", self.gpus, int),
+            **_limit("running_jobs", "--running-jobs", self.running_jobs, int),
+            **_limit("stored_bytes", "--storage", self.storage, parse_size),
+        }
+        preemption = _given(may_opt_out=self.opt_out, min_run_s=self.min_run)
+        if self.preempt is not None:
+            preemption["by_priority"] = self.preempt in ("priority", "both")
+            preemption["over_share"] = self.preempt in ("share", "both")
+        return {
+            **_given(description=self.description, weight=self.weight),
+            **_given(quota=quota or None, preemption=preemption or None),
+            **_given(stores=[] if self.store == ["none"] else self.store),
+            **_limit("worker_memory_bytes", "--worker-memory", self.worker_memory, parse_size),
+            **_limit("worker_cpus", "--worker-cpus", self.worker_cpus, float),
+        }
+
+
+def _given(**fields: object) -> Json:
+    return {name: value for name, value in fields.items() if value is not None}
+
+
+def _limit(field: str, option: str, text: str | None, read: Callable[[str], float]) -> Json:
+    if text is None:
+        return {}
+    if text.strip().lower() in _NONE:
+        return {field: None}
+    try:
+        value = read(text)
+    except ValueError:
+        value = math.nan
+    if not 0 <= value < math.inf:
+        raise InvalidRequest(
+            f"{option} must be {_EXAMPLES[read]}, or 'none'; not {text!r}.", field=option
+        )
+    return {field: value}
+
+
+@project.command(name="ls", alias="list", sort_key=0)
+def list_(*, ctx: Ctx) -> int:
+    """List your projects, with what they use of their quotas."""
+    page = ctx.run(lambda client: client.projects())
+    if ctx.json:
+        print_json(page)
+        return 0
+    numbers = ("WEIGHT", *map(str.upper, _LIMITS.values()), "QUEUED", "PAUSED")
+    rows = (
+        (
+            one["name"],
+            one["weight"],
+            *(_used(one, limit) for limit in _LIMITS),
+            one["usage"]["queued_jobs"],
+            one["usage"]["paused_jobs"],
+            one["description"],
+        )
+        for one in page["projects"]
+    )
+    print_table(("NAME", *numbers, "DESCRIPTION"), rows, empty="No projects.", right=numbers)
+    return 0
+
+
+@project.command(sort_key=1)
+def show(name: str, /, *, ctx: Ctx) -> int:
+    """Show a project's settings and what it uses."""
+    return _show(ctx, ctx.run(lambda client: client.project(name)))
+
+
+@project.command(sort_key=2)
+def create(name: str, /, *, settings: Settings | None = None, ctx: Ctx) -> int:
+    """Make a project; without options it has no limits."""
+    document = (settings or Settings()).document()
+    return _show(ctx, ctx.run(lambda client: client.create_project(name, **document)))
+
+
+@project.command(name="set", sort_key=3)
+def set_(name: str, /, *, settings: Settings | None = None, ctx: Ctx) -> int:
+    """Change some settings of a project."""
+    document = (settings or Settings()).document()
+    if not document:
+        raise InvalidRequest(
+            "Say what to change, such as --slots 8; see 'distroml project set --help'."
+        )
+    return _show(ctx, ctx.run(lambda client: client.change_project(name, **document)))
+
+
+@project.command(sort_key=4)
+def rm(name: str, /, *, ctx: Ctx) -> int:
+    """Remove a project that has no jobs; tokens lose their roles in it."""
+    ctx.run(lambda client: client.remove_project(name))
+    ctx.show({"name": name, "removed": True}, f"Project {name} is removed.")
+    return 0
+
+
+def _used(found: Json, limit: str) -> str:
+    """Such as ``3 of 8``, or ``3`` where there is no limit."""
+    amounts = (one for one in (found["usage"][limit], found["quota"][limit]) if one is not None)
+    return " of ".join(size(one) if limit == "stored_bytes" else str(one) for one in amounts)
+
+
+def _show(ctx: Ctx, found: Json) -> int:
+    if ctx.json:
+        print_json(found)
+        return 0
+    for label, value in _lines(found):
+        if value:
+            say(f"{label:<14} {value}")
+    return 0
+
+
+def _lines(found: Json) -> Iterator[tuple[str, object]]:
+    yield from ((name, found[name]) for name in ("name", "description", "weight"))
+    yield from ((label, _used(found, limit)) for limit, label in _LIMITS.items())
+    yield (
+        "jobs",
+        "{jobs} in all, {queued_jobs} queued, {paused_jobs} paused".format(**found["usage"]),
+    )
+    yield "preempted", _policy(found["preemption"])
+    yield from (("store", url) for url in found["stores"])
+    yield "worker memory", found["worker_memory_bytes"] and size(found["worker_memory_bytes"])
+    yield "worker cpus", found["worker_cpus"]
+
+
+def _policy(policy: Json) -> str:
+    cases = {"by_priority": "for a higher priority", "over_share": "above its fair share"}
+    when = " and ".join(text for name, text in cases.items() if policy[name])
+    unless = ", unless a job opts out" if policy["may_opt_out"] else ""
+    return f"{when}, after {policy['min_run_s']} s{unless}" if when else "never"

@@ -1,0 +1,49 @@
+"""``distroml resubmit``: a script again, with the files that it had."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+from cyclopts import Parameter
+
+from distroml.cli.commands.submit import NO_OPTIONS, Options, send
+from distroml.cli.context import Ctx
+from distroml.cli.lookup import Use, find_job
+from distroml.cli.selectors import Switch
+from distroml.cli.terminal import note
+from distroml.client.resubmission import adds_arguments, inherited, prepare_again
+from distroml.errors import InvalidRequest
+from distroml.sdk.jobs.functions import is_function
+
+
+def resubmit(
+    job_id: Annotated[str, Parameter(name="ID")],
+    /,
+    *,
+    same_code: Switch = False,
+    options: Options = NO_OPTIONS,
+    ctx: Ctx,
+) -> int:
+    """Submit an ended script again as a new job, which begins with its files and resumes from them.
+
+    Args:
+        job_id: id, id prefix or name of an ended job. What no option changes stays as it was; after -- may come
+            another command, or arguments to add to the old one.
+        same_code: run the code that the job had, in place of the current directory.
+    """
+    names_code = options.code is not None or options.no_code
+    if same_code and names_code:
+        raise InvalidRequest("Give only one of --same-code, --code and --no-code.")
+    job = ctx.run(lambda client: find_job(client, job_id, Use.CONTINUE, project=options.project))
+    command = options.script
+    if is_function(job) and (command is None or adds_arguments(command)):
+        if command is not None or names_code:
+            raise InvalidRequest(
+                f"Job {job['job_id']} ({job['name']}) calls a function, which is part of its code. Change either in "
+                f"Python: distroml.resubmit({job['job_id']!r}, function, ...)."
+            )
+        same_code = True
+    base = inherited(job, command, same_code=same_code)
+    submission = prepare_again(options.applied_to(None, base), "--same-code")
+    note(f"Continuing job {job['job_id']} ({job['name']}).")
+    return send(submission, options, ctx, is_command=True)

@@ -1,0 +1,219 @@
+"""``distroml submit``: a command or a file becomes a job."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Annotated
+
+from cyclopts import Parameter
+
+from distroml.cli.commands.logs import follow_script
+from distroml.cli.commands.tracking import tracking_fields
+from distroml.cli.commands.watch import watch_job
+from distroml.cli.context import Context, Ctx, print_json, print_json_line
+from distroml.cli.durations import parse_duration
+from distroml.cli.selectors import Repeated, Switch
+from distroml.cli.specfile import read_spec
+from distroml.cli.terminal import note, say
+from distroml.client import AsyncClient, Json
+from distroml.client.submission import Submission, prepare
+from distroml.common.text.quantities import parse_size
+from distroml.errors import InvalidRequest
+from distroml.model.trees import is_name
+
+
+@Parameter(name="*")
+@dataclass(frozen=True, kw_only=True)
+class Options:
+    """What ``submit`` and ``resubmit`` take.
+
+    Args:
+        script: the command that each worker runs, as one word; the same as writing it after --.
+        workers: number of ranks.
+        min_workers: fewest ranks to run with while slots are missing.
+        nodes: over how many nodes the ranks of a script are spread; 1: never more than one; default: as few as possible.
+        node_selector: labels that its nodes must have, such as gpu=a100 or 'zone in (a,b)'; may be repeated.
+        memory: limit of each worker, such as 8GiB.
+        cpus: limit of each worker's processor time, in processors.
+        name: of the job; default: that of the script.
+        project: that the job belongs to; default: DISTROML_PROJECT.
+        tag: NAME or NAME=VALUE to find the job by; may be repeated.
+        group: a name that related jobs share.
+        notes: free text about the job.
+        webhook: URL that is told when the job ends, fails or recovers.
+        track: mlflow=URL, wandb=PROJECT or tensorboard=DIRECTORY, which follows the job; may be repeated.
+        code: directory that goes along; default for a script: the current one.
+        no_code: send no files; the nodes have the script.
+        env: NAME=value for the workers, or NAME for the value that it has here; may be repeated.
+        secret: name of a secret that the nodes have; may be repeated.
+        environment: requirements or lock file whose packages the nodes install.
+        on_restart: arguments that are added once the script has saved something, such as --resume.
+        max_restarts: failures in a row without progress before the job fails.
+        hang_limit: time without progress after which the job restarts, such as 30m; default: the nodes decide.
+        after: id, id prefix or name of a job that has to complete first; a script begins with its files.
+        keep: pattern of the written files that survive their node; may be repeated; default: all.
+        standby: keep a second process of each rank ready for a failure (the default); it costs memory.
+        overrides: field=value, such as hyperparameters.lr=0.01; may be repeated.
+        follow: stay until it is finished (the default for a command); Ctrl-C leaves it running.
+        detach: return once it is submitted (the default for a file).
+        dry_run: check it on this machine and print its specification; submit nothing.
+    """
+
+    script: str | None = None
+    workers: int | None = None
+    min_workers: int | None = None
+    nodes: int | None = None
+    node_selector: Annotated[Repeated, Parameter(name=("--node-selector", "--selector"))] = None
+    memory: str | None = None
+    cpus: float | None = None
+    name: str | None = None
+    project: str | None = None
+    tag: Repeated = None
+    group: str | None = None
+    notes: str | None = None
+    webhook: str | None = None
+    track: Repeated = None
+    code: str | None = None
+    no_code: Switch = False
+    env: Repeated = None
+    secret: Repeated = None
+    environment: str | None = None
+    on_restart: Annotated[str | None, Parameter(allow_leading_hyphen=True)] = None
+    max_restarts: int | None = None
+    hang_limit: str | None = None
+    after: str | None = None
+    keep: Repeated = None
+    standby: Annotated[bool | None, Parameter(negative="--no-standby")] = None
+    overrides: Annotated[list[str] | None, Parameter(name="--set")] = None
+    follow: Switch = False
+    detach: Annotated[Switch, Parameter(name=("--detach", "-d"))] = False
+    dry_run: Switch = False
+
+    def applied_to(self, spec: str | None, base: Json) -> Json:
+        """The validated document of a file, or else of ``base``, as these options change it."""
+        if self.follow and self.detach:
+            raise InvalidRequest("Give either --follow or --detach.")
+        options = {
+            "resources.workers": self.workers,
+            "resources.min_workers": self.min_workers,
+            "resources.memory_bytes": _memory_bytes(self.memory),
+            "resources.cpus": self.cpus,
+            "node_selector": ",".join(self.node_selector) if self.node_selector else None,
+            "name": self.name,
+            "project": self.project,
+            "group": self.group,
+            "notes": self.notes,
+            "webhook": self.webhook,
+            "secrets": self.secret,
+            "environment": self.environment,
+            "on_restart": self.on_restart,
+            "max_restarts": self.max_restarts,
+            "hang_limit_s": _seconds(self.hang_limit),
+            "after": self.after,
+            "keep": self.keep,
+            "standby": self.standby,
+        }
+        fields: Json = {path: value for path, value in options.items() if value is not None}
+        fields |= _variables(self.env or ()) | _code(self.code, no_code=self.no_code)
+        fields |= tracking_fields(self.track or ())
+        if self.script is not None and "script" not in base:
+            fields["script"] = self.script
+        return read_spec(
+            spec, self.overrides or (), fields, self.tag or (), nodes=self.nodes, base=base
+        )
+
+
+NO_OPTIONS = Options()
+
+
+def submit(
+    spec: Annotated[str | None, Parameter(name="SPEC")] = None,
+    /,
+    *,
+    options: Options = NO_OPTIONS,
+    ctx: Ctx,
+) -> int:
+    """Submit a job.
+
+    Args:
+        spec: file (.json, .yaml, .toml) or - for stdin; options count more than its fields.
+    """
+    if spec is None and options.script is None:
+        raise InvalidRequest(
+            "Say what to submit: 'distroml submit -- python train.py', or 'distroml submit job.yaml'."
+        )
+    submission = prepare(options.applied_to(spec, {}), Path(spec or "").parent)
+    return send(submission, options, ctx, is_command=options.script is not None)
+
+
+def send(submission: Submission, options: Options, ctx: Context, *, is_command: bool) -> int:
+    """Submit and follow a job, as far as the options say; returns the exit code."""
+    for line in submission.notes:
+        note(line)
+    if options.dry_run:
+        print_json(submission.document)
+        return 0
+    stays = options.follow or (is_command and not options.detach)
+    return ctx.run(lambda client: _send(client, submission, stays=stays, as_json=ctx.json))
+
+
+async def _send(client: AsyncClient, submission: Submission, *, stays: bool, as_json: bool) -> int:
+    job = await submission.send(client)
+    if as_json:
+        (print_json_line if stays else print_json)(job)
+    else:
+        say(f"Submitted job {job['job_id']} ({job['name']}): {job['status']}")
+    for line in submission.notes_on(job):
+        note(line)
+    if not stays:
+        await _warn_if_unschedulable(client, job)  # one that is followed shows its reason
+        return 0
+    show = follow_script if submission.document.get("script") else watch_job
+    return await show(client, job, as_json=as_json)
+
+
+async def _warn_if_unschedulable(client: AsyncClient, job: Json) -> None:
+    spec = job.get("spec", {})
+    if job["status"] == "QUEUED" and (spec.get("node_selector") or spec.get("secrets")):
+        from distroml.cli.unschedulable import warning_for  # most jobs have no need of it
+
+        if warning := await warning_for(client, job):
+            note(warning)
+
+
+def _variables(given: Sequence[str]) -> Json:
+    fields = {}
+    for text in given:
+        name, equals, value = text.partition("=")
+        if not (name.isascii() and name.isidentifier()):
+            raise InvalidRequest(
+                f"--env takes NAME=value, with letters, digits and '_' in the name; not {name!r}."
+            )
+        if not equals and name not in os.environ:
+            raise InvalidRequest(
+                f"--env {name}: there is no such variable here; write {name}=value."
+            )
+        fields[f"env.{name}"] = value if equals else os.environ[name]
+    return fields
+
+
+def _seconds(hang_limit: str | None) -> float | None:
+    return None if hang_limit is None else parse_duration(hang_limit, "--hang-limit")
+
+
+def _memory_bytes(text: str | None) -> int | None:
+    try:
+        return None if text is None else parse_size(text)
+    except ValueError as error:
+        raise InvalidRequest(f"--memory: {error}.", field="--memory") from None
+
+
+def _code(code: str | None, *, no_code: bool) -> Json:
+    if code is None:
+        return {"code": None} if no_code else {}
+    if no_code:
+        raise InvalidRequest("Give either --code or --no-code.")
+    return {"code": code if is_name(code) else os.path.abspath(os.path.expanduser(code))}

@@ -1,0 +1,62 @@
+"""``distroml summary``: how far jobs are."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from typing import Annotated
+
+from cyclopts import Parameter
+
+from distroml.cli.commands.jobs import MAX_LISTED
+from distroml.cli.context import Ctx, print_json, print_table
+from distroml.cli.lookup import find_job
+from distroml.cli.selectors import EVERY_JOB, Choice, check_limit
+from distroml.cli.terminal import note
+from distroml.client import AsyncClient, Json
+from distroml.client.job_document import figure, shown_status, steps
+from distroml.errors import InvalidRequest
+
+_NUMBERS = ("STEP", "STEPS/S", "ELAPSED", "ETA", "LOSS")
+
+
+def summary(
+    job_id: Annotated[str | None, Parameter(name="ID")] = None,
+    /,
+    *,
+    choice: Choice = EVERY_JOB,
+    limit: int = 50,
+    ctx: Ctx,
+) -> int:
+    """Show steps, rate, time left and loss of one job, or of the newest.
+
+    Args:
+        job_id: job id, a unique prefix of one, or a name.
+        limit: at most so many, 1 to 10000.
+    """
+    check_limit(limit, MAX_LISTED)
+    if job_id is not None and choice != EVERY_JOB:
+        raise InvalidRequest("Give either a job, or options that choose among jobs.")
+
+    async def work(client: AsyncClient) -> Json:
+        if job_id is None:
+            return await client.summaries(**choice.keywords(), limit=limit)
+        return await client.summary((await find_job(client, job_id))["job_id"])
+
+    answer = ctx.run(work)
+    if ctx.json:
+        print_json(answer)
+        return 0
+    rows = map(_row, answer.get("summaries", [answer]))
+    print_table(("ID", "NAME", "STATUS", *_NUMBERS), rows, empty="No jobs.", right=_NUMBERS)
+    if answer.get("next_cursor"):
+        note(f"There are more than {limit} jobs; see --limit.")
+    return 0
+
+
+def _row(job: Json) -> tuple[object, ...]:
+    times = [
+        None if job[name] is None else timedelta(seconds=round(job[name]))
+        for name in ("elapsed_s", "eta_s")
+    ]
+    rate, loss = figure(job, "steps_per_s", ".4g"), figure(job, "loss", ".6g")
+    return (job["job_id"], job["name"], shown_status(job), steps(job), rate, *times, loss)

@@ -1,0 +1,124 @@
+"""``distroml watch``: a job's progress until it is finished.
+
+On a terminal a live picture is drawn; elsewhere a line is printed for each state and now and then for a step.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import time
+from collections.abc import Callable
+from datetime import datetime
+
+from distroml.cli.context import Ctx, JobReference, console, print_json_line
+from distroml.cli.lookup import find_job
+from distroml.cli.progress import JobProgress, render
+from distroml.cli.terminal import note, say
+from distroml.client import AsyncClient, Json
+from distroml.client.job_document import figures, shown_status
+from distroml.model import JobStatus
+
+NOW = "now"
+TYPES = ("metric", "state", "checkpoint", "resource")
+PICTURES_PER_S = 8
+PLAIN_LINE_S = 2.0
+"""Least time between two plain lines about steps."""
+
+Show = Callable[[JobProgress, Json], None]
+
+
+def watch(job_id: JobReference, /, *, ctx: Ctx) -> int:
+    """Watch a job until it is finished; exits 0 if it is COMPLETED, else 1."""
+
+    async def work(client: AsyncClient) -> int:
+        return await watch_job(client, await find_job(client, job_id), as_json=ctx.json)
+
+    return ctx.run(work)
+
+
+async def watch_job(client: AsyncClient, job: Json, *, as_json: bool) -> int:
+    """Show ``job`` until it is finished; returns the exit code."""
+    progress = JobProgress(job)
+    try:
+        if as_json:
+            await follow(client, progress, lambda _, event: print_json_line(event))
+        elif sys.stdout.isatty():
+            await _draw(client, progress)
+        else:
+            await follow(client, progress, PlainLines().show)
+    except (KeyboardInterrupt, asyncio.CancelledError):
+        note(f"The job goes on; see 'distroml watch {job['job_id']}'.")
+        raise
+    if not as_json:
+        say(ending(progress.job))
+    return exit_code(progress.job)
+
+
+async def follow(client: AsyncClient, progress: JobProgress, show: Show) -> None:
+    """Feed ``progress`` from the stream of its job and call ``show`` with each event, until the end event."""
+    job_id = progress.job["job_id"]
+    async for event in client.stream(job_id, NOW, types=TYPES):
+        progress.apply(event)
+        show(progress, event)
+    progress.refresh(await client.job(job_id))
+
+
+def time_of_day(at: str | None) -> str:
+    """A time of the API as the local time of day, with the date unless that is today; None: now."""
+    now = datetime.now().astimezone()
+    then = now if at is None else datetime.fromisoformat(at).astimezone()
+    return then.strftime("%H:%M:%S" if then.date() == now.date() else "%Y-%m-%d %H:%M:%S")
+
+
+class PlainLines:
+    """Shows progress where there is no terminal: each change of state, and a step now and then.
+
+    Args:
+        stamp: makes each line's prefix from the event's API timestamp, where None means now.
+    """
+
+    def __init__(self, stamp: Callable[[str | None], str] = time_of_day) -> None:
+        self._stamp = stamp
+        self._seen: tuple[str, str] | None = None
+        self._next_line_at = 0.0
+
+    def show(self, progress: JobProgress, event: Json) -> None:
+        """Print what is new."""
+        newest = progress.changes[-1] if progress.changes else None
+        now = time.monotonic()
+        if newest is not None and newest != self._seen:
+            self._seen = newest
+            status, reason = newest
+            self.say(f"{status}: {reason}" if reason else status, event.get("at"))
+        elif now >= self._next_line_at:
+            self._next_line_at = now + PLAIN_LINE_S
+            self.say(progress.line(), progress.job.get("finished_at"))
+
+    def say(self, text: str, at: str | None = None) -> None:
+        """Print one line."""
+        say(f"{self._stamp(at)} {text}")
+
+
+async def _draw(client: AsyncClient, progress: JobProgress) -> None:
+    from rich.live import Live
+
+    with Live(
+        get_renderable=lambda: render(progress),
+        console=console(),
+        refresh_per_second=PICTURES_PER_S,
+    ):
+        await follow(client, progress, lambda _progress, _event: None)
+
+
+def ending(job: Json) -> str:
+    """One line on how a job ended; the reason was among the changes of state."""
+    metrics = figures(job.get("result") or {}, ".4g")
+    shown = ", ".join(f"{name} {value}" for name, value in metrics.items())
+    status = shown_status(job)
+    return f"{status}: {shown}" if shown else status
+
+
+def exit_code(job: Json) -> int:
+    """The exit code of a command that followed ``job`` to its end."""
+    return 0 if job["status"] == JobStatus.COMPLETED else 1

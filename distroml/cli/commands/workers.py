@@ -1,0 +1,283 @@
+"""``distroml workers``: groups of workers that others start, and taking part in one from a shell script."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import socket
+from pathlib import Path
+from typing import Annotated, Any
+
+import msgspec
+from cyclopts import Parameter
+
+from distroml.cli.context import (
+    Ctx,
+    local_time,
+    print_json,
+    print_json_line,
+    print_table,
+    with_subcommands,
+)
+from distroml.cli.selectors import Project, chosen_project
+from distroml.cli.terminal import say
+from distroml.client import Json
+from distroml.client.calls.worker_groups import WAIT_TIMEOUT_S
+from distroml.errors import UNDECODABLE, Conflict, InvalidRequest
+from distroml.model.worker_groups import Rule, name_ranks
+from distroml.sdk.placement import placement
+
+SHELL_HEARTBEAT_TIMEOUT_S = 3600.0
+"""A shell script has nothing that sends heartbeats by itself."""
+
+workers = with_subcommands("workers")
+
+Worker = Annotated[str, Parameter(env_var="DISTROML_WORKER", help="what 'register' printed")]
+Round = Annotated[int, Parameter(help="barriers and agreements that this worker has passed")]
+Wait = Annotated[float, Parameter(help="seconds to wait for the other ranks")]
+FromLauncher = Annotated[int | None, Parameter(help="default: from the launcher's variables")]
+
+
+@workers.command(alias="list", sort_key=0)
+def ls(*, project: Project = None, ctx: Ctx) -> None:
+    """List the groups of a project."""
+    answer = ctx.run(lambda client: client.worker_groups(project=chosen_project(project)))
+    if ctx.json:
+        print_json(answer)
+        return
+    print_table(
+        ("GROUP", "ALIVE", "GENERATION", "CHECKPOINT", "CHANGED"),
+        (
+            (
+                one["name"],
+                f"{one['alive']}/{one['world_size']}",
+                one["generation"],
+                one["checkpoint_step"],
+                local_time(one["changed_at"]),
+            )
+            for one in answer["groups"]
+        ),
+        empty="No worker has registered.",
+        right=("ALIVE", "GENERATION", "CHECKPOINT"),
+    )
+
+
+@workers.command(sort_key=1)
+def show(group: str, /, *, project: Project = None, ctx: Ctx) -> None:
+    """Show a group's workers, whom they wait for, and its newest checkpoint."""
+    answer = ctx.run(lambda client: client.worker_group(group, project=chosen_project(project)))
+    if ctx.json:
+        print_json(answer)
+        return
+    say(f"Generation {answer['generation']}: {answer['reason']}.")
+    if answer["waiting_at"]:
+        say(f"Missing at '{answer['waiting_at']}': {name_ranks(answer['missing'])}.")
+    if answer["checkpoint"]:
+        say(f"The newest checkpoint is of step {answer['checkpoint_step']}.")
+    say()
+    print_table(
+        ("RANK", "WORKER", "STATUS", "IP", "PORT"),
+        (
+            (one["rank"], one["worker_id"], one["status"], one["ip"], one["port"] or None)
+            for one in answer["workers"]
+        ),
+        empty="No worker has registered.",
+        right=("RANK", "PORT"),
+    )
+
+
+@workers.command(sort_key=2)
+def rm(group: str, /, *, project: Project = None, ctx: Ctx) -> None:
+    """Forget a group in which no worker lives, so that its name starts afresh. Its files stay."""
+    ctx.run(lambda client: client.remove_worker_group(group, project=chosen_project(project)))
+    ctx.show({"name": group, "removed": True}, f"Group {group} is removed.")
+
+
+@workers.command(sort_key=3)
+def register(
+    group: str | None = None,
+    /,
+    *,
+    rank: FromLauncher = None,
+    world_size: FromLauncher = None,
+    worker_id: str | None = None,
+    ip: str = "",
+    port: int = 0,
+    heartbeat_timeout: float = SHELL_HEARTBEAT_TIMEOUT_S,
+    damaged_step: int | None = None,
+    project: Project = None,
+    ctx: Ctx,
+) -> None:
+    """Take a rank, and print the value for DISTROML_WORKER.
+
+    Args:
+        group: default: from the launcher's variables.
+        worker_id: what errors call this worker; default: host name and rank.
+        ip: where other workers reach it.
+        port: where other workers reach it.
+        heartbeat_timeout: seconds without 'heartbeat' after which it is dead.
+        damaged_step: of the newest checkpoint, if it cannot be read; all go back to the one before.
+    """
+    place = placement(os.environ, group, rank, world_size)
+    answer = ctx.run(
+        lambda client: client.register_worker(
+            place.group,
+            worker_id or f"{socket.gethostname()}-{place.rank}",
+            rank=place.rank,
+            world_size=place.world_size,
+            project=chosen_project(project),
+            ip=ip,
+            port=port,
+            heartbeat_timeout_s=heartbeat_timeout,
+            damaged_step=damaged_step,
+        )
+    )
+    ctx.show(answer, "{project}/{group}/{rank}/{session}".format_map(answer))
+
+
+@workers.command(sort_key=4)
+def heartbeat(*, worker: Worker, ctx: Ctx) -> None:
+    """Say once that a worker lives."""
+    ctx.show(ctx.run(lambda client: client.heartbeat(_parsed(worker))))
+
+
+@workers.command(sort_key=5)
+def barrier(
+    name: str, /, *, round: Round, worker: Worker, wait: Wait = WAIT_TIMEOUT_S, ctx: Ctx
+) -> None:
+    """Wait until all ranks are here."""
+    answer = ctx.run(
+        lambda client: client.barrier(_parsed(worker), name, round=round, timeout_s=wait)
+    )
+    ctx.show(_done(answer, wait))
+
+
+@workers.command(sort_key=6)
+def agree(
+    name: str,
+    value: str,
+    /,
+    *,
+    round: Round,
+    rule: Rule = "first",
+    worker: Worker,
+    wait: Wait = WAIT_TIMEOUT_S,
+    ctx: Ctx,
+) -> None:
+    """Propose a value, and print the one that all ranks get.
+
+    Args:
+        value: JSON; anything else is taken as text.
+        rule: the first one proposed, a list of all by rank, or the least or greatest number.
+    """
+    answer = ctx.run(
+        lambda client: client.agree(
+            _parsed(worker), name, _json_or_text(value), round=round, rule=rule, timeout_s=wait
+        )
+    )
+    agreed = _done(answer, wait)["value"]
+    if ctx.json or isinstance(agreed, str):
+        ctx.show(answer, agreed)
+    else:
+        print_json_line(agreed)
+
+
+@workers.command(sort_key=7)
+def checkpoint(
+    file: Path, /, *, step: int, worker: Worker, wait: Wait = WAIT_TIMEOUT_S, ctx: Ctx
+) -> None:
+    """Report a file as this rank's part of a step, and wait until all ranks have."""
+    path = file.absolute()
+    sha256, size_bytes = _made_durable(path)
+    answer = ctx.run(
+        lambda client: client.report_checkpoint(
+            _parsed(worker),
+            step,
+            path=str(path),
+            sha256=sha256,
+            size_bytes=size_bytes,
+            timeout_s=wait,
+        )
+    )
+    ctx.show(_done(answer, wait), f"Step {step} is committed.")
+
+
+@workers.command(sort_key=8)
+def shards(
+    samples: int,
+    shard_size: int,
+    /,
+    *,
+    epoch: int = 0,
+    seed: int = 0,
+    in_order: bool = False,
+    dataset: str = "",
+    rank: FromLauncher = None,
+    world_size: FromLauncher = None,
+    ctx: Ctx,
+) -> None:
+    """Print a rank's shards of an epoch, one on each line: index, first sample, end.
+
+    Args:
+        in_order: do not shuffle the shards.
+        dataset: each name has an order of its own.
+    """
+    place = placement(os.environ, None, rank, world_size)
+    answer = ctx.run(
+        lambda client: client.shards(
+            samples,
+            shard_size,
+            rank=place.rank,
+            world_size=place.world_size,
+            epoch=epoch,
+            seed=seed,
+            shuffle=not in_order,
+            dataset=dataset,
+        )
+    )
+    ctx.show(answer, *("{index} {start} {end}".format_map(one) for one in answer["shards"]))
+
+
+@workers.command(sort_key=9)
+def leave(*, worker: Worker, ctx: Ctx) -> None:
+    """Say that a worker ends."""
+    ctx.show(ctx.run(lambda client: client.leave_worker_group(_parsed(worker))))
+
+
+def _parsed(worker: str) -> Json:
+    match worker.strip().split("/"):
+        case [project, group, rank, session] if rank.isdecimal():
+            return {"project": project, "group": group, "rank": int(rank), "session": session}
+    raise InvalidRequest(
+        "--worker or DISTROML_WORKER must be what 'distroml workers register' printed."
+    )
+
+
+def _done(answer: Json, wait_s: float) -> Json:
+    if not answer["done"]:
+        raise Conflict(
+            f"Waited {wait_s:g} s for {name_ranks(answer['missing'])}. Repeat the command to go on waiting."
+        )
+    return answer
+
+
+def _json_or_text(text: str) -> Any:
+    try:
+        return msgspec.json.decode(text)
+    except UNDECODABLE:
+        return text
+
+
+def _made_durable(path: Path) -> tuple[str, int]:
+    """Sync a file and its name to disk. Returns its hash and size."""
+    try:
+        for synced in (path, path.parent):
+            descriptor = os.open(synced, os.O_RDONLY)
+            try:
+                os.fsync(descriptor)
+            finally:
+                os.close(descriptor)
+        with path.open("rb") as file:
+            return hashlib.file_digest(file, "sha256").hexdigest(), file.tell()
+    except OSError as error:
+        raise InvalidRequest(f"{path} cannot be read: {error.strerror or error}.") from None

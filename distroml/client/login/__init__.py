@@ -1,0 +1,1 @@
+"""Signing in: the OpenID Connect flows, and the file of saved credentials."""

@@ -1,0 +1,275 @@
+"""Getting a token from an identity provider: the device flow (RFC 8628) or the browser flow, renewal and revocation.
+
+The device flow needs no browser on this machine, so it works over SSH too. Tokens are checked by the nodes, not here.
+"""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import secrets
+import time
+from asyncio import sleep, wait_for
+from collections.abc import Callable, Mapping
+from typing import Any, Final
+from urllib.parse import urlencode
+
+import msgspec
+from msgspec import Struct
+from msgspec.structs import replace
+
+from distroml.client.login.credentials_file import Login, Renewal, Token
+from distroml.errors import UNDECODABLE, Unauthorized, Unavailable
+from distroml.security.claims import why_no_roles
+from distroml.security.identity_provider import Endpoints, ProviderRefused, ask, discover
+from distroml.security.trust import is_confidential
+
+DEVICE_GRANT: Final = "urn:ietf:params:oauth:grant-type:device_code"
+MAX_WAIT_S: Final = 1800.0
+MIN_INTERVAL_S: Final = 1.0
+SLOW_DOWN_S: Final = 5.0
+RENEW_AT: Final = 0.75
+"""The part of its lifetime after which a token is renewed."""
+RETRY_RENEWAL_S: Final = 15.0
+_IF_BLOCKED: Final = "If your organisation blocks the device flow, add --browser."
+
+Show = Callable[[str, str], None]
+"""Tells the user which URL to open, and the code to confirm there; without a code, the browser must be on this machine."""
+
+
+class _DeviceCode(Struct):
+    device_code: str
+    user_code: str
+    expires_in: float
+    verification_uri: str = ""
+    verification_url: str = ""
+    """Google's name for it."""
+    verification_uri_complete: str | None = None
+    interval: float = 5.0
+
+
+class _Tokens(Struct):
+    access_token: str = ""
+    id_token: str | None = None
+    refresh_token: str | None = None
+
+
+class _Times(Struct):
+    exp: float
+    iat: float | None = None
+
+
+async def sign_in(
+    login: Login, provider: Mapping[str, Any], show: Show, *, browser: bool = False, port: int = 0
+) -> Login:
+    """``login`` with a token, once the user has agreed in a browser.
+
+    Args:
+        provider: the member ``oidc`` of ``GET /api/sign-in``.
+        browser: take the browser flow even if the provider lets the device flow begin.
+        port: to which that flow comes back; 0 for any.
+
+    Raises:
+        Unauthorized: the user or the provider refused, or time ran out.
+        Unavailable: the provider cannot be reached.
+    """
+    endpoints = await discover(provider["issuer"])
+    renewal = Renewal(
+        client_id=provider["client_id"],
+        client_secret=provider.get("public_client_secret") or "",
+        audience=provider["audience"],
+        token_endpoint=endpoints.token_endpoint or "",
+        revocation_endpoint=endpoints.revocation_endpoint or "",
+    )
+    wish = {"client_id": renewal.client_id, "scope": _scopes(provider["scopes"], endpoints)}
+    if not renewal.wants_id_token:
+        wish["audience"] = renewal.audience
+    tokens = None if browser else await _by_device(endpoints, renewal, wish, show)
+    tokens = tokens or await _by_browser(endpoints, renewal, wish, show, port)
+    if renewal.wants_id_token and not tokens.id_token and tokens.refresh_token:
+        # RFC 8628 knows no ID tokens, and some providers (those built on OAuthLib) give the first with a refresh.
+        renewal = replace(renewal, refresh_token=tokens.refresh_token)
+        tokens = await _refresh(renewal)
+    return _with_tokens(login, renewal, tokens)
+
+
+def lack_of_roles(token: str, provider: Mapping[str, Any]) -> str:
+    """Why a token that nodes have accepted gives no role; empty where they are too old to name their claim."""
+    path = provider.get("roles_claim")
+    return why_no_roles(msgspec.json.decode(_payload(token)), path) if path else ""
+
+
+def is_due(login: Login) -> bool:
+    """Whether its token should be renewed before the next request."""
+    return login.renewal is not None and login.renewal.due_at <= time.time()
+
+
+async def renewed(login: Login) -> Login:
+    """``login`` with a new token, or with the old one for as long as that is valid and no new one can be had."""
+    renewal = login.renewal
+    assert renewal is not None
+    try:
+        return _with_tokens(login, renewal, await _refresh(renewal))
+    except (Unauthorized, Unavailable) as error:
+        if time.time() < renewal.expires_at:
+            due_at = min(time.time() + RETRY_RENEWAL_S, renewal.expires_at)
+            return replace(login, renewal=replace(renewal, due_at=due_at))
+        if isinstance(error, Unavailable):
+            raise
+        again = f"distroml login --oidc {','.join(login.urls)}"
+        raise Unauthorized(f"Your sign-in has ended; run '{again}'. {error.detail}") from None
+
+
+async def revoke(renewal: Renewal) -> None:
+    """Have the provider forget the refresh token, if it offers that (RFC 7009)."""
+    if renewal.revocation_endpoint:
+        form = {
+            "token": renewal.refresh_token,
+            "token_type_hint": "refresh_token",
+            **renewal.client,
+        }
+        await ask(renewal.revocation_endpoint, object, form=form)
+
+
+async def _refresh(renewal: Renewal) -> _Tokens:
+    return await _grant(renewal, grant_type="refresh_token", refresh_token=renewal.refresh_token)
+
+
+async def _grant(renewal: Renewal, **form: str) -> _Tokens:
+    return await ask(renewal.token_endpoint, _Tokens, form=form | renewal.client)
+
+
+def _scopes(wanted: str, endpoints: Endpoints) -> str:
+    """Google refuses ``offline_access``, and gives a refresh token without it."""
+    if endpoints.scopes_supported and "offline_access" not in endpoints.scopes_supported:
+        return " ".join(scope for scope in wanted.split() if scope != "offline_access")
+    return wanted
+
+
+def _pkce() -> tuple[dict[str, str], dict[str, str]]:
+    """The fields for the first request, and those that prove in the last one that it is from the same client (RFC 7636)."""
+    verifier = secrets.token_urlsafe(48)
+    challenge = base64.urlsafe_b64encode(hashlib.sha256(verifier.encode()).digest())
+    first = {"code_challenge": challenge.decode().rstrip("="), "code_challenge_method": "S256"}
+    return first, {"code_verifier": verifier}
+
+
+async def _by_browser(
+    endpoints: Endpoints, renewal: Renewal, wish: dict[str, str], show: Show, port: int
+) -> _Tokens:
+    from distroml.client.login import (
+        loopback,  # aiohttp costs more than the rest of the command line
+    )
+
+    page = endpoints.authorization_endpoint
+    if not (page and is_confidential(page) and renewal.token_endpoint):
+        raise Unauthorized(
+            f"{endpoints.issuer} does not offer the device flow or the browser flow that is needed. Have one turned on, or "
+            "give one of its tokens to 'distroml login' without --oidc."
+        )
+    (challenge, proof), state = _pkce(), secrets.token_urlsafe()
+    async with loopback.listening(port, state) as (redirect_uri, coming):
+        query = (
+            wish
+            | challenge
+            | {"response_type": "code", "redirect_uri": redirect_uri, "state": state}
+        )
+        show(f"{page}{'&' if '?' in page else '?'}{urlencode(query)}", "")
+        try:
+            answer = await wait_for(coming, MAX_WAIT_S)
+        except TimeoutError:
+            raise Unauthorized(
+                f"No browser came back to {redirect_uri} in time. Over SSH, give --port and forward that port."
+            ) from None
+    if "code" not in answer:
+        raise ProviderRefused(answer.get("error", "no code"), answer.get("error_description"))
+    return await _grant(
+        renewal,
+        grant_type="authorization_code",
+        code=answer["code"],
+        redirect_uri=redirect_uri,
+        **proof,
+    )
+
+
+async def _by_device(
+    endpoints: Endpoints, renewal: Renewal, wish: dict[str, str], show: Show
+) -> _Tokens | None:
+    """None: the provider does not offer it to this client."""
+    if not (url := endpoints.device_authorization_endpoint) or not renewal.token_endpoint:
+        return None
+    proof: dict[str, str] = {}
+    try:
+        try:
+            code = await ask(url, _DeviceCode, form=wish)
+        except ProviderRefused as refusal:
+            if refusal.code != "invalid_request":
+                raise
+            # RFC 8628 has no PKCE, so only a provider that misses it gets it: Keycloak, where a client enforces it.
+            challenge, proof = _pkce()
+            code = await ask(url, _DeviceCode, form=wish | challenge)
+    except ProviderRefused as refusal:
+        if refusal.code == "unauthorized_client" and endpoints.authorization_endpoint:
+            return None
+        raise Unauthorized(f"{refusal.detail} {_IF_BLOCKED}") from None
+    page = code.verification_uri_complete or code.verification_uri or code.verification_url
+    if not page:
+        raise Unavailable(
+            f"The identity provider at {url} names no page for its code; add --browser."
+        )
+    show(page, code.user_code)
+    return await _poll(renewal, code, proof)
+
+
+async def _poll(renewal: Renewal, code: _DeviceCode, proof: dict[str, str]) -> _Tokens:
+    left_s, interval_s = min(code.expires_in, MAX_WAIT_S), max(code.interval, MIN_INTERVAL_S)
+    outage: Unavailable | None = None
+    while (left_s := left_s - interval_s) > 0:
+        await sleep(interval_s)
+        try:
+            return await _grant(
+                renewal, grant_type=DEVICE_GRANT, device_code=code.device_code, **proof
+            )
+        except Unavailable as error:
+            outage, interval_s = error, interval_s + SLOW_DOWN_S
+        except ProviderRefused as refusal:
+            outage = None
+            if refusal.code == "expired_token":
+                break
+            if refusal.code == "slow_down":
+                interval_s += SLOW_DOWN_S
+            elif refusal.code != "authorization_pending":
+                raise Unauthorized(f"{refusal.detail} {_IF_BLOCKED}") from None
+    raise outage or Unauthorized(
+        f"The code was not confirmed in time; run 'distroml login --oidc' again. {_IF_BLOCKED}"
+    )
+
+
+def _with_tokens(login: Login, renewal: Renewal, tokens: _Tokens) -> Login:
+    id_token = tokens.id_token if renewal.wants_id_token else None
+    token, now = id_token or tokens.access_token, time.time()
+    lifetime_s = _lifetime_s(token, now)
+    renewal = replace(
+        renewal,
+        refresh_token=tokens.refresh_token or renewal.refresh_token,
+        due_at=now + lifetime_s * RENEW_AT,
+        expires_at=now + lifetime_s,
+    )
+    return replace(login, token=token, renewal=renewal if renewal.refresh_token else None)
+
+
+def _payload(token: str) -> bytes:
+    _, payload, _ = msgspec.convert(token, Token).split(".")
+    return base64.urlsafe_b64decode(f"{payload}==")
+
+
+def _lifetime_s(token: str, now: float) -> float:
+    """By the provider's clock alone where possible: that of a laptop may be far off."""
+    try:
+        times = msgspec.json.decode(_payload(token), type=_Times)
+    except UNDECODABLE:
+        raise Unauthorized(
+            "The identity provider gave no JWT that nodes could check. An administrator has to look at "
+            "--oidc-audience, and at whether --oidc-scopes has 'openid'."
+        ) from None
+    return times.exp - (times.iat or now)

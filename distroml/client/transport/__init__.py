@@ -1,0 +1,1 @@
+"""How a request reaches a cluster: target, credentials, failover between nodes, responses and streams."""

@@ -1,0 +1,106 @@
+"""Why an address did not answer as a node does, in words that say what to do about it."""
+
+from __future__ import annotations
+
+import os
+import re
+import socket
+import ssl
+from collections.abc import Mapping
+
+from distroml.client.transport.failover import UNTRUSTED
+
+NODE_HEADER = "X-DistroML-Node"
+MAX_SAID_CHARS = 80
+_TITLE = re.compile(rb"<title>\s*([^<]{1,200}?)\s*</title>", re.IGNORECASE)
+_HINTS = {
+    401: "it asks for a login of its own, which is not that of the nodes",
+    403: "it does not let this request pass",
+    404: "it passes nothing on from this path",
+    413: "it takes no body of this size (nginx: client_max_body_size)",
+    502: "it does not reach the node behind it",
+    503: "it has no node to pass this on to",
+    504: "the node behind it took longer than it waits (nginx: proxy_read_timeout)",
+}
+"""What the status of a proxy means for a node."""
+_UNKNOWN_AUTHORITY = "name the certificate of its authority (ca.crt) with 'distroml login --ca-file' or DISTROML_CA_FILE"
+_OTHER_HOST = "use a name that is in it, or make one with 'distroml certs node --host'"
+_CERTIFICATE_ADVICE = {
+    9: "check this machine's clock",
+    10: "its administrator has to renew it, unless this machine's clock is wrong",
+    62: _OTHER_HOST,
+    64: _OTHER_HOST,
+}
+"""By OpenSSL's X509_V_ERR number: not yet valid, expired, for another name, for another address."""
+
+
+def of_error(error: BaseException, url: str) -> str:
+    """A few words on a connection that failed."""
+    if isinstance(error, TimeoutError):
+        return "no answer in time"
+    cause = getattr(error, "os_error", error)
+    if isinstance(cause, ssl.SSLError):
+        return _of_tls(cause, url)
+    if isinstance(cause, ConnectionResetError) and url.startswith("https:") and cause is not error:
+        return f"it hung up on TLS; if it speaks plain HTTP, write {_other_scheme(url)}"
+    if isinstance(cause, socket.gaierror):
+        return f"its host is not known here: {cause.strerror}"
+    if "status line" in str(error.__cause__).lower():
+        if "\\x15\\x03" in str(error.__cause__):  # a TLS alert
+            return f"it speaks TLS: write {_other_scheme(url)}"
+        return (
+            "what answers there does not speak HTTP; the port of the API is that of --http, not the one in "
+            "--peers or --listen"
+        )
+    number = getattr(cause, "errno", None)
+    return (os.strerror(number) if number else str(error)) or type(error).__name__
+
+
+def _of_tls(error: ssl.SSLError, url: str) -> str:
+    if isinstance(error, ssl.SSLCertVerificationError):
+        advice = _CERTIFICATE_ADVICE.get(error.verify_code, _UNKNOWN_AUTHORITY)
+        return f"{UNTRUSTED}: {error.verify_message.rstrip('.')}; {advice}"
+    if error.reason in ("WRONG_VERSION_NUMBER", "HTTP_REQUEST", "RECORD_LAYER_FAILURE"):
+        return f"it speaks no TLS but plain HTTP: write {_other_scheme(url)}"
+    return f"TLS failed: {(error.reason or str(error)).replace('_', ' ').lower()}"
+
+
+def of_redirect(url: str, target: str) -> str:
+    """Explain an address that answers with a redirect."""
+    where = f" to {target[:200]!r}" if target else ""
+    return f"{url} redirects{where}: name the address that answers itself, without a path."
+
+
+def of_answer(url: str, status: int, headers: Mapping[str, str], body: bytes) -> str:
+    """Explain a response that did not come from a node."""
+    if b"plain HTTP request was sent to HTTPS port" in body:
+        return f"{url} speaks TLS: write {_other_scheme(url)}"
+    return (
+        f"{url} answered HTTP {status} with something that is not a JSON object, "
+        f"{_who(headers, body)}: {_HINTS.get(status, 'is this the address of a DistroML node?')}"
+    )
+
+
+def of_busy(
+    status: int, headers: Mapping[str, str], answer: Mapping[str, object], body: bytes
+) -> str:
+    """Explain a status that makes the client try another node."""
+    said = answer.get("detail") or answer.get("title")
+    if said or NODE_HEADER in headers or not body:
+        return f"HTTP {status}: {said or 'not now'}"
+    return f"HTTP {status}, {_who(headers, body)}: {_HINTS.get(status, 'not now')}"
+
+
+def _who(headers: Mapping[str, str], body: bytes) -> str:
+    """Who seems to have answered instead of a node."""
+    server = headers.get("Server", "")[:MAX_SAID_CHARS]
+    title = _TITLE.search(body[:4096])
+    said = title.group(1).decode(errors="replace")[:MAX_SAID_CHARS] if title else ""
+    who = f"from {server!r}" if server else "from something in between"
+    return f"{who} ({said!r})" if said else who
+
+
+def _other_scheme(url: str) -> str:
+    """The address with TLS instead of without, or the other way round."""
+    scheme, _, rest = url.partition("://")
+    return f"{'http' if scheme == 'https' else 'https'}://{rest.partition('/')[0]}"

@@ -1,0 +1,371 @@
+"""One call to a cluster: an HTTP request or a stream that moves from node to node until one answers.
+
+``client`` gives the calls their names; ``failover`` decides which node is next; here is the I/O between them, with
+bounded times and sizes. aiohttp is imported with the first call: it costs more than the rest of the command line.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import random
+import secrets
+import time
+from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Mapping, Sequence
+from contextlib import aclosing
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from distroml import __version__
+from distroml.client.transport import causes
+from distroml.client.transport.authorization import Throttled, authorizing
+from distroml.client.transport.failover import Attempt, Failover
+from distroml.client.transport.responses import (
+    TRY_ELSEWHERE,
+    accepted,
+    document_of,
+    error_from_problem,
+    retry_after_s_of,
+)
+from distroml.client.transport.responses import Json as Json
+from distroml.client.transport.streams import (
+    CONNECT_TIMEOUT_S,
+    MAX_EVENT_BYTES,
+    OPENED,
+    NoWebSocket,
+    library,
+    plain_events,
+    websocket_events,
+)
+from distroml.client.transport.target import Target, find_target
+from distroml.common.files import replace_durably
+from distroml.errors import ConfigError, DistroMLError, Unavailable
+from distroml.security.trust import trusting
+
+if TYPE_CHECKING:
+    import aiohttp
+
+Params = Mapping[str, str | int | list[str] | None]
+_Query = dict[str, str | list[str]]
+
+DEFAULT_TIMEOUT_S = 30.0
+IDLE_TIMEOUT_S = 6.0
+"""A node that sends nothing for this long is passed over; the call goes on elsewhere."""
+RESUME_PAUSE_S = 0.05
+"""Minimum time between two connections of a stream, so that a node which drops it at once is not
+flooded."""
+STREAM_HELD_S = 2.0
+"""A stream that was open this long has worked, even without an event. Nodes end it when its token expires."""
+MAX_RESPONSE_BYTES = 64 * 1024 * 1024
+END_EVENT = "end"
+UPLOAD_TIMEOUT_S = 4 * 3600.0
+DOWNLOAD_IDLE_S = 600.0
+"""A node verifies a whole export before it sends the first byte."""
+
+
+class Transport:
+    """Connections to the nodes of one cluster.
+
+    Args:
+        target: the cluster, or the base URLs of its nodes.
+        timeout_s: bound of each call, all retries included.
+
+    Raises (all calls):
+        Unavailable: no node answered in time; names all URLs tried. OutcomeUnknown where a write may have happened.
+        DistroMLError: the subclass for the problem document that a node answered with.
+    """
+
+    def __init__(self, target: Target | Sequence[str], timeout_s: float) -> None:
+        self.target = target if isinstance(target, Target) else find_target(target)
+        self.urls = self.target.urls
+        if timeout_s <= 0:
+            raise ConfigError(f"timeout_s must be positive, not {timeout_s}.", field="timeout_s")
+        self.timeout_s = timeout_s
+        self._preferred = 0
+        self._session: aiohttp.ClientSession | None = None
+        self._without_websocket: set[str] = set()
+        """Nodes behind a proxy that does not pass WebSockets on."""
+
+    async def close(self) -> None:
+        """Close all connections."""
+        session, self._session = self._session, None
+        if session is not None:
+            await session.close()
+
+    async def call(
+        self,
+        method: str,
+        path: str,
+        *,
+        params: Params | None = None,
+        body: bytes | None = None,
+        key: str | None = None,
+        timeout_s: float | None = None,
+    ) -> Json:
+        """One request, answered by some node.
+
+        Args:
+            params: query parameters; those that are None are left out.
+            key: Idempotency-Key, the same for all retries; required for a write.
+            timeout_s: in place of the client's own bound, for what takes long.
+        """
+        headers = {} if key is None else {"Idempotency-Key": key}
+        if body is not None:
+            headers["Content-Type"] = "application/json"
+        query = _query(params)
+        failover = self._failover(timeout_s=timeout_s)
+        while (attempt := failover.next(_now())) is not None:
+            await asyncio.sleep(attempt.wait_s)
+            sent: set[str] = set()
+            try:
+                status, retry_after_s, answer, busy = await self._ask(
+                    attempt,
+                    method,
+                    path,
+                    params=query,
+                    data=body,
+                    headers=headers,
+                    trace_request_ctx=sent,
+                )
+            except Throttled as throttled:
+                failover.throttled(throttled.refusal, throttled.retry_after_s)
+                continue
+            except (library().ConnectionTimeoutError, library().ClientConnectorError) as error:
+                why = causes.of_error(error, attempt.url)
+                failover.failed(why, reached=bool(sent), maybe_done=bool(sent))
+                continue
+            except (library().ClientError, OSError) as error:
+                why = causes.of_error(error, attempt.url)
+                failover.failed(why, reached=True, maybe_done=True)
+                continue
+            if status in TRY_ELSEWHERE:
+                unknown = status != 503
+                failover.failed(busy, reached=True, maybe_done=unknown, retry_after_s=retry_after_s)
+                continue
+            self._preferred = failover.index
+            return accepted(status, answer)
+        raise failover.error(f"{method} {path}", key)
+
+    async def upload(self, path: str, chunks: Iterator[bytes]) -> Json:
+        """PUT bytes to the node that answered last. If that one is Unavailable, the next call
+        begins with another. The chunks can be sent only once, so ``Throttled`` is left to the caller."""
+        index = self._preferred
+        attempt = Attempt(self.urls[index], 0.0, UPLOAD_TIMEOUT_S)
+        headers = {"Content-Type": "application/octet-stream"}
+        try:
+            async with asyncio.timeout(None) as stall:
+                data = _watched(chunks, stall, self.timeout_s)
+                status, _, answer, why = await self._ask(
+                    attempt, "PUT", path, data=data, headers=headers
+                )
+            if status not in TRY_ELSEWHERE:
+                return accepted(status, answer)
+        except Unavailable as error:
+            why = error.detail
+        except (library().ClientError, OSError) as error:
+            if isinstance(error.__cause__, DistroMLError):  # raised by ``chunks``
+                raise error.__cause__ from None
+            why = causes.of_error(error, attempt.url)
+        self._preferred = (index + 1) % len(self.urls)
+        raise Unavailable(f"{attempt.url} ({why})")
+
+    async def download(
+        self, path: str, target: Path, *, params: Params | None = None, timeout_s: float
+    ) -> int:
+        """Fetch a file, restarting on another node if one fails midway. Returns its size in bytes.
+
+        ``target`` appears whole or not at all.
+
+        Raises:
+            OSError: it cannot be written.
+        """
+        failover = self._failover(timeout_s=timeout_s)
+        part = target.with_name(f".{target.name[:48]}.{secrets.token_hex(4)}.part")
+        try:
+            while (attempt := failover.next(_now())) is not None:
+                await asyncio.sleep(attempt.wait_s)
+                try:
+                    size = await self._fetch(attempt, path, part, _query(params))
+                except (
+                    library().ConnectionTimeoutError,
+                    library().ClientConnectorError,
+                ) as error:
+                    failover.failed(causes.of_error(error, attempt.url), reached=False)
+                    continue
+                except library().ClientError as error:
+                    failover.failed(causes.of_error(error, attempt.url), reached=True)
+                    continue
+                except Throttled as throttled:
+                    failover.throttled(throttled.refusal, throttled.retry_after_s)
+                    continue
+                except Unavailable as error:
+                    failover.failed(error.detail, reached=True)
+                    continue
+                self._preferred = failover.index
+                # The cluster's copy may be removed next.
+                await asyncio.to_thread(replace_durably, part, target)
+                return size
+            raise failover.error(f"GET {path}")
+        finally:
+            part.unlink(missing_ok=True)
+
+    async def _fetch(self, attempt: Attempt, path: str, part: Path, query: _Query) -> int:
+        """The file from one node, whole. Raises what its problem document says."""
+        aiohttp = library()
+        timeout = aiohttp.ClientTimeout(
+            total=attempt.timeout_s, sock_connect=CONNECT_TIMEOUT_S, sock_read=DOWNLOAD_IDLE_S
+        )
+        async with self._open().get(
+            attempt.url + path, params=query, timeout=timeout, allow_redirects=False
+        ) as response:
+            if response.status != 200:
+                raw = await response.content.read(MAX_EVENT_BYTES)
+                answer = document_of(raw, response, attempt.url)
+                if response.status in TRY_ELSEWHERE and not answer:
+                    raise Unavailable(causes.of_busy(response.status, response.headers, {}, raw))
+                raise error_from_problem(response.status, answer)
+            with part.open("wb") as file:
+                async for chunk in response.content.iter_any():
+                    file.write(chunk)
+                return file.tell()
+
+    async def _ask(
+        self, attempt: Attempt, method: str, path: str, **request: Any
+    ) -> tuple[int, float, Json, str]:
+        """One request to one node: status, Retry-After in seconds, document, and why another node is to be asked."""
+        aiohttp = library()
+        timeout = aiohttp.ClientTimeout(
+            total=attempt.timeout_s, sock_connect=CONNECT_TIMEOUT_S, sock_read=IDLE_TIMEOUT_S
+        )
+        async with self._open().request(
+            method, attempt.url + path, timeout=timeout, allow_redirects=False, **request
+        ) as response:
+            raw = bytearray()
+            async for chunk in response.content.iter_any():
+                raw += chunk
+                if len(raw) > MAX_RESPONSE_BYTES:
+                    raise DistroMLError(
+                        f"{attempt.url}{path} answered with more than {MAX_RESPONSE_BYTES} bytes; "
+                        "ask for fewer lines, points or jobs."
+                    )
+            answer, busy = document_of(raw, response, attempt.url), ""
+            if response.status in TRY_ELSEWHERE:
+                busy = causes.of_busy(response.status, response.headers, answer, bytes(raw))
+            return response.status, retry_after_s_of(response.headers), answer, busy
+
+    async def stream(
+        self, job_path: str, cursor: str | None, types: Sequence[str]
+    ) -> AsyncGenerator[Json, None]:
+        """The events of a job after ``cursor``, through the end event, from one node or several in turn."""
+        aiohttp = library()
+        failover = self._failover(persist=True)
+        while (attempt := failover.next(_now())) is not None:
+            await asyncio.sleep(attempt.wait_s)
+            why, delivered, opened_s = "the stream closed before its end event", False, math.inf
+            try:
+                async with aclosing(self._events(attempt, job_path, cursor, types)) as events:
+                    async for event in events:
+                        if event is OPENED:
+                            opened_s = _now()
+                            continue
+                        cursor = event.get("cursor", cursor)
+                        delivered = True
+                        self._preferred = failover.index
+                        yield event
+                        if event.get("type") == END_EVENT:
+                            return
+            except Throttled as throttled:
+                failover.throttled(throttled.refusal, throttled.retry_after_s)
+                continue
+            except NoWebSocket:
+                self._without_websocket.add(attempt.url)
+                why = "a proxy does not pass WebSockets on"
+            except aiohttp.ClientResponseError as error:
+                if error.status not in TRY_ELSEWHERE:
+                    raise await self._explain_refusal(job_path, error.status) from None
+                why = f"HTTP {error.status}"
+            except (aiohttp.ClientError, OSError) as error:
+                why = causes.of_error(error, attempt.url)
+            if delivered or _now() - opened_s >= STREAM_HELD_S:
+                # Counted from the break, since a job may have been quiet for hours.
+                failover.renew(_now() + self.timeout_s)
+            failover.failed(why, reached=True)
+            await asyncio.sleep(RESUME_PAUSE_S)
+        raise failover.error(f"stream of {job_path}")
+
+    def _events(
+        self, attempt: Attempt, job_path: str, cursor: str | None, types: Sequence[str]
+    ) -> AsyncGenerator[Json, None]:
+        """What one node says until it closes the stream."""
+        query = {} if cursor is None else {"cursor": cursor}
+        if types:
+            query["types"] = ",".join(types)
+        read = plain_events if attempt.url in self._without_websocket else websocket_events
+        return read(self._open(), f"{attempt.url}{job_path}/stream", query)
+
+    async def _explain_refusal(self, job_path: str, status: int) -> DistroMLError:
+        """A refused WebSocket carries no document: ask for the job to learn what is wrong."""
+        try:
+            await self.call("GET", job_path)
+        except DistroMLError as error:
+            return error
+        detail = f"The stream was refused with HTTP {status}: check its cursor and types."
+        return error_from_problem(status, {"detail": detail})
+
+    def _failover(self, *, persist: bool = False, timeout_s: float | None = None) -> Failover:
+        return Failover(
+            self.urls,
+            start=self._preferred,
+            deadline=_now() + (self.timeout_s if timeout_s is None else timeout_s),
+            random=random.SystemRandom().random,
+            persist=persist,
+        )
+
+    def _open(self) -> aiohttp.ClientSession:
+        if self._session is None:
+            aiohttp = library()
+            self._session = aiohttp.ClientSession(
+                cookie_jar=aiohttp.DummyCookieJar(),
+                headers={"Accept": "application/json", "User-Agent": f"distroml/{__version__}"},
+                trace_configs=[note_sent()],
+                connector=aiohttp.TCPConnector(ssl=trusting(self.target.authorities)),
+                middlewares=(authorizing(self.target),),
+            )
+        return self._session
+
+
+def note_sent() -> aiohttp.TraceConfig:
+    """Has each request add its method to its ``trace_request_ctx``, a set, once it was sent to anybody.
+
+    aiohttp resends an idempotent request if a keep-alive connection turns out to be closed. So a
+    refused connection does not mean that nothing happened: the node may have died after receiving
+    the first attempt.
+    """
+
+    async def sent(_: Any, context: Any, request: Any) -> None:
+        if context.trace_request_ctx is not None:
+            context.trace_request_ctx.add(request.method)
+
+    config: aiohttp.TraceConfig = library().TraceConfig()
+    config.on_request_headers_sent.append(sent)
+    return config
+
+
+async def _watched(
+    chunks: Iterator[bytes], stall: asyncio.Timeout, limit_s: float
+) -> AsyncIterator[bytes]:
+    """Each chunk has to be taken within ``limit_s``: aiohttp has no limit for a node that has stopped reading."""
+    while (chunk := await asyncio.to_thread(next, chunks, None)) is not None:
+        stall.reschedule(asyncio.get_running_loop().time() + limit_s)
+        yield chunk
+    stall.reschedule(None)
+
+
+def _query(params: Params | None) -> _Query:
+    """A list becomes a repeated parameter."""
+    given = {name: value for name, value in (params or {}).items() if value is not None}
+    return {name: one if isinstance(one, list) else str(one) for name, one in given.items()}
+
+
+def _now() -> float:
+    return time.monotonic()

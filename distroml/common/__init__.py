@@ -1,0 +1,1 @@
+"""Helpers that know nothing of jobs or clusters: text, the host, files and caches."""

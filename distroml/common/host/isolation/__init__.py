@@ -1,0 +1,1 @@
+"""Unix users, mount namespaces and sandboxes."""

@@ -1,0 +1,129 @@
+"""Turns a process of root into one of another user, with its own view of the file system (mount_namespaces(7)).
+
+The view is the host's, except for what is hidden, replaced or shown. Nothing changes for other processes.
+``python -m distroml.common.host.isolation.sandbox`` tries the sandbox on its standard input.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import struct
+import subprocess
+import sys
+from pathlib import Path
+
+import msgspec
+
+from distroml.common.host.isolation.sandbox_plan import Sandbox
+from distroml.common.host.isolation.system_calls import (
+    MS_BIND,
+    MS_NODEV,
+    MS_NOEXEC,
+    MS_NOSUID,
+    MS_REC,
+    call,
+    mount,
+    unshare_mounts,
+)
+
+TRIAL_TIMEOUT_S = 60.0
+PRIVATE_UMASK = 0o077
+PR_SET_DUMPABLE, PR_SET_NO_NEW_PRIVS = 4, 38
+CAPABILITY_VERSION_3, CAPABILITY_SETS_BYTES = 0x20080522, 24
+_INERT = MS_NOSUID | MS_NODEV | MS_NOEXEC
+
+
+def enter(sandbox: Sandbox) -> None:
+    """Confine this process, which must have one thread, and all that it starts. There is no way back.
+
+    Raises:
+        OSError: the process may still be privileged, and must end.
+    """
+    user = sandbox.user
+    unshare_mounts()
+    os.setgroups(user.groups)
+    os.setresgid(user.gid, user.gid, user.gid)
+    os.setresuid(user.uid, 0, 0)  # ``access`` now answers for the user, while root mounts
+    os.umask(0o022)
+    _arrange(sandbox)
+    _hide_processes()
+    os.setresuid(user.uid, user.uid, user.uid)
+    # Under SECBIT_NO_SETUID_FIXUP they outlast the change of user (capabilities(7)).
+    call("capset", struct.pack("Ii", CAPABILITY_VERSION_3, 0), bytes(CAPABILITY_SETS_BYTES))
+    call("prctl", PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0)
+    # Ranks share memory through /proc, which a change of user closes to them.
+    call("prctl", PR_SET_DUMPABLE, 1, 0, 0, 0)
+    os.umask(PRIVATE_UMASK)
+    os.chdir(sandbox.home)
+    os.environ.update(HOME=sandbox.home, PWD=sandbox.home, USER=user.name, LOGNAME=user.name)
+
+
+def problem_with(sandbox: Sandbox, environ: dict[str, str]) -> str:
+    """Why this Python cannot be run in a sandbox; empty if it can."""
+    try:
+        trial = subprocess.run(
+            [sys.executable, "-m", __name__],
+            input=msgspec.json.encode(sandbox),
+            env=environ,
+            capture_output=True,
+            timeout=TRIAL_TIMEOUT_S,
+            check=False,
+        )
+    except (OSError, subprocess.TimeoutExpired) as error:
+        return str(error)
+    said = trial.stderr.decode(errors="replace").strip().rpartition("\n")[2]
+    return (said or f"exit code {trial.returncode}") if trial.returncode else ""
+
+
+def _arrange(sandbox: Sandbox) -> None:
+    wanted = {path: path for path in sandbox.shown if os.path.isdir(path)} | sandbox.replaced
+    real = {os.path.realpath(target): source for target, source in wanted.items()}
+    # Parents first, and what a link leads to before the link.
+    ordered = dict(sorted(real.items()) + sorted(wanted.items()))
+    with contextlib.ExitStack() as stack:
+        sources = {}
+        for target, source in ordered.items():  # before anything covers them
+            descriptor = os.open(source, os.O_PATH | os.O_DIRECTORY)
+            stack.callback(os.close, descriptor)
+            sources[Path(target)] = f"/proc/self/fd/{descriptor}"
+        for path in sandbox.hidden:
+            _cover(Path(path))
+        for place, source in sources.items():
+            _show(source, place)
+
+
+def _cover(path: Path) -> None:
+    if path.is_dir():
+        mount("tmpfs", path, _INERT, "tmpfs", "mode=755,size=1m")
+    elif path.exists():
+        mount(os.devnull, path, MS_BIND)
+
+
+def _show(source: str, target: Path) -> None:
+    if os.access(target, os.F_OK) and target.samefile(source):
+        return
+    for part in (*reversed(target.parents), target):
+        with contextlib.suppress(FileExistsError):
+            part.mkdir()
+        if part.lstat().st_uid == os.getuid():  # in its /tmp, say: it could lead root anywhere
+            raise PermissionError(errno.EPERM, "Must not belong to the sandbox's user", str(part))
+        if part != target and not os.access(part, os.X_OK):
+            _cover(part)  # the user could see nothing in it anyway
+    mount(source, target, MS_BIND | MS_REC)
+
+
+def _hide_processes() -> None:
+    try:
+        mount("proc", "/proc", _INERT, "proc", "hidepid=invisible")
+    except OSError as error:
+        # Linux before 5.8 does not know the word, and would apply its number to the whole host.
+        if error.errno != errno.EINVAL:
+            raise
+
+
+if __name__ == "__main__":
+    enter(msgspec.json.decode(sys.stdin.buffer.read(), type=Sandbox))
+    Path(__file__).read_bytes()
+    os.execv(sys.executable, [sys.executable, "-c", "import msgspec"])

@@ -1,0 +1,61 @@
+"""Unix users, by name or number, and the one at the other end of a socket."""
+
+from __future__ import annotations
+
+import grp
+import os
+import pwd
+import socket
+import struct
+from typing import NamedTuple
+
+from distroml.common.host.isolation.sandbox_plan import User
+
+MAX_ID = 2**32 - 2
+"""The next one is -1, with which ``setresuid`` changes nothing."""
+_CREDENTIALS = struct.Struct("iII")
+
+
+class Peer(NamedTuple):
+    """``SO_PEERCRED`` of unix(7)."""
+
+    pid: int
+    uid: int
+    gid: int
+
+
+def peer_of(connection: socket.socket) -> Peer:
+    """Who made the other end of a Unix socket, as the kernel says."""
+    told = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
+    return Peer(*_CREDENTIALS.unpack(told))
+
+
+def find_user(text: str) -> User:
+    """The user that ``USER[:GROUP]`` means. A number needs no account, and then is its own group.
+
+    Raises:
+        ValueError: there is no such user or group.
+    """
+    name, _, group = (part.strip() for part in text.partition(":"))
+    uid, gid = _number(name), _find_group(group) if group else None
+    try:
+        account = pwd.getpwnam(name) if uid is None else pwd.getpwuid(uid)
+    except KeyError:
+        if uid is None:
+            raise ValueError(f"this host has no user '{name}'") from None
+        return User(name=name, uid=uid, gid=uid if gid is None else gid)
+    gid = account.pw_gid if gid is None else gid
+    groups = tuple(sorted(os.getgrouplist(account.pw_name, gid)))
+    return User(name=account.pw_name, uid=account.pw_uid, gid=gid, groups=groups)
+
+
+def _find_group(name: str) -> int:
+    number = _number(name)
+    try:
+        return grp.getgrnam(name).gr_gid if number is None else number
+    except KeyError:
+        raise ValueError(f"this host has no group '{name}'") from None
+
+
+def _number(text: str) -> int | None:
+    return int(text) if text.isdecimal() and int(text) <= MAX_ID else None

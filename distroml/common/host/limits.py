@@ -1,0 +1,192 @@
+"""Limits the memory and processor time of other processes, by control groups of either version below this process's own."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import signal
+from collections.abc import Iterable
+from pathlib import Path
+
+from msgspec import Struct
+
+from distroml.common.host.capacity import capacity
+from distroml.common.host.cgroups import Groups, groups_of, read_text
+
+PERIOD_US, LEAST_QUOTA_US = 100_000, 1000
+OOM_SCORE_ADJ = 500
+LEAF = "distroml-node"
+"""In version 2 a group whose children have limits can have no processes, so they move to this child."""
+MOVE_ROUNDS = 20
+"""Those that have not been moved yet may start others."""
+NEARLY_FULL = 0.95
+_CONTROLLERS = ("memory", "cpu")
+
+
+class Limits(Struct, frozen=True, kw_only=True):
+    """None: no limit."""
+
+    memory_bytes: int | None = None
+    cpus: float | None = None
+
+
+class ChildGroups:
+    """The groups whose names are a prefix and a number. All that is known of them is read from the kernel.
+
+    Args:
+        root: the file system root; overridden in tests.
+    """
+
+    def __init__(self, prefix: str, root: Path = Path("/")) -> None:
+        self._prefix, self._root = prefix, root
+        found = {name: _above_leaf(groups_of(name, root)) for name in _CONTROLLERS}
+        self._own = {name: groups for name, groups in found.items() if groups.directories}
+
+    def numbers(self) -> set[int]:
+        """Those that exist."""
+        names = (
+            path.name.removeprefix(self._prefix)
+            for own in self._own.values()
+            for path in own.directories[0].glob(f"{self._prefix}*")
+        )
+        return {int(name) for name in names if name.isdecimal()}
+
+    def directories(self, number: int) -> list[Path]:
+        """Those of a group: version 1 has one for each controller."""
+        return sorted(filter(Path.is_dir, {self._path(name, number) for name in self._own}))
+
+    def make(self, number: int, limits: Limits) -> None:
+        """Make a group.
+
+        Raises:
+            OSError: a limit cannot be set. What was made is left for ``remove``.
+        """
+        if limits.memory_bytes is not None:
+            _limit_memory(*self._make("memory", number), limits.memory_bytes)
+        if limits.cpus is not None:
+            # Version 1 refuses a quota above that of a parent.
+            _limit_cpus(*self._make("cpu", number), min(limits.cpus, capacity(self._root).cpus))
+
+    def oom_kills(self, number: int) -> tuple[int, int]:
+        """How many of its processes were killed since it had reached its memory limit, and that limit in bytes."""
+        if "memory" not in self._own:
+            return 0, 0
+        group = self._path("memory", number)
+        # ``oom_kill`` also counts kills for which the whole host was out of memory.
+        if self._own["memory"].version == 2:
+            events, limit_bytes = _counts(group / "memory.events"), _count(group / "memory.max")
+            reached = events.get("oom", 0) > 0
+        else:
+            events = _counts(group / "memory.oom_control")
+            limit_bytes = _count(group / "memory.limit_in_bytes")
+            reached = _count(group / "memory.max_usage_in_bytes") >= NEARLY_FULL * limit_bytes
+        return events.get("oom_kill", 0) if reached else 0, limit_bytes
+
+    def remove(self, number: int) -> bool:
+        """Kill what is left in a group, and remove it; False if that must be tried again."""
+        for group in self.directories(number):
+            for pid in _members(group):
+                with contextlib.suppress(OSError):
+                    os.kill(pid, signal.SIGKILL)
+            with contextlib.suppress(OSError):
+                group.rmdir()
+        return not self.directories(number)
+
+    def _make(self, controller: str, number: int) -> tuple[Path, int]:
+        own = self._own.get(controller)
+        if own is None:
+            raise OSError(errno.ENOTSUP, f"no cgroup controller '{controller}' is mounted")
+        if own.version == 2:
+            _enable(controller, own)
+        group = self._path(controller, number)
+        group.mkdir(exist_ok=True)
+        group.chmod(0o755)  # its processes read their limits, whichever user they have
+        return group, own.version
+
+    def _path(self, controller: str, number: int) -> Path:
+        return self._own[controller].directories[0] / f"{self._prefix}{number}"
+
+
+def attach(pid: int, groups: Iterable[Path]) -> None:
+    """Move a process into groups, unless it is there or gone."""
+    for group in groups:
+        if pid not in _members(group):
+            with contextlib.suppress(ProcessLookupError):
+                (group / "cgroup.procs").write_text(str(pid))
+
+
+def raise_oom_score() -> None:
+    """When the host is out of memory, have the kernel kill this process rather than its node."""
+    score = Path("/proc/self/oom_score_adj")
+    with contextlib.suppress(OSError):
+        score.write_text(str(max(int(score.read_text()), OOM_SCORE_ADJ)))
+
+
+def _limit_memory(group: Path, version: int, limit_bytes: int) -> None:
+    if version == 2:
+        memory, swap, swap_bytes = "memory.max", "memory.swap.max", 0
+    else:  # its second limit is for the sum of both
+        memory, swap = "memory.limit_in_bytes", "memory.memsw.limit_in_bytes"
+        swap_bytes = limit_bytes
+    (group / memory).write_text(str(limit_bytes))
+    if (group / swap).exists():
+        (group / swap).write_text(str(swap_bytes))
+    if version == 1:  # it may have inherited that processes hang instead of being killed
+        (group / "memory.oom_control").write_text("0")
+
+
+def _limit_cpus(group: Path, version: int, cpus: float) -> None:
+    quota_us = max(int(cpus * PERIOD_US), LEAST_QUOTA_US)
+    if version == 2:
+        (group / "cpu.max").write_text(f"{quota_us} {PERIOD_US}")
+    else:
+        (group / "cpu.cfs_period_us").write_text(str(PERIOD_US))
+        (group / "cpu.cfs_quota_us").write_text(str(quota_us))
+
+
+def _enable(controller: str, own: Groups) -> None:
+    """Let the children of a group of version 2 have a controller."""
+    group = own.directories[0]
+    if controller in read_text(group / "cgroup.subtree_control").split():
+        return
+    if controller not in read_text(group / "cgroup.controllers").split() or not _is_delegated(own):
+        raise OSError(
+            errno.EPERM, f"the controller '{controller}' of {group} is not delegated to it"
+        )
+    (group / LEAF).mkdir(exist_ok=True)
+    for _ in range(MOVE_ROUNDS):
+        for pid in _members(group):
+            attach(pid, [group / LEAF])
+    (group / "cgroup.subtree_control").write_text(f"+{controller}")
+
+
+def _is_delegated(own: Groups) -> bool:
+    """Whether the group is this process's to arrange: a container's top group, or one that systemd or a person marked."""
+    group = own.directories[0]
+    is_container = len(own.directories) == 1 and (group / "cgroup.type").exists()
+    if is_container or (group / LEAF).is_dir():
+        return True
+    with contextlib.suppress(OSError):
+        return not {"trusted.delegate", "user.delegate"}.isdisjoint(os.listxattr(group))
+    return False
+
+
+def _above_leaf(own: Groups) -> Groups:
+    in_leaf = own.version == 2 and own.directories and own.directories[0].name == LEAF
+    return Groups(2, own.directories[1:]) if in_leaf else own
+
+
+def _members(group: Path) -> list[int]:
+    """Without those of other PID namespaces, which are listed as 0."""
+    return [pid for pid in map(int, read_text(group / "cgroup.procs").split()) if pid]
+
+
+def _counts(file: Path) -> dict[str, int]:
+    words = read_text(file).split()
+    return dict(zip(words[::2], map(int, words[1::2]), strict=False))
+
+
+def _count(file: Path) -> int:
+    text = read_text(file)
+    return int(text) if text.isdecimal() else 0

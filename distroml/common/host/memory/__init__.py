@@ -1,0 +1,1 @@
+"""The memory of a process: its size, huge pages and page faults."""

@@ -1,0 +1,116 @@
+"""How much of a node's CPU time and memory is in use, by any process."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+from msgspec import Struct
+
+from distroml.common.host.capacity import Capacity, meminfo
+from distroml.common.host.cgroups import groups_of, read_text
+
+MEASURE_S = 1.0
+"""Processor time is counted in hundredths of seconds, so shorter times tell little."""
+_TICKS_PER_S = os.sysconf("SC_CLK_TCK")
+_WORKING = (0, 1, 2, 5, 6)
+"""Columns of ``/proc/stat`` in which a processor works: user, nice, system, irq, softirq (proc_stat(5))."""
+
+
+class Use(Struct, frozen=True):
+    """What is in use."""
+
+    cpu_percent: float = 0.0
+    """Share of the node's allowed CPU time that was used since the last measurement."""
+    memory_bytes: int = 0
+
+
+class Usage:
+    """Measures at most once in ``MEASURE_S``; in between, the last measurement is the answer.
+
+    Args:
+        root: the file system root; overridden in tests.
+        monotonic: a monotonic clock, in seconds.
+    """
+
+    def __init__(
+        self,
+        capacity: Capacity,
+        *,
+        root: Path = Path("/"),
+        monotonic: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self._capacity = capacity
+        self._root = root
+        self._monotonic = monotonic
+        self._meter = _meter(capacity, root)
+        self._measured_s = monotonic()
+        self._cpu_s = self._meter()
+        self._use = Use(0.0, memory_in_use(capacity, root))
+
+    def now(self) -> Use:
+        """The newest measurement."""
+        now_s = self._monotonic()
+        elapsed_s = now_s - self._measured_s
+        if elapsed_s >= MEASURE_S:
+            cpu_s = self._meter()
+            share = (cpu_s - self._cpu_s) / (elapsed_s * self._capacity.cpus)
+            percent = round(min(max(share * 100, 0.0), 100.0), 1)
+            self._use = Use(percent, memory_in_use(self._capacity, self._root))
+            self._measured_s, self._cpu_s = now_s, cpu_s
+        return self._use
+
+
+def _meter(capacity: Capacity, root: Path) -> Callable[[], float]:
+    """A function that returns the CPU seconds used so far out of this node's allowance.
+
+    Under a quota that is the usage of the group with the quota; otherwise that of everything on the
+    same processors.
+    """
+    if capacity.quota is None:
+        return lambda: processors_s(read_text(root / "proc/stat"), capacity.processors)
+    group = capacity.quota.group
+    if read_text(group / "cpu.max"):
+        return lambda: _field(read_text(group / "cpu.stat"), "usage_usec") / 1e6
+    # Version 1 counts in a hierarchy of its own, which may be mounted elsewhere.
+    quotas, counts = groups_of("cpu", root), groups_of("cpuacct", root)
+    above = len(quotas.directories) - quotas.directories.index(group)
+    counted = counts.directories[-above] if above <= len(counts.directories) else group
+    return lambda: int(read_text(counted / "cpuacct.usage") or 0) / 1e9
+
+
+def processors_s(stat: str, processors: frozenset[int]) -> float:
+    """Busy seconds of the given processors since boot, from the text of ``/proc/stat``."""
+    ticks = 0
+    for line in stat.splitlines():
+        name, *columns = line.split()
+        if name.startswith("cpu") and name[3:].isdecimal() and int(name[3:]) in processors:
+            ticks += sum(int(columns[i]) for i in _WORKING)
+    return ticks / _TICKS_PER_S
+
+
+def memory_in_use(capacity: Capacity, root: Path = Path("/")) -> int:
+    """Bytes that cannot be reclaimed at once, which excludes the inactive file cache."""
+    group = capacity.memory_group
+    if group is None:
+        memory = meminfo(root)
+        return memory.get("MemTotal", 0) - memory.get("MemAvailable", 0)
+    used, stat = read_text(group / "memory.current"), read_text(group / "memory.stat")
+    cached = _field(stat, "inactive_file")
+    if not used:
+        used, cached = (
+            read_text(group / "memory.usage_in_bytes"),
+            _field(stat, "total_inactive_file"),
+        )
+    return max(0, int(used or 0) - cached)
+
+
+def _field(stat: str, name: str) -> int:
+    """A value from a file of name-number lines; 0 if it is missing."""
+    for line in stat.splitlines():
+        known, _, value = line.partition(" ")
+        if known == name:
+            return int(value)
+    return 0

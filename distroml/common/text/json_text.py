@@ -1,0 +1,83 @@
+"""JSON that rejects duplicate fields; ordinary parsers silently keep the last value."""
+
+from __future__ import annotations
+
+import json
+import re
+from typing import Any
+
+from distroml.common.text.decoding import Unreadable
+
+MAX_SEARCHED = 64 * 1024
+"""Longest text in which the line of a duplicate field is located; in longer ones the field is only
+named."""
+MAX_SHOWN = 200
+"""Characters of a field's path that an error repeats."""
+_TOKEN = re.compile(r'"(?:[^"\\]|\\.)*"|[{}\[\],:]', re.DOTALL)
+
+
+def parse(text: str) -> Any:
+    """The value of a JSON text.
+
+    Raises:
+        Unreadable: a field is given twice.
+        ValueError, RecursionError: it is not JSON.
+    """
+    try:
+        return json.loads(text, object_pairs_hook=_unique, parse_constant=_refuse)
+    except _RepeatedError as error:
+        # The syntax is valid up to the duplicate, so a simple scan finds it.
+        found = _first_repeated(text) if len(text) <= MAX_SEARCHED else (str(error), None)
+        raise repeated(*found) from None
+
+
+def repeated(field: str, line: int | None) -> Unreadable:
+    """The error for a field that a text gives twice, in whatever format."""
+    field = field[:MAX_SHOWN]
+    return Unreadable(f"the field '{field}' is given twice; keep one", line=line, field=field)
+
+
+class _RepeatedError(Exception):
+    pass
+
+
+def _unique(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    document = dict(pairs)
+    if len(document) < len(pairs):
+        seen: set[str] = set()
+        for name, _ in pairs:
+            if name in seen:
+                raise _RepeatedError(name)
+            seen.add(name)
+    return document
+
+
+def _refuse(constant: str) -> Any:
+    raise ValueError(f"{constant} is not a number of JSON")
+
+
+def _first_repeated(text: str) -> tuple[str, int]:
+    """Dotted path and line of the first duplicate field."""
+    seen: list[set[str]] = []
+    path: list[str] = []
+    opened, is_name = "", False
+    for found in _TOKEN.finditer(text):
+        token = found[0]
+        if token in "{[":
+            seen.append(set())
+            path.append("")
+            opened += token
+            is_name = token == "{"
+        elif token in "}]":
+            seen.pop()
+            path.pop()
+            opened, is_name = opened[:-1], False
+        elif token == ",":
+            is_name = opened.endswith("{")
+        elif is_name and token != ":":
+            name, is_name = str(json.loads(token)), False
+            path[-1] = name
+            if name in seen[-1]:
+                return ".".join(filter(None, path)), text.count("\n", 0, found.start()) + 1
+            seen[-1].add(name)
+    raise AssertionError("the parser found a field twice, and there is none")

@@ -1,0 +1,64 @@
+"""TOML; a field given twice is refused as in other formats, by name."""
+
+from __future__ import annotations
+
+import re
+import tomllib
+from typing import Any
+
+from distroml.common.text.json_text import repeated
+
+_LINE = re.compile(r"line (\d+)")
+_TWICE = re.compile(
+    r"Cannot overwrite a value|Cannot declare .* twice|Duplicate inline table key|Cannot mutate immutable"
+)
+
+_INNER = re.compile(r"inline table key '(.*)'")
+
+
+def parse(text: str) -> dict[str, Any]:
+    """The fields of a TOML text.
+
+    Raises:
+        Unreadable: a field is given twice.
+        ValueError, RecursionError: it is not TOML.
+    """
+    try:
+        return tomllib.loads(text)
+    except tomllib.TOMLDecodeError as error:
+        if not _TWICE.match(str(error)):
+            raise
+        found, inner = _LINE.search(str(error)), _INNER.search(str(error))
+        lines = text.rstrip().split("\n")
+        field, line = _last_field(lines[: int(found[1]) if found else None])
+        raise repeated(f"{field}.{inner[1]}" if inner else field, line) from None
+
+
+def _last_field(lines: list[str]) -> tuple[str, int]:
+    """Dotted path and line of the field that is written last."""
+    table, name, at = "", "", len(lines)
+    for number, line in enumerate(lines, 1):
+        # A line of a multi-line string may look like a field; then the error names that one.
+        key = _path_of(line.partition("=")[0] + "=0") if "=" in line else ""
+        if key:
+            name, at = f"{table}.{key}".strip("."), number
+        elif line.lstrip().startswith("[") and (header := _path_of(line)):
+            table = name = header
+            at = number
+    return name, at
+
+
+def _path_of(statement: str) -> str:
+    """The dotted path of a field or table; empty if the line is neither."""
+    try:
+        part = tomllib.loads(statement)
+    except tomllib.TOMLDecodeError:
+        return ""
+    names: list[str] = []
+    while part:
+        ((name, inside),) = part.items()
+        names.append(name)
+        if isinstance(inside, list):  # an array of tables, [[name]]
+            inside = inside[0]
+        part = inside if isinstance(inside, dict) else {}
+    return ".".join(names)

@@ -1,0 +1,105 @@
+"""What projects use, and what their quotas leave of it. Pure.
+
+The scheduler decides by these figures, the handlers make the final check, and the API shows them.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter, defaultdict
+from collections.abc import Iterable
+from typing import Final
+
+from msgspec import Struct
+
+from distroml.model import ADMITTED, Job
+from distroml.model.jobs.leftovers import Leftover
+from distroml.model.projects import Quota
+from distroml.spec import JobSpec
+
+VISIBLE_GPUS: Final = "CUDA_VISIBLE_DEVICES"
+_NOUNS: Final = {"slots": "slot", "gpus": "GPU", "running_jobs": "running job"}
+
+
+class Usage(Struct, frozen=True, gc=False):
+    """What jobs occupy while they run."""
+
+    slots: int = 0
+    gpus: int = 0
+    running_jobs: int = 0
+
+    def __add__(self, other: Usage) -> Usage:
+        return Usage(
+            self.slots + other.slots, self.gpus + other.gpus, self.running_jobs + other.running_jobs
+        )
+
+    def __sub__(self, other: Usage) -> Usage:
+        return self + Usage(-other.slots, -other.gpus, -other.running_jobs)
+
+
+_NOTHING: Final = Usage()
+
+
+def takes_gpus(spec: JobSpec) -> bool:
+    """Whether each of its workers counts as a GPU. Those of a script do if it names GPUs."""
+    if spec.script is None:
+        return spec.backend == "nccl"
+    return VISIBLE_GPUS in spec.secrets or str(spec.env.get(VISIBLE_GPUS, "")) not in ("", "-1")
+
+
+def of_workers(count: int, *, gpus: bool, jobs: int = 0) -> Usage:
+    """What so many workers occupy."""
+    return Usage(count, count if gpus else 0, jobs)
+
+
+def least_of(spec: JobSpec) -> Usage:
+    """What a job needs in order to start."""
+    return of_workers(spec.resources.fewest, gpus=takes_gpus(spec), jobs=1)
+
+
+def usage_of(job: Job) -> Usage:
+    """What a job's ranks count for. One that recovers keeps that, and a rank that moves counts once."""
+    if job.status not in ADMITTED:
+        return Usage()
+    ranks = max(len(one.members) for one in (job.generation, job.outgoing) if one is not None)
+    return of_workers(ranks, gpus=takes_gpus(job.spec), jobs=1)
+
+
+def spares_of(job: Job) -> Usage:
+    """What a job's spares count for."""
+    if job.status not in ADMITTED or job.generation is None:
+        return Usage()
+    return of_workers(len(job.generation.spares), gpus=takes_gpus(job.spec))
+
+
+def exceeded(quota: Quota, wanted: Usage, used: Usage = _NOTHING) -> str:
+    """The first limit that has no room for ``wanted`` beside ``used``, such as ``4 slots``; else empty."""
+    for name, noun in _NOUNS.items():
+        limit, more = getattr(quota, name), getattr(wanted, name)
+        if limit is not None and more and getattr(used, name) + more > limit:
+            return f"{limit} {noun}{'s'[: limit != 1]}"
+    return ""
+
+
+def workers_allowed(quota: Quota, usage: Usage, wanted: int, *, gpus: bool) -> int:
+    """How many of ``wanted`` more workers a quota has room for."""
+    by_slots = math.inf if quota.slots is None else quota.slots - usage.slots
+    by_gpus = math.inf if quota.gpus is None or not gpus else quota.gpus - usage.gpus
+    return max(0, int(min(wanted, by_slots, by_gpus)))
+
+
+def stored_bytes(jobs: Iterable[Job], leftovers: Iterable[Leftover] = ()) -> Counter[str]:
+    """Bytes of checkpoints, kept files and code, by project. Copies do not count, and shared code counts once."""
+    stored: Counter[str] = Counter()
+    for one in leftovers:
+        stored[one.project] += one.size_bytes
+    code: defaultdict[str, dict[str | None, int]] = defaultdict(dict)
+    for job in jobs:
+        size_bytes = job.folder.size_bytes if job.folder else 0
+        for checkpoint in job.checkpoints:
+            size_bytes += checkpoint.size_bytes
+        stored[job.spec.project] += size_bytes
+        if job.code_bytes:
+            code[job.spec.project][job.spec.code] = job.code_bytes
+    stored.update({project: sum(sizes.values()) for project, sizes in code.items()})
+    return stored

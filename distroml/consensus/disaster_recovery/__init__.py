@@ -1,0 +1,1 @@
+"""Bootstraps a new Raft log from a backup, or from the state of one surviving voter."""

@@ -1,0 +1,176 @@
+"""The state with which a cluster is founded anew, from a backup or from the log of one survivor. Pure.
+
+The lost cluster went on after that state, and nobody knows how far. What it left in stores, databases, trackers and on
+the disks of nodes that come back is named by log index, generation and incarnation. So all these numbers leap beyond
+any that it can have reached. The leap grows with the time that has passed: it also clears an earlier restore of the
+same backup.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Mapping
+from typing import Final
+
+from msgspec.structs import replace
+
+from distroml.consensus.handlers.worker_groups import next_generation
+from distroml.consensus.machine import apply_entry
+from distroml.consensus.state import ClusterState, ProposerRecord
+from distroml.model import (
+    ASSIGNED,
+    GONE,
+    Cause,
+    Checkpoint,
+    FailureKind,
+    Job,
+    JobStatus,
+    NodeStatus,
+    levels,
+)
+from distroml.model import commands as c
+from distroml.model.backups import Refounding
+from distroml.model.worker_groups import WorkerGroup
+
+LEAP: Final = 1000
+"""Generations and incarnations leap by this, and by one more for each second: no job or node restarts that often."""
+ENTRIES_PER_LEAP: Final = 100_000
+"""More than a log takes in a second."""
+MAX_AGE_S: Final = 10**9
+"""Whatever the clocks say, generations must fit 31 bits."""
+MAX_REFOUNDINGS: Final = 16
+
+
+def leap_after(age_s: float) -> int:
+    """By how much the numbers of a state of this age leap."""
+    return LEAP + int(min(max(age_s, 0.0), MAX_AGE_S))
+
+
+def successor(
+    state: ClusterState,
+    *,
+    request: str,
+    reason: str,
+    at: float,
+    as_of: float,
+    checkpoints: Mapping[str, tuple[Checkpoint, ...]],
+) -> ClusterState:
+    """All nodes are lost, and jobs that had ranks recover, at no cost to their ``max_restarts``.
+
+    Args:
+        request: see ``Refounding``.
+        reason: for people, as a clause.
+        as_of: when the lost cluster had ``state``.
+        checkpoints: by job, those that it has now, where the lost cluster has saved further ones.
+    """
+    leap = leap_after(at - as_of)
+    state = replace(state, index=state.index + leap * ENTRIES_PER_LEAP)
+    for command in _endings(state, reason, at):
+        state = apply_entry(state, state.index + 1, c.Entry("", 0, 0, 0, at, command)).state
+    index = state.index + 1
+    active = {
+        job.job_id: _fenced(
+            _with_time_left(_with_checkpoints(job, checkpoints.get(job.job_id)), at - as_of),
+            leap,
+            index,
+        )
+        for job in state.active_jobs()
+    }
+    return replace(
+        state,
+        index=index,
+        jobs=state.jobs | active,
+        nodes={
+            name: replace(node, incarnation=node.incarnation + leap, workers_since=0)
+            for name, node in state.nodes.items()
+        },
+        proposers={
+            name: ProposerRecord(record.incarnation + leap)
+            for name, record in state.proposers.items()
+        },
+        worker_groups={
+            project: {
+                name: _started_over(group, leap, reason, at) for name, group in groups.items()
+            }
+            for project, groups in state.worker_groups.items()
+        },
+        files_read_at=0.0,
+        refoundings=(*state.refoundings, Refounding(request=request, at=at, index=index))[
+            -MAX_REFOUNDINGS:
+        ],
+    )
+
+
+def _endings(state: ClusterState, reason: str, at: float) -> list[c.AnyCommand]:
+    cause = Cause(kind=FailureKind.NODE_LEFT, error=reason)
+    return [
+        c.RaiseLevel(level=levels.NEWEST),  # its only node knows that level
+        *(
+            c.SetNodeStatus(
+                name=name, incarnation=node.incarnation, status=NodeStatus.LOST, reason=reason
+            )
+            for name, node in state.nodes.items()
+            if node.status not in GONE
+        ),
+        *(
+            c.FailGeneration(
+                job_id=job.job_id,
+                generation=job.generation_number,
+                cause=cause,
+                observed_at=at,
+                highest_step=job.steps_in(job.origin()),
+                reason=f"generation {job.generation_number}: {reason}",
+                backoff_s=0.0,
+            )
+            for job in state.active_jobs()
+            if job.status in ASSIGNED - {JobStatus.STOPPING}  # the coordinator ends those
+        ),
+    ]
+
+
+def _with_checkpoints(job: Job, checkpoints: tuple[Checkpoint, ...] | None) -> Job:
+    if not checkpoints:
+        return job
+    newest = checkpoints[-1]
+    return replace(
+        job,
+        checkpoints=checkpoints,
+        committed_step=newest.step,
+        committed_generation=newest.generation,
+    )
+
+
+def _with_time_left(job: Job, age_s: float) -> Job:
+    """A job with a time limit has as much of it left as it had in the state, like after a pause."""
+    if job.spec.time_limit_s is None or job.admitted_at is None:
+        return job
+    admitted_at = job.admitted_at + max(age_s, 0.0)
+    if job.release is None:
+        return replace(job, started_at=admitted_at)
+    return replace(job, release=replace(job.release, resumed_at=admitted_at))
+
+
+def _started_over(group: WorkerGroup, leap: int, reason: str, at: float) -> WorkerGroup:
+    """Its workers may live, and be rounds ahead. All of them have to register again."""
+    return replace(
+        next_generation(group, reason),
+        generation=group.generation + leap,
+        open_round=None,
+        saving=None,
+        changed_at=at,  # or it would be removed for having been idle since the state
+    )
+
+
+def _fenced(job: Job, leap: int, index: int) -> Job:
+    if job.generation is None:
+        # The lost cluster may have started it. Nothing is known of that run, so this is another one.
+        digits = hashlib.sha256(f"{job.run_id} {index}".encode()).hexdigest()
+        return replace(job, run_id=f"run-{digits[:16]}", change_index=index)
+    return replace(
+        job,
+        generation=replace(job.generation, number=job.generation.number + leap),
+        outgoing=None,
+        release=job.release and replace(job.release, generation=job.release.generation + leap),
+        restored=True,
+        change_index=index,
+    )

@@ -1,0 +1,1 @@
+"""PySyncObj, adapted and hardened: elections, replication and membership changes."""

@@ -1,0 +1,90 @@
+"""Who votes: the voters of a cluster once they differ from those that founded it, and the log entry that says so. Pure.
+
+Voters change one at a time (Raft dissertation, 4.1), so that any majority before a change meets any majority after it. A
+node goes by the newest membership in its log, committed or not.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from typing import Annotated, Final
+
+import msgspec
+
+from distroml.consensus.raft.types import MAX_NAME_BYTES, MAX_VOTERS
+
+MEMBERS: Final = b"\x04"
+"""First byte of a log entry that holds a `Membership`."""
+
+_Number = Annotated[int, msgspec.Meta(ge=0, le=2**62)]
+
+
+class Voter(msgspec.Struct, frozen=True, array_like=True):
+    name: Annotated[str, msgspec.Meta(min_length=1, max_length=MAX_NAME_BYTES)]
+    address: Annotated[str, msgspec.Meta(max_length=MAX_NAME_BYTES)] = ""
+    """`host:port` for nodes whose flags do not name this voter; empty if it is not known."""
+    advertised: bool = False
+    """The voter gave this address itself, so it counts before one in the flags of others."""
+
+
+class Membership(msgspec.Struct, frozen=True, array_like=True):
+    """The voters from entry `index` of `term` on. Without voters: those that founded the cluster, which the flags name."""
+
+    voters: Annotated[tuple[Voter, ...], msgspec.Meta(max_length=MAX_VOTERS)] = ()
+    term: _Number = 0
+    index: _Number = 0
+    timeline: _Number = 0
+    """Grows when the cluster is founded anew from its own state (`refounding`). Logs of two timelines never meet."""
+    revived: bool = False
+    """Voters of the timeline before may still run, and have to be told."""
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        return tuple(voter.name for voter in self.voters)
+
+    def order(self) -> tuple[int, int, int]:
+        """Greater for a newer one."""
+        return self.timeline, self.term, self.index
+
+    def is_newer_than(self, other: Membership) -> bool:
+        return self.order() > other.order()
+
+    def followed_by(self, voters: Iterable[Voter], *, term: int, index: int) -> Membership:
+        in_order = tuple(sorted(voters, key=lambda voter: voter.name))
+        return msgspec.structs.replace(self, voters=in_order, term=term, index=index)
+
+
+FOUNDERS: Final = Membership()
+
+_decoder = msgspec.msgpack.Decoder(Membership)
+
+
+def membership_entry(membership: Membership) -> bytes:
+    return MEMBERS + msgspec.msgpack.encode(membership)
+
+
+def membership_in(command: bytes) -> Membership:
+    """Raises `errors.UNDECODABLE` unless the command is a `membership_entry`."""
+    return _decoder.decode(command[1:])
+
+
+def change_refusal(
+    voters: Collection[str], working: Collection[str], name: str, votes: bool
+) -> str:
+    """Why `name` may not become a voter (`votes`) or cease to be one; empty if it may.
+
+    Args:
+        working: the nodes that answer the leader and whose directories count, the leader included.
+    """
+    after = {*voters, name} if votes else set(voters) - {name}
+    if not after:
+        return f"'{name}' is the only voter; add another one first."
+    if len(after) > MAX_VOTERS:
+        return f"A cluster has at most {MAX_VOTERS} voters; remove one first."
+    if 2 * len(after.intersection(working)) > len(after):
+        return ""
+    missing = ", ".join(sorted(after.difference(working)))
+    return (
+        f"That would cost the majority: of the voters {', '.join(sorted(after))}, these are down, cut off or still "
+        f"catching up: {missing}. Bring them back, or remove them first."
+    )

@@ -1,0 +1,1 @@
+"""Raft's durable state: the write-ahead log and the snapshot in one directory."""

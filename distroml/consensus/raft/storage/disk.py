@@ -1,0 +1,164 @@
+"""The few file operations that durability rests on, behind one seam.
+
+`storage.py` and `wal.py` touch the file system only through a `Disk`, so that tests can make any
+single call fail with ENOSPC or EIO. All calls block; they run in the node's sync thread.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import os
+import time
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import Protocol
+
+from distroml.common.host.file_identity import fingerprint
+from distroml.common.host.reserve import Reserve
+
+_WRITE_SLICE_BYTES = 64 * 1024 * 1024
+"""One write(2) moves at most about 2 GiB; smaller slices reveal a failing disk sooner."""
+STAMP_PAUSE_S = 0.05
+"""Least time between two stamps, so that a busy log does not pay for one with each write."""
+
+
+class Disk(Protocol):
+    def make_directory(self, path: Path) -> None: ...
+    def names(self, directory: Path) -> list[str]: ...
+    def read(self, path: Path) -> bytes: ...
+    def fingerprint(self, path: Path) -> str: ...
+    def stamp(self, path: Path) -> None: ...
+    def open_append(self, path: Path) -> int: ...
+    def write(self, descriptor: int, content: bytes) -> None: ...
+    def sync(self, descriptor: int) -> None: ...
+    def truncate(self, descriptor: int, size_bytes: int) -> None: ...
+    def close(self, descriptor: int) -> None: ...
+    def replace(self, source: Path, target: Path) -> None: ...
+    def remove(self, path: Path) -> None: ...
+    def sync_directory(self, path: Path) -> None: ...
+    def lock(self, path: Path) -> int: ...
+
+
+class RealDisk:
+    """The operating system's files."""
+
+    _next_stamp_s = float("-inf")
+
+    def make_directory(self, path: Path) -> None:
+        path.mkdir(mode=0o700, parents=True, exist_ok=True)
+
+    def names(self, directory: Path) -> list[str]:
+        return sorted(os.listdir(directory))
+
+    def read(self, path: Path) -> bytes:
+        return path.read_bytes()
+
+    def fingerprint(self, path: Path) -> str:
+        """Stays when the file is written or renamed; a copy has another one."""
+        return fingerprint(path)
+
+    def stamp(self, path: Path) -> None:
+        """Make `path` a new file, whose one line is its own fingerprint. Not durable, and skipped on a full disk."""
+        if time.monotonic() < self._next_stamp_s:
+            return
+        self._next_stamp_s = time.monotonic() + STAMP_PAUSE_S
+        with contextlib.suppress(OSError):
+            # Not by renaming: ext4 would write it to the disk first, which takes as long as several appends.
+            path.unlink(missing_ok=True)
+            with path.open("x") as file:
+                file.write(f"{fingerprint(path)}\n")
+
+    def open_append(self, path: Path) -> int:
+        return os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
+
+    def write(self, descriptor: int, content: bytes) -> None:
+        view = memoryview(content)
+        while view:
+            view = view[os.write(descriptor, view[:_WRITE_SLICE_BYTES]) :]
+
+    def sync(self, descriptor: int) -> None:
+        os.fdatasync(descriptor)
+
+    def truncate(self, descriptor: int, size_bytes: int) -> None:
+        os.ftruncate(descriptor, size_bytes)
+
+    def close(self, descriptor: int) -> None:
+        os.close(descriptor)
+
+    def replace(self, source: Path, target: Path) -> None:
+        os.replace(source, target)
+
+    def remove(self, path: Path) -> None:
+        path.unlink(missing_ok=True)
+
+    def sync_directory(self, path: Path) -> None:
+        descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+        try:
+            os.fsync(descriptor)
+        finally:
+            os.close(descriptor)
+
+    def lock(self, path: Path) -> int:
+        """An exclusive lock that dies with its holder. Raises BlockingIOError if it is held."""
+        descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BaseException:
+            os.close(descriptor)
+            raise
+        return descriptor
+
+
+class ReservingDisk(RealDisk):
+    """The files of a node that must be written even if its jobs have filled the disk."""
+
+    def __init__(self, data_dir: Path) -> None:
+        self.reserve = Reserve(data_dir / "raft")
+
+    def open_append(self, path: Path) -> int:
+        return self.reserve.create(path, partial(super().open_append, path))
+
+    def write(self, descriptor: int, content: bytes) -> None:
+        view = memoryview(content)
+        while view:
+            try:
+                view = view[os.write(descriptor, view[:_WRITE_SLICE_BYTES]) :]
+            except OSError as error:
+                if not self.reserve.release(error, len(view), to=descriptor):
+                    raise
+
+    def sync(self, descriptor: int) -> None:
+        try:
+            os.fdatasync(descriptor)
+        except OSError as error:
+            # NFS tells of a full disk only now. A sync is never repeated: the caller writes afresh.
+            self.reserve.release(error)
+            raise
+
+    def replace(self, source: Path, target: Path) -> None:
+        self.reserve.spend(partial(super().replace, source, target))
+
+    def remove(self, path: Path) -> None:
+        super().remove(path)
+        self.reserve.refill()  # before a job takes what has become free
+
+
+def write_atomically(disk: Disk, target: Path, content: bytes | Callable[[str], bytes]) -> int:
+    """`target` has the old content or the new one, never a mixture, whenever we die.
+
+    A function makes the content from the new file's fingerprint. Returns its size.
+    """
+    temporary = target.with_name(target.name + ".tmp")
+    disk.remove(temporary)
+    descriptor = disk.open_append(temporary)
+    try:
+        written = content(disk.fingerprint(temporary)) if callable(content) else content
+        disk.write(descriptor, written)
+        disk.sync(descriptor)
+    finally:
+        disk.close(descriptor)
+    disk.replace(temporary, target)
+    disk.sync_directory(target.parent)
+    return len(written)

@@ -1,0 +1,1 @@
+"""Starts clusters over ssh, within a Slurm allocation and on Kubernetes."""

@@ -1,0 +1,80 @@
+"""Scales the StatefulSet of learners as ``scaling`` decides."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+
+import msgspec
+
+from distroml.client import Json
+from distroml.deploy.kubernetes import scaling
+from distroml.deploy.kubernetes.clients import Cluster, Kubernetes
+from distroml.errors import DistroMLError, InvalidRequest
+
+_log = logging.getLogger(__name__)
+
+
+class Autoscaler:
+    """Changes nothing while DistroML has no leader to confirm what it reads."""
+
+    def __init__(
+        self, kubernetes: Kubernetes, cluster: Cluster, namespace: str, bounds: scaling.Bounds
+    ) -> None:
+        self._kubernetes, self._cluster, self._bounds = kubernetes, cluster, bounds
+        self._path = (
+            f"/apis/apps/v1/namespaces/{namespace}/statefulsets/{scaling.STATEFUL_SET}/scale"
+        )
+        self._stabilization = scaling.Stabilization(bounds.scale_down_delay_s)
+
+    async def run(self, interval_s: float) -> None:
+        """Until it is cancelled."""
+        while True:
+            try:
+                await self._reconcile()
+            except DistroMLError as error:
+                _log.warning("the learners stay as they are for now: %s", error.detail)
+            await asyncio.sleep(interval_s)
+
+    async def _reconcile(self) -> None:
+        scale = await self._kubernetes.get(self._path)
+        replicas = scale["spec"].get("replicas", 0)
+        listed = await self._cluster.read("/api/cluster/nodes")
+        nodes = msgspec.convert(listed["nodes"], list[scaling.Node])
+        need = await self._needed(replicas, nodes)
+        target = self._stabilization.target(replicas, need, time.monotonic())
+        plan = scaling.plan(replicas, target, nodes)
+        for name in plan.undrain:
+            await self._cluster.drain(name, undo=True)
+        for name in plan.drain:
+            await self._cluster.drain(name)
+        if plan.replicas != replicas:
+            await self._kubernetes.patch(self._path, scale, {"spec": {"replicas": plan.replicas}})
+            _log.info("scaled the learners from %d to %d", replicas, plan.replicas)
+
+    async def _needed(self, replicas: int, nodes: list[scaling.Node]) -> int:
+        bounds = self._bounds
+        max_slots = scaling.other_slots(nodes) + bounds.max_learners * bounds.learner_slots
+        demand = await self._demand(max_slots)
+        with_workers = {worker["node"] for worker in (await self._cluster.workers())["workers"]}
+        # Only a learner that runs can tell when a secret or a label has been added.
+        own_slots = max(demand.get("pool_slots", 0), min(1, demand.get("unsuited", 0)))
+        one_node = demand.get("one_node", ())
+        return scaling.needed(
+            bounds, replicas, demand["slots"], nodes, with_workers, one_node, own_slots
+        )
+
+    async def _demand(self, max_slots: int) -> Json:
+        """Asked without the parameters that a node of an earlier version refuses."""
+        asked: Json = {
+            "node_slots": self._bounds.learner_slots,
+            "node_prefix": f"{scaling.STATEFUL_SET}-",
+        }
+        while True:
+            try:
+                return await self._cluster.demand(max_slots, **asked)
+            except InvalidRequest as error:
+                if error.field not in asked:
+                    raise
+                del asked[error.field]

@@ -1,0 +1,92 @@
+"""The cluster of one allocation: started on its hosts, secured, and made known to its owner."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator, Mapping
+from dataclasses import dataclass
+from typing import Final
+
+from distroml.client import AsyncClient, Json
+from distroml.client.login.credentials_file import CredentialsFile, Login
+from distroml.deploy.slurm import layout
+from distroml.deploy.slurm.layout import Node
+from distroml.deploy.slurm.state import StateDirectory
+from distroml.deploy.slurm.step import Step
+from distroml.errors import Unauthorized, Unavailable
+from distroml.model import NodeStatus
+from distroml.security.bootstrap import bootstrap
+
+CALL_TIMEOUT_S: Final = 120.0
+"""Generous, because a call that fails can cost an allocation that was long waited for."""
+LOOK_LIMIT_S: Final = 5.0
+
+
+@dataclass(frozen=True)
+class Cluster:
+    """Nodes that were started, and an admin's client for them."""
+
+    nodes: list[Node]
+    client: AsyncClient
+    step: Step
+
+    @property
+    def slots(self) -> int:
+        return sum(node.slots for node in self.nodes)
+
+    async def usable_slots(self) -> int:
+        """Those of the nodes that can start workers now."""
+        return sum(view["slots"] for view in await self._alive() if view["ready"])
+
+    async def wait_for_nodes(self, *, to_train: bool) -> None:
+        """Until all have joined, and with ``to_train`` can start workers. Raises Unavailable."""
+
+        async def missing() -> set[str]:
+            try:
+                views = await asyncio.wait_for(self._alive(), LOOK_LIMIT_S)
+            except (TimeoutError, Unavailable, Unauthorized):
+                views = []  # they are starting, or have yet to learn the token
+            if to_train:
+                views = list(filter(_is_ready, views))
+            there = {view["name"] for view in views}
+            return {node.host for node in self.nodes if node.name not in there}
+
+        await self.step.wait_for(missing)
+
+    async def _alive(self) -> list[Json]:
+        urls = {node.url for node in self.nodes}  # the log also has those of the last allocation
+        return [
+            view
+            for view in (await self.client.nodes())["nodes"]
+            if view["http"] in urls and view["status"] in (NodeStatus.ALIVE, NodeStatus.DRAINING)
+        ]
+
+
+def _is_ready(view: Json) -> bool:
+    if view["unfit"]:
+        raise Unavailable(f"{view['name']} cannot start workers: {view['unfit']}")
+    return bool(view["ready"] or view["status"] == NodeStatus.DRAINING or not view["slots"])
+
+
+@contextlib.asynccontextmanager
+async def started(
+    step: Step, addresses: Mapping[str, str], state: StateDirectory
+) -> AsyncIterator[Cluster]:
+    """Have the tasks of ``step`` start their nodes, and wait until all have joined.
+
+    Raises:
+        Unavailable: a host failed, or took too long.
+    """
+    nodes = layout.place(step.offers, addresses)
+    hosts = {node.name: [node.address, "localhost"] for node in nodes}  # localhost: for ssh -L
+    files = bootstrap(state.pki, hosts, cluster=layout.CLUSTER_ID)
+    step.start_nodes(layout.plan(nodes, files))
+    urls = tuple(node.url for node in nodes[: layout.VOTERS])
+    token = files.admin_token.read_text().strip()
+    async with CredentialsFile(state.credentials).editing() as logins:
+        logins[:] = [Login(urls=urls, token=token, authorities=files.ca.read_text())]
+    async with AsyncClient(urls, token=token, ca_file=files.ca, timeout_s=CALL_TIMEOUT_S) as client:
+        cluster = Cluster(nodes, client, step)
+        await cluster.wait_for_nodes(to_train=False)
+        yield cluster

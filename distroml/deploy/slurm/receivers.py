@@ -1,0 +1,71 @@
+"""The trackers and webhooks of a cluster that lives only for an allocation.
+
+Nobody could allow them before it exists, and nobody sends them the rest after it has ended.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from ipaddress import ip_address
+from pathlib import Path
+from typing import Final
+
+import msgspec
+from yarl import URL
+
+from distroml.client import AsyncClient, Json
+from distroml.client.job_document import unfinished_trackers
+from distroml.deploy.slurm.runs import POLL_S, listed
+from distroml.errors import Unavailable
+from distroml.model import TERMINAL
+from distroml.model.webhooks import DeliveryStatus
+from distroml.spec.names import DEFAULT_PROJECT
+from distroml.spec.tracking import Tracking
+
+TELLING_LIMIT_S: Final = 90.0
+
+
+async def allow(client: AsyncClient, spec: Json) -> None:
+    """Allow the receivers that the job of the allocation's owner names; the owner is the cluster's admin."""
+    tracking = msgspec.convert(spec.get("tracking") or {}, Tracking)
+    servers = [one.url for one in (tracking.mlflow, tracking.wandb) if one]
+    for url in filter(None, (*servers, spec.get("webhook"))):
+        await client.allow_destinations(*await _destinations(url))
+    if tracking.tensorboard:
+        project = spec.get("project") or DEFAULT_PROJECT
+        stores = {
+            *(await client.project(project))["stores"],
+            Path(tracking.tensorboard.directory).as_uri(),
+        }
+        await client.change_project(project, stores=sorted(stores))
+
+
+async def _destinations(text: str) -> list[str]:
+    """A URL's host, and the private addresses that it leads to. What is wrong with it is reported where it is used."""
+    hosts: set[str] = set()
+    with contextlib.suppress(OSError, ValueError):
+        if host := URL(text).raw_host:
+            hosts.add(host)
+            for *_, found in await asyncio.get_running_loop().getaddrinfo(host, None):
+                address = ip_address(found[0])
+                if not (address.is_global or address.is_link_local):
+                    hosts.add(str(address))
+    return sorted(hosts)
+
+
+async def all_told(client: AsyncClient, limit_s: float = TELLING_LIMIT_S) -> bool:
+    """Wait until trackers and webhooks have everything about the jobs that have ended; False if that takes too long."""
+    with contextlib.suppress(TimeoutError, Unavailable):
+        async with asyncio.timeout(limit_s):
+            while True:
+                if not await _is_anything_pending(client):
+                    return True
+                await asyncio.sleep(POLL_S)
+    return False
+
+
+async def _is_anything_pending(client: AsyncClient) -> bool:
+    ended = await listed(client, status=",".join(TERMINAL))
+    deliveries = [one["status"] for one in (await client.deliveries())["deliveries"]]
+    return DeliveryStatus.PENDING in deliveries or any(map(unfinished_trackers, ended))

@@ -1,0 +1,94 @@
+"""The job that an allocation is asked to run, and whether an earlier one has begun it.
+
+``distroml submit`` itself reads the arguments, so they mean exactly what they mean there.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import os
+import sys
+from asyncio.subprocess import DEVNULL, PIPE
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final
+
+import msgspec
+from msgspec import Struct
+
+from distroml.client import Json
+from distroml.client.login.credentials_file import FILE_VARIABLE
+from distroml.deploy.slurm.cluster import CALL_TIMEOUT_S
+from distroml.errors import Conflict, InvalidSpec
+from distroml.model import TERMINAL, JobStatus
+
+TAG: Final = "slurm-request"
+"""Its value is the request's digest. It enters the log with the job, so no crash can have a job submitted twice."""
+_OF_ANOTHER_CLUSTER: Final = frozenset(
+    {"DISTROML_URL", "DISTROML_TOKEN", "DISTROML_TOKEN_FILE", "DISTROML_CA_FILE"}
+)
+
+
+class Request(Struct, frozen=True):
+    """Arguments of ``distroml submit``, and the specification that they make."""
+
+    arguments: Sequence[str]
+    document: Json
+
+    @property
+    def digest(self) -> str:
+        """The code is no part of it: a directory changes with every output file of Slurm."""
+        return hashlib.sha256(msgspec.json.encode(self.document, order="sorted")).hexdigest()[:16]
+
+
+def earlier_job(request: Request, tagged: Sequence[Json]) -> Json | None:
+    """The job that answers a request, of those with ``TAG``; None if a new one is due.
+
+    Raises:
+        Conflict: another request's job is unfinished. Most likely its file was edited since.
+    """
+    for job in tagged:
+        is_over = job["status"] in (JobStatus.FAILED, JobStatus.CANCELLED)
+        if job["tags"][TAG] == request.digest and not is_over:
+            return job
+    for job in tagged:
+        if job["status"] not in TERMINAL:
+            raise Conflict(
+                f"The state directory has the unfinished job {job['job_id']} ({job['name']}), whose specification "
+                "differs. Give the same file and options to resume it, or another state directory for a new run."
+            )
+    return None
+
+
+async def read(arguments: Sequence[str], credentials: Path) -> Request:
+    """Check a job before any node starts. Raises InvalidSpec."""
+    document, _ = await _submit(["--dry-run", *arguments], credentials)
+    return Request(arguments, document)
+
+
+async def submit(request: Request, credentials: Path) -> tuple[Json, str]:
+    """The new job, and the notes on its code. Raises InvalidSpec."""
+    return await _submit([f"--tag={TAG}={request.digest}", *request.arguments], credentials)
+
+
+async def _submit(arguments: Sequence[str], credentials: Path) -> tuple[Json, str]:
+    environ = {name: text for name, text in os.environ.items() if name not in _OF_ANOTHER_CLUSTER}
+    process = await asyncio.create_subprocess_exec(
+        *(sys.executable, "-P", "-m", "distroml.cli.main", "--json", "submit", "--detach"),
+        f"--timeout={CALL_TIMEOUT_S}",
+        *arguments,
+        env=environ | {FILE_VARIABLE: str(credentials)},
+        stdin=DEVNULL,
+        stdout=PIPE,
+        stderr=PIPE,  # our output file may be part of the code, and must not grow while that is sent
+    )
+    try:
+        output, errors = await process.communicate()
+    finally:
+        if process.returncode is None:
+            process.kill()
+    notes = errors.decode(errors="replace").strip()
+    if process.returncode:
+        raise InvalidSpec(f"The job was not submitted: {notes.removeprefix('distroml: ')}")
+    return msgspec.json.decode(output), notes

@@ -1,0 +1,106 @@
+"""What an allocation does with jobs through the API: pause and resume them, show them, and keep their results."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from distroml.client import AsyncClient, Json
+from distroml.client.downloads import download
+from distroml.deploy.slurm.state import StateDirectory
+from distroml.errors import Conflict, NotFound, Unavailable
+from distroml.model import ACTIVE, JobStatus
+from distroml.security.certificates import write_new
+from distroml.spec import Resources
+
+POLL_S: Final = 0.5
+
+
+def slots_needed(spec: Json) -> int:
+    """The fewest with which a job can run."""
+    return msgspec.convert(spec.get("resources", {}), Resources).fewest
+
+
+async def listed(
+    client: AsyncClient, *, status: str | None = None, tags: Sequence[str] = ()
+) -> list[Json]:
+    """All pages of a list of jobs, the newest first."""
+    jobs: list[Json] = []
+    cursor = None
+    while True:
+        page = await client.jobs(status=status, tags=tags, cursor=cursor)
+        jobs += page["jobs"]
+        if not (cursor := page["next_cursor"]):
+            return jobs
+
+
+async def going_on(client: AsyncClient) -> list[Json]:
+    """Jobs that have slots or wait for them."""
+    return await listed(client, status=",".join(ACTIVE - {JobStatus.PAUSED}))
+
+
+async def pause_all(client: AsyncClient, state: StateDirectory) -> None:
+    """Returns once every job is saved; the caller limits the time."""
+    while True:
+        with contextlib.suppress(Unavailable):
+            if not (jobs := await going_on(client)):
+                return
+            await _pause(client, state, [job for job in jobs if not job["pause_requested"]])
+        await asyncio.sleep(POLL_S)
+
+
+async def _pause(client: AsyncClient, state: StateDirectory, jobs: Sequence[Json]) -> None:
+    handover, ids = state.handover(), {job["job_id"] for job in jobs}
+    if ids - handover.paused:  # noted first, or a crash would leave them paused for good
+        state.hand_over(replace(handover, paused=handover.paused | ids))
+    for job in jobs:
+        with contextlib.suppress(Conflict, NotFound):  # it is ending
+            await client.pause(job["job_id"])
+
+
+async def resume_all(client: AsyncClient, state: StateDirectory, *also: str) -> None:
+    """Resume the jobs that ``pause_all`` has paused."""
+    handover = state.handover()
+    for job_id in (*also, *sorted(handover.paused)):
+        with contextlib.suppress(Conflict, NotFound):  # it has ended
+            await client.resume(job_id)
+    state.hand_over(replace(handover, paused=frozenset()))
+
+
+async def show_output(client: AsyncClient, job: Json, say: Callable[[str], None]) -> None:
+    """Pass on what a job's workers write, without what earlier allocations have shown."""
+    has_begun = job["status"] in (JobStatus.STARTING, JobStatus.RUNNING, JobStatus.CHECKPOINTING)
+    first_generation = job["generation"] + (0 if has_begun else 1)
+    cursor = None
+    while True:
+        with contextlib.suppress(Unavailable):
+            async with contextlib.aclosing(client.stream_logs(job["job_id"], cursor)) as events:
+                async for event in events:
+                    cursor = event.get("cursor", cursor)
+                    if event["type"] == "log" and event["generation"] >= first_generation:
+                        say(f"[{event['rank']}] {event['line']}")
+            return
+        await asyncio.sleep(POLL_S)
+
+
+async def keep_results(client: AsyncClient, job: Json, state: StateDirectory) -> Path:
+    """Write what a finished job made as plain files, since no API is left after the allocation."""
+    job_id: str = job["job_id"]
+    folder = state.results / job_id
+    record = folder / "job.json"  # written last: with it, the folder is whole
+    if record.exists():
+        return folder
+    folder.mkdir(parents=True, exist_ok=True)
+    if job["spec"].get("script"):
+        if (await client.files(job_id))["files"]:
+            await download(client, job_id, ".", folder / "files", force=True)
+    elif (step := job["checkpoints"]["newest_step"]) is not None:
+        await client.export_checkpoint(job_id, step, folder / "model.safetensors")
+    write_new(record, msgspec.json.format(msgspec.json.encode(job)), mode=0o644, force=True)
+    return folder

@@ -1,0 +1,143 @@
+"""The job step in which the nodes run: one srun with a ``task`` on each host."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import sys
+import time
+from asyncio.subprocess import PIPE, Process
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
+from typing import Final
+
+import msgspec
+
+from distroml.deploy.slurm import task
+from distroml.deploy.slurm.allocation import Gpus
+from distroml.deploy.slurm.layout import Offer, Plan
+from distroml.deploy.slurm.state import StateDirectory
+from distroml.errors import UNDECODABLE, Unavailable
+
+START_LIMIT_S: Final = 600.0
+"""Many hosts that load torch from one file system take minutes."""
+POLL_S: Final = 0.5
+STOP_LIMIT_S: Final = 50.0
+"""A little more than a node may take."""
+_SRUN: Final = (
+    *("srun", "--ntasks-per-node=1", "--input=all", "--export=ALL", "--mpi=none"),
+    "--cpu-bind=none",  # a task's workers use all that its host was given
+    # The loss of one task must not end the others.
+    *("--no-kill", "--wait=0", "--kill-on-bad-exit=0"),
+)
+_SHARES: Final = (
+    *("SLURM_CPUS_PER_", "SRUN_CPUS_PER_", "SLURM_GPUS", "SLURM_TRES_", "SLURM_NTASKS_PER_"),
+    *("SLURM_GPU_BIND", "SLURM_EXACT"),
+)
+"""How the variables begin by which srun would give our one task of a host the share of one of the job's tasks."""
+
+
+class Step:
+    """A running srun, and what its tasks have said."""
+
+    def __init__(self, srun: Process, say: Callable[[str], None]) -> None:
+        assert srun.stdin is not None
+        assert srun.stdout is not None
+        self._srun, self._input = srun, srun.stdin
+        self._failure = ""
+        self.offers: list[Offer] = []
+        self.ended = asyncio.create_task(self._listen(srun.stdout, say))
+
+    def start_nodes(self, plan: Plan) -> None:
+        self._input.write(msgspec.json.encode(plan) + b"\n")
+
+    async def wait_for(self, missing: Callable[[], Awaitable[Collection[str]]]) -> None:
+        """Until no host is ``missing``. Raises Unavailable if a task fails, srun ends, or that takes too long."""
+        deadline = time.monotonic() + START_LIMIT_S
+        while hosts := await missing():
+            if self._failure or self.ended.done():
+                raise Unavailable(self._failure or "srun has ended; its messages above say why.")
+            if time.monotonic() > deadline:
+                raise Unavailable(
+                    f"The nodes on {', '.join(sorted(hosts))} were not ready within {START_LIMIT_S:g} s; "
+                    "see logs/ in the state directory."
+                )
+            await asyncio.sleep(POLL_S)
+
+    async def stop(self) -> None:
+        self._input.close()
+        try:
+            await asyncio.wait_for(self._srun.wait(), STOP_LIMIT_S)
+        except TimeoutError:
+            self._srun.terminate()  # it kills its tasks
+
+    async def _listen(self, lines: asyncio.StreamReader, say: Callable[[str], None]) -> None:
+        async for raw in lines:
+            line = raw.decode(errors="replace").rstrip()
+            try:
+                # With SLURM_LABELIO, lines begin with the number of their task.
+                self.offers.append(msgspec.json.decode(line.lstrip(" :0123456789"), type=Offer))
+            except UNDECODABLE:
+                self._failure = self._failure or line.partition(task.FAILED)[2]
+                say(line)
+
+
+@contextlib.asynccontextmanager
+async def running(
+    state: StateDirectory, hosts: Collection[str], gpus: Gpus, say: Callable[[str], None]
+) -> AsyncIterator[Step]:
+    """Start tasks that have the allocation's ``gpus``, and wait for their offers; afterwards stop them and their nodes.
+
+    Raises:
+        Unavailable: a host failed, or took too long.
+    """
+    # With --overlap the owner may start steps beside ours.
+    choices = [["--overlap"]]
+    if gpus.per_host:
+        # A step inherits --gpus-per-task. One that names GPUs inherits no other generic resource, so this is not the first choice.
+        choices.append(["--overlap", f"--gpus-per-node={gpus.per_host}"])
+    # A step that overlaps does not get all of --gpus. Before 26.05.3 it also loses GPUs on sockets where the job has no processor.
+    choices.append([f"--gpus={gpus.total}"])
+    for options in choices:
+        async with _started(state, hosts, options, say) as step:
+            # Nodes without slots need no GPUs, and an old Slurm names none to its tasks.
+            got = sum(offer.gpus for offer in step.offers if offer.slots)
+            if 0 < got < gpus.total and options is not choices[-1]:
+                continue
+            if "--overlap" not in options:
+                say(
+                    f"srun gave the nodes {got} of {gpus.total} GPUs. Steps beside them need --overlap."
+                )
+            yield step
+            return
+
+
+@contextlib.asynccontextmanager
+async def _started(
+    state: StateDirectory,
+    hosts: Collection[str],
+    options: Sequence[str],
+    say: Callable[[str], None],
+) -> AsyncIterator[Step]:
+    # Scripts choose the number of their loading processes by these.
+    for_workers = [
+        f"{name}={text}" for name, text in os.environ.items() if name.startswith("SLURM_CPUS_PER_")
+    ]
+    srun = await asyncio.create_subprocess_exec(
+        *(*_SRUN, *options, f"--nodes={len(hosts)}", f"--ntasks={len(hosts)}"),
+        *("env", *for_workers, sys.executable, "-P", "-m", task.__name__, str(state.root)),
+        env={name: text for name, text in os.environ.items() if not name.startswith(_SHARES)},
+        stdin=PIPE,
+        stdout=PIPE,
+        start_new_session=True,  # under salloc, Ctrl-C must leave the nodes time to save
+    )
+    step = Step(srun, say)
+
+    async def silent() -> set[str]:
+        return set(hosts) - {offer.host for offer in step.offers}
+
+    try:
+        await step.wait_for(silent)
+        yield step
+    finally:
+        await step.stop()

@@ -1,0 +1,79 @@
+"""What this machine keeps of a cluster: its plan, its keys and the login.
+
+They are beside the credentials file, not the hosts file, whose directory may be sent along with a job.
+"""
+
+from __future__ import annotations
+
+import shutil
+
+import msgspec
+from msgspec.structs import replace
+
+from distroml.client.login.credentials_file import CredentialsFile, Login
+from distroml.client.transport.failover import MAX_URLS
+from distroml.client.transport.target import token_in
+from distroml.deploy.ssh.hosts_file import NAME
+from distroml.deploy.ssh.plan import Cluster
+from distroml.errors import ConfigError
+from distroml.security.certificates import write_new
+from distroml.security.trust import read_authorities
+
+
+class SavedCluster:
+    """The directory of one cluster. All methods raise ConfigError."""
+
+    def __init__(self, name: str) -> None:
+        if not NAME.fullmatch(name):
+            raise ConfigError(
+                f"--cluster '{name}' must be 1 to 63 letters, digits, '.', '_' or '-'."
+            )
+        self._name = name
+        self._credentials = CredentialsFile.of_user()
+        self.directory = self._credentials.path.parent / "clusters" / name
+        self.pki = self.directory / "pki"
+        self._file = self.directory / "cluster.json"
+
+    def read(self) -> Cluster:
+        """One without hosts if there is none yet."""
+        try:
+            return msgspec.json.decode(self._file.read_bytes(), type=Cluster)
+        except FileNotFoundError:
+            return Cluster(name=self._name)
+        except (OSError, ValueError, msgspec.DecodeError) as error:
+            raise ConfigError(f"{self._file} cannot be read ({error}); restore it.") from None
+
+    def write(self, cluster: Cluster) -> None:
+        text = msgspec.json.format(msgspec.json.encode(cluster))
+        write_new(self._file, text, mode=0o600, force=True)
+
+    def all_names(self) -> list[str]:
+        """Of the clusters that this user has started."""
+        files = self.directory.parent.glob(f"*/{self._file.name}")
+        return sorted(file.parent.name for file in files)
+
+    def authority(self) -> str:
+        """The CA's certificate, which tells this cluster from others of its name; empty before it is made."""
+        path = self.pki / "ca.crt"
+        return read_authorities(path, field="cluster") if path.exists() else ""
+
+    async def log_in(self, cluster: Cluster) -> Login:
+        """Make it the cluster that commands talk to: as admin, unless the user has logged in otherwise."""
+        urls = tuple(map(cluster.url, cluster.hosts.values()))[:MAX_URLS]
+        authority, file = self.authority(), self.pki / "admin-token"
+        admin = Login(
+            urls=urls, token=token_in(file.read_bytes(), str(file)), authorities=authority
+        )
+        async with self._credentials.editing() as logins:
+            earlier = next((one for one in logins if one.authorities == authority), admin)
+            others = [one for one in logins if one != earlier and not one.overlaps(urls)]
+            logins[:] = [replace(earlier, urls=urls), *others]
+            return logins[0]
+
+    async def forget(self) -> None:
+        """Remove the login, the plan and the keys."""
+        if authority := self.authority():
+            async with self._credentials.editing() as logins:
+                logins[:] = [one for one in logins if one.authorities != authority]
+        self._file.unlink()
+        shutil.rmtree(self.directory, ignore_errors=True)  # NFS keeps the lock while it is held

@@ -1,0 +1,1 @@
+"""What route handlers share: the route table, writes, pagination, errors and special responses."""

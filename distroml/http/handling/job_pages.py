@@ -1,0 +1,139 @@
+"""Lists of jobs: the parameters that choose among them, and their pages."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import time
+from collections.abc import AsyncIterator, Iterable, Sequence
+from operator import attrgetter
+from typing import Annotated
+
+from msgspec import Meta
+
+from distroml.errors import InvalidRequest
+from distroml.http.handling.table import Call, newest_of
+from distroml.http.server.limits import Read
+from distroml.http.views.jobs import JobView, facts_of, job_view
+from distroml.model import STOPPED, Job, JobStatus
+from distroml.model.jobs.selection import Selection
+from distroml.spec.labels import MAX_TAGS, Group, split_tag
+
+TURN_S = 0.005
+"""How long a walk over jobs goes on before the event loop gets its turn."""
+STATUSES = (*(status.value for status in JobStatus), STOPPED)
+
+NamePattern = Annotated[
+    str, Meta(min_length=1, max_length=63, description="* stands for any text, ? for one character")
+]
+ProjectName = Annotated[str, Meta(min_length=1, max_length=63)]
+TagFilter = Annotated[str, Meta(min_length=1, max_length=192)]
+TagFilters = Annotated[
+    tuple[TagFilter, ...],
+    Meta(
+        max_length=MAX_TAGS, description="name, or name=value; a job must have all that are given"
+    ),
+]
+_EVERY_JOB = Selection()
+
+
+class JobsQuery(Read, frozen=True, kw_only=True):
+    """Parameters that choose among jobs."""
+
+    status: Annotated[
+        tuple[str, ...],
+        Meta(
+            description="a status or a comma list of them; STOPPED means those that are CANCELLED by a request to stop"
+        ),
+    ] = ()
+    name: NamePattern | None = None
+    project: ProjectName | None = None
+    group: Group | None = None
+    tag: TagFilters = ()
+
+
+class ListQuery(JobsQuery, frozen=True, kw_only=True):
+    """Parameters of a list of jobs."""
+
+    limit: Annotated[int, Meta(ge=1, le=10_000, description="jobs per page")] = 100
+    cursor: Annotated[str, Meta(max_length=128, description="next_cursor of the last page")] | (
+        None
+    ) = None
+
+
+def selected(call: Call, query: JobsQuery) -> list[Job]:
+    """The jobs that the query chooses among those that the caller may read, newest first."""
+    selection = Selection(
+        statuses=statuses(query.status),
+        name=query.name,
+        projects=(query.project,) if query.project else None,
+        group=query.group,
+        tags=tuple(map(split_tag, query.tag)),
+    )
+    jobs = call.services.state().jobs.values()
+    found = jobs if selection == _EVERY_JOB else filter(selection.matches, jobs)
+    return sorted(found, key=attrgetter("submit_index"), reverse=True)
+
+
+def page_of(call: Call, query: ListQuery) -> tuple[list[Job], str | None]:
+    """One page of jobs, and the cursor of the next if there is one."""
+    found = selected(call, query)
+    if query.cursor is not None:
+        before = _submit_index(query.cursor)
+        found = [job for job in found if job.submit_index < before]
+    page = found[: query.limit]
+    return page, encode_cursor(b"j%d" % page[-1].submit_index) if len(found) > len(page) else None
+
+
+async def in_turns(jobs: Iterable[Job]) -> AsyncIterator[Job]:
+    """The jobs one by one, letting other tasks run every ``TURN_S``."""
+    until_s = time.monotonic() + TURN_S
+    for job in jobs:
+        yield job
+        if time.monotonic() > until_s:
+            await asyncio.sleep(0)
+            until_s = time.monotonic() + TURN_S
+
+
+async def with_views(call: Call, jobs: Iterable[Job]) -> AsyncIterator[tuple[Job, JobView]]:
+    """Each job with its document, in turns."""
+    services = call.services
+    facts, level = facts_of(services.observed()), services.state().level
+    async for job in in_turns(jobs):
+        yield (
+            job,
+            job_view(job, facts, await newest_of(call, job), call.now, services.waiting, level),
+        )
+
+
+def statuses(given: Sequence[str], known: Sequence[str] = STATUSES) -> tuple[str, ...]:
+    """The statuses in some comma lists. Raises InvalidRequest for one that is not ``known``."""
+    names = {name.strip().upper() for part in given for name in part.split(",")}
+    if not names.issubset(known):
+        raise InvalidRequest(
+            f"status must be a comma list of: {', '.join(known)}; {','.join(given)[:100]!r} was given.",
+            field="status",
+        )
+    return tuple(sorted(names))
+
+
+def encode_cursor(place: bytes) -> str:
+    """A place in a list as text for a URL."""
+    return base64.urlsafe_b64encode(place).rstrip(b"=").decode()
+
+
+def decode_cursor(text: str) -> bytes:
+    """The inverse of ``encode_cursor``; empty for other text."""
+    try:
+        return base64.b64decode(text + "=" * (-len(text) % 4), altchars=b"-_", validate=True)
+    except ValueError:
+        return b""
+
+
+def _submit_index(cursor: str) -> int:
+    place = decode_cursor(cursor)
+    if place[:1] != b"j" or not place[1:].isdigit() or len(place) > 20:
+        raise InvalidRequest(
+            "The cursor is not a next_cursor that this API gave out.", field="cursor"
+        )
+    return int(place[1:])

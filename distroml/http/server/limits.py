@@ -1,0 +1,359 @@
+"""Bounds on what one request may cost, and strict reading of bodies, queries and headers.
+
+Everything a client sends passes here before a handler sees it; what does not fit is refused with the name of
+the offending place and nothing has happened yet.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import AsyncIterator
+from functools import cache
+from typing import Annotated, Any, Literal, TypeVar, get_args, get_origin
+
+import msgspec
+from aiohttp import web
+from msgspec import Meta, Struct
+
+from distroml.common.text import json_text
+from distroml.common.text.decoding import Unreadable, decode
+from distroml.common.text.suggestions import unknown_field
+from distroml.errors import (
+    UNDECODABLE,
+    BodyTooLarge,
+    InvalidRequest,
+    InvalidSpec,
+    UnsupportedMedia,
+)
+from distroml.http.server.addresses import Network
+from distroml.security.identity_provider import OidcSettings
+from distroml.security.server_certificate import ServerCertificate
+
+JSON_TYPE = "application/json"
+BYTES_TYPE = "application/octet-stream"
+_JSON_TYPES = re.compile(r".*[/+]json|application/x-www-form-urlencoded")
+"""Types that count as JSON. The last is what curl -d, wget and others send if they are told none. A form on a web page of
+another origin can send it too: ``guards`` refuses that."""
+MAX_LINE_BYTES = 32 * 1024
+"""Request line, with room for the longest cursor of a stream (``cursor.MAX_CURSOR_CHARACTERS``)."""
+MAX_HEADER_BYTES = 32 * 1024
+"""Each header field, with room for the same in ``Last-Event-ID``; the parser refuses longer ones."""
+MAX_HEADERS = 100
+MAX_QUERY_PAIRS = 64
+TOKEN_RATE_PER_S = 2000.0
+"""Far more than dashboards and sweeps send, and well below what a node can answer."""
+ADDRESS_RATE_PER_S = 4000.0
+"""More than a token's, since several people may share a host."""
+KEY_HEADER = "Idempotency-Key"
+INDEX_HEADER = "X-DistroML-Index"
+"""Log index applied when the answer was made; a handler that awaits after it took the state sets it itself."""
+JOB_ID_PATTERN = r"^[A-Za-z0-9][A-Za-z0-9_-]{0,62}\Z"
+
+_KEY = re.compile(r"[\x21-\x7e]{1,255}\Z")
+_JOB_ID = re.compile(JOB_ID_PATTERN)
+_STEP = re.compile(r"[0-9]{1,12}\Z")
+
+T = TypeVar("T", bound=Struct)
+
+
+class HttpSettings(Struct, frozen=True, kw_only=True):
+    """Limits of one node's HTTP server; each has a default that suits a small host."""
+
+    body_max_bytes: int = 1024 * 1024
+    body_timeout_s: float = 10.0
+    """A body must have arrived within this."""
+    upload_pause_s: float = 30.0
+    """An upload of code takes as long as it needs, but must not stand still for this long."""
+    write_timeout_s: float = 10.0
+    """How long a write waits for the log before the answer is 503 or 504."""
+    requests_max: int = 256
+    """Limit on concurrent requests, excluding streams and probes."""
+    streams_max: int = 256
+    """Open WebSocket and SSE streams."""
+    connections_max: int = 2048
+    backlog: int = 1024
+    """Connections that may wait to be accepted; also how many are accepted at once."""
+    keepalive_timeout_s: float = 75.0
+    stream_heartbeat_s: float = 20.0
+    stream_send_timeout_s: float = 10.0
+    """A reader that does not take what was sent within this is dropped."""
+    stream_resource_s: float = 1.0
+    """Least time between two ``resource`` messages of one stream."""
+    shutdown_timeout_s: float = 3.0
+    allowed_hosts: tuple[str, ...] = ()
+    """Host names (in lower case) by which this node may be called besides ``localhost``, IP addresses, its own host's name
+    and those in the URLs of the cluster's nodes; ``*`` for any."""
+    token_rate_per_s: float = TOKEN_RATE_PER_S
+    """Requests with one token; 0: no limit."""
+    address_rate_per_s: float | None = None
+    """Requests from one address; 0: no limit; None: ``ADDRESS_RATE_PER_S`` with accounts, and no limit without."""
+    trusted_proxies: tuple[Network, ...] = ()
+    """Whose ``X-Forwarded-For`` is believed."""
+    certificate: ServerCertificate | None = None
+    """None: plain HTTP."""
+    oidc: OidcSettings | None = None
+
+
+class Query(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """The query parameters of a route, one field each. This base class allows none."""
+
+
+class Read(Query, frozen=True, kw_only=True):
+    """Query of every GET under ``/api``."""
+
+    consistency: Annotated[
+        Literal["local", "linearizable"],
+        Meta(
+            description="local: what the answering node has applied (X-DistroML-Index tells how far); "
+            "linearizable: at least everything that any node had acknowledged before this request"
+        ),
+    ] = "local"
+
+
+def job_id_of(request: web.Request) -> str:
+    """The ``{job_id}`` of the path.
+
+    Raises:
+        InvalidRequest: it could not be the id of any job.
+    """
+    job_id = request.match_info["job_id"]
+    if not _JOB_ID.match(job_id):
+        raise InvalidRequest(
+            "The job id in the path must be 1 to 63 letters, digits, '-' or '_'.", field="job_id"
+        )
+    return job_id
+
+
+def step_of(request: web.Request) -> int:
+    """The ``{step}`` of the path.
+
+    Raises:
+        InvalidRequest: it is not a number of steps.
+    """
+    text = request.match_info["step"]
+    if not _STEP.match(text):
+        raise InvalidRequest(
+            f"The step in the path must be a whole number, not {text[:40]!r}.", field="step"
+        )
+    return int(text)
+
+
+def parse_query(request: web.Request, kind: type[T]) -> T:
+    """The query string as a ``Query`` Struct: fields of tuple type may be repeated.
+
+    Raises:
+        InvalidRequest: unknown, repeated, mistyped or out of range; ``field`` names it.
+    """
+    if not request.rel_url.raw_query_string and not _has_required(kind):
+        return kind()
+    types = _field_types(kind)
+    if len(request.query) > MAX_QUERY_PAIRS:
+        raise InvalidRequest(f"More than {MAX_QUERY_PAIRS} query parameters.")
+    values: dict[str, Any] = {}
+    for name in dict.fromkeys(request.query):
+        given = request.query.getall(name)
+        if name not in types:
+            known = ", ".join(types) or "none"
+            raise InvalidRequest(
+                f"Unknown query parameter {name[:100]!r}; this path takes: {known}.",
+                field=name[:100],
+            )
+        if _is_tuple(types[name]):
+            values[name] = given
+        elif len(given) > 1:
+            raise InvalidRequest(f"Query parameter '{name}' is given twice.", field=name)
+        else:
+            values[name] = given[0]
+    try:
+        return msgspec.convert(values, kind, strict=False)
+    except msgspec.ValidationError as error:
+        text, _, where = str(error).partition(" - at `$.")
+        name = re.split(r"[.\[`]", where)[0]
+        value = ", ".join(request.query.getall(name, []))[:100]
+        raise InvalidRequest(
+            f"Query parameter '{name}': {_lower_first(text)}; {value!r} was given.",
+            field=name or None,
+        ) from None
+
+
+@cache
+def _field_types(kind: type[Struct]) -> dict[str, Any]:
+    return {field.encode_name: field.type for field in msgspec.structs.fields(kind)}
+
+
+@cache
+def _has_required(kind: type[Struct]) -> bool:
+    return any(field.required for field in msgspec.structs.fields(kind))
+
+
+def _is_tuple(kind: Any) -> bool:
+    bare = get_args(kind)[0] if get_origin(kind) is Annotated else kind
+    return get_origin(bare) is tuple
+
+
+def idempotency_key(request: web.Request) -> str | None:
+    """The ``Idempotency-Key`` header, None where there is none.
+
+    Raises:
+        InvalidRequest: given twice, empty, too long or not visible ASCII.
+    """
+    given = request.headers.getall(KEY_HEADER, [])
+    if not given:
+        return None
+    if len(given) > 1 or not _KEY.match(given[0]):
+        raise InvalidRequest(
+            f"{KEY_HEADER} must be given once, as 1 to 255 visible ASCII characters without spaces.",
+            field=KEY_HEADER,
+        )
+    return given[0]
+
+
+async def read_body(request: web.Request, settings: HttpSettings) -> bytes:
+    """The whole JSON body, still encoded; in UTF-8, however the file that it comes from was saved.
+
+    A missing Content-Type counts as JSON, and so does the type that clients send by default; any
+    other media type, charset or content coding is refused. The type of an empty body is ignored.
+
+    Raises:
+        UnsupportedMedia, BodyTooLarge, InvalidRequest: see there.
+        InvalidSpec: it gives a field twice.
+    """
+    if not request.can_read_body:
+        return b""
+    _check_media(request)
+    announced = request.content_length
+    if announced is not None and announced > settings.body_max_bytes:
+        raise _too_large(settings.body_max_bytes)
+    try:
+        if request.content.is_eof():  # it has arrived, so there is no timer to pay
+            return _plain(await request.read())
+        async with asyncio.timeout(settings.body_timeout_s):
+            return _plain(await request.read())
+    except web.HTTPRequestEntityTooLarge:
+        raise _too_large(settings.body_max_bytes) from None
+    except TimeoutError:
+        raise web.HTTPRequestTimeout(
+            text=f"The body did not arrive within {settings.body_timeout_s:g} s."
+        ) from None
+    except (web.RequestPayloadError, ValueError) as error:
+        raise InvalidRequest(f"The body cannot be read: {error}.") from None
+
+
+async def read_large_body(request: web.Request, settings: HttpSettings, most_bytes: int) -> bytes:
+    """A JSON body that a program wrote, as it came; it may take as long as ``body_chunks`` allows."""
+    if not request.body_exists:
+        return b""
+    _check_media(request)
+    if (request.content_length or 0) > most_bytes:
+        raise _too_large(most_bytes)
+    body = bytearray()
+    async for chunk in body_chunks(request, settings):
+        body += chunk
+        if len(body) > most_bytes:
+            raise _too_large(most_bytes)
+    return bytes(body)
+
+
+async def body_chunks(request: web.Request, settings: HttpSettings) -> AsyncIterator[bytes]:
+    """A body as it comes, for as long as it does not pause for ``upload_pause_s``; the reader limits its size."""
+    _check_coding(request)
+    while True:
+        try:
+            async with asyncio.timeout(settings.upload_pause_s):
+                chunk = await request.content.readany()
+        except TimeoutError:
+            raise web.HTTPRequestTimeout(
+                text=f"Nothing of the body arrived for {settings.upload_pause_s:g} s."
+            ) from None
+        except web.RequestPayloadError as error:
+            raise InvalidRequest(f"The body cannot be read: {error}.") from None
+        if not chunk:
+            return
+        yield chunk
+
+
+async def read_nothing(request: web.Request, settings: HttpSettings) -> None:
+    """Accept no body or an empty JSON object.
+
+    Raises:
+        InvalidRequest, InvalidSpec: there is something in it; names the first field.
+    """
+    if not request.can_read_body:
+        return
+    body = await read_body(request, settings)
+    if not body.strip():
+        return
+    try:
+        msgspec.json.decode(body, type=Query)
+    except msgspec.ValidationError as error:
+        raise InvalidSpec(
+            f"This request takes no fields: {error}.", field=unknown_field(str(error))
+        ) from None
+    except UNDECODABLE as error:
+        raise InvalidRequest(f"The body is not JSON: {error}.") from None
+
+
+def _plain(body: bytes) -> bytes:
+    if _is_plain(body):
+        return body
+    try:
+        text = decode(body)
+        json_text.parse(text)
+    except Unreadable as error:
+        if error.field is not None:
+            raise InvalidSpec(f"The body: {error}.", field=error.field) from None
+        return body
+    except UNDECODABLE:
+        pass  # the typed decoder reports the error later
+    return text.encode() or body
+
+
+def _is_plain(body: bytes) -> bool:
+    """Whether it is JSON in UTF-8 that loses no colon in decoding, as it would with a repeated field.
+
+    That is several times as fast as the search for one.
+    """
+    if b"\\u003" in body:
+        return False  # it may spell a colon
+    try:
+        return msgspec.json.encode(msgspec.json.decode(body)).count(b":") == body.count(b":")
+    except UNDECODABLE:
+        return False
+
+
+def _check_coding(request: web.Request) -> None:
+    coding = request.headers.get("Content-Encoding", "identity").strip().lower()
+    if coding != "identity":
+        raise UnsupportedMedia(
+            f"Content-Encoding '{coding[:40]}' is not supported; send the body uncompressed.",
+            field="Content-Encoding",
+        )
+
+
+def _check_media(request: web.Request) -> None:
+    _check_coding(request)
+    if request.headers.get("Content-Type", JSON_TYPE) == JSON_TYPE:
+        return
+    charset = (request.charset or "utf-8").lower()
+    if not _JSON_TYPES.fullmatch(request.content_type) or charset not in (
+        "utf-8",
+        "utf8",
+        "us-ascii",
+    ):
+        given = request.headers["Content-Type"][:100]
+        raise UnsupportedMedia(
+            f"Content-Type '{given}' is not supported; send '{JSON_TYPE}' in UTF-8.",
+            field="Content-Type",
+        )
+
+
+def _too_large(most_bytes: int) -> BodyTooLarge:
+    return BodyTooLarge(
+        f"The body is larger than {most_bytes} bytes, the limit of this endpoint.",
+        limit_bytes=most_bytes,
+    )
+
+
+def _lower_first(text: str) -> str:
+    return text[:1].lower() + text[1:]

@@ -1,0 +1,252 @@
+"""The file of a backup: a tar archive that nodes write, clients verify and a founding node unpacks. Blocking.
+
+========================  =====================================================================
+``backup.json``           ``Header``
+``state.msgpack``         the replicated state, as in a snapshot
+``store/…, history/…``    files of the nodes' disks, under the names that they have there
+``missing.json``          what should be among those and could not be had
+``SHA256SUMS``            of all of the above, for ``sha256sum -c``
+========================  =====================================================================
+"""
+
+from __future__ import annotations
+
+import hashlib
+import io
+import re
+import tarfile
+import tempfile
+from collections.abc import Callable, Iterable, Iterator
+from pathlib import Path
+from typing import IO, Final
+
+import msgspec
+from msgspec import Struct
+
+from distroml.errors import UNDECODABLE, StoreError
+from distroml.model import levels
+
+FORMAT: Final = 1
+HEADER, STATE, MISSING, SUMS = "backup.json", "state.msgpack", "missing.json", "SHA256SUMS"
+STORE, HISTORY = "store", "history"
+FILE_NAME: Final = re.compile(rf"({STORE}|{HISTORY})(/[A-Za-z0-9][\w.-]*)+\Z", re.ASCII)
+CHUNK_BYTES: Final = 1024**2
+MAX_DOCUMENT_BYTES: Final = 1024**3
+"""Of what is read into memory: twice the limit of a snapshot."""
+MAX_NAMED: Final = 100
+"""Of what is missing; the rest is counted."""
+
+_END: Final = bytes(2 * tarfile.BLOCKSIZE)
+
+
+class Header(Struct, frozen=True, kw_only=True):
+    """What a backup is of."""
+
+    format: int = FORMAT
+    level: int
+    version: str
+    cluster_id: str
+    node: str
+    at: float
+    index: int
+    term: int
+    timeline: int
+    jobs: int
+    with_files: bool
+
+
+class Missing(Struct, kw_only=True):
+    """Files that the state names and that no node gave."""
+
+    count: int = 0
+    reasons: list[str] = []
+
+    def add(self, reason: str) -> None:
+        self.count += 1
+        if len(self.reasons) < MAX_NAMED:
+            self.reasons.append(reason)
+
+
+class Backup(Struct, frozen=True, kw_only=True):
+    """A file that was read to its end, and found whole."""
+
+    header: Header
+    state: bytes
+    files: int
+    size_bytes: int
+    missing: Missing
+
+
+class _Versions(Struct):
+    """What the header has in every format."""
+
+    format: int
+    level: int
+    version: str
+
+
+class Writer:
+    """Makes the bytes of an archive, member by member."""
+
+    def __init__(self, at: float, sums: IO[bytes]) -> None:
+        """``sums`` is an empty temporary file: there may be millions of members."""
+        self._at, self._sums = at, sums
+
+    def member(self, name: str, file: IO[bytes]) -> Iterator[bytes]:
+        """All of a file that does not change any more."""
+        digest = hashlib.sha256()
+        yield from self._framed(name, file, digest.update)
+        self._sums.write(_sum_line(name, digest.hexdigest()))
+
+    def end(self, missing: Missing) -> Iterator[bytes]:
+        yield from self.member(MISSING, io.BytesIO(as_json(missing)))
+        yield from self._framed(SUMS, self._sums, lambda _: None)
+        yield _END
+
+    def _framed(self, name: str, file: IO[bytes], seen: Callable[[bytes], None]) -> Iterator[bytes]:
+        info = tarfile.TarInfo(name)
+        info.size, info.mtime, info.mode = file.seek(0, io.SEEK_END), int(self._at), 0o600
+        file.seek(0)
+        yield info.tobuf(tarfile.GNU_FORMAT)
+        while chunk := file.read(CHUNK_BYTES):
+            seen(chunk)
+            yield chunk
+        yield _padding(info.size)
+
+
+def as_json(document: Struct) -> bytes:
+    return msgspec.json.format(msgspec.json.encode(document)) + b"\n"
+
+
+def read(path: Path, take: Callable[[str, Iterable[bytes]], None] = lambda *_: None) -> Backup:
+    """Read and verify a backup.
+
+    Args:
+        take: is given each file of the nodes' disks, before that is verified.
+
+    Raises:
+        StoreError: it cannot be read, is truncated, altered, or of a newer version; says which.
+    """
+    try:
+        with path.open("rb") as file, tempfile.SpooledTemporaryFile(CHUNK_BYTES) as sums:
+            return _read(file, sums, take)
+    except OSError as error:
+        raise StoreError(f"The backup {path} cannot be read: {error.strerror or error}.") from None
+    except _Unusable as error:
+        raise StoreError(f"{path} {error}.") from None
+
+
+class _Unusable(Exception):
+    """Says what is wrong, as the end of a sentence about the file."""
+
+
+def _read(file: IO[bytes], sums: IO[bytes], take: Callable[[str, Iterable[bytes]], None]) -> Backup:
+    documents: dict[str, bytes] = {}
+    files = 0
+    for member, chunks in _members(file):
+        if member.name == SUMS:
+            _compare(chunks, sums)
+            break
+        digest = hashlib.sha256()
+        hashed = _passing(chunks, digest.update)
+        if member.name in (HEADER, STATE, MISSING) and member.size <= MAX_DOCUMENT_BYTES:
+            documents[member.name] = b"".join(hashed)
+        elif FILE_NAME.match(member.name):
+            files += 1
+            take(member.name, hashed)
+            for _ in hashed:
+                pass
+        else:
+            raise _Unusable(f"was altered: no backup has {member.name[:200]!r}")
+        if member.name == HEADER:
+            _check_version(documents[HEADER])
+        sums.write(_sum_line(member.name, digest.hexdigest()))
+    if (end := file.read(len(_END) + 1)) != _END:
+        raise _Unusable("is truncated" if len(end) < len(_END) else "was altered at its end")
+    try:
+        msgspec.msgpack.decode(documents[STATE], type=dict[str, msgspec.Raw])
+        return Backup(
+            header=msgspec.json.decode(documents[HEADER], type=Header),
+            state=documents[STATE],
+            files=files,
+            size_bytes=file.tell(),
+            missing=msgspec.json.decode(documents[MISSING], type=Missing),
+        )
+    except (KeyError, *UNDECODABLE) as error:
+        raise _Unusable(f"was altered: it cannot be decoded ({error})") from None
+
+
+def _members(file: IO[bytes]) -> Iterator[tuple[tarfile.TarInfo, Iterator[bytes]]]:
+    """Never ends by itself: the last member has to say so."""
+    size_bytes, after = file.seek(0, io.SEEK_END), ""
+    file.seek(0)
+    while True:
+        try:
+            # Opened anew for each member, since an archive keeps all those that it has seen.
+            with tarfile.open(fileobj=file, mode="r:") as archive:
+                member = archive.next()
+        except (tarfile.TarError, ValueError):
+            member = None
+        if not after and (member is None or member.name != HEADER):
+            raise _Unusable(f"is not a backup of DistroML: it does not begin with {HEADER}")
+        if member is None or not member.isreg():
+            raise _Unusable(
+                f"{'is truncated' if file.tell() >= size_bytes else 'was altered'} {after}"
+            )
+        file.seek(member.offset_data)
+        yield member, _contents(file, member)
+        after = f"after {member.name}"
+
+
+def _contents(file: IO[bytes], member: tarfile.TarInfo) -> Iterator[bytes]:
+    def exactly(count: int) -> bytes:
+        if len(data := file.read(count)) < count:
+            raise _Unusable(f"is truncated in {member.name}")
+        return data
+
+    for at in range(0, member.size, CHUNK_BYTES):
+        yield exactly(min(CHUNK_BYTES, member.size - at))
+    if any(exactly(len(_padding(member.size)))):
+        raise _Unusable(f"was altered after {member.name}")
+
+
+def _check_version(header: bytes) -> None:
+    try:
+        made = msgspec.json.decode(header, type=_Versions)
+    except UNDECODABLE as error:
+        raise _Unusable(f"was altered: {HEADER} cannot be decoded ({error})") from None
+    if made.format > FORMAT or made.level > levels.NEWEST:
+        raise _Unusable(
+            f"is of a newer version, {made.version[:40]} (format {made.format}, level {made.level}); this one knows "
+            f"format {FORMAT} and level {levels.NEWEST}. Install the version that made it"
+        )
+
+
+def _compare(listed: Iterable[bytes], found: IO[bytes]) -> None:
+    """Raises with the name of the first member whose line in the list is not that of its contents."""
+    found.seek(0)
+    rest = b""
+    for chunk in listed:
+        *lines, rest = (rest + chunk).split(b"\n")
+        for line in lines:
+            if (own := found.readline()) != line + b"\n":
+                name = (own or line).partition(b"  ")[2].strip().decode(errors="replace")
+                raise _Unusable(f"was altered: {name[:200]} does not match {SUMS}")
+        if len(rest) > CHUNK_BYTES:
+            break
+    if rest or found.read(1):
+        raise _Unusable(f"was altered: {SUMS} does not list all that it has")
+
+
+def _passing(chunks: Iterable[bytes], seen: Callable[[bytes], None]) -> Iterator[bytes]:
+    for chunk in chunks:
+        seen(chunk)
+        yield chunk
+
+
+def _sum_line(name: str, sha256: str) -> bytes:
+    return f"{sha256}  {name}\n".encode()
+
+
+def _padding(size_bytes: int) -> bytes:
+    return bytes(-size_bytes % tarfile.BLOCKSIZE)

@@ -1,0 +1,1 @@
+"""Registered datasets, and the tasks that index, verify and prepare them."""

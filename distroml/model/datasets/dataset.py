@@ -1,0 +1,321 @@
+"""Registered datasets as all parts know them: how files are read, a version, and what a job pins. Pure.
+
+The log holds a few hundred bytes of each version. Its index, which lists files and chunks, is a blob.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from difflib import get_close_matches
+from itertools import chain
+from typing import Annotated, Final, Literal
+
+from msgspec import Meta, Struct
+
+from distroml.common.text.lookalikes import lookalike
+from distroml.common.text.suggestions import MAX_SHOWN
+from distroml.errors import NotFound
+from distroml.spec.messages import NAME_RULE
+from distroml.spec.names import BUILT_IN, parse_reference
+
+FormatName = Literal[
+    "jsonl",
+    "text",
+    "csv",
+    "parquet",
+    "arrow",
+    "webdataset",
+    "mds",
+    "tokens",
+    "images",
+    "audio",
+    "npy",
+]
+Quote = Literal["double", "single", "none"]
+Escape = Literal["quoted", "all", "none"]
+Orient = Literal["lines", "records", "columns", "index", "split", "table", "values"]
+Partitions = Literal["typed", "strings", "none"]
+MissingShards = Literal["warn", "refuse", "ignore"]
+SampleBy = Literal["line", "paragraph", "document"]
+MAX_PATTERNS = 32
+MAX_COLUMNS = 256
+MAX_LISTED: Final = 8
+"""Versions that a message names."""
+
+_LIKENESS: Final = 0.7
+
+_Text = Annotated[str, Meta(min_length=1, max_length=255)]
+_Patterns = Annotated[tuple[_Text, ...], Meta(max_length=MAX_PATTERNS)]
+
+
+class Parsing(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only=True):
+    """Which files are a dataset's, and how they are read. What is null is found out from the files."""
+
+    format: FormatName | None = None
+    include: Annotated[
+        _Patterns, Meta(description="only these files, as patterns of .gitignore's kind")
+    ] = ()
+    exclude: Annotated[_Patterns, Meta(description="not these files")] = ()
+    on_error: Annotated[
+        Literal["refuse", "skip"],
+        Meta(description="what a broken line or sample does: end the registration, or be left out"),
+    ] = "refuse"
+    encoding: (
+        Annotated[str, Meta(max_length=32, description="of text, such as utf-16 or latin-1")] | None
+    ) = None
+    delimiter: Annotated[str, Meta(min_length=1, max_length=1, description="of CSV")] | None = None
+    decimal: Annotated[Literal[".", ","], Meta(description="of numbers in CSV")] | None = None
+    header_line: (
+        Annotated[int, Meta(ge=0, le=10_000, description="of CSV, from 1; 0: there is none")] | None
+    ) = None
+    dtype: (
+        Annotated[str, Meta(max_length=16, description="of tokens in .bin files, such as uint16")]
+        | None
+    ) = None
+    context: (
+        Annotated[int, Meta(ge=1, le=2**24, description="tokens that a sample predicts")] | None
+    ) = None
+    chunk_bytes: Annotated[
+        int,
+        Meta(
+            ge=256, le=2**28, description="size of the parts in which files are fetched and mixed"
+        ),
+    ] = 2**20
+    quote: Annotated[Quote, Meta(description="around values of CSV")] | None = None
+    escape: (
+        Annotated[Escape, Meta(description="in which values of CSV a backslash escapes")] | None
+    ) = None
+    orient: (
+        Annotated[Orient, Meta(description="how a JSON file holds its samples, in pandas' words")]
+        | None
+    ) = None
+    records_key: (
+        Annotated[
+            str,
+            Meta(
+                min_length=1, max_length=255, description="under which a JSON file has its samples"
+            ),
+        ]
+        | None
+    ) = None
+    partitions: (
+        Annotated[Partitions, Meta(description="the fields that folders such as year=2024 add")]
+        | None
+    ) = None
+    missing_shards: Annotated[
+        MissingShards,
+        Meta(description="what happens where the names of files show that some are missing"),
+    ] = "warn"
+    images: (
+        Annotated[
+            Literal["rgb", "stored", "bytes"],
+            Meta(description="as photographs (default), with their stored values, or as files"),
+        ]
+        | None
+    ) = None
+    audio: (
+        Annotated[
+            Literal["decoded", "bytes"], Meta(description="as waveforms (default), or as files")
+        ]
+        | None
+    ) = None
+    sample_by: Annotated[SampleBy, Meta(description="what a sample of a text file is")] | None = (
+        None
+    )
+    split: (
+        Annotated[_Text, Meta(description="only the files of this split, such as train")] | None
+    ) = None
+    subset: (
+        Annotated[_Text, Meta(description="the configuration of a hub dataset that has several")]
+        | None
+    ) = None
+    columns: (
+        Annotated[
+            tuple[_Text, ...],
+            Meta(min_length=1, max_length=MAX_COLUMNS, description="only these fields"),
+        ]
+        | None
+    ) = None
+    casts: (
+        Annotated[
+            dict[_Text, _Text],
+            Meta(
+                min_length=1,
+                max_length=MAX_COLUMNS,
+                description="another type for a field, such as float32",
+            ),
+        ]
+        | None
+    ) = None
+    filter: (
+        Annotated[
+            str,
+            Meta(
+                min_length=1,
+                max_length=2048,
+                description="only the samples for which this condition holds",
+            ),
+        ]
+        | None
+    ) = None
+
+
+class Extent(Struct, frozen=True, gc=False, kw_only=True):
+    """How large a dataset is."""
+
+    files: int
+    chunks: int
+    samples: int
+    size_bytes: int
+    """Of its chunks, as they are stored."""
+    largest_chunk_bytes: int
+
+
+class DatasetVersion(Struct, frozen=True, gc=False, kw_only=True):
+    """One version of a registered dataset. It never changes."""
+
+    project: str
+    name: str
+    version: int
+    url: str
+    """The directory or prefix to which the names of its files are relative."""
+    format: str
+    digest: str
+    """Of its index, and so of its contents. It does not depend on ``url``."""
+    index: str
+    """The tree that holds its index."""
+    extent: Extent
+    skipped: int = 0
+    """Broken samples that were left out."""
+    shuffle: bool = True
+    shard_size: int | None = None
+    """Fewest samples in a group of files that ``DatasetRegistry.get_shard`` deals out together."""
+    created_at: float = 0.0
+    created_by: str = ""
+    log_index: int = 0
+    """Of its commit. To a job, a name without a version means the newest one from before its submission."""
+
+    @property
+    def reference(self) -> str:
+        return f"{self.name}@{self.version}"
+
+
+class Lanes(Struct, frozen=True, gc=False, kw_only=True):
+    """The parameters of an order of samples (``order.lanes``). Others give another result."""
+
+    order: str = "lanes/1"
+    """The algorithm; a name never changes its meaning."""
+    count: int
+    window_chunks: int
+    """How many chunks of a lane are mixed at a time."""
+
+
+class Pin(Struct, frozen=True, gc=False, kw_only=True):
+    """A ``PinnedDataset`` as a submission carries it; the state has the rest."""
+
+    name: str
+    version: int
+    lanes: Lanes
+    weight: float = 1.0
+
+    @property
+    def reference(self) -> str:
+        return f"{self.name}@{self.version}"
+
+
+class PinnedDataset(Struct, frozen=True, gc=False, kw_only=True):
+    """One of the datasets that a job trains on, as it was meant when the job was submitted."""
+
+    dataset: DatasetVersion
+    lanes: Lanes
+    weight: float = 1.0
+    """Its share of the samples, relative to the others of a mix."""
+
+    @property
+    def pin(self) -> Pin:
+        name, version = self.dataset.name, self.dataset.version
+        return Pin(name=name, version=version, lanes=self.lanes, weight=self.weight)
+
+
+class Shelf(Struct, frozen=True, gc=False, kw_only=True):
+    """The datasets of one project."""
+
+    versions: dict[str, tuple[DatasetVersion, ...]] = {}
+    """By name, the oldest first. A name that is here has at least one."""
+    numbers: dict[str, int] = {}
+    """By name: the highest version that it ever had, so that no number means two things."""
+
+    def all_versions(self) -> Iterator[DatasetVersion]:
+        return chain.from_iterable(self.versions.values())
+
+
+Shelves = Mapping[str, Shelf]
+"""By project."""
+
+
+def name_problem(name: str) -> str:
+    """Why no dataset can have this name, as a sentence; "" if one can."""
+    if name in BUILT_IN:
+        return f"'{name}' is the name of a built-in dataset; choose another."
+    if "@" in name:
+        return f"{name[:MAX_SHOWN]!r} has an '@'; give the name alone, since the cluster numbers the versions."
+    if parse_reference(name) is None:
+        return (
+            f"The name of a dataset is {NAME_RULE}; {name[:MAX_SHOWN]!r} is not.{lookalike(name)}"
+        )
+    return ""
+
+
+def versions_of(shelves: Shelves, project: str, name: str) -> tuple[DatasetVersion, ...]:
+    shelf = shelves.get(project)
+    return shelf.versions.get(name, ()) if shelf else ()
+
+
+def resolve(
+    shelves: Shelves, project: str, reference: str, before_index: int | None = None
+) -> DatasetVersion:
+    """The version that ``reference`` means in a project.
+
+    Args:
+        before_index: a name without a version means the newest one from before this place in the log.
+
+    Raises:
+        NotFound: says what there is instead.
+    """
+    wanted = parse_reference(reference)
+    versions = versions_of(shelves, project, wanted.name) if wanted else ()
+    if wanted is None or not versions:
+        raise NotFound(_unknown(shelves.get(project, Shelf()), project, reference))
+    for one in reversed(versions):
+        is_in_time = before_index is None or one.log_index < before_index
+        if one.version == wanted.version or (wanted.version is None and is_in_time):
+            return one
+    if wanted.version is None:
+        raise NotFound(
+            f"Dataset '{wanted.name}' has no version from before the job was submitted; name one, such as "
+            f"{versions[-1].reference}."
+        )
+    was_removed = wanted.version <= shelves[project].numbers[wanted.name]
+    raise NotFound(
+        f"{reference} {'was removed' if was_removed else 'does not exist'}; project '{project}' has "
+        f"{listed(versions)}."
+    )
+
+
+def listed(versions: Sequence[DatasetVersion]) -> str:
+    """The newest of them, for a message."""
+    more = len(versions) - MAX_LISTED
+    newest = ", ".join(one.reference for one in versions[-MAX_LISTED:])
+    return f"{newest} and {more} older" if more > 0 else newest
+
+
+def _unknown(shelf: Shelf, project: str, reference: str) -> str:
+    name, at, _ = reference[:MAX_SHOWN].partition("@")
+    if at and name in shelf.versions:
+        return f"{reference[:MAX_SHOWN]!r} names no version; project '{project}' has {listed(shelf.versions[name])}."
+    close = get_close_matches(name, (*shelf.versions, *BUILT_IN), n=1, cutoff=_LIKENESS)
+    perhaps = f" (perhaps {close[0]} was meant)" if close and close[0] != name else ""
+    return (
+        f"Project '{project}' has no dataset {name!r}{perhaps}. 'distroml dataset ls' lists those that it has, "
+        "'distroml dataset add' registers one."
+    )

@@ -1,0 +1,20 @@
+"""Which registered datasets a specification refers to. Pure."""
+
+from __future__ import annotations
+
+from distroml.model.datasets.dataset import Shelves, versions_of
+from distroml.spec import JobSpec
+from distroml.spec.datasets import Mix, is_free_text
+from distroml.spec.names import BUILT_IN, parse_reference
+
+
+def registered_in(spec: JobSpec, shelves: Shelves) -> dict[str, float]:
+    """The references to registered datasets in ``dataset``, with their weights. They may name what is not there."""
+    if isinstance(spec.dataset, Mix):
+        return spec.dataset.mix
+    wanted = None if spec.dataset in BUILT_IN else parse_reference(spec.dataset)
+    if wanted is None or (
+        is_free_text(spec) and not versions_of(shelves, spec.project, wanted.name)
+    ):
+        return {}
+    return {spec.dataset: 1.0}

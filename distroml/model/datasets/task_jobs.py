@@ -1,0 +1,343 @@
+"""The jobs that index, verify and prepare datasets: what they are told, and what they leave. Pure.
+
+Such a job is a script job that a node makes of an **order**. Its work is cut into **lots**, which do not depend on the
+number of ranks. A rank leaves a file in the working directory for each lot that it has finished, so a restart goes on with
+the others. When the job has completed, the leader makes the outcome of those files (``registry.results``).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import TYPE_CHECKING, Annotated, Final, Literal
+
+import msgspec
+from blake3 import blake3
+from msgspec import Meta, Struct
+from msgspec.structs import replace
+
+from distroml.errors import InvalidSpec
+from distroml.model import levels, trees
+from distroml.model.datasets.dataset import DatasetVersion, Parsing
+from distroml.spec import MAX_COMMAND_CHARACTERS, JobSpec, Resources
+from distroml.spec.store_urls import is_for_datasets_only, is_read_only, parse_data_url
+
+if TYPE_CHECKING:
+    from distroml.model import Job
+
+Kind = Literal["index", "verify", "prepare"]
+TooLong = Literal["refuse", "drop", "truncate", "split"]
+
+PROGRAM: Final = "python -P -m distroml.runtime.dataset_jobs"
+"""The former name of ``runtime.datasets.tasks``, which nodes of every version can run."""
+"""``-P``: no file of the user's code takes the place of a library."""
+ORDER_VARIABLE: Final = "DISTROML_DATASET_ORDER"
+REFUSED_EXIT: Final = 78
+"""With it a script says that it would only fail again."""
+RESULTS: Final = "distroml-results"
+"""The directory, in the job's working directory, of all that it leaves."""
+PLAN_SUFFIX: Final = ".plan"
+LOT_SUFFIX: Final = ".lot"
+TOTAL_BYTES: Final = "total_bytes"
+TOTAL_FILES: Final = "total_files"
+"""Metrics of such a job."""
+READ: Final = "read"
+DROPPED: Final = "dropped"
+LEFT_OVER: Final = "left_over"
+"""In a tally: samples of the source, those of which nothing was made, and tokens that filled no sample."""
+DOCUMENTS: Final = "documents"
+TOKENS: Final = "tokens"
+LEARNED: Final = "learned"
+PADDING: Final = "padding"
+"""In a tally of documents that keep their borders: those that were packed, and three counts of tokens."""
+EMPTY: Final = "empty"
+TOO_LONG: Final = "too_long"
+CUT_OFF: Final = "cut_off"
+CUT_EMPTY: Final = "cut_empty"
+REWRITTEN: Final = "rewritten"
+"""There too: documents with nothing to learn, and longer than the context; tokens that truncating took, and documents
+that it left nothing to learn; chats that became several documents."""
+MAX_DEFAULT_WORKERS = 64
+MAX_RESTARTS = 10
+"""In a row, without a lot being finished."""
+DEFAULT_CONTEXT = 1024
+KEY_CHARACTERS = 12
+
+_Text = Annotated[str, Meta(min_length=1, max_length=255)]
+
+
+class Preparation(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only=True):
+    """How the samples of one dataset become those of another."""
+
+    code: (
+        Annotated[
+            str,
+            Meta(
+                pattern=trees.NAME_PATTERN,
+                description="holds tokenizer and transform; the name that POST /api/code gave it",
+            ),
+        ]
+        | None
+    ) = None
+    transform: (
+        Annotated[
+            _Text,
+            Meta(description="module:function that makes none, one or several samples of each"),
+        ]
+        | None
+    ) = None
+    tokenizer: Annotated[_Text, Meta(description="path of a tokenizer.json in the code")] | None = (
+        None
+    )
+    context: (
+        Annotated[
+            int,
+            Meta(
+                ge=1,
+                le=2**24,
+                description="tokens that a sample predicts, or has with chat or isolate; null: 1024",
+            ),
+        ]
+        | None
+    ) = None
+    field: (
+        Annotated[_Text, Meta(description="that has the text or the messages; null: the usual one")]
+        | None
+    ) = None
+    eos: (
+        Annotated[_Text, Meta(description="token that ends a document; null: the tokenizer's own")]
+        | None
+    ) = None
+    lot_bytes: Annotated[
+        int,
+        Meta(ge=256, le=2**32, description="how much of the source a worker takes at a time"),
+    ] = 32 * 2**20
+    chat: (
+        Annotated[
+            _Text,
+            Meta(
+                description="samples are chats; path in the code of a tokenizer_config.json with a chat_template"
+            ),
+        ]
+        | None
+    ) = None
+    chat_date: (
+        Annotated[_Text, Meta(description="what the chat template takes for today: 2026-01-31")]
+        | None
+    ) = None
+    split_turns: Annotated[
+        bool,
+        Meta(description="a chat becomes several documents where the template rewrites its turns"),
+    ] = False
+    isolate: Annotated[
+        bool, Meta(description="texts are packed as chats are: whole, and with their borders")
+    ] = False
+    too_long: (
+        Annotated[
+            TooLong,
+            Meta(description="for what exceeds the context; null: refuse a chat, split a text"),
+        ]
+        | None
+    ) = None
+
+    @property
+    def keeps_borders(self) -> bool:
+        return self.isolate or self.chat is not None
+
+
+class Order(Struct, frozen=True, gc=False, kw_only=True):
+    """What one job is to do."""
+
+    kind: Kind
+    project: str
+    name: str
+    """Of the dataset that gets a version, or is verified."""
+    url: str
+    """The one place that the job opens as a store: it reads there, or with ``prepare`` writes."""
+    parsing: Parsing = Parsing()
+    source: DatasetVersion | None = None
+    """What is verified or prepared."""
+    preparation: Preparation | None = None
+    total_samples: int | None = None
+    """How many samples there must be."""
+    shard_size: int | None = None
+    shuffle: bool = True
+    previous: DatasetVersion | None = None
+    """``index``: an earlier version at the same place, whose unchanged files are not read again."""
+
+
+class Lot(Struct, frozen=True, kw_only=True):
+    """What is left of a finished lot."""
+
+    number: int
+    count: int
+    """Of all lots of the job."""
+    parts: tuple[bytes, ...] = ()
+    """What was found in its files, encoded."""
+    plans: tuple[bytes, ...] = ()
+    """``prepare``: the listing of each file that was written, encoded."""
+    tally: dict[str, int] = {}
+    """``prepare``: how many samples and tokens went where."""
+    files: dict[str, list[str]] = {}
+    """``verify``: those that are ``replaced``, ``missing`` and ``new``."""
+
+
+class Progress(Struct, frozen=True, kw_only=True):
+    """How far a job has come."""
+
+    done_bytes: int
+    total_bytes: int
+    done_files: int
+    """Estimated from the bytes."""
+    total_files: int
+
+
+def progress_of(metrics: Mapping[str, float | None], steps: Iterable[int]) -> Progress | None:
+    """From a job's newest metrics and the steps of its ranks, which count bytes; None until the files are listed."""
+    total_bytes, total_files = (int(metrics.get(name) or 0) for name in (TOTAL_BYTES, TOTAL_FILES))
+    if not total_bytes:
+        return None
+    done_bytes = min(sum(steps), total_bytes)
+    return Progress(
+        done_bytes=done_bytes,
+        total_bytes=total_bytes,
+        done_files=total_files * done_bytes // total_bytes,
+        total_files=total_files,
+    )
+
+
+def verification(source: DatasetVersion) -> Order:
+    return Order(
+        kind="verify", project=source.project, name=source.name, url=source.url, source=source
+    )
+
+
+def preparing(source: DatasetVersion, name: str, how: Preparation, to: str | None) -> Order:
+    """The order to make the dataset ``name`` of ``source``: in ``to``, or else below the source.
+
+    Raises:
+        InvalidSpec: something in ``how`` is missing, or would have no effect; names the field.
+    """
+    _check(how)
+    if to is None and is_for_datasets_only(source.url):
+        raise InvalidSpec(
+            f"Nothing is written below {source.url}. Give --to a directory that all nodes share, or a bucket of yours.",
+            field="to",
+        )
+    if to is not None and is_read_only(parse_data_url(to, "to")):
+        raise InvalidSpec(
+            f"to: {to} can only be read. Name a directory that all nodes share, or a bucket of yours.",
+            field="to",
+        )
+    return Order(
+        kind="prepare",
+        project=source.project,
+        name=name,
+        url=to or _below(source, f".distroml/prepared/{name}-{key_of(source, how)}"),
+        source=source,
+        preparation=how,
+        shuffle=source.shuffle,
+    )
+
+
+def key_of(source: DatasetVersion, how: Preparation) -> str:
+    """Equal for preparations that write the same bytes."""
+    known = [source.digest, levels.sparing_preparation(how)]
+    return blake3(msgspec.json.encode(known)).hexdigest()[:KEY_CHARACTERS]
+
+
+def _below(source: DatasetVersion, path: str) -> str:
+    place, mark, options = source.url.partition("?")
+    parent, _, last = place.rstrip("/").rpartition("/")
+    is_a_file = source.extent.files == 1 and "." in last and not parent.endswith(":/")
+    return f"{parent if is_a_file else place.rstrip('/')}/{path}{mark}{options}"
+
+
+def _check(how: Preparation) -> None:
+    if how.tokenizer is None:
+        _refuse_set(how, ("context", "field", "eos", "chat", "isolate"), "without a tokenizer")
+    elif problem := trees.path_problem(how.tokenizer):
+        raise InvalidSpec(f"tokenizer is a path in the code, and {problem}.", field="tokenizer")
+    elif how.code is None:
+        raise InvalidSpec("tokenizer is a file in the code, and there is no code.", field="code")
+    _check_packing(how)
+    if how.transform is not None:
+        module, _, function = how.transform.partition(":")
+        if not all(part.isidentifier() for part in (*module.split("."), *function.split("."))):
+            raise InvalidSpec(
+                f"transform must be module:function, such as cleaning:keep_long; it is {how.transform!r}.",
+                field="transform",
+            )
+
+
+def _check_packing(how: Preparation) -> None:
+    if how.chat is None:
+        _refuse_set(how, ("chat_date", "split_turns"), "without chat")
+    elif problem := trees.path_problem(how.chat):
+        raise InvalidSpec(f"chat is a path in the code, and {problem}.", field="chat")
+    elif how.too_long == "split":
+        raise InvalidSpec(
+            "A chat is not split by length: answers would lose their questions. too_long can be refuse, drop or truncate.",
+            field="too_long",
+        )
+    else:
+        _refuse_set(how, ("eos",), "with chat, where the template ends each turn")
+    if not how.keeps_borders:
+        _refuse_set(how, ("too_long",), "without chat or isolate")
+    elif how.context == 1:
+        raise InvalidSpec(
+            "context must be at least 2: the first token of a document is not predicted.",
+            field="context",
+        )
+
+
+def _refuse_set(how: Preparation, names: Iterable[str], when: str) -> None:
+    for name in names:
+        if getattr(how, name):
+            raise InvalidSpec(f"{name} has no effect {when}.", field=name)
+
+
+def spec_of(order: Order, *, hosts: int, workers: int | None = None) -> JobSpec:
+    """The job that carries an order out. It starts with as few workers as there are slots.
+
+    Args:
+        hosts: how many nodes have slots. Each gets a worker, unless ``workers`` says how many there are.
+
+    Raises:
+        InvalidSpec: the order is too long.
+    """
+    # Workers of an older version refuse options that they do not know, even unset ones.
+    if order.preparation is not None:
+        order = replace(order, preparation=levels.sparing_preparation(order.preparation))
+    text = msgspec.json.encode(
+        replace(order, parsing=levels.sparing_parsing(order.parsing))
+    ).decode()
+    if len(text) > MAX_COMMAND_CHARACTERS:
+        raise InvalidSpec(
+            f"The place and the patterns have more than {MAX_COMMAND_CHARACTERS:,} characters together; use fewer patterns.",
+            field="parsing",
+        )
+    workers = workers or max(1, min(hosts, MAX_DEFAULT_WORKERS))
+    return JobSpec(
+        name=f"{order.kind}-{order.name}"[:63].rstrip("._-"),
+        project=order.project,
+        script=f"{PROGRAM} {order.kind}",
+        env={ORDER_VARIABLE: text, "PYTHONHASHSEED": "0"},  # or sets would differ in their order
+        code=order.preparation.code if order.preparation else None,
+        keep=(f"/{RESULTS}/", "!*.tmp"),
+        standby=False,
+        max_restarts=MAX_RESTARTS,
+        resources=Resources(workers=workers, min_workers=1, nodes=workers),
+    )
+
+
+def runs_the_program(spec: JobSpec) -> bool:
+    """Whether its ranks work by themselves on lots. Anybody can submit such a script, so no right follows from this."""
+    return (spec.script or "").startswith(PROGRAM)
+
+
+def failure_of(job: Job) -> str:
+    """Why a job has ended without completing: what its program refused, in its own words, or else the job's reason."""
+    cause = job.incidents[-1].cause if job.incidents else None
+    if cause is not None and cause.exit_code == REFUSED_EXIT and cause.error:
+        return cause.error
+    return f"Its job is {job.outcome}: {job.reason}"

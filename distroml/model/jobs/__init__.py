@@ -1,0 +1,1 @@
+"""A job and its run: status, generations, incidents, checkpoints and events."""

@@ -1,0 +1,143 @@
+"""Failures, and the recoveries from them."""
+
+from __future__ import annotations
+
+from enum import StrEnum
+
+from msgspec import Struct
+
+from distroml.model.jobs.stacks import Stacks
+
+
+class FailureKind(StrEnum):
+    """Which signal told of a failure."""
+
+    EXIT = "exit"
+    ERROR = "error"
+    NODE_LOST = "node_lost"
+    NODE_LEFT = "node_left"
+    """It said goodbye or drains: nobody's fault."""
+    NODE_RESTARTED = "node_restarted"
+    HANG = "hang"
+    START_TIMEOUT = "start_timeout"
+    CORRUPT_CHECKPOINT = "corrupt_checkpoint"
+    CHECKPOINT_AWAY = "checkpoint_away"
+    """Nodes that may have its files cannot be reached. The run waits for them."""
+    DIVERGED = "diverged"
+    STATE_GONE = "state_gone"
+    """The process that had the state to continue from ended while the generation was being formed."""
+
+
+BLAMELESS = frozenset(
+    {
+        FailureKind.NODE_LEFT,
+        FailureKind.CORRUPT_CHECKPOINT,
+        FailureKind.CHECKPOINT_AWAY,
+        FailureKind.STATE_GONE,
+    }
+)
+"""Ends of a generation that say nothing about the user's code and do not count as restarts; there
+are finitely many of them: each is planned, takes a checkpoint out of use, falls within the bounded
+wait before that, or follows the end of a process that had trained."""
+
+
+class Cause(Struct, frozen=True, gc=False, kw_only=True):
+    """The first error of a failed generation; everything else was collateral."""
+
+    kind: FailureKind
+    rank: int | None = None
+    node: str | None = None
+    pid: int | None = None
+    exit_code: int | None = None
+    signal: str | None = None
+    error: str | None = None
+    step: int | None = None
+    """Steps that the rank had completed when it reported an error."""
+    traceback: str | None = None
+    last_lines: tuple[str, ...] = ()
+    stacks: Stacks | None = None
+    """Of all ranks, before they were ended; only of a hang."""
+
+
+class Culprit(Struct, frozen=True, gc=False, array_like=True, order=True):
+    """A process that caused a generation to fail, identified by its unique name because ranks are
+    renumbered."""
+
+    node: str
+    worker: int
+
+
+class Incident(Struct, frozen=True, gc=False, kw_only=True):
+    """A failure and the recovery from it."""
+
+    number: int
+    generation: int
+    """The generation that failed."""
+    reason: str
+    cause: Cause
+    collateral: tuple[int, ...]
+    """Ranks that ended because of the failure, not by their own fault."""
+    culprits: tuple[Culprit, ...] = ()
+    """Processes that no later generation gets."""
+    observed_at: float
+    """When an agent or the failure detector first saw it."""
+    decided_at: float
+    highest_step: int
+    """Steps completed when it failed."""
+    next_generation: int | None = None
+    formed_at: float | None = None
+    left_at: float | None = None
+    """When the last survivor had left the collectives of the failed generation."""
+    met_at: float | None = None
+    """When the last rank was connected with all others."""
+    restored_at: float | None = None
+    """When the last rank had the state to go on with."""
+    resume_step: int | None = None
+    """Steps done when the next generation began to train; until then as the coordinator expects it."""
+    source: str = ""
+    """Where its state came from, such as ``rank 2``."""
+    recovered_at: float | None = None
+    """When all ranks of the next generation were known to train again."""
+    first_step_at: float | None = None
+    """When the last rank completed its first step."""
+
+    @property
+    def steps_lost(self) -> int | None:
+        """Completed steps that had to be done again; None until a generation resumed."""
+        if self.resume_step is None:
+            return None
+        return max(0, self.highest_step - self.resume_step)
+
+    @property
+    def phases(self) -> dict[str, tuple[float, float]]:
+        """Begin and end (Unix seconds) of each phase that is over, in order.
+
+        A phase lasts from the end of the one before to its mark. Marks are from clocks of different
+        nodes, and survivors may be out before the next generation is formed: a phase that was
+        already over has zero length.
+        """
+        marks = {
+            "detect": self.decided_at,
+            "decide": self.formed_at,
+            "abort": self.left_at,
+            "rendezvous": self.met_at,
+            "restore": self.restored_at,
+            "first_step": self.first_step_at,
+        }
+        phases, since = {}, self.observed_at
+        for name, mark in marks.items():
+            if mark is not None:
+                phases[name] = (since, max(since, mark))
+                since = max(since, mark)
+        return phases
+
+    @property
+    def phases_ms(self) -> dict[str, float]:
+        """Milliseconds of each phase that is over, in order, and their total."""
+        phases = self.phases
+        took_s = {name: ended_at - began_at for name, (began_at, ended_at) in phases.items()}
+        over = self.first_step_at or self.recovered_at
+        if over is not None:
+            since = max([self.observed_at, *(ended_at for _, ended_at in phases.values())])
+            took_s["total"] = max(since, over) - self.observed_at
+        return {name: round(one * 1000, 1) for name, one in took_s.items()}

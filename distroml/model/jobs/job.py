@@ -1,0 +1,311 @@
+"""A job with its run."""
+
+from __future__ import annotations
+
+from msgspec import Struct
+
+from distroml.model.datasets.dataset import DatasetVersion, PinnedDataset
+from distroml.model.jobs.generations import Generation
+from distroml.model.jobs.incidents import Culprit, Incident
+from distroml.model.jobs.saved import Checkpoint, CheckpointStatus, KeptFolder
+from distroml.model.jobs.statuses import LIMITABLE, STOPPED, TERMINAL, JobStatus
+from distroml.model.jobs.timesheets import Timesheet
+from distroml.model.jobs.traces import SpanContext, parse_traceparent
+from distroml.model.nodes.platforms import PlatformUse
+from distroml.spec import JobSpec
+from distroml.spec.labels import Labels
+from distroml.spec.tracking import Progress
+
+ENDURANCE_S = 300.0
+"""A generation of a script that ran for this long has made progress."""
+MAX_ENDURED_RESTARTS = 50
+"""After this many restarts that no longer counts: the script may fail at the same place
+each time."""
+FIRST_ARITHMETIC, NEWEST_ARITHMETIC = 1, 2
+"""Versions of how the runtime computes an adapter's steps."""
+
+
+class Result(Struct, frozen=True, gc=False, kw_only=True):
+    """What a finished run left behind."""
+
+    state_digest: str
+    """SHA-256 over the final model and optimizer tensors in name order."""
+    sample_digest: str = ""
+    """Rolling SHA-256 over the ids of the samples that the steps consumed."""
+    step: int
+    epoch: int
+    metrics: dict[str, float]
+    checkpoint_step: int | None = None
+    duration_s: float = 0.0
+    platforms: tuple[PlatformUse, ...] = ()
+    """What its steps were computed with."""
+    not_finite_step: int | None = None
+    """The first step whose loss was NaN or infinite."""
+
+
+class Preemption(Struct, frozen=True, gc=False, kw_only=True):
+    """Why a run has to go back to the queue."""
+
+    reason: str
+    waiter: tuple[str, int] | None = None
+    """The job that is to have the slots, and its generation until it does. Never shown: it may be another project's."""
+
+
+class Release(Struct, frozen=True, gc=False, kw_only=True):
+    """The last time that a run gave up its slots because it was paused or preempted."""
+
+    generation: int
+    index: int
+    """Where it is in the log."""
+    step: int
+    ran_s: float
+    """For how long it had run by then, without earlier pauses."""
+    resumed_at: float | None = None
+    """When it got slots again."""
+
+
+class Job(Struct, frozen=True, gc=False, kw_only=True):
+    """A submitted job with its run, as every node knows it."""
+
+    job_id: str
+    run_id: str
+    spec: JobSpec
+    status: JobStatus
+    reason: str
+    created_at: float
+    changed_at: float
+    submit_index: int
+    """Log index of the submission: the order of the queue among equal priorities."""
+    change_index: int
+    started_at: float | None = None
+    finished_at: float | None = None
+    generation: Generation | None = None
+    """The newest one."""
+    outgoing: Generation | None = None
+    """The one that trains until the newest one, a planned change, has taken over."""
+    restarts: int = 0
+    strikes: int = 0
+    """Failures since the run last made progress. ``max_restarts`` limits them."""
+    first_strike: str = ""
+    """The first of these failures."""
+    highest_step: int = 0
+    """Most steps that were completed when a generation failed."""
+    backoff_s: float = 0.0
+    """How long to wait, from the failure, before the next generation is formed; 0: not at all."""
+    total_steps: int | None = None
+    checkpoints: tuple[Checkpoint, ...] = ()
+    incidents: tuple[Incident, ...] = ()
+    result: Result | None = None
+    stop_requested: bool = False
+    stopped: bool = False
+    """The stop request ended it, rather than a later cancellation."""
+    limited: bool = False
+    """Its time limit has passed: its ranks save their state at the next step boundary and end."""
+    initial: Checkpoint | None = None
+    """What the spec's ``init_from`` meant when the job was submitted; it is kept until the job has ended."""
+    save_request: int = 0
+    """How often a checkpoint was asked for."""
+    saved_request: int = 0
+    """The newest of these requests that a committed checkpoint has answered."""
+    committed_step: int = -1
+    """Step of the checkpoint that was committed last, even if it is gone; -1: there was none."""
+    committed_generation: int = 0
+    """That checkpoint's generation. Files below that step from it or an earlier generation may have
+    been deleted."""
+    removed: tuple[str, ...] = ()
+    """Directories of checkpoints that were removed by request; their files go as soon as they can."""
+    imported: bool = False
+    """Its checkpoints were found in a store; it never ran in this cluster."""
+    size_bytes: int = 0
+    """What it takes in a snapshot of the state; 0 until it has ended."""
+    folder: KeptFolder | None = None
+    """What its script has written."""
+    submitted_by: str = ""
+    """Name of the caller; empty where the cluster had no accounts."""
+    relabelled: Labels | None = None
+    """Replaces the tags, notes and group of its specification."""
+    code_bytes: int = 0
+    """Size of the code that its specification names."""
+    pause_requested: bool = False
+    """It is PAUSED, or will be once its state is saved."""
+    preempted: Preemption | None = None
+    """Kept until it leaves the queue again."""
+    release: Release | None = None
+    timesheet: Timesheet | None = None
+    """Where its time went; None until it first changes."""
+    traceparent: str = ""
+    """The span of the request that submitted it; empty if that was not traced."""
+    trackers: dict[str, Progress] = {}
+    """How far each tracker of its specification has come."""
+    datasets: tuple[PinnedDataset, ...] = ()
+    """The registered datasets that its specification's ``dataset`` meant when it was submitted."""
+    awaits: bool = False
+    """The job that its specification's ``after`` names has yet to complete. Until then it is not in line for slots."""
+    arithmetic: int = FIRST_ARITHMETIC
+    """Fixed when its first generation is formed, so that no upgrade changes its result."""
+    ruled_out: tuple[str, ...] = ()
+    """Nodes on which its error would only come again, so that it waits for others."""
+    restored: bool = False
+    """It ran on in a cluster that was lost, so its store may have files that no state knows. Those are never garbage."""
+    opened: dict[str, str] = {}
+    """The datasets that its code, or that of the job from which it goes on, has asked for: ``wiki@3`` by ``wiki`` or ``wiki@3``."""
+    lineage: tuple[tuple[DatasetVersion, ...], ...] = ()
+    """What the jobs trained on from which it has its weights, the first one first. They say what its labels mean."""
+
+    @property
+    def needs(self) -> str | None:
+        """The id of the job that may not be forgotten for its sake: it waits for that one, or has yet to store its files."""
+        other = self.spec.after or self.spec.continues
+        if other is None or self.terminal:
+            return None
+        takes_files = self.spec.script is not None and self.folder is None
+        return other if self.awaits or takes_files else None
+
+    @property
+    def span_context(self) -> SpanContext | None:
+        """The span that covers the whole job, if it has a trace."""
+        request = parse_traceparent(self.traceparent) if self.traceparent else None
+        return request.derived(self.run_id, "job") if request else None
+
+    @property
+    def project(self) -> str:
+        return self.spec.project
+
+    @property
+    def labels(self) -> Labels:
+        """Its tags, notes and group as they are now."""
+        spec = self.spec
+        return self.relabelled or Labels(tags=spec.tags, notes=spec.notes, group=spec.group)
+
+    @property
+    def name(self) -> str:
+        return self.spec.name
+
+    @property
+    def generation_number(self) -> int:
+        """0 before the first generation is formed."""
+        return self.generation.number if self.generation else 0
+
+    @property
+    def generation_numbers(self) -> tuple[int, ...]:
+        """The newest generation, and the one that it replaces."""
+        both = (self.generation, self.outgoing)
+        return tuple(one.number for one in both if one is not None)
+
+    @property
+    def failures(self) -> int:
+        """How many incidents it has had, including those no longer kept."""
+        return self.incidents[-1].number if self.incidents else 0
+
+    @property
+    def at_work(self) -> Generation | None:
+        """The generation whose ranks train now, or would."""
+        return self.outgoing or self.generation
+
+    @property
+    def is_to_end(self) -> bool:
+        """Whether its ranks are to save their state at the next step boundary and end."""
+        return self.limited or self.stop_requested
+
+    @property
+    def is_to_release(self) -> bool:
+        """Whether it has yet to save its state and free its slots. A request to end comes before that."""
+        asked = self.pause_requested or self.preempted is not None
+        return asked and self.status in LIMITABLE and not self.is_to_end
+
+    @property
+    def admitted_generation(self) -> int:
+        """The generation with which it last left the queue, or next will."""
+        return self.release.generation + 1 if self.release else 1
+
+    @property
+    def admitted_at(self) -> float | None:
+        """When it last left the queue; None while it is there, or paused."""
+        return self.release.resumed_at if self.release else self.started_at
+
+    @property
+    def is_to_save(self) -> bool:
+        """Whether a checkpoint was asked for that is not committed yet."""
+        return self.save_request > self.saved_request
+
+    def made_progress(self, highest_step: int, until: float) -> bool:
+        """Whether the present generation got further than any before it, given its steps and ``until`` when it worked."""
+        committed = any(one.generation in self.generation_numbers for one in self.checkpoints)
+        return committed or highest_step > self.highest_step or self._has_endured(until)
+
+    def _has_endured(self, until: float) -> bool:
+        """If a script does not show from which step it resumed, a long run counts as progress."""
+        running_at = self.generation.running_at if self.generation else None
+        shows_steps = bool(self.incidents) and self.incidents[-1].resume_step is not None
+        if self.spec.script is None or running_at is None or shows_steps:
+            return False
+        return until - running_at >= ENDURANCE_S and self.restarts < MAX_ENDURED_RESTARTS
+
+    def is_to_blame(self, node: str, worker: int) -> bool:
+        """Whether a process caused a generation to fail."""
+        culprit = Culprit(node, worker)
+        return any(culprit in incident.culprits for incident in self.incidents)
+
+    @property
+    def terminal(self) -> bool:
+        return self.status in TERMINAL
+
+    @property
+    def outcome(self) -> str | None:
+        """How the job ended: its last status, or ``STOPPED``; None while it is active."""
+        if not self.terminal:
+            return None
+        # Versions before ``stopped`` left a result only where the request was what ended it.
+        before = self.status is JobStatus.CANCELLED and self.stop_requested and self.result
+        return STOPPED if self.stopped or before else self.status.value
+
+    def newest_checkpoint(self) -> Checkpoint | None:
+        """The newest committed checkpoint not known to be corrupt."""
+        good = [c for c in self.checkpoints if c.status is CheckpointStatus.COMMITTED]
+        return max(good, key=lambda c: c.step, default=None)
+
+    def newest_finite_checkpoint(self) -> Checkpoint | None:
+        """The newest committed checkpoint not known to be corrupt, or to have NaN or infinity."""
+        good = (c for c in self.checkpoints if c.status is CheckpointStatus.COMMITTED)
+        return max((c for c in good if c.finite is not False), key=lambda c: c.step, default=None)
+
+    @property
+    def not_finite_step(self) -> int | None:
+        """The first step whose loss was NaN or infinite, as far as the log knows; ranks at work may know more."""
+        known = self.result or self.newest_checkpoint()
+        return known.not_finite_step if known else None
+
+    def passed_by(self, generation: int) -> int:
+        """The step below which ``generation`` can no longer commit; -1 if there is none.
+
+        Unlisted checkpoints below it are garbage, and their files may be gone. That stays true even
+        if the newest checkpoint proves corrupt and is no longer listed.
+        """
+        newest = self.newest_checkpoint()
+        passed = newest.step if newest is not None else -1
+        return (
+            max(passed, self.committed_step) if generation <= self.committed_generation else passed
+        )
+
+    def origin(self) -> Checkpoint | None:
+        """What ranks without a state begin with: the newest checkpoint of the run, else the initial one."""
+        return self.newest_checkpoint() or self.initial
+
+    def source_of(self, generation: Generation) -> Checkpoint | None:
+        """The checkpoint that a generation reads if none of its ranks has a state at least
+        as new."""
+        if generation.from_initial:
+            return self.initial
+        wanted = generation.checkpoint_step
+        return next((one for one in self.checkpoints if one.step == wanted), None)
+
+    def steps_in(self, checkpoint: Checkpoint | None) -> int:
+        """Steps of this run that are done in ``checkpoint``; 0 where only its weights are taken."""
+        if checkpoint is None or (checkpoint is self.initial and self.takes_weights_only):
+            return 0
+        return checkpoint.step
+
+    @property
+    def takes_weights_only(self) -> bool:
+        """Whether the run begins at step 0 with another job's model."""
+        return self.spec.init_from is not None and self.spec.init_from.weights_only

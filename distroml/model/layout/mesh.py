@@ -1,0 +1,72 @@
+"""``Mesh``: a job's logical positions, arranged along four axes.
+
+There are ``resources.workers`` positions on any number of ranks; position i is computed by the rank that has logical shard i.
+Axes along which most is sent are innermost, so that their groups are neighbours and share a node.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from typing import Final, Literal, NamedTuple
+
+from msgspec.structs import asdict
+
+from distroml.spec import JobSpec
+from distroml.spec.strategies import mesh_shape
+
+Axis = Literal["replica", "pipeline", "shard", "tensor"]
+AXES: Final[tuple[Axis, ...]] = ("replica", "pipeline", "shard", "tensor")
+"""From the outermost to the innermost."""
+
+
+class Coordinates(NamedTuple):
+    """Where a position is along each axis."""
+
+    replica: int = 0
+    pipeline: int = 0
+    shard: int = 0
+    tensor: int = 0
+
+
+@dataclass(frozen=True)
+class Mesh:
+    """The size of each axis. Positions that differ only in their replica have the same piece."""
+
+    replica: int = 1
+    shard: int = 1
+    pipeline: int = 1
+    tensor: int = 1
+
+    @property
+    def size(self) -> int:
+        """The number of positions."""
+        return self.replica * self.pieces
+
+    @property
+    def pieces(self) -> int:
+        """The number of pieces. Piece i has the coordinates of position i."""
+        return self.pipeline * self.shard * self.tensor
+
+    def piece_of(self, position: int) -> int:
+        return position % self.pieces
+
+    def coordinates(self, position: int) -> Coordinates:
+        return Coordinates(*(position // self._stride(axis) % getattr(self, axis) for axis in AXES))
+
+    def position(self, coordinates: Coordinates) -> int:
+        return sum(at * self._stride(axis) for axis, at in zip(AXES, coordinates, strict=True))
+
+    def along(self, axis: Axis, position: int) -> range:
+        """The positions that differ from this one along ``axis`` at most, in order."""
+        stride = self._stride(axis)
+        first = position - getattr(self.coordinates(position), axis) * stride
+        return range(first, first + getattr(self, axis) * stride, stride)
+
+    def _stride(self, axis: Axis) -> int:
+        return math.prod(int(getattr(self, inner)) for inner in AXES[AXES.index(axis) + 1 :])
+
+
+def mesh_of(spec: JobSpec) -> Mesh:
+    """The mesh of a job. Where the strategy does not cut the model along an axis, all positions are replicas."""
+    return Mesh(**asdict(mesh_shape(spec)))

@@ -1,0 +1,521 @@
+"""What each cluster level introduced, and what may be sent to nodes of a lower level.
+
+A cluster works at one **level**, which is part of its replicated state. It is the newest that *all*
+of its nodes know, and is raised once, by ``distroml upgrade finish``, after the last of them was
+upgraded. Until then whatever is newer is neither proposed nor written, so that nodes of both
+versions read the same log and derive the same state from it.
+
+Pure. ``CONTRIBUTING.md`` says how to add something here.
+"""
+
+from __future__ import annotations
+
+import functools
+import typing
+from collections.abc import Callable, Container, Iterator
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar, cast
+
+import msgspec
+from msgspec import NODEFAULT, UNSET, Struct
+from msgspec.structs import FieldInfo, asdict, astuple, replace
+
+from distroml.errors import NotBuilt
+from distroml.spec.datasets import is_free_text
+from distroml.spec.store_urls import is_for_datasets_only
+
+if TYPE_CHECKING:
+    from distroml.model.commands import AnyCommand
+    from distroml.model.datasets.dataset import Parsing
+    from distroml.model.datasets.task_jobs import Preparation
+    from distroml.spec import JobSpec
+
+FIRST: Final = 1
+NEWEST: Final = 10
+"""The highest level that this version knows."""
+
+BROUGHT: Final[dict[int, str]] = {
+    1: "what every version knows that can be upgraded node by node",
+    2: "time limits, early stopping, evaluation by steps, precision, accumulated and clipped gradients, weights from a "
+    "file, and stopping a job that recovers",
+    3: "ended jobs make room for new ones many at a time, and how long a run took is measured by one clock",
+    4: "people's own scripts with their folders and environments, shipped code, variables and secrets",
+    5: "accounts, projects with quotas, pausing, tags, webhooks, trackers, and groups of workers that others start",
+    6: "strategies other than data_parallel, and compression of gradients",
+    7: "registered datasets, and logical shards that stay with their ranks",
+    8: "the files of a script as of one moment on all nodes, files that are set aside, jobs on one node, a job's own hang "
+    "limit, jobs that follow or continue another, the stacks of a hang, and commands beside a rank",
+    9: "the second arithmetic of adapters, and results that say what their bits depend on and when the loss was not finite",
+    10: "changes of voters, backups, selectors, hosts that are set aside, drains with a deadline, turns that large jobs "
+    "keep, limits that projects share, more options for reading datasets, and stored files that name their project "
+    "and count after their job is removed",
+}
+
+COMMANDS: Final[dict[str, int]] = {
+    "LimitRun": 2,
+    "StopRecovering": 2,
+    "CommitFolder": 4,
+    "RegisterWorker": 5,
+    "ArriveAtRound": 5,
+    "ReportRankFile": 5,
+    "LeaveGroup": 5,
+    "ExpireWorkers": 5,
+    "RemoveWorkerGroup": 5,
+    "InstallAdminToken": 5,
+    "CreateToken": 5,
+    "RevokeToken": 5,
+    "RecordTokenUse": 5,
+    "OpenSession": 5,
+    "CloseSession": 5,
+    "TransferLeadership": 5,
+    "IdentifyCluster": 5,
+    "EraseRun": 5,
+    "CreateProject": 5,
+    "ChangeProject": 5,
+    "RemoveProject": 5,
+    "PauseJob": 5,
+    "ResumeJob": 5,
+    "PreemptRun": 5,
+    "ReleaseSlots": 5,
+    "AllowWebhooks": 5,
+    "AddWebhook": 5,
+    "RemoveWebhook": 5,
+    "PingWebhook": 5,
+    "SetWebhookSecret": 5,
+    "BeginDelivery": 5,
+    "EndDelivery": 5,
+    "LabelJob": 5,
+    "PurgeJobs": 5,
+    "RecordTracking": 5,
+    "StartDatasetTask": 7,
+    "FinishDatasetTask": 7,
+    "FailDatasetTask": 7,
+    "RemoveDataset": 7,
+    "ExecInJob": 8,
+    "AddVoter": 10,
+    "RemoveVoter": 10,
+    "ClaimSlots": 10,
+    "DeleteLeftovers": 10,
+    "ConfirmDeletions": 10,
+    "BeginBackup": 10,
+    "RecordBackup": 10,
+    "OpenDataset": 10,
+}
+"""Commands that are newer than the first level."""
+
+FIELDS: Final[dict[str, int]] = {
+    "ClusterState.level": 2,
+    "Job.stopped": 2,
+    "Job.limited": 2,
+    "Cause.step": 2,
+    "MarkStepped.resume_step": 4,
+    "JobSpec.precision": 2,
+    "JobSpec.evaluate_every_n_steps": 2,
+    "JobSpec.early_stopping": 2,
+    "JobSpec.time_limit_s": 2,
+    "Hyperparameters.accumulate": 2,
+    "Hyperparameters.clip_norm": 2,
+    "Hyperparameters.drop_last": 2,
+    "InitFrom.file": 2,
+    "Job.folder": 4,
+    "Resources.nodes": 4,
+    "JobSpec.script": 4,
+    "JobSpec.on_restart": 4,
+    "JobSpec.standby": 4,
+    "JobSpec.env": 4,
+    "JobSpec.code": 4,
+    "JobSpec.keep": 4,
+    "JobSpec.environment": 4,
+    "JobSpec.secrets": 4,
+    "Requested.by": 5,
+    "ClusterState.accounts": 5,
+    "ClusterState.audit": 5,
+    "ClusterState.uid": 5,
+    "ClusterState.projects": 5,
+    "ClusterState.worker_groups": 5,
+    "ClusterState.start_debts": 5,
+    "FolderPart.size_bytes": 5,
+    "FolderPart.base_bytes": 5,
+    "SubmitJob.code_bytes": 5,
+    "JobSpec.preemptible": 5,
+    "Job.code_bytes": 5,
+    "SubmitJob.traceparent": 5,
+    "Job.traceparent": 5,
+    "Job.pause_requested": 5,
+    "Job.preempted": 5,
+    "Job.release": 5,
+    "Job.timesheet": 5,
+    "KeptFolder.committed_at": 5,
+    "ClusterState.project_totals": 5,
+    "ClusterState.node_failures": 5,
+    "Job.submitted_by": 5,
+    "Job.relabelled": 5,
+    "JobSpec.project": 5,
+    "Resources.memory_bytes": 5,
+    "Resources.cpus": 5,
+    "JobSpec.tags": 5,
+    "JobSpec.notes": 5,
+    "JobSpec.group": 5,
+    "JobSpec.webhook": 5,
+    "ClusterState.notifications": 5,
+    "JobSpec.params": 5,
+    "JobSpec.tracking": 5,
+    "Job.trackers": 5,
+    "Outcome.job_ids": 5,
+    "Distributed.mesh": 6,
+    "Distributed.copies": 6,
+    "Distributed.zero_stage": 6,
+    "Distributed.gather_after_update": 6,
+    "Distributed.schedule": 6,
+    "Distributed.sync_every_n_steps": 6,
+    "Distributed.copy_every_n_syncs": 6,
+    "Distributed.outer_lr": 6,
+    "Distributed.outer_momentum": 6,
+    "Distributed.servers": 6,
+    "Distributed.max_staleness": 6,
+    "Compression.method": 6,
+    "Compression.rank": 6,
+    "Compression.ratio": 6,
+    "Compression.copy_every_n_steps": 6,
+    "Generation.owners": 7,
+    "Generation.homes": 7,
+    "Job.datasets": 7,
+    "SubmitJob.datasets": 7,
+    "ClusterState.datasets": 7,
+    "ClusterState.roster": 7,
+    "ClusterState.dataset_tasks": 7,
+    "FolderPart.moments": 8,
+    "FolderPart.fallback": 8,
+    "FolderPart.saves": 8,
+    "FolderPart.inherited_ns": 8,
+    "KeptFolder.set_aside": 8,
+    "CommitFolder.set_aside": 8,
+    "Cause.stacks": 8,
+    "Resources.one_node": 8,
+    "JobSpec.hang_limit_s": 8,
+    "JobSpec.after": 8,
+    "JobSpec.continues": 8,
+    "Job.awaits": 8,
+    "Job.arithmetic": 9,
+    "Result.platforms": 9,
+    "Result.not_finite_step": 9,
+    "Checkpoint.finite": 9,
+    "Checkpoint.not_finite_step": 9,
+    "ClusterState.claims": 10,
+    "ClusterState.leftovers": 10,
+    "ClusterState.last_backup": 10,
+    "ClusterState.files_read_at": 10,
+    "ClusterState.refoundings": 10,
+    "Job.restored": 10,
+    "Job.opened": 10,
+    "Job.lineage": 10,
+    "Parsing.images": 10,
+    "Preparation.chat": 10,
+    "Preparation.chat_date": 10,
+    "Preparation.split_turns": 10,
+    "Preparation.isolate": 10,
+    "Preparation.too_long": 10,
+    "JobSpec.node_selector": 10,
+    "Node.failures": 10,
+    "Job.ruled_out": 10,
+    "FailGeneration.ruled_out": 10,
+    "Node.drain_deadline": 10,
+    "SetNodeStatus.deadline": 10,
+    "Parsing.quote": 10,
+    "Parsing.escape": 10,
+    "Parsing.orient": 10,
+    "Parsing.records_key": 10,
+    "Parsing.partitions": 10,
+    "Parsing.missing_shards": 10,
+    "Parsing.audio": 10,
+    "Parsing.sample_by": 10,
+    "Parsing.split": 10,
+    "Parsing.subset": 10,
+    "Parsing.columns": 10,
+    "Parsing.casts": 10,
+    "Parsing.filter": 10,
+    "Order.previous": 10,
+}
+"""Fields of commands, of the state and of all that is in them that are newer than the first level."""
+
+OPTIONS: Final[dict[str, int]] = {
+    "dataset_options.noise": 2,
+}
+"""Options of built-in models and datasets: keys of a dictionary, which older nodes would read and not know."""
+
+VALUES: Final[dict[str, dict[object, int]]] = {
+    "framework": {"pytorch": 1},
+    "model": {"mlp": 1, "cnn": 1, "transformer": 1},
+    "dataset": {"synthetic": 1, "digits": 1, "text": 1},
+    "precision": {"fp32": 2, "bf16": 2, "fp16": 2},
+    "resources.gpus_per_worker": {0: 1, 1: 6},
+    "distributed.strategy": {
+        "data_parallel": 1,
+        "zero": 6,
+        "fsdp": 6,
+        "hsdp": 6,
+        "pipeline": 6,
+        "pipeline_parallel": 6,
+        "tensor": 6,
+        "tensor_parallel": 6,
+        "hybrid": 6,
+        "local_sgd": 6,
+        "diloco": 6,
+        "parameter_server": 6,
+    },
+    "distributed.backend": {"gloo": 1, "nccl": 1},
+    "distributed.reduction": {"deterministic": 1, "fast": 1},
+    "distributed.schedule": {"1f1b": 6, "gpipe": 6, "interleaved": 6, "zero_bubble": 6},
+    "compression.enabled": {False: 1, True: 6},
+    "compression.method": {"bf16": 6, "fp16": 6, "powersgd": 6, "topk": 6, "onebit": 6},
+    "hyperparameters.optimizer": {"adam": 1, "adamw": 1, "sgd": 1},
+    "checkpointing.best_is": {"min": 1, "max": 1},
+    "checkpointing.compression": {"none": 1, "zstd": 1},
+    "early_stopping.best_is": {"min": 2, "max": 2},
+    "parsing.format": {"audio": 10, "npy": 10},
+}
+"""Every choice in a specification, with the level that brought it. Older nodes would read a newer one and ignore it."""
+
+OTHER_VALUES: Final[dict[str, int]] = {
+    "dataset": 7,
+    "resources.gpus_per_worker": 6,
+    "distributed.strategy": 6,
+}
+"""The level of the values that ``VALUES`` does not list, such as the names of registered datasets."""
+
+DATA_SOURCES: Final = 10
+"""The level of ``hf://``, and of public and requester-pays buckets. Older nodes cannot parse their URLs."""
+
+
+class _Need(NamedTuple):
+    """Something that a specification sets, and the level that brought it."""
+
+    field: str
+    level: int
+    is_value: bool = False
+    """The level is that of the value, not of the field."""
+
+
+_T = TypeVar("_T")
+_Prepared = TypeVar("_Prepared", bound="Preparation")
+_METADATA: Final = 10
+"""The level from which images have the fields of a metadata.csv beside them."""
+_PREPARED_FORMATS: Final[dict[object, int]] = {"samples": 10}
+"""Formats that only ``prepare`` writes, and that no order names."""
+_LONG_MAP: Final = 16
+"""A struct that declares so many fields gets a longer header in MessagePack, however few are written. A dictionary does not."""
+
+
+def as_of(level: int, value: _T) -> _T:
+    """``value`` without the fields that are newer than ``level``. To be encoded, not to be used: they are UNSET.
+
+    Those fields must have their default values. Which fields are written depends on nothing but the
+    level, so equal values give equal bytes on nodes of all versions (``omit_defaults`` looks at
+    identity, not equality).
+    """
+    return value if level >= NEWEST else cast(_T, _cut(value, level))
+
+
+def beyond(level: int, spec: JobSpec) -> str | None:
+    """Dotted path of the first field of a specification that is set and newer than ``level``; None: there is none."""
+    unmet = _first_unmet(level, spec)
+    return None if unmet is None else unmet.field
+
+
+def sparing(spec: JobSpec) -> JobSpec:
+    """The specification, to be encoded as by the oldest version that knows all the fields it sets.
+
+    So its bytes stay the same when newer versions have more fields, and older ones read it whenever
+    they can run it.
+    """
+    return as_of(max([FIRST, *(need.level for need in _needs(spec))]), spec)
+
+
+def sparing_parsing(parsing: Parsing) -> Parsing:
+    """The same for how the files of a dataset are read."""
+    return as_of(max([FIRST, *(need.level for need in _needs_in(parsing, "parsing."))]), parsing)
+
+
+def sparing_preparation(how: _Prepared) -> _Prepared:
+    """The same for how a dataset is prepared."""
+    return as_of(max([FIRST, *(need.level for need in _needs_in(how, ""))]), how)
+
+
+def without_defaults(spec: JobSpec) -> JobSpec:
+    """The specification, to be encoded without the fields that have their defaults, which are the same in all versions.
+
+    Nodes decode that several times as fast, and their jobs share the sections that it leaves out.
+    """
+    names, defaults, empty = _defaults(type(spec))
+    fields = zip(names, astuple(spec), defaults, strict=True)
+    return replace(empty, **{name: held for name, held, default in fields if held != default})
+
+
+def of_field(kind: type[Struct], name: str) -> int:
+    """The level that brought a field, which is listed under the class that declares it."""
+    return max(FIELDS.get(f"{base.__name__}.{name}", FIRST) for base in kind.__mro__)
+
+
+def knows(level: int, command: type[Struct]) -> bool:
+    """Whether all nodes of a cluster at ``level`` can read such a command."""
+    return COMMANDS.get(command.__name__, FIRST) <= level
+
+
+def refusal(level: int, command: AnyCommand) -> NotBuilt | None:
+    """Why a command may not enter the log of a cluster at ``level``; None: it may."""
+    if (wanted := getattr(command, "level", FIRST)) > NEWEST:
+        return NotBuilt(f"This node knows level {NEWEST}, not {wanted}; upgrade it first.")
+    if level >= NEWEST:
+        return None
+    if not knows(level, type(command)):
+        return NotBuilt(
+            f"{type(command).__name__} is not possible while the cluster is being upgraded; 'distroml upgrade' shows how "
+            "far that is, 'distroml upgrade finish' ends it."
+        )
+    spec = getattr(command, "spec", None)
+    unmet = None if spec is None else _first_unmet(level, spec)
+    if unmet is None and (order := getattr(command, "order", None)):
+        needs = [*_needs_in(order.parsing, "parsing.")]
+        needs += _needs_in(order.preparation, "") if order.preparation else ()
+        unmet = next((need for need in needs if need.level > level), None)
+    if unmet is None and level < DATA_SOURCES:
+        unmet = _new_source(command)
+    if unmet is None:
+        return None
+    what = f"This value of {unmet.field}" if unmet.is_value else unmet.field
+    return NotBuilt(
+        f"{what} is not available yet: this cluster is being upgraded, and some nodes may not know it. End the upgrade "
+        "with 'distroml upgrade finish', or leave the field out.",
+        field=unmet.field,
+    )
+
+
+def unreadable(level: int, format: str, settings: Container[str]) -> str:
+    """Why older nodes of a cluster at ``level`` could not read a dataset with such an index; empty if they can."""
+    if level < (VALUES["parsing.format"] | _PREPARED_FORMATS).get(format, FIRST):
+        what, instead = f"of the format {format}", ""
+    elif level < _METADATA and "metadata" in settings:
+        what, instead = "with metadata", ", or leave the metadata out with --exclude"
+    else:
+        return ""
+    return (
+        f"A dataset {what} is not possible yet: this cluster is being upgraded, and some nodes may not read it. End the "
+        f"upgrade with 'distroml upgrade finish'{instead}."
+    )
+
+
+def _new_source(command: AnyCommand) -> _Need | None:
+    order = getattr(command, "order", None)
+    if order and is_for_datasets_only(order.url):
+        return _Need("to" if order.kind == "prepare" else "url", DATA_SOURCES, is_value=True)
+    project = getattr(command, "patch", None) or getattr(command, "project", None)
+    if any(map(is_for_datasets_only, getattr(project, "stores", None) or ())):
+        return _Need("stores", DATA_SOURCES, is_value=True)
+    return None
+
+
+def _first_unmet(level: int, spec: JobSpec) -> _Need | None:
+    return next((need for need in _needs(spec) if need.level > level), None)
+
+
+def _needs(spec: JobSpec) -> list[_Need]:
+    """What a specification sets, in the order of its fields."""
+    needs = _needs_in(spec, "")
+    return [need for need in needs if need.field != "dataset" or not is_free_text(spec)]
+
+
+def _needs_in(value: Struct, parent: str) -> Iterator[_Need]:
+    for name, default, since in _declared(type(value)):
+        held = getattr(value, name)
+        if held == default:
+            continue
+        path = f"{parent}{name}"
+        if since > FIRST:
+            yield _Need(path, since)
+        if path in VALUES:
+            yield _Need(path, _of_value(path, held), is_value=True)
+        elif isinstance(held, Struct):
+            yield from _needs_in(held, f"{path}.")
+        elif isinstance(held, dict):
+            options = (f"{path}.{key}" for key in held)
+            yield from (_Need(one, OPTIONS[one]) for one in options if one in OPTIONS)
+
+
+def _of_value(path: str, value: object) -> int:
+    other = OTHER_VALUES.get(path, FIRST)
+    return other if isinstance(value, Struct) else VALUES[path].get(value, other)
+
+
+@functools.cache
+def _declared(kind: type[Struct]) -> tuple[tuple[str, Any, int], ...]:
+    """Name, default and level of each field. Kept, since ``msgspec.structs.fields`` evaluates all annotations each time."""
+    fields = msgspec.structs.fields(kind)
+    return tuple((one.name, _default(one), of_field(kind, one.name)) for one in fields)
+
+
+@functools.cache
+def _defaults(kind: type[JobSpec]) -> tuple[tuple[str, ...], tuple[Any, ...], JobSpec]:
+    """The names of its fields, their defaults, and an instance in which all are UNSET."""
+    names, usual = kind.__struct_fields__, kind()
+    return names, astuple(usual), replace(usual, **dict.fromkeys(names, UNSET))
+
+
+def _default(field: FieldInfo) -> Any:
+    if field.default_factory is NODEFAULT:
+        return field.default
+    return cast(Callable[[], Any], field.default_factory)()
+
+
+def _cut(value: Any, level: int) -> Any:
+    if isinstance(value, tuple):
+        return tuple([_cut(one, level) for one in value])
+    if isinstance(value, dict):
+        return {key: _cut(one, level) for key, one in value.items()}
+    cutter = _cutter(type(value), level) if isinstance(value, Struct) else None
+    return value if cutter is None else cutter(value)
+
+
+@functools.cache
+def _cutter(kind: type[Struct], level: int) -> Callable[[Any], Any] | None:
+    """A function that strips a struct's fields that are newer than a level; None if there are none.
+
+    Made once, since a snapshot is taken within a turn of the event loop, and has thousands of jobs.
+    """
+    newer, inner = _fields(kind, level)
+    unset = dict.fromkeys(newer, UNSET)
+
+    def cut(value: Any) -> Any:
+        changes: dict[str, Any] = unset.copy()
+        for name in inner:
+            if held := getattr(value, name):
+                changes[name] = _cut(held, level)
+        return replace(value, **changes)
+
+    def as_map(value: Any) -> dict[str, Any]:
+        return {name: held for name, held in asdict(cut(value)).items() if held is not UNSET}
+
+    declared = len(kind.__struct_fields__)
+    if declared - len(newer) < _LONG_MAP <= declared:
+        return as_map
+    if inner:
+        return cut
+    return (lambda value: replace(value, **unset)) if unset else None
+
+
+@functools.cache
+def _fields(kind: type[Struct], level: int) -> tuple[frozenset[str], tuple[str, ...]]:
+    """The fields of a struct that are newer than a level, and those in whose values something may be."""
+    fields = msgspec.structs.fields(kind)
+    newer = {one.name for one in fields if of_field(kind, one.name) > level}
+    inner = (
+        one.name
+        for one in fields
+        if one.name not in newer and any(any(_fields(at, level)) for at in _structs_in(one.type))
+    )
+    return frozenset(newer), tuple(inner)
+
+
+def _structs_in(annotation: Any) -> Iterator[type[Struct]]:
+    if isinstance(annotation, type) and issubclass(annotation, Struct):
+        yield annotation
+    for part in typing.get_args(annotation):
+        yield from _structs_in(part)

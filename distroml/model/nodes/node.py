@@ -1,0 +1,49 @@
+"""The hosts of a cluster."""
+
+from __future__ import annotations
+
+from enum import StrEnum
+
+from msgspec import Struct
+
+from distroml.model.jobs.generations import Member
+from distroml.model.nodes.host_failures import HostFailures
+
+
+class NodeStatus(StrEnum):
+    """What the cluster has agreed about a node."""
+
+    ALIVE = "ALIVE"
+    DRAINING = "DRAINING"
+    LOST = "LOST"
+    LEFT = "LEFT"
+
+
+GONE = frozenset({NodeStatus.LOST, NodeStatus.LEFT})
+"""States of a node that does not run."""
+
+
+class Node(Struct, frozen=True, gc=False, kw_only=True):
+    """One host's ``distroml-node``, as registered through the log."""
+
+    name: str
+    incarnation: int
+    """Restart counter of the node; a member of a generation is bound to it."""
+    http: str
+    """Base URL of its API, such as ``http://127.0.0.1:8101``."""
+    slots: int
+    status: NodeStatus = NodeStatus.ALIVE
+    reason: str = ""
+    registered_at: float = 0.0
+    changed_at: float = 0.0
+    drained: bool = False
+    """A drain was requested and not undone, so the node gets no ranks, whatever its status."""
+    workers_since: int = 0
+    """The incarnation whose agent spawned the workers that run there; 0: this one."""
+    drain_deadline: float | None = None
+    """When the drain must have emptied it, in Unix seconds of the node's own clock."""
+    failures: HostFailures = HostFailures()
+
+    def holds(self, member: Member) -> bool:
+        """Whether a worker that was given to the node in ``member.incarnation`` may still run there."""
+        return (self.workers_since or self.incarnation) <= member.incarnation <= self.incarnation

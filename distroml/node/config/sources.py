@@ -1,0 +1,215 @@
+"""Where settings come from: flags over ``DISTROML_*`` variables over a TOML file over defaults.
+
+Each value is read as people and env files write it, whatever its source.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import os
+import re
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from distroml.common.text import documents
+from distroml.common.text.decoding import Unreadable, decode
+from distroml.common.text.lookalikes import lookalike
+from distroml.common.text.suggestions import field_types, meant, unknown_field
+from distroml.common.text.values import expanded, read_as, unwrapped
+from distroml.errors import ConfigError
+from distroml.node.config.settings import ENV_PREFIX, OTHER_VARIABLES, NodeSettings, build_parser
+from distroml.runtime.workspace.secrets import without_secrets
+
+_PATHS = frozenset(
+    (
+        "data_dir",
+        "store_dir",
+        "data_cache_dir",
+        "secrets_dir",
+        "restore",
+        "notice_file",
+        "s3_credentials_file",
+        "cluster_key_file",
+        "tls_cert",
+        "tls_key",
+        "tls_ca",
+        "https_cert",
+        "https_key",
+        "oidc_ca",
+        "admin_token_file",
+        "database_password_file",
+    )
+)
+_ENVIRONMENT = "environment"
+_COMMENT = re.compile(r"\s#\s")
+_URL = re.compile(r"[A-Za-z][A-Za-z0-9+.-]+://")
+_FOR_A_SHELL = re.compile(r"\$[({]|`")
+_LEVELS = {"warn": "warning"}
+_TYPES = dict(field_types(NodeSettings))
+_DEFAULTS = {field.name: field.default for field in msgspec.structs.fields(NodeSettings)}
+
+
+def read(argv: Sequence[str], environ: Mapping[str, str]) -> NodeSettings:
+    """Merge flags, variables and file; each value is of its type and in its range.
+
+    Raises:
+        ConfigError: a setting is unknown or malformed; it names the source.
+        SystemExit: ``--help`` or ``--version`` was asked for, or a flag is unknown (exit code 2).
+    """
+    flags = vars(build_parser().parse_args(argv))
+    variables = _variables(environ)
+    named = variables.pop("config", "")
+    file = path_of(flags.pop("config") or named, "config", environ)
+    merged: dict[str, Any] = {}
+    for source, values in (
+        (f"file {file}", _from_file(Path(file)) if file else {}),
+        (_ENVIRONMENT, variables),
+        ("flags", {name: value for name, value in flags.items() if value is not None}),
+    ):
+        given = _as_meant(source, values, environ)
+        _check_types(source, given)
+        merged.update(given)
+    return msgspec.convert(merged, NodeSettings, strict=False)
+
+
+def asks_for_json_logs(argv: Sequence[str], environ: Mapping[str, str]) -> bool:
+    """Reads ``log_format`` alone, so that an error in any other setting can be reported in that format."""
+    parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
+    for flag in ("--log-format", "--config"):
+        parser.add_argument(flag, nargs="?")
+    flags, variables = parser.parse_known_args(argv)[0], _variables(environ)
+    chosen = unwrapped(flags.log_format or "") or unwrapped(variables.get("log_format", ""))
+    with contextlib.suppress(ConfigError):  # ``read`` reports it
+        file = path_of(flags.config or variables.get("config", ""), "config", environ)
+        if not chosen and os.path.isfile(file):  # a pipe can be read only once
+            chosen = unwrapped(str(_from_file(Path(file)).get("log_format")))
+    return chosen.lower() == "json"
+
+
+def unknown_variables(environ: Mapping[str, str]) -> list[str]:
+    """A warning for each ``DISTROML_*`` variable that has no effect, with the setting that was probably meant."""
+    known = {ENV_PREFIX + name.upper() for name in NodeSettings.__struct_fields__}
+    warnings = []
+    for key in sorted(without_secrets(environ)):
+        name = _plain_name(key)
+        if name != key and name in environ and name in known:
+            warnings.append(f"variable {key} has no effect, because {name} is set too")
+        elif name.startswith(ENV_PREFIX) and name not in known and key not in OTHER_VARIABLES:
+            warnings.append(
+                f"variable {key} is not a setting and has no effect{meant(name, known)}"
+            )
+    return warnings
+
+
+def path_of(text: str, field: str, environ: Mapping[str, str]) -> str:
+    """A path as a shell would have understood it: without an env file's quotes, and with variables filled in.
+
+    A path that exists exactly as written is taken literally: it may hold this node's data.
+
+    Raises:
+        ConfigError: a variable in it is not set, or it contains stray characters.
+    """
+    if text and os.path.lexists(os.path.expanduser(text)):
+        return text
+    plain = unwrapped(text)
+    found = lookalike(plain[:1] + plain[-1:])
+    if plain.startswith(("'", '"')):
+        found = " It begins with a quote that does not end it."
+    elif _COMMENT.search(plain):
+        found = " It ends in a comment, which env files cannot have after a value."
+    elif _URL.match(plain):
+        found = " It is a URL; write a path on this machine. Other stores are named by jobs, in checkpointing.store."
+    if found:
+        raise ConfigError(f"{field} {plain!r} is not a path.{found}", field=field)
+    try:
+        whole = expanded(plain, environ)
+    except Unreadable as error:
+        raise ConfigError(f"{field}: {error}.", field=field) from None
+    if _FOR_A_SHELL.search(whole):
+        raise ConfigError(
+            f"{field} {plain!r} has what only a shell fills in; write the path itself. $NAME and ${{NAME}} may be in it.",
+            field=field,
+        )
+    return whole
+
+
+def _from_file(path: Path) -> dict[str, Any]:
+    try:
+        return documents.parse(decode(path.read_bytes()), "toml", may_be_empty=True)
+    except OSError as error:
+        raise ConfigError(f"config file {path} cannot be read: {error.strerror}.") from None
+    except Unreadable as error:
+        reason = str(error).rstrip(".")
+        raise ConfigError(f"config file {path}: {reason}.", field=error.field) from None
+
+
+def _variables(environ: Mapping[str, str]) -> dict[str, str]:
+    """Values of our variables by setting, in whatever case they are named; the usual one wins."""
+    names = {
+        _plain_name(key): key for key in sorted(environ, key=lambda key: key == _plain_name(key))
+    }
+    ours = {name: ENV_PREFIX + name.upper() for name in (*NodeSettings.__struct_fields__, "config")}
+    return {name: environ[names[key]] for name, key in ours.items() if key in names}
+
+
+def _plain_name(variable: str) -> str:
+    """The name in capitals, if it is one of ours.
+
+    An env file that was saved with a byte-order mark has it in the name of its first variable.
+    """
+    name = variable.strip("\ufeff \t")
+    return name.upper() if name.startswith(ENV_PREFIX) else variable
+
+
+def _as_meant(source: str, values: Mapping[str, Any], environ: Mapping[str, str]) -> dict[str, Any]:
+    """Convert text values to their settings' types, dropping empty ones that mean "not set"."""
+    found: dict[str, Any] = {}
+    for name, value in values.items():
+        kind = _TYPES.get(name)
+        is_quoted = name == "cluster_id" and source != _ENVIRONMENT  # all nodes compare it
+        if kind is None or not isinstance(value, str) or is_quoted:
+            found[name] = value
+            continue
+        if name in _PATHS:
+            meant_so: Any = path_of(value, name, environ)
+        else:
+            meant_so = _typed(source, name, unwrapped(value), kind)
+        # An empty flag clears the file's value.
+        if meant_so != "" or (_DEFAULTS[name] == "" and source != _ENVIRONMENT):
+            found[name] = meant_so
+    return found
+
+
+def _typed(source: str, name: str, text: str, kind: type) -> bool | int | float | str:
+    if name == "log_format":
+        return text.lower()
+    if name == "log_level":
+        return _LEVELS.get(text.lower(), text.lower())
+    try:
+        return read_as(text, kind)
+    except Unreadable as error:
+        raise ConfigError(f"{source}: {name}: {error}.", field=name) from None
+
+
+def _check_types(source: str, values: dict[str, Any]) -> None:
+    """Convert each source on its own, so that an error names where the value came from."""
+    try:
+        msgspec.convert(values, NodeSettings, strict=False)
+    except msgspec.ValidationError as error:
+        text, _, where = str(error).partition(" - at `$.")
+        field = where.rstrip("`") or None
+        unknown = unknown_field(text)
+        if unknown is not None:
+            perhaps = meant(unknown.removeprefix(ENV_PREFIX), NodeSettings.__struct_fields__)
+            text = f"'{unknown}' is not a setting{perhaps}"
+        value = values.get(field or "")
+        if isinstance(value, str | int | float):
+            text += f"; {value!r} was given"
+        cause = lookalike(unknown or str(value))
+        raise ConfigError(
+            f"{source}: {field + ': ' if field else ''}{text}.{cause}", field=field
+        ) from None

@@ -1,0 +1,171 @@
+"""Finds the files that a state names, on this node or on others, and gives them verified, one after the other.
+
+What comes from other nodes passes through a spool directory, so this disk needs room for one file at a time.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import io
+import shutil
+from collections.abc import AsyncGenerator, Iterator, Mapping
+from contextlib import aclosing
+from functools import partial
+from pathlib import Path
+from typing import IO
+
+from distroml.consensus.state import ClusterState
+from distroml.errors import DistroMLError, StoreError
+from distroml.model import Checkpoint, CheckpointStatus, Job
+from distroml.model.backup_file import FILE_NAME, HISTORY, STORE, Missing
+from distroml.runtime.checkpoint.replicas.fetching import Fetcher
+from distroml.runtime.checkpoint.replicas.gathering import manifest_file, shard_files
+from distroml.runtime.checkpoint.replicas.local import OwnCopies
+from distroml.runtime.checkpoint.replicas.service import Copies
+from distroml.runtime.checkpoint.replicas.wire import File
+from distroml.runtime.storage.blobs import roots
+from distroml.runtime.storage.blobs.local.disk import Disk
+from distroml.runtime.storage.blobs.service import Blobs
+from distroml.runtime.storage.blobs.transfer.download import Transfer
+from distroml.runtime.storage.blobs.transfer.sources import Search
+from distroml.spec.store_urls import LOCAL
+
+SPOOL_BYTES = 256 * 1024**2
+"""Of the blobs that are fetched together; a larger one comes alone."""
+
+Members = AsyncGenerator[tuple[str, IO[bytes]]]
+"""Names in the archive, each with an open file that the reader closes."""
+
+
+def checkpoints_on_disks(job: Job) -> list[Checkpoint]:
+    """Those that a job needs in the store ``local``, the newest first."""
+    initial = () if job.terminal or job.initial is None else (job.initial,)
+    return [
+        one
+        for one in (*reversed(job.checkpoints), *initial)
+        if one.store == LOCAL and one.status is CheckpointStatus.COMMITTED
+    ]
+
+
+def trees_on_disks(job: Job) -> tuple[str, ...]:
+    """With the folder of an active job in a shared store, which keeps no older versions."""
+    only_in_store = job.terminal and roots.is_shared(job)
+    return (*roots.code_of(job), *(() if only_in_store else roots.folder_of(job)))
+
+
+class BackupFiles:
+    """The files of one backup. What cannot be had is added to ``missing``; ``aclose`` must be called."""
+
+    def __init__(
+        self, copies: Copies, blobs: Blobs, store_dir: Path, spool: Path, missing: Missing
+    ) -> None:
+        self._copies, self._blobs, self._missing = copies, blobs, missing
+        self._store_dir, self._spool = store_dir, spool
+        self._spooled_copies = OwnCopies(spool)
+        self._spooled_blobs = Disk(blobs.node, spool / "blobs")
+        self._fetcher = Fetcher(self._spooled_copies, copies.exchange)
+        self._given: set[str] = set()
+        """Paths and names of blobs: checkpoints and trees share their files."""
+
+    async def aclose(self) -> None:
+        await self._fetcher.stop()
+        self._spooled_copies.close()
+        self._spooled_blobs.close()
+        await self._empty_spool()
+
+    async def of_job(self, job: Job) -> Members:
+        """Its checkpoints, its code and what its script wrote."""
+        for checkpoint in checkpoints_on_disks(job):
+            try:
+                manifest = await self._copies.bringer.manifest(checkpoint, patience_s=0.0)
+                for file in (manifest_file(checkpoint), *shard_files(checkpoint, manifest)):
+                    if file.path not in self._given:
+                        yield f"{STORE}/{file.path}", await self._checkpoint_file(file)
+                        self._given.add(file.path)
+            except (StoreError, OSError) as error:
+                self._missing.add(
+                    f"job {job.job_id}, checkpoint of step {checkpoint.step}: {error}"
+                )
+        for name in trees_on_disks(job):
+            async for member in self._tree(name, job, f"job {job.job_id}"):
+                yield member
+
+    async def of_datasets(self, state: ClusterState) -> Members:
+        """Their indexes."""
+        for name in roots.indexes_of(state):
+            async for member in self._tree(name, None, "the index of a dataset"):
+                yield member
+
+    async def of_history(self, directory: Path) -> Members:
+        """The metrics and logs of a job. Its segments are small, and may grow or go meanwhile."""
+        for path in await asyncio.to_thread(lambda: sorted(directory.glob("*"))):
+            name = f"{HISTORY}/{directory.name}/{path.name}"
+            try:
+                if FILE_NAME.match(name):
+                    yield name, io.BytesIO(await asyncio.to_thread(path.read_bytes))
+            except FileNotFoundError:
+                pass  # it has made room for newer records
+            except OSError as error:
+                self._missing.add(f"job {directory.name}, history: {error}")
+
+    async def _checkpoint_file(self, file: File) -> IO[bytes]:
+        own = self._copies.own
+        try:
+            if not await own.run(partial(own.damage, file)):
+                return await _opened(self._store_dir / file.path)
+        except (StoreError, OSError):
+            pass  # another node's disk may be better
+        await self._empty_spool()
+        await self._fetcher.fetch(file)
+        return await _opened(self._spool / file.path)
+
+    async def _tree(self, name: str, job: Job | None, whose: str) -> Members:
+        if name in self._given:
+            return
+        disk, search = self._blobs.disk, self._blobs.fetcher.search(name, job)
+        try:
+            tree = await self._blobs.fetcher.tree(name, search)
+            elsewhere: dict[str, int] = {}
+            for blob, size_bytes in (tree.blobs | {name: 0}).items():
+                if blob in self._given:
+                    continue
+                if await disk.run(disk.blobs.verify, blob):
+                    yield await self._blob(disk, blob)
+                else:
+                    elsewhere[blob] = size_bytes
+            for sizes in _batches(elsewhere):
+                await self._fetch(sizes, search)
+                for blob in sizes:
+                    yield await self._blob(self._spooled_blobs, blob)
+        except (DistroMLError, OSError) as error:
+            self._missing.add(f"{whose}: {error}")
+
+    async def _fetch(self, sizes: Mapping[str, int], search: Search) -> None:
+        await self._empty_spool()
+        async with aclosing(Transfer(self._spooled_blobs, sizes)) as transfer:
+            await search.ask(next(iter(sizes)), transfer.take_from, lambda: "some of its files")
+
+    async def _blob(self, disk: Disk, name: str) -> tuple[str, IO[bytes]]:
+        file = await _opened(disk.blobs.path(name))
+        self._given.add(name)
+        return f"{STORE}/blobs/{name}", file
+
+    async def _empty_spool(self) -> None:
+        await asyncio.to_thread(shutil.rmtree, self._spool, ignore_errors=True)
+
+
+async def _opened(path: Path) -> IO[bytes]:
+    return await asyncio.to_thread(lambda: path.open("rb"))
+
+
+def _batches(sizes: Mapping[str, int]) -> Iterator[dict[str, int]]:
+    batch: dict[str, int] = {}
+    total_bytes = 0
+    for name, size_bytes in sizes.items():
+        if batch and total_bytes + size_bytes > SPOOL_BYTES:
+            yield batch
+            batch, total_bytes = {}, 0
+        batch[name] = size_bytes
+        total_bytes += size_bytes
+    if batch:
+        yield batch

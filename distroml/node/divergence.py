@@ -1,0 +1,45 @@
+"""Compares this node's replicated state with that of the others, and keeps it from acting on one that differs."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+
+from distroml.consensus.divergence import Comparison
+from distroml.consensus.raft.driver import RaftNode
+from distroml.consensus.state import ClusterState, digest_state
+from distroml.model.reports import NodeReport
+
+
+class Agreement:
+    def __init__(self, raft: RaftNode) -> None:
+        self.comparison = Comparison()
+        self.doubt = ""
+        """Why this node's state may be wrong; empty if nothing says so."""
+        self._raft = raft
+        self._digesting: asyncio.Task[None] | None = None
+
+    def compare(self, state: ClusterState) -> None:
+        """Make a digest of the state for the next reports; not while the last one is being made."""
+
+        async def digest() -> None:
+            self.comparison.made(state.index, await asyncio.to_thread(digest_state, state))
+            self._judge()
+
+        if self._digesting is None or self._digesting.done():
+            self._digesting = asyncio.create_task(digest(), name="digest")
+
+    def compare_at_rest(self, state: ClusterState) -> None:
+        if self.comparison.due_at_rest(state.index, time.monotonic()):
+            self.compare(state)
+
+    def take(self, report: NodeReport) -> None:
+        self.comparison.heard(report.node, *report.state_digest)
+        if self.doubt or self.comparison.differing:
+            self._judge()
+
+    def _judge(self) -> None:
+        dissent = self.comparison.dissent(self._raft.name, self._raft.voters)
+        self.doubt = dissent.reason if dissent else ""
+        if dissent and dissent.outvoted:
+            self._raft.quarantine(f"{dissent.reason} That is a defect or damage; please report it.")

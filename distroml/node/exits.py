@@ -1,0 +1,103 @@
+"""How a node's process ends if it cannot start, cannot go on, or does not stop in time."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import logging
+import os
+import socket
+import threading
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+
+from distroml.consensus.transport.peers import Address
+from distroml.errors import ConfigError
+from distroml.node.config.checked import NodeConfig
+from distroml.node.registration import LEAVE_LIMIT_S, Reincarnate
+from distroml.runtime.agent.identity import unusable
+
+STOP_LIMIT_S = 12.0
+"""A node that has left but not stopped by then (a hung disk) simply exits: crashing is
+always safe."""
+SHUTDOWN_LIMIT_S = LEAVE_LIMIT_S + STOP_LIMIT_S
+"""Longest time from the signal to the process's exit; operators are told to let their init system
+wait longer."""
+LAST_WORDS_S = 1.0
+"""The node's log may be on the disk that hangs."""
+
+_NOT_HERE = (errno.EADDRNOTAVAIL, socket.EAI_NONAME)
+
+_log = logging.getLogger("distroml.node")
+
+
+class NodeBroken(Exception):
+    """This process cannot work any more; its data on disk is intact, so start it again."""
+
+
+def raise_for_dead(tasks: Iterable[asyncio.Task[None]]) -> None:
+    """Crash-only: a node whose coordinator or supervisor is gone would look alive and do nothing."""
+    for task in tasks:
+        error = None if task.cancelled() else task.exception()
+        raise NodeBroken(f"its {task.get_name()} ended: {error!r}") from error
+
+
+@contextlib.contextmanager
+def directory_errors(config: NodeConfig) -> Iterator[None]:
+    """Turn a disk error into a ConfigError that names the data directory."""
+    try:
+        yield
+    except OSError as error:
+        raise unusable(config.data_dir, error) from None
+
+
+@contextlib.contextmanager
+def address_errors(field: str, address: Address | None) -> Iterator[None]:
+    """Turn a network error into a ConfigError that names the setting."""
+    try:
+        yield
+    except OSError as error:
+        hint = ""
+        if address is not None and error.errno in _NOT_HERE:
+            hint = f" No address of this machine has that name; --{field} 0.0.0.0:{address.port} listens at all."
+        raise ConfigError(
+            f"{field} {address} cannot be used: {error.strerror or error}.{hint}", field=field
+        ) from None
+
+
+@contextlib.asynccontextmanager
+async def stopping_parts() -> AsyncIterator[contextlib.AsyncExitStack]:
+    """An exit stack that neither hides the error which ends a node nor holds it up for ever."""
+    async with contextlib.AsyncExitStack() as stack:
+        try:
+            yield stack
+        except Exception as error:
+            limit = leave_within(STOP_LIMIT_S, error)
+            try:
+                await stack.aclose()
+            except Exception:
+                _log.exception("a part could not be stopped")
+            if isinstance(error, Reincarnate):
+                limit.cancel()
+            raise
+
+
+def leave_within(limit_s: float, cause: Exception | None = None) -> threading.Timer:
+    """Make sure that the process ends, whatever its disk or a thread does, and says the ``cause``."""
+    exit_code = cause.exit_code if isinstance(cause, ConfigError) else 1
+
+    def leave() -> None:
+        _after(LAST_WORDS_S, lambda: os._exit(exit_code))
+        if cause is not None:
+            _log.critical("%s", str(cause) or repr(cause))
+        _log.error("did not stop within %g s; leaving", limit_s)
+        os._exit(exit_code)
+
+    return _after(limit_s, leave)
+
+
+def _after(delay_s: float, action: Callable[[], None]) -> threading.Timer:
+    timer = threading.Timer(delay_s, action)
+    timer.daemon = True
+    timer.start()
+    return timer

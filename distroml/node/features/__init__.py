@@ -1,0 +1,1 @@
+"""What settings turn on: accounts, the archive, isolation, trackers, traces and log formats."""

@@ -1,0 +1,100 @@
+"""A node's log as JSON: one object a line, also for what Python would print by itself."""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import json
+import logging
+import re
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from typing import Final
+
+from distroml.consensus.state import ClusterState
+from distroml.http.server.observing import REQUEST_IDS
+from distroml.http.views.jobs import timestamp
+from distroml.security import tokens
+
+_JOB_ID: Final = re.compile(r"\bjob-[0-9a-f]{16}\b")
+"""Messages about a job name it anyway, for those who read them as text."""
+
+_log = logging.getLogger("distroml.node")
+
+
+class JsonFormatter(logging.Formatter):
+    """Lines are ASCII, so nothing in a message can end one or control a terminal."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.node = ""
+        """Empty until the settings are read."""
+        self.state: Callable[[], ClusterState] = ClusterState
+        """Where the trace of a job is looked up."""
+
+    def format(self, record: logging.LogRecord) -> str:
+        """The line."""
+        message = _message_of(record)
+        line = {
+            "time": timestamp(record.created),
+            "level": record.levelname.lower(),
+            "logger": record.name,
+            "message": message,
+            **self._ids(message),
+        }
+        if record.exc_info and (kind := record.exc_info[0]):
+            line["exception"] = kind.__name__
+            line["traceback"] = self.formatException(record.exc_info)
+        elif record.stack_info:
+            line["traceback"] = record.stack_info
+        return tokens.redacted(json.dumps(line))
+
+    def _ids(self, message: str) -> dict[str, str]:
+        ids = {"node": self.node} if self.node else {}
+        ids |= REQUEST_IDS.get({})
+        if named := _JOB_ID.search(message):
+            ids["job_id"] = named[0]
+        job = self.state().jobs.get(ids.get("job_id", ""))
+        if job and "trace_id" not in ids and (context := job.span_context):
+            ids |= context.hex_ids
+        return ids
+
+
+def _message_of(record: logging.LogRecord) -> str:
+    try:
+        return record.getMessage().rstrip()
+    except (TypeError, ValueError):  # logging would report the wrong arguments in plain text
+        return str(record.msg)
+
+
+def log_as_json() -> JsonFormatter:
+    """From now on the log, warnings and uncaught exceptions go to stderr as JSON."""
+    handler, formatter = logging.StreamHandler(sys.stderr), JsonFormatter()
+    handler.setFormatter(formatter)
+    logging.basicConfig(handlers=[handler])
+    logging.captureWarnings(True)
+    sys.excepthook = lambda kind, error, _: _log.critical("uncaught exception", exc_info=error)
+    sys.unraisablehook = lambda raised: _log.error(
+        "%s", raised.err_msg or "ignored exception", exc_info=raised.exc_value
+    )
+    threading.excepthook = _log_end_of_thread
+    return formatter
+
+
+def _log_end_of_thread(raised: threading.ExceptHookArgs) -> None:
+    if raised.exc_type is not SystemExit:
+        name = threading.current_thread().name
+        _log.error("uncaught exception in thread %s", name, exc_info=raised.exc_value)
+
+
+@contextlib.contextmanager
+def usage_errors_logged() -> Iterator[None]:
+    """Log the error that argparse prints below its usage text."""
+    printed = io.StringIO()
+    try:
+        with contextlib.redirect_stderr(printed):
+            yield
+    finally:
+        if text := printed.getvalue():
+            _log.critical("%s", text.rpartition(": error: ")[2])

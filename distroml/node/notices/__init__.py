@@ -1,0 +1,1 @@
+"""Termination notices of spot hosts, by signal, file or command."""

@@ -1,0 +1,95 @@
+"""The file into which the operator's own command writes that this host is about to go."""
+
+from __future__ import annotations
+
+import logging
+import math
+import os
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final
+
+from distroml.node.notices.formats import USUAL_S, deadline_in
+from distroml.runtime.control.host_clock import host_time, since_boot_s
+
+MAX_BYTES: Final = 64 * 1024
+LEAD_S: Final = 3600.0
+"""How long before its deadline a notice begins to count. Maintenance is announced weeks ahead."""
+OVERDUE_S: Final = 900.0
+"""How long after its deadline it still counts: clouds name the earliest time."""
+WITHDRAWN_S: Final = 3.0
+"""How long the file must be without a notice: ``command > FILE`` empties it each time."""
+
+_log = logging.getLogger("distroml.node")
+
+
+class NoticeFile:
+    """Keeps the file's deadline on a clock that nobody sets.
+
+    Args:
+        vm_name: see ``deadline_in``.
+        clock: gives the times of ``look``.
+    """
+
+    def __init__(
+        self, path: Path, vm_name: str = "", clock: Callable[[], float] = host_time
+    ) -> None:
+        self._path, self._vm_name, self._clock = path, vm_name, clock
+        self._began_at = self._confirmed_at = clock()
+        self._text = self._said = ""
+        self._ends_at: float | None = None
+        """The deadline that ``_text`` gives."""
+
+    def look(self) -> float | None:
+        """Read the file, which may block. Returns the deadline of a notice that counts now."""
+        now = self._clock()
+        try:
+            self._take(*self._read(), now)
+        except (OSError, ValueError) as error:
+            self._confirmed_at = now
+            self._say(
+                f"cannot be read, and changes nothing: {error}. Write seconds or a time there"
+            )
+        ends_at = self._ends_at
+        return ends_at if ends_at is not None and -OVERDUE_S < ends_at - now <= LEAD_S else None
+
+    def _read(self) -> tuple[str, float]:
+        try:
+            descriptor = os.open(self._path, os.O_RDONLY | os.O_NONBLOCK)
+        except FileNotFoundError:
+            return "", 0.0
+        try:
+            content = os.read(descriptor, MAX_BYTES + 1)
+            if len(content) > MAX_BYTES:
+                raise ValueError(f"it has more than {MAX_BYTES} bytes")
+            return content.decode("utf-8-sig"), os.fstat(descriptor).st_mtime
+        finally:
+            os.close(descriptor)
+
+    def _take(self, text: str, written_at: float, now: float) -> None:
+        if text == self._text:  # to write "120" again and again does not put the deadline off
+            self._confirmed_at = now
+            return
+        wall = time.time()
+        deadline = deadline_in(text, min(written_at, wall), self._vm_name)
+        left_s = math.inf if deadline is None else deadline - wall
+        if deadline is not None and (
+            written_at < wall - since_boot_s() or now + left_s < self._began_at
+        ):
+            self._say(
+                "is passed over: it is from before the host started, or had run out when the node did"
+            )
+            deadline = None
+        if deadline is not None:
+            # A time that is past when it arrives shows that this host's clock is ahead.
+            is_late = left_s < 0 and deadline < written_at
+            self._ends_at = now + (USUAL_S if is_late else left_s)
+            self._text, self._confirmed_at, self._said = text, now, ""
+        elif now - self._confirmed_at >= WITHDRAWN_S:
+            self._text, self._ends_at = "", None
+
+    def _say(self, what: str) -> None:
+        if what != self._said:
+            self._said = what
+            _log.warning("the notice file %s %s", self._path, what)

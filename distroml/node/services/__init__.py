@@ -1,0 +1,1 @@
+"""What the HTTP layer gets from a node: the implementations of ``http.services``."""

@@ -1,0 +1,212 @@
+"""What ``http`` sees of a node: ``NodeServices``, as ``http.services`` asks for it."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import time
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
+
+from distroml import __version__
+from distroml.common.host import open_files
+from distroml.consensus.raft.types import ChangeNotConfirmed, NotLeader, RaftStatus, VotersUnchanged
+from distroml.consensus.state import ClusterState, digest_state
+from distroml.errors import Conflict, NotFound, OutcomeUnknown, Unavailable
+from distroml.http.auth.authenticator import Authenticator
+from distroml.http.metrics.tally import Tally
+from distroml.http.server.addresses import parse_proxies
+from distroml.http.server.crowd import fitting
+from distroml.http.server.group_waits import GroupWaits
+from distroml.http.server.limits import HttpSettings
+from distroml.http.services import Counter
+from distroml.http.streams.job_events import JobEvents
+from distroml.model.commands import AnyCommand, Outcome
+from distroml.model.reports import NodeReport
+from distroml.node.disaster_recovery.backups import NodeBackups
+from distroml.node.services.counters import counters_of
+from distroml.node.services.history_view import HistoryView
+from distroml.node.services.job_files import JobFiles
+from distroml.node.services.parts import Parts
+from distroml.runtime.coordinator.monitoring.observations import ObservedNode
+from distroml.runtime.history.records import StreamKey
+from distroml.runtime.storage.blobs.uploads import Uploads
+
+
+class NodeServices:
+    """Implements ``http.services.Services`` over the parts of one node."""
+
+    def __init__(self, parts: Parts) -> None:
+        self._parts = parts
+        self._started = time.monotonic()
+        self._digesting = asyncio.Lock()
+        self._digest = (-1, "")
+        self.events = JobEvents(parts.replica.recent_events)
+        self.tally = Tally(self.state, self.caught_up)
+        self.history = HistoryView(
+            parts.history, parts.replicator.caught_up, self._is_imported, self._is_undone
+        )
+        self.files = parts.files
+        self.archive = parts.archive.reader if parts.archive else None
+        self.uploads = Uploads(parts.blobs)
+        self.job_files = JobFiles(parts.blobs)
+        self.backups = NodeBackups(parts)
+        self.datasets = parts.datasets
+        self.inspection = parts.inspection
+        chosen = parts.config.settings
+        settings = HttpSettings(
+            token_rate_per_s=chosen.token_rate_limit,
+            address_rate_per_s=chosen.address_rate_limit
+            if chosen.address_rate_limit >= 0
+            else None,
+            trusted_proxies=parse_proxies(chosen.trusted_proxies),
+            allowed_hosts=parts.config.allowed_hosts,
+            certificate=parts.config.certificate,
+            oidc=parts.config.oidc,
+        )
+        self.settings = fitting(settings, open_files.limit())
+        self.groups = GroupWaits(parts.replica, self.settings, parts.heartbeats.take)
+        self.version = __version__
+        verify_jwt = None
+        if parts.config.oidc:
+            from distroml.http.auth.oidc import OidcVerifier  # PyJWT is an extra
+
+            verify_jwt = OidcVerifier(parts.config.oidc).verify
+        self.authenticator = Authenticator(
+            self, stale_reads_s=chosen.stale_reads_ms / 1000, verify_jwt=verify_jwt
+        )
+
+    @property
+    def name(self) -> str:
+        return self._parts.config.name
+
+    def state(self) -> ClusterState:
+        return self._parts.replica.state
+
+    async def state_digest(self) -> tuple[int, str]:
+        """The state's digest, computed in a thread, one at a time, and cached for the same
+        index."""
+        async with self._digesting:
+            state = self.state()
+            if self._digest[0] != state.index:
+                self._digest = (state.index, await asyncio.to_thread(digest_state, state))
+            return self._digest
+
+    def raft(self) -> RaftStatus:
+        return self._parts.raft.status()
+
+    def _is_imported(self, job_id: str) -> bool:
+        job = self.state().jobs.get(job_id)
+        return job is not None and job.imported
+
+    def _is_undone(self, key: StreamKey) -> bool:
+        job = self.state().jobs.get(key.job_id)
+        return job is not None and job.run_id != key.run_id
+
+    def observed(self) -> Mapping[str, ObservedNode]:
+        return self._parts.observations.view()
+
+    def newest_report(self, node: str) -> NodeReport | None:
+        return self._parts.observations.report(node)
+
+    def differing(self) -> Mapping[str, int]:
+        return self._parts.agreement.comparison.differing
+
+    def waiting(self) -> Mapping[str, str]:
+        return self._parts.coordinator.waiting()
+
+    async def propose(self, command: AnyCommand, timeout_s: float) -> Outcome:
+        return await self._parts.proposer.propose(command, timeout_s)
+
+    async def read_barrier(self, timeout_s: float) -> None:
+        try:
+            await self._parts.raft.read_index(timeout_s)
+        except (NotLeader, TimeoutError):
+            raise Unavailable(
+                "No leader with a majority could confirm that this read is up to date; try again, "
+                "or read with consistency=local."
+            ) from None
+
+    async def transfer_leadership(self, target: str | None, timeout_s: float) -> str:
+        raft = self._parts.raft
+        if target is not None and target not in raft.voters:
+            if target in self.state().nodes:
+                raise Conflict(
+                    f"Node '{target}' does not vote, so it cannot lead; the voters are "
+                    f"{', '.join(raft.voters)}.",
+                    field="node",
+                )
+            raise NotFound(f"There is no node '{target}'.", field="node")
+        try:
+            leader = await raft.transfer_leadership(target, timeout_s)
+        except NotLeader:
+            raise Unavailable(
+                "There is no leader now, so leadership cannot be handed over."
+            ) from None
+        if leader is None:
+            now = f"'{raft.leader}' still leads" if raft.leader else "there is no leader now"
+            raise Conflict(f"{_nobody_took_over(target, raft.voters)}; {now}.")
+        return leader
+
+    async def change_voters(self, name: str, *, votes: bool, timeout_s: float) -> None:
+        try:
+            await self._parts.raft.change_voters(name, votes=votes, timeout_s=timeout_s)
+        except VotersUnchanged as error:
+            raise Conflict(str(error)) from None
+        except ChangeNotConfirmed as error:
+            raise OutcomeUnknown(
+                f"{error} The change is not confirmed; asking again does no harm."
+            ) from None
+
+    def doubt(self) -> str:
+        return self._parts.raft.failure or self._parts.agreement.doubt
+
+    def caught_up(self) -> bool:
+        """True once this node's registration was applied here: all that was acknowledged before it
+        started is then part of its state.
+
+        Finding this incarnation in the state is not enough: a node that lost its directory counts
+        from 1 again.
+        """
+        return self._parts.proposer.registered
+
+    def ready(self, *, leader_optional: bool = False) -> tuple[bool, str]:
+        parts = self._parts
+        if parts.stopping():
+            return False, "this node is stopping"
+        if trouble := parts.raft.trouble or self.doubt():
+            return False, trouble
+        # A rolling update stops the next voter once this one is ready, so its vote has to count.
+        if leader_optional and (awaited := parts.raft.status().awaits):
+            return False, awaited
+        if parts.raft.leader is None and not (
+            leader_optional and self.authenticator.allows_reads()
+        ):
+            return False, parts.raft.status().awaits or "no leader is known"
+        if not self.caught_up():
+            return False, "this node has not applied the whole log since it started"
+        return True, ""
+
+    def health(self) -> Mapping[str, Any]:
+        trouble = self._parts.raft.trouble
+        return {
+            "incarnation": self._parts.incarnation,
+            "uptime_s": round(time.monotonic() - self._started, 1),
+            "pid": os.getpid(),
+            "raft_healthy": not trouble,
+            "raft_reason": trouble,
+            "raft_proven": self._parts.raft.status().proven,
+            "raft_snapshot_error": self._parts.raft.snapshot_error,
+            "warm": self._parts.warm(),
+        }
+
+    def counters(self) -> Iterable[Counter]:
+        return counters_of(self._parts)
+
+
+def _nobody_took_over(target: str | None, voters: Sequence[str]) -> str:
+    if len(voters) == 1:
+        return "There is no other voter"
+    if target is None:
+        return "No other voter took over (they are down, cut off or far behind)"
+    return f"Node '{target}' did not take over (it is down, cut off or far behind)"

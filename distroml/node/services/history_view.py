@@ -1,0 +1,150 @@
+"""The history of jobs in the API's types: ``http.services`` over ``runtime.history``."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import AbstractContextManager
+
+from distroml.errors import InvalidRequest
+from distroml.http.services import HistoryBatch, LatestMetrics, LogLine, MetricPoint, Series
+from distroml.http.streams.wakes import Wakes
+from distroml.runtime.control.messages import MetricRecord
+from distroml.runtime.history.following import Entry, follow
+from distroml.runtime.history.newest import Newest, NewestValues
+from distroml.runtime.history.queries import HistoryQueries
+from distroml.runtime.history.records import StreamKey, UndecodableRecord, decode_log, decode_metric
+from distroml.runtime.history.storage.store import HistoryStore
+from distroml.runtime.history.storage.subscriptions import Written
+
+RECORDS_PER_TURN = 32
+"""Records read before yielding to the event loop: about 1 ms, with a cursor each."""
+_NO_JOB = "none"
+
+
+class HistoryView:
+    """The history of jobs in the API's types.
+
+    Args:
+        caught_up: returns once this node has what others recorded of a job while it was away.
+        is_imported: such a job has no history. What is stored under its id waits for the archive, and is
+            that of a removed job, perhaps of another project.
+        is_undone: whether a stream is of a run that a lost cluster began after its backup. Its metrics do not count.
+    """
+
+    def __init__(
+        self,
+        store: HistoryStore,
+        caught_up: Callable[[str], Awaitable[None]],
+        is_imported: Callable[[str], bool] = lambda job_id: False,
+        is_undone: Callable[[StreamKey], bool] = lambda key: False,
+    ) -> None:
+        self._store = store
+        self._caught_up = caught_up
+        self._is_imported = is_imported
+        self._queries = HistoryQueries(store, is_undone=is_undone)
+        self._newest = NewestValues(store, is_undone)
+        self._wakes = Wakes()
+        store.listen(self._on_written)
+
+    async def caught_up(self, job_id: str) -> None:
+        await self._caught_up(job_id)
+
+    def newest_known(self, job_id: str) -> Newest:
+        return self._newest.known(self._stored_as(job_id))
+
+    async def newest(self, job_id: str, *, one_of_many: bool = False) -> Newest:
+        return await self._newest.find(self._stored_as(job_id), one_of_many=one_of_many)
+
+    async def metric_extreme(
+        self, job_id: str, name: str, *, highest: bool
+    ) -> tuple[int, float] | None:
+        return await self._queries.metric_extreme(self._stored_as(job_id), name, highest=highest)
+
+    async def latest_metrics(self, job_id: str) -> LatestMetrics:
+        await self.caught_up(job_id)
+        latest, complete = await self._queries.latest_metrics(self._stored_as(job_id))
+        values = {name: point.value for name, point in latest.items()}
+        return LatestMetrics(values=values, complete=complete)
+
+    async def metric_series(
+        self, job_id: str, name: str, from_step: int, to_step: int | None, max_points: int
+    ) -> Series:
+        await self.caught_up(job_id)
+        found = await self._queries.metric_series(
+            self._stored_as(job_id), name, from_step, to_step, max_points
+        )
+        return Series(
+            steps=tuple(point.step for point in found.points),
+            values=tuple(point.value for point in found.points),
+            total=found.total,
+            whole_from_step=found.whole_from_step,
+        )
+
+    async def log_lines(self, job_id: str, rank: int | None, tail: int) -> Sequence[LogLine]:
+        await self.caught_up(job_id)
+        page = await self._queries.log_lines(self._stored_as(job_id), rank=rank, tail=tail)
+        return [
+            LogLine(generation=one.generation, rank=one.rank, at=one.at, line=one.line)
+            for one in page.lines
+        ]
+
+    def end_position(self, job_id: str) -> str:
+        return follow(self._store, self._stored_as(job_id), from_now=True).cursor()
+
+    async def read_after(self, job_id: str, position: str | None, limit: int) -> HistoryBatch:
+        try:
+            follower = follow(self._store, self._stored_as(job_id), position)
+        except InvalidRequest as error:
+            raise ValueError(error.detail) from None
+        records: list[tuple[MetricPoint | LogLine, str]] = []
+        taken = 0
+        more = True
+        try:
+            while len(records) < limit:
+                taken += 1
+                if taken % RECORDS_PER_TURN == 0:
+                    await asyncio.sleep(0)
+                entry = await follower.stored()
+                if entry is None:
+                    more = False
+                    break
+                record = _shown(entry)
+                if record is not None:
+                    records.append((record, follower.cursor()))
+        finally:
+            follower.close()
+        return HistoryBatch(records=tuple(records), position=follower.cursor(), more=more)
+
+    def watch(self, job_id: str, wake: asyncio.Event) -> AbstractContextManager[None]:
+        return self._wakes.watch(job_id, wake)
+
+    def forget(self, job_id: str) -> None:
+        """Drop what is kept of a job that was removed."""
+        self._queries.forget(job_id)
+        self._newest.forget(job_id)
+
+    def _stored_as(self, job_id: str) -> str:
+        return _NO_JOB if self._is_imported(job_id) else job_id
+
+    def _on_written(self, written: Written, local: bool) -> None:
+        self._wakes.wake(written.key.job_id)
+
+
+def _shown(entry: Entry) -> MetricPoint | LogLine | None:
+    key = entry.key
+    try:
+        if key.kind == "logs":
+            line = decode_log(entry.record)
+            return LogLine(generation=key.generation, rank=key.rank, at=line.at, line=line.line)
+        metric: MetricRecord = decode_metric(entry.record)
+    except UndecodableRecord:
+        return None
+    return MetricPoint(
+        step=metric.step,
+        epoch=metric.epoch,
+        generation=key.generation,
+        rank=key.rank,
+        at=metric.at,
+        values=metric.values,
+    )

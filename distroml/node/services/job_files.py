@@ -1,0 +1,38 @@
+"""What scripts have written, as the API reaches it from this node."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator
+
+from distroml.model import Job, KeptFolder
+from distroml.model.trees import Entry, Tree
+from distroml.runtime.storage.blobs import downloads
+from distroml.runtime.storage.blobs.service import Blobs
+from distroml.runtime.workspace.workdir.merge import as_listed
+
+
+class JobFiles:
+    """Implements ``http.services.JobFiles``."""
+
+    def __init__(self, blobs: Blobs) -> None:
+        self._blobs = blobs
+        self._last: tuple[tuple[KeptFolder, bool], Tree] | None = None
+        """Cached because a directory download asks for the same tree once per file."""
+
+    async def tree(self, job: Job) -> Tree:
+        if job.folder is None:
+            return Tree()
+        key = (job.folder, job.terminal)
+        if self._last is not None and self._last[0] == key:
+            return self._last[1]
+        fetcher = self._blobs.fetcher
+        parts = {
+            name: await fetcher.tree(name, fetcher.search(name, job)) for name in job.folder.trees
+        }
+        tree = await asyncio.to_thread(as_listed, job.folder, parts, has_ended=job.terminal)
+        self._last = (key, tree)
+        return tree
+
+    def contents(self, job: Job, entry: Entry) -> AsyncGenerator[bytes]:
+        return downloads.contents(self._blobs, job, entry)

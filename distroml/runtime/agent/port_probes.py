@@ -1,0 +1,227 @@
+"""Probes, before any rank starts, whether ranks on this node could connect with those on others.
+
+Ranks listen on ephemeral ports, at an address of their node that others can reach. The settings do
+not say which: a host's name may resolve to loopback, a service's name to another machine, and there
+may be several networks. So each node opens a probe listener (a *door*) on every address that peers
+are connected to, and lists it in its reports. Other nodes connect and present a token from that
+report, which shows that they reached the right node. ``reach`` evaluates the results.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import secrets
+import time
+from collections.abc import Callable, Mapping
+from typing import Protocol
+
+from distroml.consensus.transport.frames import Address
+from distroml.model import GONE, Node
+from distroml.model.reports import NodeReport, Reach
+from distroml.runtime.agent.reachability import RETRY_MOST_S, Other, ReachTable, names_of
+from distroml.runtime.wakeups import wait_and_clear
+
+TRY_TIMEOUT_S = 2.0
+LOOK_S = 0.6
+"""Interval between checks for nodes to probe again."""
+MAX_DOORS = 4
+MAX_TRIES_AT_ONCE = 16
+MAX_LINE_BYTES = 512
+WELCOME = b"welcome\n"
+
+_log = logging.getLogger("distroml.node")
+
+
+class _Links(Protocol):
+    def addresses_here(self) -> list[str]: ...
+    def connected_peers(self) -> list[str]: ...
+
+
+class Doors:
+    """Where ranks of this node can be reached, and whom they reach.
+
+    Args:
+        nodes: all nodes of the cluster.
+        changed: called when others should hear of it.
+    """
+
+    def __init__(
+        self,
+        *,
+        node: str,
+        incarnation: int,
+        links: _Links,
+        nodes: Callable[[], Mapping[str, Node]],
+        changed: Callable[[], None],
+        monotonic: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self._node, self._incarnation = node, incarnation
+        self._links, self._nodes, self._changed = links, nodes, changed
+        self._monotonic = monotonic
+        self._word = secrets.token_hex(16)
+        self._servers: dict[str, asyncio.Server] = {}
+        """By address; those that cannot be listened at are not there."""
+        self._unusable: dict[str, float] = {}
+        """Addresses at which listening failed, and when to try it again: there may have been too many open files."""
+        self._table = ReachTable(node=node, linked=links.connected_peers, began_s=monotonic())
+        self._due = asyncio.Event()
+        self._places = asyncio.Semaphore(MAX_TRIES_AT_ONCE)
+        self._tries: set[asyncio.Task[None]] = set()
+        self._told: dict[str, str] = {}
+        self.host = ""
+        """The address at which ranks of this node are to listen; empty: as the settings say."""
+        self.task: asyncio.Task[None] | None = None
+        """Runs from ``start`` to ``stop``."""
+
+    def start(self) -> None:
+        """Begin to open doors and to try those of others."""
+        self.task = asyncio.create_task(self._run(), name="doors")
+
+    async def stop(self) -> None:
+        """Close all doors."""
+        tasks = [*self._tries, *([self.task] if self.task else [])]
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+        for server in self._servers.values():
+            server.close()
+
+    def kick(self) -> None:
+        """A link came up or went down."""
+        self._due.set()
+
+    def take(self, report: NodeReport) -> None:
+        """Take the doors that another node has reported."""
+        if report.node != self._node and self._table.take(report, self._monotonic()):
+            self._due.set()
+
+    def reach(self) -> Reach:
+        """What this node reports."""
+        if self.task is None:
+            return Reach()
+        now_s = self._monotonic()
+        return Reach(
+            doors=tuple(str(Address(host, _port(door))) for host, door in self._servers.items()),
+            word=self._word,
+            host=self.host,
+            settled=self._table.is_settled(self.host, now_s),
+            apart=names_of(self._table.apart(self.host, now_s)),
+        )
+
+    async def _run(self) -> None:
+        while True:
+            await wait_and_clear(self._due, LOOK_S)
+            await self._open()
+            nodes, linked = self._nodes(), self._links.connected_peers()
+            gone = {name for name, node in nodes.items() if node.status in GONE}
+            self._table.keep({*nodes, *linked}, gone.difference(linked))
+            for name, other in self._table.due(self._monotonic()):
+                other.trying = True
+                trying = asyncio.create_task(self._try(other), name=f"try-{name}")
+                self._tries.add(trying)
+                trying.add_done_callback(self._tries.discard)
+            self._judge()
+
+    async def _open(self) -> None:
+        """Open a door at each address at which peers are connected."""
+        for host in self._links.addresses_here():
+            now_s = self._monotonic()
+            if host in self._servers or len(self._servers) >= MAX_DOORS:
+                continue
+            if now_s < self._unusable.get(host, now_s):
+                continue
+            try:
+                self._servers[host] = await asyncio.start_server(
+                    self._answer, host, 0, limit=MAX_LINE_BYTES
+                )
+            except OSError as error:
+                if host not in self._unusable:
+                    _log.warning("ranks cannot listen at %s: %s", host, error.strerror or error)
+                self._unusable[host] = now_s + RETRY_MOST_S
+                continue
+            self._changed()
+
+    def _judge(self) -> None:
+        """Choose the address, and log what has changed."""
+        host = self._table.best(tuple(self._servers))
+        if host != self.host:
+            self.host = host
+            _log.info("ranks of this node listen at %s for those of other nodes", host)
+            self._changed()
+        apart = self._table.apart(self.host, self._monotonic())
+        for name in apart.keys() - self._told.keys():
+            _log.warning(
+                "ranks here and on node %s cannot connect, so no job gets both: %s. Ranks use any port; a firewall or "
+                "an address translation in between must let them pass",
+                name,
+                apart[name],
+            )
+        for name in self._told.keys() - apart.keys():
+            _log.info("ranks here and on node %s can connect now", name)
+        if apart.keys() != self._told.keys():
+            self._changed()
+        self._told = apart
+
+    # --- both ends of a try ------------------------------------------------------------------------------------
+
+    async def _answer(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Accept a probe that presents the right token."""
+        with contextlib.suppress(OSError, ValueError, TimeoutError):
+            async with asyncio.timeout(TRY_TIMEOUT_S):
+                word, incarnation, name = (await reader.readline()).decode().strip().split(" ", 2)
+                if secrets.compare_digest(word.encode(), self._word.encode()):
+                    host = next(h for h, door in self._servers.items() if _is_of(writer, door))
+                    self._table.came(name, int(incarnation), host)
+                    writer.write(WELCOME)
+                    await writer.drain()
+                    self._due.set()
+                    self._changed()
+        writer.close()
+
+    async def _try(self, other: Other) -> None:
+        """Probe every door of another node; one failure does not rule out the others."""
+        failed = ""
+        try:
+            async with self._places:
+                for door in other.reach.doors[:MAX_DOORS]:
+                    why = await self._enter(door, other.reach.word)
+                    if not why:
+                        other.entered.add(Address.parse(door).host)
+                    failed = failed or why
+        finally:
+            other.why, other.trying = failed, False
+        self._due.set()
+        self._changed()
+
+    async def _enter(self, door: str, word: str) -> str:
+        """Probe one door. Returns why it failed, or empty on success."""
+        writer: asyncio.StreamWriter | None = None
+        try:
+            address = Address.parse(door)
+            async with asyncio.timeout(TRY_TIMEOUT_S):
+                reader, writer = await asyncio.open_connection(
+                    address.host, address.port, limit=MAX_LINE_BYTES
+                )
+                writer.write(f"{word} {self._incarnation} {self._node}\n".encode())
+                said = await reader.readline()
+            return "" if said == WELCOME else "another host has this address here"
+        except TimeoutError:
+            return f"no answer within {TRY_TIMEOUT_S:g} s"
+        except (OSError, ValueError) as error:
+            return getattr(error, "strerror", None) or str(error)
+        finally:
+            if writer is not None:
+                writer.close()
+
+
+def _port(door: asyncio.Server) -> int:
+    port: int = door.sockets[0].getsockname()[1]
+    return port
+
+
+def _is_of(writer: asyncio.StreamWriter, door: asyncio.Server) -> bool:
+    """Whether a connection came through this door."""
+    here = writer.get_extra_info("sockname")
+    return any(one.getsockname()[:2] == here[:2] for one in door.sockets)

@@ -1,0 +1,1 @@
+"""This node's worker processes: starting them, their limits and output, and their exits."""

@@ -1,0 +1,110 @@
+"""What the supervisor asks about sandboxes and limits: how a worker starts, whether to believe it, and why it ended."""
+
+from __future__ import annotations
+
+import re
+
+import msgspec
+from msgspec.structs import replace
+
+from distroml.common.host.limits import ChildGroups
+from distroml.model import trees
+from distroml.model.projects import Project
+from distroml.model.reports import ProgramEnd, ShardFact, WorkerFact
+from distroml.runtime.agent.assignment import SupervisorSettings
+from distroml.runtime.agent.processes.local_worker import LocalWorker
+from distroml.runtime.agent.processes.worker_facts import Misbehaved
+from distroml.runtime.agent.processes.worker_limits import WorkerLimits, limits_of
+from distroml.runtime.agent.processes.worker_server import WorkerLink
+from distroml.runtime.checkpoint.format.shard_file import SHARD_FILE
+from distroml.runtime.control import messages as control
+from distroml.runtime.control.messages import FromWorker, WorkerPlan
+from distroml.runtime.workspace.isolation.sandboxes import Sandboxes, host_wide_name
+from distroml.runtime.workspace.secrets import secrets_of
+
+MAX_STEP = 10**12 - 1
+"""With more digits, nodes would not recognise the directory as a checkpoint's."""
+MAX_REPORTED_BYTES = 32 * 1024
+"""What one message may add to the node's reports, which carry the workers of all projects."""
+
+
+class Confinement:
+    """Applies limits on every node, and the rest where there are ``sandboxes``."""
+
+    def __init__(self, settings: SupervisorSettings, sandboxes: Sandboxes | None) -> None:
+        self._node, self._sandboxes = settings.node, sandboxes
+        groups = ChildGroups(f"{host_wide_name(settings.node, settings.data_dir)}-")
+        self.limits = WorkerLimits(settings.node, groups)
+
+    def prepare(self, plan: WorkerPlan, project: Project | None) -> WorkerPlan:
+        """Make a worker's sandbox and control groups, and return its plan with them.
+
+        Raises:
+            InvalidSpec: the job cannot run on this node.
+            OSError: a directory cannot be made.
+        """
+        if self._sandboxes is not None:
+            secrets_of(plan)  # the worker could not find out why one is missing
+            plan = self._sandboxes.confine(plan)
+        limits = limits_of(plan.spec.resources, project)
+        return replace(plan, cgroups=self.limits.make(plan.worker, limits))
+
+    def is_genuine(self, link: WorkerLink, local: LocalWorker) -> bool:
+        """Whether a connection is that of the worker which it names. It may come before the worker's pid is known."""
+        if local.fact.pid not in (None, link.pid):
+            return False
+        if self._sandboxes is None:  # only the node's user can connect
+            return True
+        return link.peer.pid == link.pid and (local.adopted or link.peer.uid == local.uid)
+
+    def checked(self, fact: WorkerFact, message: FromWorker) -> FromWorker:
+        """A worker's message, in which a kill at the memory limit is named as such.
+
+        Raises:
+            Misbehaved: an isolated worker reaches beyond its job.
+        """
+        if self._sandboxes is not None and (problem := trespass(message, fact.job_id, self._node)):
+            raise Misbehaved(problem)
+        match message:
+            case control.Parked(program_end=ProgramEnd() as end):
+                error = self.limits.explain(fact.worker, end.exit_code, end.error)
+                return replace(message, program_end=replace(end, error=error))
+            case control.Failed(failure=failure) if fact.failure is None:
+                error = self.limits.explain(fact.worker, None, failure.error)
+                return replace(message, failure=replace(failure, error=error))
+            case control.Failed() if fact.failure and message.failure.at == fact.failure.at:
+                return replace(message, failure=fact.failure)  # repeated by the forkserver
+        return message
+
+    async def close(self) -> None:
+        """All workers were killed."""
+        await self.limits.close()
+        if self._sandboxes is not None:
+            self._sandboxes.close()
+
+
+def trespass(message: FromWorker, job_id: str, node: str) -> str:
+    """What is wrong with a message from a worker of this job and node; empty if nothing is."""
+    reported: object = None
+    match message:
+        case control.KeepFolder(commit=commit):
+            if (commit.job_id, commit.part.node) != (job_id, node):
+                return "it commits files of another job or node"
+            if not all(map(trees.is_name, (commit.part.tree, commit.base or commit.part.tree))):
+                return "it commits something that is no tree"
+        case control.ShardDurable(shard=shard) if not _is_shard(shard):
+            return "it reports a file that is no shard"
+        case control.Progress():
+            reported = replace(message, metrics=())
+        case control.Finished(outcome=outcome):
+            reported = replace(outcome, metrics={}, ended_early="")  # these are cut later
+        case control.Failed() | control.Parked():
+            reported = message
+    if len(msgspec.msgpack.encode(reported)) > MAX_REPORTED_BYTES:
+        return f"it reports more than {MAX_REPORTED_BYTES} bytes at once"
+    return ""
+
+
+def _is_shard(shard: ShardFact) -> bool:
+    named = re.fullmatch(SHARD_FILE, shard.file) and re.fullmatch("[0-9a-f]{64}", shard.sha256)
+    return bool(named) and 0 <= shard.step <= MAX_STEP and shard.size_bytes > 0

@@ -1,0 +1,121 @@
+"""The worker processes of this node, by name and by process id: those that it spawned, and those that it took over.
+
+Only who they are; what becomes of them is up to the supervisor.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from distroml.model import Job
+from distroml.model.reports import WorkerFact, WorkerPhase
+from distroml.runtime.agent.assignment import Process, SupervisorSettings, worker_plan
+from distroml.runtime.agent.processes.local_worker import LocalWorker
+from distroml.runtime.agent.processes.spawner import WorkerId
+from distroml.runtime.control.forkserver_messages import Running
+from distroml.runtime.control.host_clock import host_time
+from distroml.runtime.control.masking import Mask
+from distroml.runtime.control.messages import Hello, Join, WorkerPlan
+from distroml.runtime.workspace.secrets import all_values, look_up_for
+
+WORKERS_PER_INCARNATION = 1_000_000
+"""Worker ids never repeat: each incarnation has its own range of this size."""
+
+
+class Roster:
+    """All processes that this agent knows of.
+
+    Args:
+        control_path: the agent's socket, at which they connect.
+    """
+
+    def __init__(self, settings: SupervisorSettings, control_path: Path) -> None:
+        self._settings = settings
+        self._control_path = control_path
+        self._spawns = 0
+        self._by_pid: dict[int, WorkerId] = {}
+        self.workers_since = 0
+        """The incarnation whose agent spawned the oldest worker that was taken over and has
+        introduced itself; 0: there is none. Ranks given to that incarnation stay valid, so it never
+        counts a process of which nothing is known."""
+        self.workers: dict[WorkerId, LocalWorker] = {}
+
+    def spawned(self, job: Job, join: Join | None, now_s: float) -> tuple[WorkerPlan, LocalWorker]:
+        """A worker that is about to be forked, without a rank where ``join`` is None."""
+        self._spawns += 1
+        worker = self._settings.incarnation * WORKERS_PER_INCARNATION + self._spawns
+        plan = worker_plan(job, worker, join, self._settings, self._control_path)
+        plan = replace(plan, secrets=look_up_for(plan))
+        fact = WorkerFact(
+            job_id=plan.job_id,
+            run_id=plan.run_id,
+            worker=worker,
+            generation=join.generation if join else 0,
+            rank=join.rank if join else 0,
+            phase=WorkerPhase.SPAWNING,
+            step=job.generation.resume_step if job.generation and join else 0,
+            started_at=host_time(),
+        )
+        local = LocalWorker(fact, Path(plan.log_path), now_s, join)
+        self.workers[plan.run_id, worker] = local
+        local.tail.mask.add(plan.secrets.values())
+        return plan, local
+
+    def taken_over(self, told: Running, now_s: float) -> LocalWorker:
+        """Add a worker that an earlier agent spawned and that has yet to introduce itself."""
+        fact = WorkerFact(
+            job_id=told.job_id,
+            run_id=told.run_id,
+            worker=told.worker,
+            generation=0,
+            rank=0,
+            phase=WorkerPhase.SPAWNING,
+            pid=told.pid,
+            started_at=host_time(),
+        )
+        local = LocalWorker(fact, Path(told.log_path), now_s, from_end=True)
+        local.adopted = True
+        # It may end before it has said which secrets it has.
+        local.tail.mask.add(all_values(self._settings.secrets_root))
+        self.workers[told.run_id, told.worker] = local
+        self._by_pid[told.pid] = told.run_id, told.worker
+        return local
+
+    def introduce(self, local: LocalWorker, hello: Hello) -> None:
+        """Take the message in which a worker that was taken over introduces itself."""
+        local.tail.mask = Mask(hello.secrets)
+        local.introduce(hello)
+        spawned_by = local.fact.worker // WORKERS_PER_INCARNATION
+        self.workers_since = min(self.workers_since or spawned_by, spawned_by)
+
+    def runs_as(self, worker: WorkerId, pid: int) -> None:
+        """Take note of a worker's process id."""
+        self._by_pid[pid] = worker
+        self.workers[worker].update(pid=pid)
+
+    def ended(self, pid: int) -> LocalWorker | None:
+        """The worker whose process this was; its id may name another one from now on."""
+        worker = self._by_pid.pop(pid, None)
+        return self.workers.get(worker) if worker else None
+
+    def all_ended(self) -> None:
+        """No process id names a worker any more."""
+        self._by_pid.clear()
+
+    @property
+    def has_strangers(self) -> bool:
+        """Whether one that was taken over has yet to introduce itself."""
+        return any(local.is_stranger for local in self.workers.values())
+
+    def processes(self) -> dict[str, list[Process]]:
+        """What the assignment needs to know, by run."""
+        found: dict[str, list[Process]] = {}
+        for (run_id, _), local in self.workers.items():
+            found.setdefault(run_id, []).append(local.process)
+        return found
+
+    def facts(self, now_s: float) -> tuple[WorkerFact, ...]:
+        """What is to be reported of each, by name."""
+        return tuple(local.observed(now_s) for _, local in sorted(self.workers.items()))

@@ -1,0 +1,383 @@
+"""The agent's end of the warm forkserver: start it, ask it for workers, hear of their ends.
+
+The forkserver (``runtime.worker.forkserver``) has torch imported, so a worker is one ``fork`` away and the agent
+never imports torch. If the forkserver dies, all its workers die with it (the kernel sees to that); the agent is
+told and a new one is started after a pause. If the agent dies, forkserver and workers live on for a while: the next
+agent finds them at the forkserver's socket and goes on with them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import os
+import signal
+import socket
+import sys
+import time
+from collections.abc import Callable, Mapping
+from pathlib import Path
+
+import msgspec
+
+from distroml.common.host import open_files
+from distroml.common.host.memory import huge_pages
+from distroml.model.jobs.traces import TRACEPARENT
+from distroml.model.levels import FIRST, NEWEST, as_of, beyond, sparing
+from distroml.runtime.agent.processes.other_versions import end_other_versions
+from distroml.runtime.control.forkserver_messages import (
+    Close,
+    Exited,
+    FromForkserver,
+    Ready,
+    Running,
+    Spawn,
+    Spawned,
+    SpawnFailed,
+    Unfit,
+)
+from distroml.runtime.control.framing import BadFrame, read_messages
+from distroml.runtime.control.host_clock import clock_environment
+from distroml.runtime.control.messages import AGENT_GRACE_S, WorkerPlan, encode_frame
+from distroml.runtime.control.protocol import FILLED_IN
+from distroml.runtime.coordinator.lifecycle.failure_cause import signal_name
+from distroml.runtime.workspace.isolation.sandboxes import Sandboxes
+from distroml.runtime.workspace.secrets import without_secrets
+from distroml.spec import JobSpec
+from distroml.spec.scripts import variables_of
+
+RESTART_FIRST_S = 0.2
+RESTART_MOST_S = 10.0
+READY_TIMEOUT_S = 120.0
+"""A forkserver that imports for longer hangs (a dead network file system under site-packages, say)."""
+MAX_LOG_BYTES = 1024 * 1024
+"""What earlier forkservers wrote is dropped when a new one finds more than this."""
+STOP_TIMEOUT_S = 0.5
+"""A forkserver busy importing does not see that it should end; killing it loses nothing."""
+STOP_POLL_S = 0.02
+
+ADOPT_TIMEOUT_S = AGENT_GRACE_S
+"""How long an earlier agent's forkserver, which may be busy, is waited for; later its workers have given up."""
+ADOPT_PAUSE_S = 0.05
+"""Pause before a retry if it closed the connection without listing its workers."""
+WORKER_LEVEL = 8
+"""The newest level that brought a field of specifications on which workers act; later ones are for nodes."""
+
+_log = logging.getLogger(__name__)
+
+WorkerId = tuple[str, int]
+"""(run_id, worker): names a worker process on its node for ever."""
+
+_DEFAULTS = {
+    "OMP_NUM_THREADS": "1",
+    "PYTHONHASHSEED": "0",  # or a set of labels iterates differently on each node
+    "GLIBC_TUNABLES": huge_pages.MALLOC_TUNABLES,
+}
+
+
+def environment(inherited: Mapping[str, str]) -> dict[str, str]:
+    """The workers' environment: the node's own, plus missing defaults and what reproducible results
+    need.
+
+    The node's secrets are left out: each worker gets those of its job.
+    """
+    made = {**_DEFAULTS, **without_secrets(inherited)}
+    if made["PYTHONHASHSEED"] in ("", "random"):  # as in many container images
+        made["PYTHONHASHSEED"] = _DEFAULTS["PYTHONHASHSEED"]
+    made[FILLED_IN] = ",".join(name for name in _DEFAULTS if made[name] != inherited.get(name))
+    return made
+
+
+class SpawnEvents(msgspec.Struct, frozen=True, kw_only=True):
+    """What the owner of a ``Spawner`` wants to hear; called in the event loop."""
+
+    ready: Callable[[], None]
+    running: Callable[[Running], None]
+    """A worker that an earlier agent spawned; all of them are announced before ``ready``."""
+    spawned: Callable[[WorkerId, int], None]
+    failed: Callable[[WorkerId, str], None]
+    exited: Callable[[int, int], None]
+    lost: Callable[[], None]
+    """The forkserver ended; none of its workers is left."""
+
+
+class Spawner:
+    """Keeps one forkserver process running.
+
+    Args:
+        listen: Unix socket at which the forkserver waits for the next agent if this one dies.
+        sandboxes: None where workers run as the node's user.
+    """
+
+    def __init__(
+        self, log_path: Path, events: SpawnEvents, listen: Path, sandboxes: Sandboxes | None = None
+    ) -> None:
+        self._sandboxes = sandboxes
+        self._isolation = sandboxes.settings.fingerprint if sandboxes else ""
+        self._workers = 0
+        """How many the forkserver has, or was asked for."""
+        self._log_path = log_path
+        self._events = events
+        self._listen = listen
+        self._writer: asyncio.StreamWriter | None = None
+        self._process: asyncio.subprocess.Process | None = None
+        self._pid: int | None = None
+        self._level = FIRST
+        """The newest level whose specs the forkserver can read."""
+        self._told = ""
+        """What the forkserver said of its imports."""
+        self._exit_code: int | None = None
+        self._looked = asyncio.Event()
+        self.task: asyncio.Task[None] | None = None
+        """Runs from ``start`` to ``stop``."""
+        self.ready = False
+        self.unfit = ""
+        """Why the last forkserver never became ready; empty once one does."""
+        self.torch_warning = ""
+        """What the forkserver that became ready last has found wrong with torch."""
+
+    @property
+    def pid(self) -> int | None:
+        """Process id of the forkserver while one runs."""
+        return self._process.pid if self._process else self._pid
+
+    def start(self) -> None:
+        """Begin; ``events.ready`` tells when workers can be asked for."""
+        self.task = asyncio.create_task(self._keep_running(), name="forkserver")
+
+    async def adopted(self) -> None:
+        """Wait until all workers of an earlier agent were announced, or it is known that there are
+        none."""
+        await self._looked.wait()
+
+    def replace(self, why: str) -> None:
+        """End a forkserver that does not do its work; another one follows."""
+        if self.pid is not None:
+            _log.error("the forkserver is replaced: %s", why)
+            _kill(self.pid)
+
+    async def stop(self) -> None:
+        """End the forkserver and with it all workers; no later agent is to look for it."""
+        if self.task is not None:
+            self.task.cancel()
+            await asyncio.gather(self.task, return_exceptions=True)
+            self._listen.unlink(missing_ok=True)
+
+    def ready_for(self, spec: JobSpec) -> bool:
+        """Whether a worker with this specification can be asked for.
+
+        A forkserver of an earlier version that could not run it is replaced, but only once it has no workers.
+        """
+        if not self.ready or self._level >= WORKER_LEVEL:
+            return self.ready
+        field = beyond(self._level, _up_to(WORKER_LEVEL, spec))
+        if field and not self._workers:
+            self.replace(f"an earlier version started it, which does not know {field}")
+            self.ready = False
+        return not field
+
+    def spawn(self, plan: WorkerPlan) -> None:
+        """Ask for one worker; ``spawned`` or ``failed`` answers, or ``lost`` if all is over."""
+        if self._writer is None or not self.ready:
+            raise RuntimeError("the forkserver is not ready")
+        env = {} if plan.spec.script else variables_of(plan.spec.env)
+        if plan.traceparent:  # a script inherits it from its worker
+            env.setdefault(TRACEPARENT, plan.traceparent)
+        if self._level < NEWEST:  # an earlier version started it, which knows fewer fields
+            plan = msgspec.structs.replace(plan, spec=sparing(_up_to(self._level, plan.spec)))
+        spawn = Spawn(plan=plan, env=env)
+        if self._sandboxes is not None:
+            spawn = _sealed(spawn, self._sandboxes.plan_path(plan.worker))
+        self._writer.write(encode_frame(spawn))
+        self._workers += 1
+
+    async def _keep_running(self) -> None:
+        pause_s = RESTART_FIRST_S
+        try:
+            await end_other_versions(self._listen)
+            await self._adopt()
+        finally:
+            self._looked.set()
+        while True:
+            was_ready, why = False, ""
+            try:
+                was_ready = await self._run_once()
+            except (OSError, TimeoutError, BadFrame) as error:
+                why = str(error) or f"its imports took longer than {READY_TIMEOUT_S:.0f} s"
+            if was_ready:
+                _log.error("the forkserver ended; another one follows (%s)", self._log_path)
+            else:
+                self._give_up(why or self._told or f"its forkserver {_end_of(self._exit_code)}")
+            self._events.lost()
+            pause_s = RESTART_FIRST_S if was_ready else min(pause_s * 2, RESTART_MOST_S)
+            await asyncio.sleep(pause_s)
+
+    def _give_up(self, why: str) -> None:
+        """Say once why no worker can be started; it is tried again all the same."""
+        if why != self.unfit:
+            _log.error("this node cannot start workers until that is mended: %s", why)
+            _log.error("%s has more; another try follows every few seconds", self._log_path)
+        self.unfit = why
+
+    async def _adopt(self) -> None:
+        """Go on with the forkserver of an earlier agent, where there is one, until it ends."""
+        met, told = False, False
+        ends_s = time.monotonic() + ADOPT_TIMEOUT_S
+        try:
+            while not told and (left_s := ends_s - time.monotonic()) > 0:
+                if met:
+                    await asyncio.sleep(ADOPT_PAUSE_S)
+                reader, self._writer = await asyncio.open_unix_connection(self._listen)
+                met = True
+                try:
+                    told = await self._follow(reader, left_s)
+                finally:
+                    await self._end()
+        except (OSError, TimeoutError, BadFrame) as error:
+            if met:
+                _log.warning("the workers of an earlier agent are lost: %s", error or "no answer")
+        if met:
+            self._events.lost()
+
+    async def _run_once(self) -> bool:
+        """One forkserver from its start to its end; returns whether it ever became ready.
+
+        Raises:
+            OSError: it could not be started.
+            BadFrame: it sent something else than messages.
+            TimeoutError: it did not become ready in time.
+        """
+        self._told, self._exit_code = "", None
+        ours, theirs = socket.socketpair()
+        try:
+            with theirs:
+                reader, self._writer = await asyncio.open_connection(sock=ours)
+                self._process = await self._launch(theirs)
+            return await self._follow(reader, READY_TIMEOUT_S)
+        finally:
+            if self._writer is None:
+                ours.close()
+            await self._end()
+
+    async def _follow(self, reader: asyncio.StreamReader, ready_timeout_s: float) -> bool:
+        """Dispatch a forkserver's messages until it ends; returns whether it ever became ready."""
+        was_ready = False
+        async with asyncio.timeout(ready_timeout_s) as patience:
+            async for message in read_messages(reader, FromForkserver):
+                if isinstance(message, Ready):
+                    was_ready = True
+                    patience.reschedule(None)
+                self._handle(message)
+        return was_ready
+
+    async def _launch(self, channel: socket.socket) -> asyncio.subprocess.Process:
+        inherited = (
+            self._sandboxes.settings.passed_on(os.environ) if self._sandboxes else os.environ
+        )
+        with self._log_path.open("ab") as log:
+            if log.tell() > MAX_LOG_BYTES:
+                log.truncate(0)
+            return await asyncio.create_subprocess_exec(
+                sys.executable,
+                "-m",
+                "distroml.runtime.worker.forkserver",
+                "--fd",
+                str(channel.fileno()),
+                "--listen",
+                str(self._listen),
+                "--open-files",
+                str(open_files.INHERITED),
+                f"--isolation={self._isolation}",
+                pass_fds=(channel.fileno(),),
+                stdin=asyncio.subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                start_new_session=True,
+                env=environment(inherited) | clock_environment(),
+            )
+
+    def _handle(self, message: FromForkserver) -> None:
+        match message:
+            case Ready(pid=pid, isolation=isolation) if isolation != self._isolation:
+                self._pid = pid
+                self.replace("it was started with other settings for keeping jobs apart")
+            case Ready(pid=pid, level=level, torch_warning=warning):
+                if warning and warning != self.torch_warning:
+                    _log.warning("some jobs may fail on this node: %s", warning)
+                self._pid, self._level, self.torch_warning = pid, level, warning
+                self.ready, self.unfit = True, ""
+                self._looked.set()
+                self._events.ready()
+            case Unfit(reason=reason):
+                self._told = reason
+            case Running():
+                self._workers += 1
+                self._events.running(message)
+            case Spawned(run_id=run_id, worker=worker, pid=pid):
+                self._events.spawned((run_id, worker), pid)
+            case SpawnFailed(run_id=run_id, worker=worker, reason=reason):
+                self._workers -= 1
+                self._events.failed((run_id, worker), reason)
+            case Exited(pid=pid, status=status):
+                self._workers -= 1
+                self._events.exited(pid, status)
+
+    async def _end(self) -> None:
+        """Have the forkserver kill its workers and exit, and wait for it."""
+        self.ready, self._workers = False, 0
+        pid, process = self.pid, self._process
+        self._process = self._pid = None
+        if self._writer is not None:
+            with contextlib.suppress(OSError):
+                self._writer.write(encode_frame(Close()))
+            self._writer.close()
+            self._writer = None
+        try:
+            async with asyncio.timeout(STOP_TIMEOUT_S):
+                if process is not None:
+                    await process.wait()
+                elif pid is not None:
+                    while _lives(pid):  # noqa: ASYNC110 - no child of this process: nothing tells of its end
+                        await asyncio.sleep(STOP_POLL_S)
+        except TimeoutError:
+            _kill(pid)
+            if process is not None:
+                await process.wait()
+        self._exit_code = process.returncode if process is not None else None
+
+
+def _up_to(level: int, spec: JobSpec) -> JobSpec:
+    """With the defaults of all newer fields."""
+    return msgspec.convert(msgspec.to_builtins(as_of(level, spec)), JobSpec)
+
+
+def _sealed(spawn: Spawn, path: Path) -> Spawn:
+    """Put a message into a file, and return one without the job's specification and secrets."""
+    path.write_bytes(msgspec.msgpack.encode(spawn))
+    bare = msgspec.structs.replace(
+        spawn.plan, spec=JobSpec(), secrets={}, join=None, traceparent=""
+    )
+    return Spawn(plan=bare, sealed=str(path))
+
+
+def _end_of(exit_code: int | None) -> str:
+    """How a process ended that said nothing, such as ``was killed by SIGILL``."""
+    if exit_code is None or exit_code >= 0:
+        return f"exited with code {exit_code}"
+    return f"was killed by {signal_name(exit_code)}"
+
+
+def _lives(pid: int) -> bool:
+    """Whether a process that is not our child exists."""
+    try:
+        os.kill(pid, 0)
+    except (ProcessLookupError, PermissionError):
+        return False
+    return True
+
+
+def _kill(pid: int | None) -> None:
+    if pid is not None:
+        with contextlib.suppress(ProcessLookupError, PermissionError):
+            os.kill(pid, signal.SIGKILL)

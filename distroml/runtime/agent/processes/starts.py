@@ -1,0 +1,79 @@
+"""How workers of this node start: from the supervisor's decision until there is a process, or a reason why not."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+
+from distroml.errors import InvalidSpec
+from distroml.model import Job
+from distroml.model.projects import Project
+from distroml.runtime.agent.processes.confinement import Confinement
+from distroml.runtime.agent.processes.exits import Exits, kill_group
+from distroml.runtime.agent.processes.roster import Roster
+from distroml.runtime.agent.processes.spawner import Spawner, WorkerId
+from distroml.runtime.control.messages import Join
+
+
+class Starts:
+    """Prepares workers, asks for them, and takes the forkserver's answers.
+
+    Args:
+        started: called once a worker has a process.
+        changed: called after every other change of a worker's fact.
+        monotonic: seconds of a clock that only goes forward.
+    """
+
+    def __init__(
+        self,
+        roster: Roster,
+        confinement: Confinement,
+        exits: Exits,
+        *,
+        started: Callable[[], None],
+        changed: Callable[[], None],
+        monotonic: Callable[[], float],
+    ) -> None:
+        self._roster, self._workers = roster, roster.workers
+        self._confinement, self._exits = confinement, exits
+        self._started, self._changed, self._monotonic = started, changed, monotonic
+
+    def spawn(self, spawner: Spawner, job: Job, project: Project | None, join: Join | None) -> None:
+        """Ask for a worker, or without ``join`` for a spare, if the forkserver is ready."""
+        if not spawner.ready_for(job.spec):
+            return
+        plan, local = self._roster.spawned(job, join, self._monotonic())
+        path = Path(plan.log_path)
+        try:
+            path.parent.mkdir(parents=True, exist_ok=True)
+            # A restored data directory may hold an old log of this name, whose lines must not be
+            # reported again.
+            path.unlink(missing_ok=True)
+            plan = self._confinement.prepare(plan, project)
+            local.uid = plan.sandbox.user.uid if plan.sandbox else None
+            spawner.spawn(plan)
+        except (OSError, ValueError, InvalidSpec) as error:
+            if join is None:  # the end of a spare would have the next one spawned at once
+                del self._workers[plan.run_id, plan.worker]
+                return
+            self._exits.not_started(local, error)
+        self._changed()
+
+    def spawned(self, worker: WorkerId, pid: int) -> None:
+        """The forkserver has made its process."""
+        local = self._workers.get(worker)
+        if local is None or not local.alive:
+            kill_group(pid)
+            return
+        self._roster.runs_as(worker, pid)
+        try:
+            self._confinement.limits.enforce(worker[1], pid)
+        except OSError as error:
+            self._exits.give_up(local, f"its limits cannot be applied: {error}")
+        self._started()
+
+    def failed(self, worker: WorkerId, reason: str) -> None:
+        """The forkserver could not make its process."""
+        local = self._workers.get(worker)
+        if local is not None and local.alive:
+            self._exits.not_started(local, reason)

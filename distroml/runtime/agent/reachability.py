@@ -1,0 +1,185 @@
+"""Decides from the agents' probes which nodes' ranks could connect with this node's. Pure.
+
+Nodes probe in both directions, since either end may dial at rendezvous. A success counts for as
+long as both processes live; a failure is retried until it succeeds.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Sequence
+
+from msgspec import Struct, field
+
+from distroml.model.reports import ALL_NODES, NodeReport, Reach
+
+PATIENCE_S = 5.0
+"""How long to wait for a peer's probe, once the peer is able to send it."""
+RELAYED_PATIENCE_S = 30.0
+"""The same for nodes without a direct link, which learn of this one only through the leader's
+periodic relay."""
+SETTLE_MOST_S = 10.0
+"""After this time a node can get ranks even if a linked peer has not responded."""
+RETRY_S = 1.0
+RETRY_MOST_S = 15.0
+MAX_CAME = 4096
+"""Limit on remembered nodes, known or not, that have probed this one."""
+MAX_APART = 64
+"""Names in a report; where there are more, it says that this node can meet nobody."""
+
+
+class Other(Struct, kw_only=True):
+    """The probe state for one other node."""
+
+    incarnation: int
+    reach: Reach
+    since_s: float
+    entered: set[str] = field(default_factory=set)
+    """Its addresses that this node has probed successfully."""
+    why: str = ""
+    """What came of the last try that failed."""
+    tries: int = 0
+    due_s: float = 0.0
+    trying: bool = False
+    """Whether a try is under way."""
+    again: bool = False
+    """Whether to probe again despite success: its doors have changed, or it does not know of our
+    probe."""
+
+    @property
+    def is_reached(self) -> bool:
+        """Whether its ranks can be dialed from here."""
+        return self.reach.host in self.entered if self.reach.host else bool(self.entered)
+
+
+class ReachTable:
+    """What this node knows; times are of a clock that only goes forward.
+
+    Args:
+        node: this one's name.
+        linked: the nodes with which there are links.
+        began_s: when this node began.
+    """
+
+    def __init__(self, *, node: str, linked: Callable[[], Collection[str]], began_s: float) -> None:
+        self._node, self._linked = node, linked
+        self._began_s = began_s
+        self._heard: set[str] = set()
+        self._settled = False
+        self._others: dict[str, Other] = {}
+        self._names: frozenset[str] = frozenset()
+        self._gone: Collection[str] = ()
+        self._came: dict[str, tuple[int, set[str]]] = {}
+        """By name: the newest incarnation that probed this node, and the addresses at which
+        it did."""
+
+    def take(self, report: NodeReport, now_s: float) -> bool:
+        """Record another node's doors, and return whether they are new."""
+        if report.reach.doors or report.reach.settled:  # else it is about to open some
+            self._heard.add(report.node)
+        known = self._others.get(report.node)
+        if not report.reach.doors:
+            return self._others.pop(report.node, None) is not None
+        if known is None or known.incarnation < report.incarnation:
+            self._others[report.node] = Other(
+                incarnation=report.incarnation, reach=report.reach, since_s=now_s, due_s=now_s
+            )
+            return True
+        before, known.reach = known.reach, report.reach
+        if before.doors != report.reach.doors:
+            known.tries, known.due_s, known.again = 0, now_s, True
+        known.again |= not {self._node, ALL_NODES}.isdisjoint(report.reach.apart)
+        return before != report.reach
+
+    def keep(self, names: Collection[str], gone: Collection[str] = ()) -> None:
+        """Forget all other nodes. Some probed this node before it had heard of them, and will not
+        do so again.
+
+        Args:
+            gone: those that are lost or have left. Failing to reach them says nothing about the
+                network.
+        """
+        self._gone = gone
+        present = frozenset(names)
+        self._heard &= present
+        for name in self._others.keys() - present:
+            del self._others[name]
+        for name in self._names - present:
+            self._came.pop(name, None)
+        self._names = present
+
+    def due(self, now_s: float) -> list[tuple[str, Other]]:
+        """Whom to try now; each is put off until its next turn."""
+        found = [
+            (name, other)
+            for name, other in self._others.items()
+            if (other.again or not other.is_reached) and not other.trying and other.due_s <= now_s
+        ]
+        for _, other in found:
+            other.due_s = now_s + min(RETRY_S * 2.0 ** min(other.tries, 8), RETRY_MOST_S)
+            other.tries += 1
+            other.again = False
+        return found
+
+    def came(self, name: str, incarnation: int, host: str) -> None:
+        """Another node has reached ``host``, an address of this one."""
+        newest, hosts = self._came.get(name, (0, set()))
+        if incarnation > newest:
+            newest, hosts = incarnation, set()
+        if incarnation == newest:
+            self._came[name] = (newest, hosts | {host})
+        while len(self._came) > MAX_CAME:
+            del self._came[next(iter(self._came))]
+
+    def best(self, candidates: Sequence[str]) -> str:
+        """The address at which most others have reached this node; of several, the first."""
+        counts = {
+            host: sum(host in hosts for _, hosts in self._came.values()) for host in candidates
+        }
+        return max(candidates, key=lambda host: counts[host], default="")
+
+    def apart(self, host: str, now_s: float) -> dict[str, str]:
+        """The nodes whose ranks cannot be connected with those of this one at ``host``, each with the reason."""
+        found: dict[str, str] = {}
+        linked = frozenset(self._linked())
+        for name, other in sorted(self._others.items()):
+            if name in self._gone:
+                continue
+            if not other.is_reached and other.why:
+                found[name] = f"{', '.join(other.reach.doors)} of {name}: {other.why}"
+            elif not self._has_come(name, other, host) and _waited(
+                other, now_s, linked=name in linked
+            ):
+                found[name] = f"{name} does not reach {host} of this node"
+        return found
+
+    def is_settled(self, host: str, now_s: float) -> bool:
+        """Whether every linked node's reachability has been determined, or the wait for that has
+        timed out."""
+        if not self._settled:
+            apart, linked = self.apart(host, now_s), self._linked()
+            if not linked:
+                return True  # nobody is there to be tried, for now
+            self._settled = now_s - self._began_s >= SETTLE_MOST_S or all(
+                self._is_judged(name, host, apart) for name in linked
+            )
+        return self._settled
+
+    def _is_judged(self, name: str, host: str, apart: Collection[str]) -> bool:
+        other = self._others.get(name)
+        if other is None:
+            return name in self._heard  # it has no ranks, or an earlier version
+        return name in apart or (other.is_reached and self._has_come(name, other, host))
+
+    def _has_come(self, name: str, other: Other, host: str) -> bool:
+        incarnation, hosts = self._came.get(name, (0, set()))
+        return incarnation == other.incarnation and host in hosts
+
+
+def _waited(other: Other, now_s: float, *, linked: bool) -> bool:
+    return now_s - other.since_s >= (PATIENCE_S if linked else RELAYED_PATIENCE_S)
+
+
+def names_of(apart: Iterable[str]) -> tuple[str, ...]:
+    """How a report names them."""
+    names = tuple(apart)
+    return names if len(names) <= MAX_APART else (ALL_NODES,)

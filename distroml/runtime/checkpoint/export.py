@@ -1,0 +1,141 @@
+"""A checkpoint as one plain safetensors file, for use without DistroML.
+
+The weights have the names that the model gives them; with ``everything``, the optimizer's tensors
+are added under ``optimizer.``. Tensors are put at their places as the reader verifies them, in
+whatever order they come, and regions are joined there.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from pathlib import Path
+
+import msgspec
+
+from distroml.errors import Conflict
+from distroml.model import Checkpoint
+from distroml.runtime.checkpoint.format.manifest import (
+    MODEL_PREFIX,
+    OPTIMIZER_PREFIX,
+    STRATEGY_PREFIX,
+    VALUES_PREFIX,
+    Manifest,
+)
+from distroml.runtime.checkpoint.format.shard_file import (
+    ALIGNMENT,
+    ITEM_BYTES,
+    LENGTH,
+    SHARDED_FORMAT,
+    size_of,
+)
+from distroml.runtime.checkpoint.format.whole_tensors import WholeTensor
+from distroml.runtime.checkpoint.reader import read_manifest, read_tensors
+from distroml.runtime.storage.stores.interface import CheckpointStore
+
+
+def write_plain(
+    store: CheckpointStore,
+    checkpoint: Checkpoint,
+    target: Path,
+    *,
+    everything: bool,
+    checkpoint_time: Callable[[], None] = lambda: None,
+) -> int:
+    """Write the file and return its size in bytes.
+
+    Args:
+        everything: the optimizer's and the strategy's tensors too, and those that are inside of values.
+        checkpoint_time: called between writes; what it raises ends the work.
+
+    Raises:
+        CorruptCheckpoint: bytes are missing or differ from what was committed.
+        StoreError: the store cannot be read.
+        Conflict: two tensors would have the same name.
+        OSError: the file cannot be written.
+    """
+    manifest = read_manifest(store, checkpoint)
+    chosen = plain_names(manifest, everything=everything)
+    header, places = layout(manifest, chosen)
+    wanted = {
+        record.name: (len(header) + places[whole.name], region)
+        for whole in manifest.whole_tensors()
+        if whole.name in places
+        for record, region in whole.parts
+    }
+    with target.open("xb") as file:
+        file.write(header)
+        file.flush()
+        for tensor in read_tensors(store, checkpoint, manifest):
+            checkpoint_time()
+            if tensor.name not in wanted:
+                continue
+            offset, region = wanted[tensor.name]
+            data, item_bytes = tensor.data, ITEM_BYTES[tensor.dtype]
+            for begin, length in region.runs():
+                checkpoint_time()
+                _write_at(file.fileno(), data[: length * item_bytes], offset + begin * item_bytes)
+                data = data[length * item_bytes :]
+        return file.seek(0, os.SEEK_END)
+
+
+def plain_names(manifest: Manifest, *, everything: bool) -> dict[str, str]:
+    """Map the names of the tensors to be written to their names in the file.
+
+    Raises:
+        Conflict: two would be the same.
+    """
+    optional: tuple[str, ...] = (OPTIMIZER_PREFIX, VALUES_PREFIX)
+    if manifest.format == SHARDED_FORMAT:  # elsewhere such names are the user's
+        optional += (STRATEGY_PREFIX,)
+    names = {}
+    for tensor in manifest.whole_tensors():
+        if tensor.name.startswith(MODEL_PREFIX):
+            names[tensor.name] = tensor.name.removeprefix(MODEL_PREFIX)
+        elif everything or not tensor.name.startswith(optional):
+            names[tensor.name] = tensor.name
+    if len(set(names.values())) != len(names):
+        raise Conflict(
+            "The model has a part whose name begins with 'optimizer.', so its tensors and the optimizer's "
+            "cannot be in one file; export the model alone."
+        )
+    return names
+
+
+def layout(manifest: Manifest, names: dict[str, str]) -> tuple[bytes, dict[str, int]]:
+    """The file's header, and each written tensor's offset from the end of the header.
+
+    Larger element types come first, so that each tensor lies at a multiple of its element size.
+    """
+
+    def order(tensor: WholeTensor) -> tuple[int, str]:
+        return -ITEM_BYTES[tensor.dtype], names[tensor.name]
+
+    places: dict[str, int] = {}
+    entries: dict[str, object] = {
+        "__metadata__": {
+            "format": "pt",
+            "job": manifest.job_id,
+            "step": str(manifest.step),
+            "epoch": str(manifest.epoch),
+        }
+    }
+    at = 0
+    for tensor in sorted((t for t in manifest.whole_tensors() if t.name in names), key=order):
+        end = at + size_of(tensor.dtype, tensor.shape)
+        entries[names[tensor.name]] = {
+            "dtype": tensor.dtype,
+            "shape": tensor.shape,
+            "data_offsets": (at, end),
+        }
+        places[tensor.name], at = at, end
+    body = msgspec.json.encode(entries)
+    body += b" " * (-len(body) % ALIGNMENT)
+    return LENGTH.pack(len(body)) + body, places
+
+
+def _write_at(descriptor: int, data: memoryview, offset: int) -> None:
+    view = data.cast("B") if data.nbytes else data
+    while view.nbytes:
+        count = os.pwrite(descriptor, view, offset)
+        view, offset = view[count:], offset + count

@@ -1,0 +1,1 @@
+"""The stored form of a checkpoint: its manifest, shard files and compression."""

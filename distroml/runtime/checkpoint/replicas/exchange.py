@@ -1,0 +1,101 @@
+"""Requests and responses about the replicas of checkpoint files."""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+from msgspec import Struct
+
+from distroml.consensus.transport.frames import Channel
+from distroml.runtime.checkpoint.replicas import wire
+from distroml.runtime.checkpoint.replicas.wire import (
+    Doubt,
+    File,
+    Have,
+    Holds,
+    Keep,
+    List,
+    Listing,
+    Part,
+    Read,
+    Request,
+)
+from distroml.runtime.storage.peers.messages import Kept
+from distroml.runtime.storage.peers.rpc import (
+    UNANSWERED,
+    NotAnswered,
+    Questions,
+)
+
+
+class Answers(Protocol):
+    """Serves the requests of peers. Exceptions are sent back to them."""
+
+    async def holds(self, files: tuple[File, ...]) -> tuple[int, ...]: ...
+    async def part(self, path: str, offset: int, length: int) -> tuple[bytes, int]: ...
+    async def keep(self, file: File, sources: tuple[str, ...]) -> None: ...
+    async def listing(self, directory: str, after: str) -> tuple[str, ...]: ...
+    async def doubt(self, file: File) -> None: ...
+
+
+class Exchange(Questions[Request | Doubt, Answers]):
+    """One node's end of the exchange about files of checkpoints."""
+
+    _channel, _fetching = Channel.COPIES, Keep
+
+    async def holds(self, peer: str, files: tuple[File, ...]) -> tuple[int, ...]:
+        """Sizes of ``files`` (``wire.MAX_FILES`` at most) at a peer, ``wire.ABSENT`` for those it
+        lacks.
+
+        Raises:
+            NotAnswered: as for every request.
+        """
+        answer = await self._ask(peer, lambda number: Have(number, files), Holds)
+        if len(answer.sizes) != len(files):
+            raise NotAnswered(f"Node '{peer}' told of {len(answer.sizes)} files, not {len(files)}.")
+        return answer.sizes
+
+    async def read(self, peer: str, path: str, offset: int, length: int) -> Part:
+        """A part of a file of a peer."""
+        part = await self._ask(peer, lambda number: Read(number, path, offset, length), Part)
+        self.counts["received_bytes"] += len(part.data)
+        return part
+
+    async def keep(self, peer: str, file: File, sources: tuple[str, ...]) -> None:
+        """Have a peer fetch a copy; returns when that is durable."""
+        await self._ask(peer, lambda number: Keep(number, file, sources), Kept)
+
+    async def listing(self, peer: str, directory: str, after: str) -> tuple[str, ...]:
+        """Files of a peer that sort after ``after``, in their order, ``wire.MAX_PATHS`` at most."""
+        answer = await self._ask(peer, lambda number: List(number, directory, after), Listing)
+        return answer.paths
+
+    def doubt(self, peer: str, file: File) -> None:
+        """Ask a peer to verify its copy."""
+        self._send(peer, Doubt(file))
+
+    def _take(self, peer: str, body: bytes) -> None:
+        message = wire.decode(body)
+        if isinstance(message, Doubt):
+            self._take_question(peer, UNANSWERED, message)
+        elif isinstance(message, Request):
+            self._take_question(peer, message.number, message)
+        else:
+            self._take_answer(peer, message.number, message)
+
+    async def _answer(self, question: Request | Doubt, answers: Answers) -> Struct | None:
+        match question:
+            case Have(number, files):
+                return Holds(number, await answers.holds(files))
+            case Read(number, path, offset, length):
+                data, size_bytes = await answers.part(path, offset, length)
+                self.counts["sent_bytes"] += len(data)
+                return Part(number, data, size_bytes)
+            case Keep(number, file, sources):
+                await answers.keep(file, sources)
+                return Kept(number)
+            case List(number, directory, after):
+                return Listing(number, await answers.listing(directory, after))
+            case Doubt(file):
+                await answers.doubt(file)
+                return None

@@ -1,0 +1,338 @@
+"""What the workers of this node need of copies: shards that are safe, and checkpoints that are here.
+
+A shard that a worker has written counts as durable only once other nodes have it too, along with
+the history of the steps up to it; until then the agent does not report it. Training does not wait
+for that. Before a restore the worker asks for the files.
+
+An agent that comes back hears of all shards of its workers at once, at a time when its replica may
+know neither job nor other nodes yet. It keeps them until it does: a node that believes it is alone
+would make no copies.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import deque
+from collections.abc import Awaitable, Callable, Coroutine
+from functools import partial
+from typing import Any, NamedTuple, Protocol
+
+from msgspec.structs import replace
+
+from distroml.consensus.state import ClusterState
+from distroml.errors import DistroMLError, StoreError
+from distroml.model import Checkpoint, Job
+from distroml.model.reports import ShardFact, WorkerFact, kind_of
+from distroml.runtime.checkpoint.format.manifest import checkpoint_directory
+from distroml.runtime.checkpoint.replicas.gathering import Bringer
+from distroml.runtime.checkpoint.replicas.replication import Keeper
+from distroml.runtime.checkpoint.replicas.wire import File
+from distroml.runtime.control.messages import (
+    CheckpointHere,
+    FromWorker,
+    NeedCheckpoint,
+    ShardAbandoned,
+    ShardDurable,
+    ToWorker,
+)
+from distroml.runtime.storage.stores.opening import LOCAL
+
+MAX_UNDER_WAY = 4
+"""Most shards of one rank whose copies are made at a time."""
+MAX_WAITING = 4
+"""Most shards of one rank that may wait; older ones are abandoned so that a backlog cannot fill
+disks."""
+MAX_KEPT = 64
+"""The limit instead if nothing is copied or the log is not known yet: slightly more than one rank
+reports to a restarted agent."""
+SHARE_PATIENCE_S = 2.0
+"""How long a shard waits for the history to be replicated; the shard matters more."""
+
+_log = logging.getLogger(__name__)
+
+
+class Line(Protocol):
+    """The connection to a worker."""
+
+    def send(self, message: ToWorker) -> None: ...
+
+
+class Saver(Protocol):
+    """What this part needs to know of a worker of this node."""
+
+    @property
+    def fact(self) -> WorkerFact: ...
+
+    @property
+    def link(self) -> Line | None: ...
+
+    def begin_copying(self, step: int) -> None: ...
+
+    def end_copying(self, step: int, word: ShardDurable | ShardAbandoned) -> None: ...
+
+
+class Handover(Protocol):
+    """Copies between the stores and workers that cannot reach them."""
+
+    async def take(self, job: Job, shard: File, /) -> None: ...
+
+    async def give(self, job: Job, need: NeedCheckpoint, /) -> None: ...
+
+
+class _Shard(NamedTuple):
+    """A shard that is durable on this node."""
+
+    job_id: str
+    step: int
+    file: File
+    then: Callable[[str], None]
+    """Called with "" once it counts as durable, or with the reason it was abandoned."""
+
+
+class _Line:
+    """The shards of one rank, the oldest first."""
+
+    def __init__(self) -> None:
+        self.waiting: deque[_Shard] = deque()
+        self.under_way = 0
+
+
+class ForWorkers:
+    """Serves the local workers; runs entirely in the event loop.
+
+    Args:
+        keeper: None, like ``bringer``, if there are no other nodes.
+        state: what the log says, as far as this node knows it.
+        current: whether that is all that was acknowledged before this node began; once true, it
+            stays true.
+        shared: returns once other nodes have what this one has recorded of a job by now.
+        handover: None where workers use the stores themselves.
+    """
+
+    def __init__(
+        self,
+        keeper: Keeper | None,
+        bringer: Bringer | None,
+        state: Callable[[], ClusterState] = ClusterState,
+        current: Callable[[], bool] = lambda: True,
+        shared: Callable[[str], Awaitable[None]] | None = None,
+        handover: Handover | None = None,
+    ) -> None:
+        self._keeper, self._bringer, self._handover = keeper, bringer, handover
+        self._caught_up = asyncio.Event()
+        self._state, self._current, self._shared = state, current, shared
+        self._lines: dict[tuple[str, int], _Line] = {}
+        """By run and rank."""
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._stopped = False
+
+    async def stop(self) -> None:
+        """Leave it to the next agent, which hears of all shards again."""
+        self._stopped = True
+        for task in tuple(self._tasks):
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    def takes(self, local: Saver, message: FromWorker, changed: Callable[[], None]) -> bool:
+        """Take a message of a worker if it is for this part.
+
+        Args:
+            changed: called when the worker's fact has changed.
+        """
+        match message:
+            case ShardDurable() if self.must_secure(local.fact.job_id):
+                self._take_shard(local, message, changed)
+            case NeedCheckpoint():
+                self.supply(message, partial(_answer, local), local.fact.job_id)
+            case _:
+                return False
+        return True
+
+    def _take_shard(self, local: Saver, message: ShardDurable, changed: Callable[[], None]) -> None:
+        """Hold back the report of a shard until other nodes have it too."""
+        step = message.shard.step
+
+        def settled(problem: str) -> None:
+            word: ShardDurable | ShardAbandoned = message
+            if problem:
+                word = ShardAbandoned(generation=message.generation, step=step, reason=problem)
+            local.end_copying(step, word)
+            changed()
+
+        local.begin_copying(step)
+        changed()
+        self.secure(local.fact.job_id, local.fact.run_id, message.shard, settled)
+
+    def must_secure(self, job_id: str) -> bool:
+        """Whether something must be copied before a shard of a job counts, or may have to be."""
+        if self._keeper is None:
+            return False
+        if not self._current():
+            return True
+        return job_id in self._state().jobs and (
+            self._keeper.has_others or self._handover is not None
+        )
+
+    def secure(
+        self, job_id: str, run_id: str, shard: ShardFact, then: Callable[[str], None]
+    ) -> None:
+        """Have other nodes keep a shard, then call ``then``, with why it was given up or ""."""
+        directory = checkpoint_directory(job_id, run_id, shard.step)
+        file = File(f"{directory}/{shard.file}", shard.sha256, shard.size_bytes)
+        owner = (run_id, shard.rank)
+        line = self._lines.setdefault(owner, _Line())
+        line.waiting.append(_Shard(job_id, shard.step, file, then))
+        self._go_on(owner, line)
+
+    def on_applied(self) -> None:
+        """The log has changed: continue with what waited for that."""
+        if self._current():
+            self._caught_up.set()
+            for owner, line in list(self._lines.items()):
+                self._go_on(owner, line)
+
+    def _go_on(self, owner: tuple[str, int], line: _Line) -> None:
+        """Start the waiting work that can start now."""
+        if self._stopped:
+            return
+        if self._current():
+            self._settle_needless(line)
+            while line.waiting and line.under_way < MAX_UNDER_WAY:
+                line.under_way += 1
+                self._start(self._secure(owner, line, line.waiting.popleft()))
+        while line.waiting and len(line.waiting) > self._most(line.waiting[0].job_id):
+            line.waiting.popleft().then(
+                f"rank {owner[1]}: too many newer shards are still to be copied to other nodes"
+            )
+        if not line.waiting and not line.under_way:
+            self._lines.pop(owner, None)
+
+    def _most(self, job_id: str) -> int:
+        """How many shards of a rank may wait."""
+        return MAX_WAITING if self._current() and self._is_copied(job_id) else MAX_KEPT
+
+    def _is_copied(self, job_id: str) -> bool:
+        job = self._state().jobs.get(job_id)
+        return job is not None and job.spec.checkpointing.store == LOCAL
+
+    def _settle_needless(self, line: _Line) -> None:
+        """Settle shards of committed or passed steps, whose files may be gone. Most re-reported
+        shards are of this kind."""
+        settled = [one for one in line.waiting if self._is_needless(one)]
+        line.waiting = deque(one for one in line.waiting if one not in settled)
+        for one in settled:
+            one.then("")
+
+    def _is_needless(self, shard: _Shard) -> bool:
+        if not self.must_secure(shard.job_id):
+            return True
+        newest = self._state().jobs[shard.job_id].newest_checkpoint()
+        return newest is not None and shard.step <= newest.step
+
+    def supply(
+        self, need: NeedCheckpoint, answer: Callable[[CheckpointHere], None], job_id: str = ""
+    ) -> None:
+        """Fetch the files that a worker of a job asks for, then answer."""
+        if self._bringer is None:
+            answer(CheckpointHere(number=need.number))
+        else:
+            self._start(self._supply(job_id, need, answer))
+
+    async def _secure(self, owner: tuple[str, int], line: _Line, shard: _Shard) -> None:
+        problem = ""
+        try:
+            await self._copy(shard)
+        except StoreError as error:
+            problem = f"rank {owner[1]}: {error}"
+        except Exception as error:  # a defect; the shard must not count, nor wait for ever
+            problem = f"rank {owner[1]}: {type(error).__name__}: {error}"
+            raise
+        finally:
+            line.under_way -= 1
+            self._go_on(owner, line)
+            if not self._stopped:
+                shard.then(problem)
+
+    async def _copy(self, shard: _Shard) -> None:
+        assert self._keeper is not None  # or nothing is to be secured
+        if self._handover is not None:
+            await self._handover.take(await self._job(shard.job_id), shard.file)
+            if not self._keeper.has_others:
+                return
+        duties: list[Awaitable[object]] = [self._records_shared(shard.job_id)]
+        if self._is_copied(shard.job_id):
+            duties.append(self._keeper.keep(shard.file, shard.job_id))
+        await asyncio.gather(*duties)
+
+    async def _job(self, job_id: str) -> Job:
+        if not self._current():
+            await self._caught_up.wait()
+        if (job := self._state().jobs.get(job_id)) is None:
+            raise StoreError(f"There is no job '{job_id}' any more.")
+        return job
+
+    async def _records_shared(self, job_id: str) -> None:
+        if self._shared is None:
+            return
+        try:
+            async with asyncio.timeout(SHARE_PATIENCE_S):
+                await self._shared(job_id)
+        except TimeoutError:
+            _log.warning(
+                "job %s: no other node has had its newest records within %g s",
+                job_id,
+                SHARE_PATIENCE_S,
+            )
+
+    async def _supply(
+        self, job_id: str, need: NeedCheckpoint, answer: Callable[[CheckpointHere], None]
+    ) -> None:
+        answered = CheckpointHere(number=need.number)
+        try:
+            if self._handover is None:
+                await self._bring(need)
+            else:
+                job = await self._job(job_id)
+                need = replace(need, checkpoint=_own_checkpoint(job, need.checkpoint))
+                await self._bring(need)
+                await self._handover.give(job, need)
+        except DistroMLError as error:
+            _log.error("a worker's checkpoint is not here: %s", error.detail)
+            answered = CheckpointHere(number=need.number, problem=error.detail, kind=kind_of(error))
+        answer(answered)
+
+    async def _bring(self, need: NeedCheckpoint) -> None:
+        if self._bringer is None or need.checkpoint.store != LOCAL:
+            return
+        if need.manifest_only:
+            await self._bringer.manifest(need.checkpoint)
+        else:
+            await self._bringer.bring(need.checkpoint, mend=need.mend)
+
+    def _start(self, work: Coroutine[Any, Any, None]) -> None:
+        task = asyncio.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._ended)
+
+    def _ended(self, task: asyncio.Task[None]) -> None:
+        self._tasks.discard(task)
+        if not task.cancelled() and (error := task.exception()) is not None:
+            _log.error("copies for a worker failed", exc_info=error)
+
+
+def _own_checkpoint(job: Job, asked: Checkpoint) -> Checkpoint:
+    """The log's record of a checkpoint that the job may read; the worker's could name any store and path."""
+    for one in (*job.checkpoints, job.initial):
+        if one is not None and one.manifest_sha256 == asked.manifest_sha256:
+            return one
+    raise StoreError(f"Job '{job.job_id}' has no such checkpoint of step {asked.step}.")
+
+
+def _answer(local: Saver, here: CheckpointHere) -> None:
+    if local.link is not None:
+        local.link.send(here)
+
+
+ALONE = ForWorkers(None, None)
+"""For the workers of a node without others: their shards are safe, and what they ask for is here."""

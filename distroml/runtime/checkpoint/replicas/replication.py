@@ -1,0 +1,69 @@
+"""Replicates a file written on this node before it counts as durable.
+
+A node that is full, dies or does not answer is skipped for the next in the file's order. If there
+are fewer nodes than wanted copies, each gets one, and ``upkeep`` adds the rest later.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+
+from distroml.runtime.checkpoint.replicas.exchange import Exchange
+from distroml.runtime.checkpoint.replicas.wire import File
+from distroml.runtime.storage.peers.replication import (
+    Neighbours,
+    place,
+)
+
+_log = logging.getLogger(__name__)
+
+
+class Keeper:
+    """Asks other nodes to keep copies.
+
+    Args:
+        replicas: ``checkpointing.replicas`` of the job with this id; None: it does not say.
+    """
+
+    def __init__(
+        self,
+        node: str,
+        exchange: Exchange,
+        neighbours: Callable[[], Neighbours],
+        replicas: Callable[[str], int | None],
+    ) -> None:
+        self._node, self._exchange = node, exchange
+        self._neighbours, self._replicas = neighbours, replicas
+        self.counts = {"kept": 0, "refused": 0, "lacking": 0}
+        """Copies that others took, that they did not, and that could not be made in time."""
+
+    @property
+    def has_others(self) -> bool:
+        """Whether there is any other node that could have something."""
+        return bool(self._neighbours().others)
+
+    def copies_for(self, job_id: str) -> int:
+        """How many other nodes are to have what this one writes for a job."""
+        return self._neighbours().copies(self._replicas(job_id))
+
+    async def keep(self, file: File, job_id: str) -> list[str]:
+        """Wait until enough nodes have a durable copy of a local file, or no more can be made.
+        Returns those nodes.
+
+        Never raises for other nodes' failures: one copy is better than no checkpoint, and the
+        shortfall is reported.
+        """
+        placed = await place(
+            file.path,
+            copies=lambda: self.copies_for(job_id),
+            others=lambda: self._neighbours().others,
+            connected=self._exchange.connected,
+            ask=lambda node: self._exchange.keep(node, file, (self._node,)),
+        )
+        self.counts["kept"] += len(placed.held)
+        self.counts["refused"] += placed.refusals
+        self.counts["lacking"] += placed.lacking
+        if placed.lacking:
+            _log.warning("job %s: %s %s", job_id, file.path, placed.shortfall)
+        return placed.held

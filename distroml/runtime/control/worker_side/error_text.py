@@ -1,0 +1,97 @@
+"""What an exception of the user's code says, as text that can be shown and sent.
+
+Anything may be raised: exceptions that cannot print themselves, whose text has megabytes, or whose
+text cannot be encoded.
+"""
+
+from __future__ import annotations
+
+import os
+import traceback
+from pathlib import Path
+from types import TracebackType
+
+from distroml.runtime.control.masking import OWN_SECRETS
+from distroml.runtime.control.worker_side.user_code import library_folders
+
+MAX_TRACEBACK_BYTES = 8 * 1024
+MAX_ERROR_BYTES = 2 * 1024
+_PACKAGE = os.path.join(Path(__file__).parents[3], "")
+
+
+def summary_of(error: BaseException) -> str:
+    """Type and text of an error in ``MAX_ERROR_BYTES``, such as ``ValueError: no such file``."""
+    if isinstance(error, SystemExit):
+        return clip(_exit_text(error), MAX_ERROR_BYTES)
+    return clip(f"{type(error).__name__}: {_text_of(error)}", MAX_ERROR_BYTES)
+
+
+def printed(error: BaseException) -> str:
+    """What Python prints for an error that nobody catches.
+
+    It begins where the user's code does, as a script's would. Our frames would push what that code printed out of a log's last lines.
+    """
+    if isinstance(error, SystemExit):
+        return summary_of(error)
+    theirs, first = (*library_folders(), _PACKAGE, "<"), error.__traceback__
+    while first is not None and first.tb_frame.f_code.co_filename.startswith(theirs):
+        first = first.tb_next
+    return traceback_of(error, first)
+
+
+def traceback_of(error: BaseException, first: TracebackType | None = None) -> str:
+    """Traceback of an error, cut to its last ``MAX_TRACEBACK_BYTES``. For a ``SystemExit``, only the line that it came
+    from.
+    """
+    if isinstance(error, SystemExit):
+        return "".join(traceback.format_list(_own_frames(error)[-1:]))
+    try:
+        text = "".join(traceback.format_exception(type(error), error, first or error.__traceback__))
+    except Exception:  # the error has a malformed cause, note or attribute
+        text = "".join(traceback.format_tb(error.__traceback__)) + summary_of(error)
+    told = _text_of(error)
+    if len(told) > MAX_ERROR_BYTES:  # or else it would leave no room for where it was raised
+        text = text.replace(told, clip(told, MAX_ERROR_BYTES))
+    return clip(text, MAX_TRACEBACK_BYTES, keep_end=True)
+
+
+def clip(text: str, limit_bytes: int, keep_end: bool = False) -> str:
+    """The beginning, or the end, of ``text`` in at most ``limit_bytes`` of UTF-8; unencodable
+    characters become ``?``.
+
+    Secrets are masked first.
+    """
+    data = OWN_SECRETS.text(text).encode(errors="replace")
+    if len(data) > limit_bytes:
+        data = data[-limit_bytes:] if keep_end else data[:limit_bytes]
+    return data.decode(errors="ignore")
+
+
+def _text_of(error: BaseException) -> str:
+    for form in (str, repr):
+        try:
+            if text := form(error):
+                return text
+        except Exception:
+            continue
+    return "(it cannot be shown as text)"
+
+
+def _exit_text(error: SystemExit) -> str:
+    code = 0 if error.code is None else error.code
+    where = "".join(f" ({one.filename}, line {one.lineno})" for one in _own_frames(error)[-1:])
+    try:
+        told = str(code)
+    except Exception:
+        told = type(code).__name__
+    return (
+        f"SystemExit: {told}{where}: a worker that exits before the last step has not done its work. To end a run early use "
+        "early_stopping, steps or time_limit_s."
+    )
+
+
+def _own_frames(error: BaseException) -> list[traceback.FrameSummary]:
+    """Where it was raised, without libraries: argparse exits for whoever called it."""
+    frames = traceback.extract_tb(error.__traceback__)
+    theirs = (*library_folders(), "<")
+    return [one for one in frames if not one.filename.startswith(theirs)] or list(frames)

@@ -1,0 +1,110 @@
+"""Has the agent bring files to this node before a rank reads them, and keep those that a script wrote.
+
+In the store ``local`` each file is on some nodes only. The question is repeated to an agent that comes back.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+
+from msgspec.structs import replace
+
+from distroml.errors import StoreError
+from distroml.model import Checkpoint
+from distroml.model.reports import CHECKPOINT_ERRORS
+from distroml.runtime.control.messages import (
+    CheckpointHere,
+    FilesDone,
+    FilesRequest,
+    NeedCheckpoint,
+)
+
+Request = NeedCheckpoint | FilesRequest
+Answer = CheckpointHere | FilesDone
+
+LOOK_S = 0.1
+"""How often a rank that waits looks whether its generation is over."""
+
+
+class Supply:
+    """What this process waits for; thread-safe.
+
+    Args:
+        send: queues a frame to the agent.
+    """
+
+    def __init__(self, send: Callable[[Request], None]) -> None:
+        self._send = send
+        self._changed = threading.Condition()
+        self._numbers = 0
+        self._asked: dict[int, Request] = {}
+        self._answers: dict[int, Answer] = {}
+
+    def standing(self) -> list[Request]:
+        """What an agent that has come back should hear again."""
+        with self._changed:
+            return list(self._asked.values())
+
+    def need(
+        self,
+        checkpoint: Checkpoint,
+        *,
+        manifest_only: bool = False,
+        mend: bool = False,
+        check: Callable[[], None] = lambda: None,
+    ) -> None:
+        """Return when the files are here.
+
+        Args:
+            check: called now and then; what it raises ends the wait.
+
+        Raises:
+            CorruptCheckpoint: no node has a good copy of one of them.
+            CheckpointAway: no node that can be reached has one.
+            StoreError: they cannot be had for another reason.
+        """
+        need = NeedCheckpoint(
+            number=0, checkpoint=checkpoint, manifest_only=manifest_only, mend=mend
+        )
+        answer = self._ask(need, check)
+        assert isinstance(answer, CheckpointHere)
+        if answer.problem:
+            error = CHECKPOINT_ERRORS.get(answer.kind, StoreError)
+            raise error(answer.problem, checkpoint_step=checkpoint.step)
+
+    def files(self, request: FilesRequest, check: Callable[[], None]) -> FilesDone:
+        """Return when the agent has done it.
+
+        Raises:
+            StoreError: it cannot be done.
+        """
+        answer = self._ask(request, check)
+        assert isinstance(answer, FilesDone)
+        if answer.problem:
+            raise StoreError(answer.problem)
+        return answer
+
+    def _ask(self, request: Request, check: Callable[[], None]) -> Answer:
+        with self._changed:
+            self._numbers += 1
+            need = replace(request, number=self._numbers)
+            self._asked[need.number] = need
+        try:
+            self._send(need)
+            with self._changed:
+                while need.number not in self._answers:
+                    self._changed.wait(LOOK_S)
+                    check()
+                return self._answers[need.number]
+        finally:
+            with self._changed:
+                del self._asked[need.number]
+                self._answers.pop(need.number, None)
+
+    def take(self, answer: Answer) -> None:
+        """The agent answered; called in the reading thread."""
+        with self._changed:
+            if answer.number in self._asked:
+                self._answers[answer.number] = answer
+                self._changed.notify_all()

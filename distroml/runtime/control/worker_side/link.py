@@ -1,0 +1,391 @@
+"""The worker's connection to its agent: one Unix socket, a reading thread and a writing thread.
+
+The step loop never waits for the agent. Lifecycle frames (hello, phases, shards, the final message)
+are queued and never dropped; metrics are gathered for up to 100 ms and, where the agent does not
+read, the oldest are dropped and counted. A heartbeat (*pulse*) goes out while nothing else does,
+with how long the step loop has been waiting for other ranks: that distinguishes a worker that hangs
+from those that wait for it.
+
+End of file means that the agent is gone. Training goes on without it for a while, since an agent
+that crashed comes back: the worker says hello again and resends what may have been lost in the
+crash. If none comes, the process ends, since nobody is left to watch it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import socket
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Sequence
+from os import _exit  # the user's code may replace os._exit
+from typing import NoReturn
+
+from distroml.model.reports import Marks, WorkerPhase
+from distroml.runtime.control.messages import (
+    AGENT_GRACE_S,
+    PULSE_S,
+    Awaited,
+    CheckpointHere,
+    Failed,
+    FilesDone,
+    Finished,
+    FrameReader,
+    FromWorker,
+    Hello,
+    Join,
+    MetricRecord,
+    Parked,
+    Progress,
+    Released,
+    Rendezvous,
+    ShardAbandoned,
+    ShardDurable,
+    ToWorker,
+    WorkerPlan,
+    encode_frame,
+)
+from distroml.runtime.control.worker_side.barriers import Meetings
+from distroml.runtime.control.worker_side.console import say
+from distroml.runtime.control.worker_side.data_waits import DataWaits
+from distroml.runtime.control.worker_side.error_text import printed
+from distroml.runtime.control.worker_side.file_requests import Supply
+from distroml.runtime.control.worker_side.final_message import leave
+from distroml.runtime.control.worker_side.position import Position as Position
+from distroml.runtime.control.worker_side.position import frames_of, progress_of
+
+CONNECT_TIMEOUT_S = 10.0
+FLUSH_TIMEOUT_S = 10.0
+PROGRESS_INTERVAL_S = 0.1
+POSITION_INTERVAL_S = 0.2
+MAX_PENDING_METRICS = 4096
+MAX_METRICS_PER_FRAME = 1024
+MAX_REPEATED_METRICS = MAX_PENDING_METRICS
+"""The newest metrics are resent, since a crashed agent may not have written them. Writing takes
+less than a second, but a restarted agent receives the whole backlog at once."""
+MAX_LIFECYCLE_FRAMES = 4096
+"""An agent that leaves this many frames unread counts as dead."""
+READ_BYTES = 65_536
+AGENT_GONE_EXIT = 1
+RECONNECT_S = 0.05
+ACCEPTED_S = 1.0
+"""An agent that keeps a connection open for this long has accepted this worker."""
+MAX_REMEMBERED = 64
+_REMEMBERED = (Rendezvous, Parked, ShardDurable, ShardAbandoned, Failed, Finished)
+
+
+class ControlLink:
+    """Sends this worker's facts to the agent and hands the agent's messages to a callback.
+
+    Args:
+        path: the agent's Unix socket.
+        on_message: called in the reading thread with each message of the agent.
+        waiting_s: for how long the step loop has been in its present collective; 0 outside of one.
+        hello: what the agent is greeted with on each connection; None: the test says it.
+        on_agent_gone: called with the reason in whichever thread sees it; never returns. Also
+            called if the connection is unusable for another reason, since the worker would then
+            appear to hang.
+
+    Raises:
+        OSError: the agent cannot be reached within ``CONNECT_TIMEOUT_S``.
+    """
+
+    def __init__(
+        self,
+        path: str,
+        on_message: Callable[[ToWorker], None],
+        waiting_s: Callable[[], float] = lambda: 0.0,
+        on_agent_gone: Callable[[str], NoReturn] | None = None,
+        *,
+        hello: Callable[[], Hello] | None = None,
+        grace_s: float = AGENT_GRACE_S,
+    ) -> None:
+        self._path = path
+        self._on_message, self._waiting_s = on_message, waiting_s
+        self._on_agent_gone = on_agent_gone or end_process
+        self._hello, self._grace_s = hello, grace_s
+        self._socket = self._connect()
+        self._connected = True
+        self.meetings = Meetings(self.send)
+        """Barriers with the other ranks, by way of the agents."""
+        self.supply = Supply(self.send)
+        """Files that the agent brings here, or takes to other nodes."""
+        self.data_waits = DataWaits()
+        """Waits for registered datasets, which are no hangs."""
+        self._wake = threading.Condition(threading.RLock())
+        self._lifecycle: deque[FromWorker] = deque()
+        self._metrics: deque[MetricRecord] = deque(maxlen=MAX_PENDING_METRICS)
+        self._sent: deque[MetricRecord] = deque(maxlen=MAX_REPEATED_METRICS)
+        """The newest of the present generation that an agent was sent."""
+        self._retold: Sequence[MetricRecord] = ()
+        """Held back until the generation has something to show; see ``retell``."""
+        self._position: Position | None = None
+        """Progress of the step loop that is not yet queued."""
+        self._last: Position | None = None
+        """The progress message that a pulse repeats."""
+        self._marks: Marks | None = None
+        self._told: deque[FromWorker] = deque(maxlen=MAX_REMEMBERED)
+        """What an agent that comes back must hear again, of the present generation."""
+        self._writing = False
+        self._progress_sent_s = float("-inf")
+        self._lost_s = time.monotonic()
+        self.dropped_metrics = 0
+        if hello is not None:
+            self._lifecycle.append(hello())
+        works = {"write": self._write, "read": self._read, "waits": self.data_waits.listen}
+        for name, work in works.items():
+            threading.Thread(
+                target=self._live, args=(work,), name=f"control-{name}", daemon=True
+            ).start()
+
+    # --- the step loop's side ----------------------------------------------------------------------------------
+
+    def send(self, message: FromWorker) -> None:
+        """Queue a lifecycle frame behind everything told so far."""
+        with self._wake:
+            if len(self._lifecycle) >= MAX_LIFECYCLE_FRAMES:
+                self._on_agent_gone(f"the agent left {MAX_LIFECYCLE_FRAMES} frames unread")
+            if not isinstance(message, Progress):
+                self._release_retold()
+            self._gather_progress()
+            self._lifecycle.append(message)
+            if isinstance(message, _REMEMBERED):
+                self._told.append(message)
+            self._wake.notify()
+
+    def progress(self, position: Position, records: Sequence[MetricRecord] = ()) -> None:
+        """Report the worker's position, with the next frame that is due. Costs a lock and an append."""
+        with self._wake:
+            records, self._retold = (*self._retold, *records), ()
+            is_sooner = self._position is None or (bool(records) and not self._metrics)
+            self._position = position
+            for record in records:
+                self.dropped_metrics += len(self._metrics) == MAX_PENDING_METRICS
+                self._metrics.append(record)
+            if is_sooner:
+                self._wake.notify()
+
+    def retell(self, records: Sequence[MetricRecord]) -> None:
+        """Report records of earlier generations, ahead of this one's first progress or of whatever else ends its beginning.
+
+        Not at once: all nodes would store and stream thousands of them while the ranks need the CPU for their first step.
+        """
+        with self._wake:
+            self._retold = records
+
+    def phase(self, position: Position, marks: Marks | None = None) -> None:
+        """Report a change of phase now."""
+        with self._wake:
+            if position.phase is not WorkerPhase.TRAINING:
+                self._release_retold()
+            self._gather_progress()  # or else it would become the last word
+            if self._last is None or self._last.generation != position.generation:
+                self._told.clear()
+                self._sent.clear()
+            self._last, self._marks = position, marks
+            self.send(progress_of(position, marks=marks))
+
+    def leave_behind(self, heir: socket.socket, message: Failed | Finished) -> None:
+        """Have the forkserver send ``message`` if this process ends without sending it
+        (``final_message``)."""
+        with self._wake:
+            leave(heir, encode_frame(message), self._socket)
+
+    def flush(self, timeout_s: float = FLUSH_TIMEOUT_S) -> bool:
+        """Wait until everything queued is in the socket; False if that took too long."""
+        with self._wake:
+            self._gather_progress()
+            self._wake.notify()
+            return self._wake.wait_for(
+                lambda: not self._lifecycle and not self._writing, timeout=timeout_s
+            )
+
+    # --- threads -----------------------------------------------------------------------------------------------
+
+    def _release_retold(self) -> None:
+        """The lock is held."""
+        if self._retold and self._last is not None:
+            self.progress(self._last)
+
+    def _gather_progress(self) -> None:
+        """Turn the pending position and metrics into frames; the lock is held."""
+        if self._position is None:
+            return
+        self._last, self._position = self._position, None
+        records = list(self._metrics)
+        self._metrics.clear()
+        for begin in range(0, max(1, len(records)), MAX_METRICS_PER_FRAME):
+            part = tuple(records[begin : begin + MAX_METRICS_PER_FRAME])
+            self._lifecycle.append(self._with_waits(self._last, part))
+
+    def _pulse(self) -> None:
+        """Repeat where the worker is, since there is no news; the lock is held."""
+        if self._last is not None:
+            self._lifecycle.append(self._with_waits(self._last))
+
+    def _with_waits(self, position: Position, metrics: tuple[MetricRecord, ...] = ()) -> Progress:
+        data_wait = self.data_waits.present()
+        return progress_of(
+            position, metrics=metrics, waiting_s=self._waiting_s(), data_wait=data_wait
+        )
+
+    def _live(self, work: Callable[[], None]) -> None:
+        try:
+            work()
+        except Exception as error:
+            say(printed(error))
+            self._on_agent_gone(f"its line to the agent failed ({type(error).__name__}: {error})")
+
+    def _write(self) -> None:
+        while True:
+            messages = self._next_messages()
+            data = b"".join(frames_of(message) for message in messages)
+            try:
+                self._socket.sendall(data)
+                settle = self._note_sent
+            except OSError:
+                settle = self._keep_for_the_next
+            with self._wake:
+                settle(messages)
+                self._writing = False
+                self._wake.notify_all()
+
+    def _next_messages(self) -> list[FromWorker]:
+        """Wait for what is to be sent: lifecycle frames at once, progress when it is due, else a pulse."""
+        pulse_s = time.monotonic() + PULSE_S
+        with self._wake:
+            while not self._lifecycle or not self._connected:
+                now_s = time.monotonic()
+                due_s = self._progress_due_s() if self._position is not None else pulse_s
+                if not self._connected:
+                    self._wake.wait()
+                elif self._position is not None and now_s >= due_s:
+                    self._gather_progress()
+                    self._progress_sent_s = now_s
+                elif now_s >= pulse_s:
+                    self._pulse()
+                    pulse_s = now_s + PULSE_S
+                else:
+                    self._wake.wait(min(due_s, pulse_s) - now_s)
+            messages = list(self._lifecycle)
+            self._lifecycle.clear()
+            self._writing = True
+            return messages
+
+    def _progress_due_s(self) -> float:
+        """Metrics may be followed live. A position alone only goes into the agent's next report."""
+        interval_s = PROGRESS_INTERVAL_S if self._metrics else POSITION_INTERVAL_S
+        return self._progress_sent_s + interval_s
+
+    def _note_sent(self, messages: list[FromWorker]) -> None:
+        """Remember what was sent. The lock is held."""
+        present = self._last.generation if self._last is not None else 0
+        for message in messages:
+            if isinstance(message, Progress) and message.generation == present:
+                self._sent.extend(message.metrics)
+
+    def _keep_for_the_next(self, messages: list[FromWorker]) -> None:
+        """The agent is gone; what it has not read waits for its successor. The reading thread looks for that; the lock is held."""
+        self._connected = False
+        self._lifecycle.extendleft(reversed([m for m in messages if not isinstance(m, Hello)]))
+        with contextlib.suppress(OSError):
+            self._socket.shutdown(socket.SHUT_RDWR)  # wakes the reading thread
+
+    def _read(self) -> None:
+        while True:
+            reason = self._read_to_the_end()
+            with self._wake:
+                self._connected = False
+            self._reconnect(reason)
+
+    def _read_to_the_end(self) -> str:
+        """Take the agent's messages until its connection ends, and return the reason."""
+        frames: FrameReader[ToWorker] = FrameReader(ToWorker)
+        while True:
+            try:
+                data = self._socket.recv(READ_BYTES)
+            except OSError as error:
+                return f"the agent cannot be read from ({error})"
+            if not data:
+                return "the agent closed the control socket"
+            for message in frames.feed(data):
+                if isinstance(message, Released | Awaited):
+                    self.meetings.take(message)
+                elif isinstance(message, CheckpointHere | FilesDone):
+                    self.supply.take(message)
+                else:
+                    self._on_message(message)
+
+    # --- an agent that comes back ------------------------------------------------------------------------------
+
+    def _connect(self) -> socket.socket:
+        agent = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+        try:
+            agent.settimeout(CONNECT_TIMEOUT_S)
+            agent.connect(self._path)
+            agent.settimeout(None)
+        except OSError:
+            agent.close()
+            raise
+        self._connected_s = time.monotonic()
+        return agent
+
+    def _reconnect(self, reason: str) -> None:
+        """Connect to the next agent. One that refuses is tried again until the grace period is over."""
+        if time.monotonic() - self._connected_s >= ACCEPTED_S:
+            self._lost_s = time.monotonic()
+        while self._hello is not None and time.monotonic() - self._lost_s < self._grace_s:
+            time.sleep(RECONNECT_S)
+            try:
+                agent = self._connect()
+            except OSError:
+                continue
+            with self._wake:
+                with contextlib.suppress(OSError):
+                    self._socket.shutdown(socket.SHUT_RDWR)
+                # What is being written is either sent or kept by then, so the greeting stays in front of all.
+                self._wake.wait_for(lambda: not self._writing)
+                self._socket.close()
+                self._socket = agent
+                self._lifecycle.extendleft(reversed(self._greeting(self._hello())))
+                self._connected = True
+                self._wake.notify_all()
+            return
+        self._on_agent_gone(reason)
+
+    def _greeting(self, hello: Hello) -> list[FromWorker]:
+        """Who and where this worker is, and what is to be known of its present generation."""
+        greeting: list[FromWorker] = [hello]
+        if self._last is not None:
+            again = self._metrics_again()
+            greeting.append(progress_of(self._last, metrics=again, marks=self._marks))
+        waiting = set(map(id, self._lifecycle))
+        greeting += [message for message in self._told if id(message) not in waiting]
+        return greeting + self.meetings.standing() + self.supply.standing()
+
+    def _metrics_again(self) -> tuple[MetricRecord, ...]:
+        """The newest metrics that the former agent was sent; those that wait in frames come behind."""
+        again = tuple(self._sent)
+        self._sent.clear()  # they are sent again
+        return again
+
+
+def hello_of(plan: WorkerPlan, join: Join | None, step: int) -> Hello:
+    """How this process introduces itself to an agent."""
+    return Hello(
+        run_id=plan.run_id,
+        worker=plan.worker,
+        pid=os.getpid(),
+        generation=join.generation if join else 0,
+        rank=join.rank if join else 0,
+        step=step,
+        secrets=tuple(plan.secrets.values()),
+    )
+
+
+def end_process(reason: str) -> NoReturn:
+    """A worker does not outlive its agent: no clean-up may delay that."""
+    say(f"worker ends: {reason}")
+    _exit(AGENT_GONE_EXIT)

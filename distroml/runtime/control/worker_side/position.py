@@ -1,0 +1,75 @@
+"""Where a worker is, and the frames that say so."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+import msgspec
+
+from distroml.model.reports import Marks, Standby, StepTiming, WorkerPhase
+from distroml.runtime.control.messages import FromWorker, MetricRecord, Progress, encode_frame
+
+
+class Position(NamedTuple):
+    """Step and phase of a worker."""
+
+    generation: int
+    phase: WorkerPhase
+    step: int
+    epoch: int
+    total_steps: int | None = None
+    timing: StepTiming | None = None
+    evaluating: bool = False
+    program_pid: int | None = None
+    """Process id of the script that the worker runs."""
+    signs_of_life: int = 0
+    standby: Standby | None = None
+    gpu: str = ""
+    """UUID of the GPU that it has claimed."""
+    not_finite_step: int | None = None
+
+
+def frames_of(message: FromWorker) -> bytes:
+    """One frame, or several where one would be too large for all the metrics.
+
+    Raises:
+        ValueError: a part that cannot be cut is too large.
+    """
+    try:
+        return encode_frame(message)
+    except ValueError:
+        if not isinstance(message, Progress) or len(message.metrics) <= 1:
+            raise
+    half = len(message.metrics) // 2
+    first = msgspec.structs.replace(message, metrics=message.metrics[:half])
+    rest = msgspec.structs.replace(message, metrics=message.metrics[half:])
+    return frames_of(first) + frames_of(rest)
+
+
+def progress_of(
+    position: Position,
+    *,
+    marks: Marks | None = None,
+    metrics: tuple[MetricRecord, ...] = (),
+    waiting_s: float = 0.0,
+    data_wait: tuple[float, str] = (0.0, ""),
+) -> Progress:
+    return Progress(
+        generation=position.generation,
+        phase=position.phase,
+        step=position.step,
+        epoch=position.epoch,
+        total_steps=position.total_steps,
+        timing=position.timing,
+        metrics=metrics,
+        marks=marks,
+        waiting_s=round(waiting_s, 3),
+        evaluating=position.evaluating,
+        program_pid=position.program_pid,
+        signs_of_life=position.signs_of_life,
+        not_finite_step=position.not_finite_step,
+        standby=position.standby,
+        gpu=position.gpu,
+        data_waiting_s=round(data_wait[0], 3),
+        data_problem=data_wait[1],
+    )

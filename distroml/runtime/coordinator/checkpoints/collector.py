@@ -1,0 +1,416 @@
+"""Deletes the files of checkpoints that are not needed any more, as decided by ``garbage``.
+
+Each node cleans its own ``local`` store, and the leader cleans the others. Level-triggered: a run
+is scanned if its job has changed since the last scan, so the next scan, on any node, finishes what
+a crash interrupted. Each store has its own task, so one that hangs or is gone blocks no other.
+
+The order within a scan makes it safe: list the store, confirm that this node's state is no older
+than the listing (``confirm``), decide, and recheck the state before each deletion. If deletions
+take long, the state is confirmed again: a leader that is partitioned from its peers but not from
+the store must not act on stale state. A listed directory that is garbage in a newer state is needed
+again only if the newest checkpoint proves corrupt and the run returns to this step. Its files are
+then written, and checked at commit, after the deletion: the committer waits for a slow deletion to
+finish (``is_deleting``).
+
+The files of forgotten jobs go when the log says so. Each node confirms that there, so one that was away catches up.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import TypeVar
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from distroml.consensus.state import ClusterState
+from distroml.errors import DistroMLError, OutcomeUnknown, StoreError, TooManyRequests, Unavailable
+from distroml.model import Event, Job
+from distroml.model.commands import AnyCommand
+from distroml.model.commands.housekeeping import ConfirmDeletions
+from distroml.runtime.checkpoint.format.manifest import checkpoints_directory
+from distroml.runtime.coordinator.checkpoints.garbage import (
+    begun_with,
+    cleaner_of,
+    deletions_due,
+    directories_in,
+    garbage,
+    has_orphans,
+    needed,
+)
+from distroml.runtime.storage.stores.interface import ORPHAN_AGE_S, CheckpointStore
+from distroml.runtime.storage.stores.opening import LOCAL, Stores
+from distroml.runtime.storage.stores.threads import StoreThreads
+from distroml.runtime.wakeups import wait_and_clear
+
+LOOK_S = 2.0
+"""Pause between two rounds; a retirement starts one at once."""
+SHARED_STORES_AT_ONCE = 8
+JOBS_PER_ROUND = 64
+"""Most jobs that are looked at in one store per round."""
+DELETIONS_PER_ROUND = 256
+"""Most deletions in one store per round."""
+RETRY_S = 30.0
+"""How long a store is left alone after it failed; doubles with each failure until something succeeds."""
+RETRY_LIMIT_S = 600.0
+CONFIRMED_S = 2.0
+"""Age up to which a confirmation allows a deletion."""
+CALL_LIMIT_S = 300.0
+"""How long a store may take to list or to delete a directory."""
+PROPOSE_TIMEOUT_S = 5.0
+ORPHANS_S = 60.0
+"""How long until a run with orphans is looked at again."""
+THREADS = 1
+"""Per store. Deletions take turns: the store is there for training first."""
+
+_log = logging.getLogger(__name__)
+_T = TypeVar("_T")
+
+
+class _Look(Struct, frozen=True):
+    """The last scan of a run."""
+
+    change_index: int | None
+    """The job's change index at that time; None if the store failed, in which case changes do not
+    matter."""
+    again_s: float | None
+    """When to look again though nothing changed (monotonic); None: there is no need."""
+    sweep_s: float | None = None
+    """When the run's unfinished files are old enough to delete (monotonic); None if that is
+    done."""
+    at_s: float = 0.0
+    """When this look took place (monotonic)."""
+
+
+class _Trouble(Struct, frozen=True):
+    """A store that failed since the last success."""
+
+    failures: int
+    until_s: float
+    """End of the backoff (monotonic)."""
+
+
+class Collector:
+    """Looks after the stores for as long as the node runs.
+
+    Args:
+        state: what the log says now.
+        leads: whether this node leads; only then does it clean stores that all nodes share.
+        confirm: returns once ``state`` has all that was acknowledged before the call; raises if
+            that cannot be confirmed.
+        grace_s: see ``garbage``.
+        node: this node's name.
+    """
+
+    def __init__(
+        self,
+        stores: Stores,
+        *,
+        state: Callable[[], ClusterState],
+        leads: Callable[[], bool],
+        confirm: Callable[[], Awaitable[object]],
+        grace_s: float,
+        node: str,
+        propose: Callable[[AnyCommand, float], Awaitable[object]],
+        monotonic: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self._stores, self._state, self._leads = stores, state, leads
+        self._confirm, self._grace_s, self._monotonic = confirm, grace_s, monotonic
+        self._node, self._propose = node, propose
+        self._confirmed_s = float("-inf")
+        self._threads = StoreThreads("garbage", THREADS)
+        self._kicked = asyncio.Event()
+        self._at_work: dict[str, asyncio.Task[None]] = {}
+        """By store."""
+        self._looks: dict[str, _Look] = {}
+        self._troubles: dict[str, _Trouble] = {}
+        """By store."""
+        self._deleting: set[str] = set()
+        """Directories being deleted, including those of hung calls."""
+        self._seen_since_s: dict[str, dict[str, float]] = {}
+        """When each unneeded directory was first seen, by job."""
+        self._landed: set[str] = set()
+        """Jobs that received files from other nodes since their last scan."""
+        self.task: asyncio.Task[None] | None = None
+        self.counts = {"deleted": 0, "failed": 0}
+        """Numbers of directories."""
+
+    def start(self) -> None:
+        """Begin the rounds."""
+        self.task = asyncio.create_task(self._run(), name="collector")
+
+    async def stop(self) -> None:
+        """Stop the rounds; remaining garbage is found again later."""
+        tasks = [task for task in (self.task, *self._at_work.values()) if task is not None]
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+        self._threads.close()
+
+    def on_events(self, events: tuple[Event, ...]) -> None:
+        """Replica listener: start a round soon after a checkpoint is retired."""
+        if any(event.type == "checkpoint_retired" for event in events):
+            self._kicked.set()
+
+    def landed(self, path: str) -> None:
+        """A file came from another node, perhaps after its directory was deleted here;
+        thread-safe."""
+        self._landed.add(path.partition("/")[0])
+
+    def is_deleting(self, directory: str) -> bool:
+        """Whether this node is deleting the directory, in any store."""
+        return directory in self._deleting
+
+    async def _run(self) -> None:
+        while True:
+            await wait_and_clear(self._kicked, LOOK_S)
+            try:
+                self._begin()
+            except Exception:  # one bad look must not end collection
+                _log.exception("garbage could not be collected")
+
+    async def round(self) -> None:
+        """Look at the runs that are due, as many as fit."""
+        await asyncio.gather(*self._begin())
+
+    def _begin(self) -> list[asyncio.Task[None]]:
+        """Start a task for each idle store that has runs due, and return the new tasks."""
+        state = self._state()
+        self._forget_others(state)
+        due: dict[str, list[Job]] = {}
+        for job in sorted(filter(self._is_due, state.jobs.values()), key=self._looked_at_s):
+            due.setdefault(job.spec.checkpointing.store, []).append(job)
+        asked = deletions_due(state, self._node)
+        due |= {name: [] for name in asked if name not in due and self._may_clean(name)}
+        begun = []
+        for name, jobs in due.items():  # whichever waits longest first
+            shared = len(self._at_work.keys() - {LOCAL})
+            if name not in self._at_work and (name == LOCAL or shared < SHARED_STORES_AT_ONCE):
+                forgotten = asked.get(name, [])[:JOBS_PER_ROUND]
+                task = asyncio.create_task(self._look_after(name, jobs[:JOBS_PER_ROUND], forgotten))
+                self._at_work[name] = task
+                begun.append(task)
+        return begun
+
+    def _forget_others(self, state: ClusterState) -> None:
+        """Forget jobs and stores that the state does not know any more."""
+        for known in (self._looks, self._seen_since_s):
+            for job_id in known.keys() - state.jobs.keys():
+                del known[job_id]
+        self._landed.difference_update(self._landed - state.jobs.keys())
+        if self._troubles:
+            used = {job.spec.checkpointing.store for job in state.jobs.values()}
+            used |= {one.store for one in state.leftovers.values()}
+            for name in self._troubles.keys() - used:
+                del self._troubles[name]
+
+    async def _look_after(self, name: str, jobs: list[Job], forgotten: list[str]) -> None:
+        """One round in one store; never raises."""
+        try:
+            await self._look_at(jobs)
+            if forgotten and self._may_clean(name):
+                await self._delete_leftovers(name, forgotten)
+        except (Unavailable, OutcomeUnknown, TooManyRequests) as error:
+            _log.debug("no garbage of %s is collected for now: %s", name, error)
+        except Exception:
+            _log.exception("garbage of %s could not be collected", name)
+        finally:
+            del self._at_work[name]
+
+    async def _look_at(self, jobs: list[Job]) -> None:
+        """List and clean runs of one store, up to the first failure in either."""
+        found: dict[str, dict[str, int]] = {}
+        for job in jobs:
+            listing = await self._list(job)
+            if listing is None:
+                break
+            found[job.job_id] = listing
+        if not found:
+            return
+        await self._confirm_now()
+        left = DELETIONS_PER_ROUND
+        for job_id, listing in found.items():
+            known = self._state().jobs.get(job_id)
+            if known is None:
+                continue
+            deleted = await self._clean(known, listing, left)
+            if deleted is None or deleted >= left:
+                break
+            left -= deleted
+
+    async def _delete_leftovers(self, name: str, job_ids: list[str]) -> None:
+        """Delete what was asked for of these forgotten jobs, up to the first failure, and tell the log."""
+        cleaner, deleted = cleaner_of(name, self._node), {}
+        await self._confirm_now()
+        for job_id in job_ids:
+            await self._make_sure(name)
+            one = self._state().leftovers.get(job_id)
+            if one is None or one.deletion is None or cleaner not in one.deletion.pending:
+                continue
+            try:
+                for directory in one.deletion.directories:
+                    await self._call(name, partial(self._delete, self._stores.of(name), directory))
+            except (DistroMLError, OSError) as error:
+                self._back_off(name, job_id, error)
+                break
+            _log.info("job %s: its files in %s are deleted as asked", job_id, name)
+            self.counts["deleted"] += len(one.deletion.directories)
+            self._troubles.pop(name, None)
+            deleted[job_id] = one.deletion.index
+        if deleted:
+            await self._propose(ConfirmDeletions(node=cleaner, deleted=deleted), PROPOSE_TIMEOUT_S)
+
+    def _may_clean(self, name: str) -> bool:
+        if name != LOCAL and not self._leads():
+            return False
+        trouble = self._troubles.get(name)
+        if trouble is not None and self._monotonic() < trouble.until_s:
+            return False
+        return not self._threads.busy(name)  # an abandoned call may still hang in this store
+
+    def _is_due(self, job: Job) -> bool:
+        if not (job.generation or job.removed):
+            return False  # it has written nothing here
+        if not self._may_clean(job.spec.checkpointing.store):
+            return False
+        look = self._looks.get(job.job_id)
+        if job.job_id in self._landed and (look is None or look.change_index is not None):
+            return True
+        if look is None or (look.again_s is not None and self._monotonic() >= look.again_s):
+            return True
+        return look.change_index not in (None, job.change_index)
+
+    def _looked_at_s(self, job: Job) -> float:
+        look = self._looks.get(job.job_id)
+        return float("-inf") if look is None else look.at_s
+
+    def _note_landed(self, job_id: str) -> None:
+        """Account for newly arrived files: earlier ones need a successful scan, later ones a
+        further scan."""
+        if job_id in self._landed:
+            self._landed.discard(job_id)
+            if (look := self._looks.get(job_id)) is not None:
+                self._looks[job_id] = replace(look, again_s=self._monotonic())
+
+    async def _list(self, job: Job) -> dict[str, int] | None:
+        """The run's directories; None if the store fails."""
+        self._note_landed(job.job_id)
+        try:
+            name = job.spec.checkpointing.store
+            store, parent = self._stores.of(name), checkpoints_directory(job.job_id, job.run_id)
+            return directories_in(await self._call(name, partial(store.list, parent)), job)
+        except (DistroMLError, OSError) as error:
+            self._failed(job, error)
+            return None
+
+    async def _clean(self, job: Job, found: dict[str, int], most: int) -> int | None:
+        """Delete the garbage in ``found``, up to the limit. Returns the number deleted, or None if
+        the store failed."""
+        job_id, now_s = job.job_id, self._monotonic()
+        held = needed(job, begun_with(self._state()))
+        seen = self._seen_since_s.get(job_id, {})
+        seen = {name: seen.get(name, now_s) for name in found if name not in held}
+        self._seen_since_s[job_id] = seen
+        gone = garbage(job, found, held, seen, now_s, grace_s=self._grace_s)
+        deleted, store_name = 0, job.spec.checkpointing.store
+        try:
+            store = self._stores.of(store_name)
+            for one in gone[:most]:
+                await self._make_sure(store_name)
+                if self._is_garbage(job_id, one.directory, found[one.directory]):
+                    await self._call(store_name, partial(self._delete, store, one.directory))
+                    _log.info("job %s: %s is deleted: %s", job_id, one.directory, one.reason)
+                    deleted += 1
+                    self.counts["deleted"] += 1
+            parent = checkpoints_directory(job_id, job.run_id)
+            # Once a run has ended, nothing more is written to the store that its workers used.
+            over = job.terminal and not job.imported and job.spec.checkpointing.store != LOCAL
+            age = {"min_age_s": 0.0} if over else {}
+            await self._call(store_name, partial(store.remove_orphans, parent, time.time(), **age))
+        except Unavailable:
+            raise
+        except (DistroMLError, OSError) as error:
+            self._failed(job, error)
+            return None
+        left = {
+            name: step for name, step in found.items() if name not in {g.directory for g in gone}
+        }
+        again_s = sweep_s = self._sweep_s(job, now_s, swept=over)
+        if len(gone) > most:
+            again_s = now_s
+        elif has_orphans(job, left, held):
+            again_s = now_s + min(ORPHANS_S, max(self._grace_s, LOOK_S))
+        self._looks[job_id] = _Look(job.change_index, again_s, sweep_s, now_s)
+        self._troubles.pop(job.spec.checkpointing.store, None)
+        return deleted
+
+    async def _make_sure(self, name: str) -> None:
+        """Confirm that this node's state is current enough to delete files in this store.
+
+        Raises:
+            Unavailable: the state cannot be confirmed, or another node leads.
+        """
+        if self._monotonic() - self._confirmed_s >= CONFIRMED_S:
+            await self._confirm_now()
+        if name != LOCAL and not self._leads():
+            raise Unavailable("this node is no longer the leader")
+
+    async def _confirm_now(self) -> None:
+        asked_s = self._monotonic()
+        await self._confirm()
+        self._confirmed_s = max(self._confirmed_s, asked_s)
+
+    def _sweep_s(self, job: Job, now_s: float, *, swept: bool) -> float | None:
+        """When an ended run's unfinished files may be removed; None if it still runs or they are
+        gone.
+
+        Args:
+            swept: whether this look removed all of it, whatever its age.
+        """
+        if not job.terminal or swept:
+            return None
+        look = self._looks.get(job.job_id)
+        if look is None or look.change_index != job.change_index:
+            return now_s + ORPHAN_AGE_S
+        return None if look.sweep_s is None or now_s >= look.sweep_s else look.sweep_s
+
+    def _failed(self, job: Job, error: Exception) -> None:
+        self._back_off(job.spec.checkpointing.store, job.job_id, error)
+        now_s = self._monotonic()
+        self._looks[job.job_id] = _Look(None, now_s + RETRY_S, at_s=now_s)
+
+    def _back_off(self, name: str, job_id: str, error: Exception) -> None:
+        _log.warning("garbage of job %s stays for now: %s", job_id, error)
+        self.counts["failed"] += 1
+        before = self._troubles.get(name)
+        failures = 1 if before is None else before.failures + 1
+        pause_s = min(RETRY_LIMIT_S, RETRY_S * 2.0 ** min(failures - 1, 16))
+        self._troubles[name] = _Trouble(failures, self._monotonic() + pause_s)
+
+    def _is_garbage(self, job_id: str, directory: str, step: int) -> bool:
+        """Whether a directory that was garbage at the last scan still is."""
+        state = self._state()
+        job = state.jobs.get(job_id)
+        if job is None:
+            return False
+        held, seen = needed(job, begun_with(state)), self._seen_since_s.get(job_id, {})
+        now_s = self._monotonic()
+        return bool(garbage(job, {directory: step}, held, seen, now_s, grace_s=self._grace_s))
+
+    def _delete(self, store: CheckpointStore, directory: str) -> None:
+        """Delete a directory. Runs in a thread, which records the end even if the caller has timed
+        out."""
+        self._deleting.add(directory)
+        try:
+            store.delete(directory)
+        finally:
+            self._deleting.discard(directory)
+
+    async def _call(self, name: str, work: Callable[[], _T]) -> _T:
+        if self._threads.busy(name):  # do not queue: the decision would be stale by then
+            raise StoreError(f"The checkpoint store {name} has not answered the previous call yet.")
+        return await self._threads.run(name, work, CALL_LIMIT_S)

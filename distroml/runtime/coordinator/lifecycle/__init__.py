@@ -1,0 +1,1 @@
+"""The transitions of a run: starting, resizing, migrating, pausing, failing and completing. Pure."""

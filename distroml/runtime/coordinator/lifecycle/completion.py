@@ -1,0 +1,200 @@
+"""How a run ends: ``FinishRun`` follows from the outcomes of all ranks, once the final checkpoint is settled.
+
+Pure; used by ``reconciler``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from distroml.model import Cause, CheckpointStatus, FailureKind, Job, JobStatus, Result
+from distroml.model.commands import FinishRun
+from distroml.model.reports import WorkerOutcome, first_not_finite
+from distroml.runtime.coordinator.checkpoints.progress import Progress
+from distroml.runtime.coordinator.decisions import Decision, Running, Turn
+from distroml.runtime.coordinator.lifecycle.failure_cause import (
+    MAX_REASON_BYTES,
+    Blame,
+    clip,
+    ranks_text,
+)
+from distroml.runtime.coordinator.lifecycle.numerics import remarks_on
+from distroml.runtime.coordinator.lifecycle.scripts import completed_text, tell_restart
+from distroml.runtime.coordinator.monitoring.facts import lasted_s, sighting_of
+
+SCRIPT_KEEPS = "what its script had saved is kept"
+DIGEST_CHARS = 12
+"""Characters of a digest that are shown in a sentence."""
+
+
+def outcomes_of(run: Running) -> dict[int, WorkerOutcome] | None:
+    """The outcome of each rank, or None while one is missing."""
+    outcomes = {
+        member.rank: fact.outcome
+        for member in run.generation.members
+        if (fact := run.ranks.get(member.rank)) is not None and fact.outcome is not None
+    }
+    return outcomes if len(outcomes) == len(run.generation.members) else None
+
+
+def have_diverged(outcomes: Mapping[int, WorkerOutcome]) -> bool:
+    """Whether ranks ended with different states."""
+    return len({outcome.state_digest for outcome in outcomes.values()}) > 1
+
+
+def finish(
+    run: Running,
+    status: JobStatus,
+    reason: str,
+    result: Result | None = None,
+    because: Blame | None = None,
+) -> Decision:
+    """End the run. If ``because`` names a failure, an incident is recorded."""
+    reason = clip(reason, MAX_REASON_BYTES) + remarks_on(run, result)
+    command = FinishRun(
+        job_id=run.job.job_id,
+        generation=run.job.generation_number,
+        status=status,
+        reason=reason,
+        result=result,
+        cause=because.cause if because else None,
+        collateral=because.collateral if because else (),
+        culprits=because.culprits if because else (),
+        observed_at=because.observed_at if because else 0.0,
+        highest_step=run.highest_step,
+    )
+    return Decision(action=command, reason=reason)
+
+
+def conclude(
+    turn: Turn, run: Running, outcomes: dict[int, WorkerOutcome], at: Progress
+) -> Decision | None:
+    """The end of a run whose ranks all finished; None while the final checkpoint is still being committed.
+
+    A script that ended right after a restart first has that recorded, and ends in the next turn.
+    """
+    if telling := tell_restart(turn, run, ends=True):
+        return telling[0]
+    if have_diverged(outcomes):
+        verdict = _diverged(turn, run, outcomes)
+        reason = f"generation {run.generation.number}: {verdict.reason}"
+        return finish(run, JobStatus.FAILED, reason, because=verdict)
+    first = outcomes[min(outcomes)]
+    saves = run.job.spec.saves
+    problem = final_checkpoint_problem(turn, run, first, at) if saves else ""
+    if problem is None:
+        return None
+    result = Result(
+        state_digest=first.state_digest,
+        sample_digest=first.sample_digest,
+        step=first.step,
+        epoch=first.epoch,
+        metrics=first.metrics,
+        checkpoint_step=_newest_step(run.job),
+        duration_s=round(lasted_s(run.job, turn.facts, turn.now), 3),
+        platforms=first.platforms,
+        not_finite_step=first_not_finite(outcomes.values()),
+    )
+    if any(one.stopped and not one.ended_early for one in outcomes.values()):
+        return _ended_as_asked(run, first, result, _left_text(run.job, problem))
+    if run.job.spec.script is not None:
+        return finish(run, JobStatus.COMPLETED, completed_text(run.job.spec, outcomes), result)
+    who = f"{len(outcomes)} workers" if len(outcomes) > 1 else "its worker"
+    same = " with the same state" if len(outcomes) > 1 else ""
+    reason = first.ended_early or f"{who} finished at step {first.step}{same}"
+    if problem:
+        reason += f"; no final checkpoint because {problem}"
+    return finish(run, JobStatus.COMPLETED, reason, result)
+
+
+def _ended_as_asked(run: Running, outcome: WorkerOutcome, result: Result, left: str) -> Decision:
+    """How a run ends whose ranks saved their state before the last step: on request, or because its time was over."""
+    where = place_text(outcome.step, run.job)
+    if not run.job.stop_requested:
+        reason = f"the time limit of {run.job.spec.time_limit_s} s was reached at {where}; {left}"
+        # A run that trained nothing has not succeeded; but a script's steps may be invisible to us.
+        status = JobStatus.COMPLETED if outcome.step or run.job.spec.script else JobStatus.FAILED
+        return finish(run, status, reason, result)
+    return finish(run, JobStatus.CANCELLED, f"stopped on request at {where}; {left}", result)
+
+
+def place_text(step: int, job: Job) -> str:
+    """A place in the run, such as ``step 12 of 100``; without the total if it is unknown."""
+    return f"step {step} of {job.total_steps}" if job.total_steps else f"step {step}"
+
+
+def kept_text(job: Job) -> str:
+    """Describe what an ending run can be resumed from."""
+    if job.spec.script is not None:
+        return SCRIPT_KEEPS
+    newest = job.newest_checkpoint()
+    return f"its checkpoint of step {newest.step} is kept" if newest else "it has no checkpoint"
+
+
+def stopped_by_failure(run: Running, why: str, because: Blame | None = None) -> Decision:
+    """The end of a run that failed while it was stopping."""
+    where = place_text(max(run.highest_step, run.job.highest_step), run.job)
+    reason = f"stopped on request at {where}; {_left_text(run.job, why)}"
+    return finish(run, JobStatus.CANCELLED, reason, because=because)
+
+
+def final_checkpoint_problem(
+    turn: Turn, run: Running, outcome: WorkerOutcome, at: Progress
+) -> str | None:
+    """Empty if all is well, else why there is no final checkpoint; None while undecided."""
+    step = outcome.checkpoint_step
+    if step is None:
+        return next(reversed(at.dead.values()), "the workers wrote none")
+    if any(c.step == step and c.status is CheckpointStatus.COMMITTED for c in run.job.checkpoints):
+        return ""
+    if step in at.dead:
+        return at.dead[step]
+    finished_s = sighting_of(run.job, turn.facts).finished_since_s
+    waited_s = turn.facts.looked_s - (turn.facts.looked_s if finished_s is None else finished_s)
+    if waited_s >= _patience_s(turn, run, step, at):
+        return f"it was not committed within {waited_s:.0f} s"
+    return None
+
+
+def _patience_s(turn: Turn, run: Running, step: int, at: Progress) -> float:
+    if any(one.step == step for one in at.whole):
+        return turn.settings.final_commit_wait_s
+    copying = [
+        member
+        for member in run.generation.members
+        if (fact := run.ranks.get(member.rank)) is not None and step in fact.copying
+    ]
+    if any(turn.survey.gone(member, may_move=True) is None for member in copying):
+        return turn.settings.checkpoint_deadline_s
+    return turn.settings.final_checkpoint_wait_s
+
+
+def _left_text(job: Job, problem: str) -> str:
+    if job.spec.script is not None:
+        return f"{problem}; {SCRIPT_KEEPS}" if problem else SCRIPT_KEEPS
+    if not job.spec.checkpointing.enabled:
+        return f"{problem}; checkpoints are off" if problem else "checkpoints are off"
+    return f"no final checkpoint because {problem}; {kept_text(job)}" if problem else kept_text(job)
+
+
+def _newest_step(job: Job) -> int | None:
+    newest = job.newest_checkpoint()
+    return newest.step if newest else None
+
+
+def _diverged(turn: Turn, run: Running, outcomes: dict[int, WorkerOutcome]) -> Blame:
+    by_digest: dict[str, list[int]] = {}
+    for rank in sorted(outcomes):
+        by_digest.setdefault(outcomes[rank].state_digest, []).append(rank)
+    parts = [
+        f"{ranks_text(ranks)} ended with {digest[:DIGEST_CHARS]}"
+        for digest, ranks in by_digest.items()
+    ]
+    reason = clip(f"the final states differ: {'; '.join(parts)}", MAX_REASON_BYTES)
+    return Blame(
+        cause=Cause(kind=FailureKind.DIVERGED, error=reason),
+        collateral=(),
+        observed_at=turn.now.wall_s,
+        reason=reason,
+        echoes_only=False,
+    )

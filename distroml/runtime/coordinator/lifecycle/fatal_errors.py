@@ -1,0 +1,183 @@
+"""Whether an error is bound to recur: an invalid spec or dataset, or the same exception at the same step
+or repeatedly.
+
+Pure; used by ``failing``. Earlier errors come from the job's incidents, so a new leader decides
+alike. A retry costs little, and giving up too early costs the run. So in doubt the run is tried
+again: whatever may be transient (memory, disks, the network, other processes) keeps its restarts,
+and so does every failure without an exception. Whether other hosts are tried first is up to ``retries``.
+"""
+
+from __future__ import annotations
+
+import re
+
+from msgspec.structs import replace
+
+from distroml.errors import InvalidDataset, InvalidSpec, all_kinds
+from distroml.model import BLAMELESS, Cause, FailureKind, Job
+from distroml.model.datasets.task_jobs import REFUSED_EXIT, runs_the_program
+
+MAX_SAME_IN_A_ROW = 3
+"""This many failures in a row with the same error end a run, even if it completes steps in
+between."""
+MAX_QUOTED_BYTES = 300
+"""How much of an error a reason quotes, so that what follows from it has room too."""
+MAX_DATA_BYTES = 800
+"""The same for an error of a dataset, which has a URL and a file's name."""
+COMPARED_CHARACTERS = 800
+"""The log has the first part of an error only, and numbers in it may have had other lengths."""
+
+_WRONG_SPEC = tuple(f"{kind.__name__}: " for kind in all_kinds(InvalidSpec))
+_WRONG_DATA = re.compile(
+    rf"^(?:distroml\.errors\.)?((?:{'|'.join(one.__name__ for one in all_kinds(InvalidDataset))}): .*)",
+    re.MULTILINE,
+)
+"""A traceback names the module too."""
+_MOMENTARY = re.compile(
+    r"out of memory|can't allocate|cannot allocate|MemoryError|ALLOC_FAILED|no space left|quota exceeded"
+    r"|too many open files|resource temporarily unavailable|resource busy|text file busy"
+    r"|input/output error|remote i/o error|stale file handle|transport endpoint|host is down|no such device"
+    r"|no route to host|network is unreachable|name resolution|name or service not known"
+    r"|timed? ?out|temporar|try again|retries exceeded|too many requests|unavailable|bad gateway"
+    r"|connection\w*error|connection (was )?(reset|refused|closed|aborted|lost|broken)|broken ?pipe|closed by peer"
+    r"|\b(nccl|gloo|cuda error|cuda driver|cudnn|cublas)"
+    r"|dataloader worker|\bkilled\b|StoreError|CheckpointAway|DataAway|OutcomeUnknown",
+    re.IGNORECASE,
+)
+"""Error messages that indicate a transient fault."""
+_OF_A_HOST = re.compile(
+    r"\bnodes?\b|no (such )?file|neither a file|not found|not exist|is missing|permission|pip install|\bimport|no module"
+    r"|(cannot|could not) be (read|opened|listed|run|started)",
+    re.IGNORECASE,
+)
+"""What a refusal says if it is about something that another host may have."""
+_NO_RETRY = re.compile(r"(, so|;) no retry can help\Z")
+_CHANGING = (
+    (re.compile(r"\b0x[0-9a-f]+\b", re.IGNORECASE), "0x…"),
+    (
+        re.compile(r"\b\d{4}-\d\d-\d\d([T ]\d\d:\d\d(:\d\d)?([.,]\d+)?(Z|[+-]\d\d:?\d\d)?)?"),
+        "<time>",
+    ),
+    (re.compile(r"\b\d{1,2}:\d\d:\d\d([.,]\d+)?"), "<time>"),
+    (re.compile(r"\b1\d{9}(\.\d+)?\b"), "<time>"),
+    (re.compile(r"\b\d+(\.\d+)? ?(s|ms|us|seconds?|minutes?)\b"), "<duration>"),
+    (re.compile(r"\b\d{1,3}(\.\d{1,3}){3}(:\d+)?\b"), "<address>"),
+    (
+        re.compile(
+            r"\b(rank|pid|process|worker|thread|port|generation)(s?\W{0,3})\d+\b", re.IGNORECASE
+        ),
+        r"\1\2#",
+    ),
+    (re.compile(r"\b[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}\b", re.IGNORECASE), "<id>"),
+    (re.compile(r"\btmp[a-z0-9_]{6,}"), "<tmp>"),
+)
+"""What differs from one time to the next in the text of the same error."""
+
+
+def incurable(job: Job, cause: Cause, highest_step: int) -> str | None:
+    """Why no retry can help, beginning with the error itself; None if one might.
+
+    Args:
+        cause: the root cause of the failure, not an echo.
+        highest_step: most steps that any rank has completed.
+    """
+    error = cause.error
+    if cause.kind is not FailureKind.ERROR or not error or not cause.traceback:
+        return None
+    has_trained = job.total_steps is not None
+    if error.startswith(_WRONG_SPEC) and not has_trained:
+        return f"{_quoted(cause)}; the specification is wrong, so no retry can help"
+    if _WRONG_DATA.match(error):
+        # A DataLoader raises it again with other words; the file's name is in the last.
+        told = _WRONG_DATA.findall(f"{error}\n{cause.traceback}")[-1]
+        return f"{_quoted(replace(cause, error=told), MAX_DATA_BYTES)}; no retry can help"
+    if _is_momentary(cause):
+        return None
+    if _has_come_before(job, cause, highest_step):
+        return f"{_quoted(cause)}; it failed twice at step {cause.step} with the same error, so no retry can help"
+    if _keeps_coming(job, cause):
+        return (
+            f"{_quoted(cause)}; it failed {MAX_SAME_IN_A_ROW} times in a row with the same error, "
+            "so no retry can help"
+        )
+    return None
+
+
+def may_be_the_hosts(job: Job, cause: Cause) -> bool:
+    """Whether an error that would only come again on its host might not come on another."""
+    error = cause.error or ""
+    is_refusal = error.startswith(_WRONG_SPEC) or _WRONG_DATA.match(error) is not None
+    if is_refusal or runs_the_program(job.spec):
+        return _OF_A_HOST.search(error) is not None
+    # A script that exits with code 78 has said itself that it is not to be tried again.
+    return cause.kind is FailureKind.ERROR and cause.exit_code != REFUSED_EXIT
+
+
+def untried(hopeless: str, waited_s: float) -> str:
+    """The reason of a run that ends although other hosts might have helped."""
+    return f"{_NO_RETRY.sub('', hopeless)}; other nodes had no room for it within {waited_s:.0f} s"
+
+
+def _has_come_before(job: Job, cause: Cause, highest_step: int) -> bool:
+    """Whether the run failed with the same error at the same step, and has not got past that since."""
+    reached = highest_step
+    for incident in reversed(job.incidents):
+        # Others may have completed the step that this rank failed after.
+        if cause.step is None or reached > cause.step + 1:
+            return False
+        if incident.cause.step == cause.step and are_the_same(incident.cause, cause):
+            return True
+        reached = incident.highest_step
+    return False
+
+
+def _keeps_coming(job: Job, cause: Cause) -> bool:
+    """Whether the last failures all had this error, at whatever steps.
+
+    Survivors may complete a step each time before a replacement fails, so progress alone does not show a way out.
+    """
+    failures = [one.cause for one in job.incidents if one.cause.kind not in BLAMELESS]
+    last = failures[1 - MAX_SAME_IN_A_ROW :]
+    return len(last) == MAX_SAME_IN_A_ROW - 1 and all(
+        are_the_same(one, cause) and not _is_momentary(one) for one in last
+    )
+
+
+def are_the_same(one: Cause, other: Cause) -> bool:
+    """Whether two failures had one error, wherever and whenever."""
+    if one.kind is not other.kind:
+        return False
+    nodes = tuple({node for node in (one.node, other.node) if node})
+    return _comparable(one, nodes) == _comparable(other, nodes)
+
+
+def _comparable(cause: Cause, nodes: tuple[str, ...]) -> str:
+    """The text of an error without what differs each time: addresses, times, and who it was."""
+    text = cause.error or ""
+    if cause.pid is not None:
+        text = re.sub(rf"(?<!\d){cause.pid}(?!\d)", "<pid>", text)
+    for node in nodes:
+        text = re.sub(rf"(?<![\w.-]){re.escape(node)}(?![\w.-])", "<node>", text)
+    for pattern, instead in _CHANGING:
+        text = pattern.sub(instead, text)
+    return text[:COMPARED_CHARACTERS]
+
+
+def _is_momentary(cause: Cause) -> bool:
+    """Whether the error, or one in its chain, may be transient. Source lines in the traceback are
+    ignored."""
+    lines = (cause.traceback or "").splitlines()
+    told = [line for line in lines if line and not line[0].isspace()]
+    told = [
+        line for line in told if not line.startswith(("Traceback ", "During handling", "The above"))
+    ]
+    return any(_MOMENTARY.search(line) for line in (cause.error or "", *told))
+
+
+def _quoted(cause: Cause, limit_bytes: int = MAX_QUOTED_BYTES) -> str:
+    """The error on one line, with who reported it: other nodes may have what this one lacks."""
+    text = " ".join((cause.error or "").split()).rstrip(".")
+    data = text.encode()
+    if len(data) > limit_bytes:
+        text = data[:limit_bytes].decode(errors="ignore") + " …"
+    return f"{text} (worker {cause.rank} on node {cause.node})"

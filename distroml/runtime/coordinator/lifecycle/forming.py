@@ -1,0 +1,354 @@
+"""Forms a job's next generation: starts waiting jobs, and makes planned changes to running ones.
+
+Pure; used by ``reconciler``. ``scheduler`` finds the slots, ``resizing`` the changes; here they
+become commands. A generation starts from the most advanced state: that of the survivors, or the
+newest checkpoint, for whose commit a recovery waits a moment.
+"""
+
+from __future__ import annotations
+
+from distroml.consensus.accounting.usage import takes_gpus, usage_of
+from distroml.model import Generation, Job, JobStatus, Member
+from distroml.model.commands import FormGeneration, PlaceSpares
+from distroml.model.datasets.task_jobs import runs_the_program
+from distroml.model.layout.placement import has_pieces, layout_of
+from distroml.model.reports import WorkerFact, WorkerPhase
+from distroml.runtime.coordinator.checkpoints.progress import progress, write_decisions
+from distroml.runtime.coordinator.decisions import (
+    Decision,
+    Running,
+    Turn,
+    WriteManifest,
+    at_work,
+    running,
+)
+from distroml.runtime.coordinator.lifecycle.completion import finish
+from distroml.runtime.coordinator.lifecycle.failure_cause import MAX_REASON_BYTES, clip
+from distroml.runtime.coordinator.lifecycle.retries import avoided_by, should_leave
+from distroml.runtime.coordinator.monitoring.facts import (
+    Facts,
+    Now,
+    ReconcilerSettings,
+    sighting_of,
+    workers_of,
+)
+from distroml.runtime.coordinator.scheduling.eligibility import barred_for
+from distroml.runtime.coordinator.scheduling.holders import affinity_of, hold_all_pieces
+from distroml.runtime.coordinator.scheduling.node_survey import Survey
+from distroml.runtime.coordinator.scheduling.occupancy import may_go_on
+from distroml.runtime.coordinator.scheduling.owners import OWNERS_LEVEL, Ownership, ownership
+from distroml.runtime.coordinator.scheduling.placement import (
+    Placement,
+    Request,
+    describe,
+    side_by_side,
+)
+
+MAX_NAMED_NODES = 8
+
+# --- waiting for slots -----------------------------------------------------------------------------------------
+
+
+def request_of(
+    job: Job, facts: Facts, now: Now, settings: ReconcilerSettings, seen: Survey, *, nominated: bool
+) -> Request:
+    """What a job that is ``WAITING`` asks the scheduler for."""
+    recovering = job.status is JobStatus.RECOVERING
+    resources = job.spec.resources
+    left = _left_of(job, facts, seen) if recovering else ()
+    waited_s = now.monotonic_s - sighting_of(job, facts).since_s if job.ruled_out else 0.0
+    barred = barred_for(job, seen, patient=waited_s < settings.other_host_wait_s)
+    avoided = avoided_by(job) if job.incidents else ()
+    return Request(
+        job_id=job.job_id,
+        workers=resources.workers,
+        fewest=resources.fewest,
+        spares=resources.spares,
+        priority=job.spec.priority,
+        submit_index=job.submit_index,
+        nodes=resources.nodes if job.spec.script else None,
+        one_node=resources.one_node,
+        affinity=affinity_of(job.spec),
+        recovering=recovering,
+        survivors=tuple(member for member, fact in left if _keeps_its_place(job, fact)),
+        prepared=tuple(member.node for member, fact in left if not _keeps_its_place(job, fact)),
+        held=_held(job, facts, now, settings, left) if recovering else "",
+        held_if_short=_held_if_short(job, facts, now, settings, seen),
+        project=job.project,
+        gpus=takes_gpus(job.spec),
+        admitted=usage_of(job).slots,
+        nominated=nominated,
+        barred=barred.nodes,
+        barred_why=barred.why,
+        avoided=avoided,
+        leaves=recovering and should_leave(job) and not _has_state_on(job, left, avoided[0]),
+    )
+
+
+def _keeps_its_place(job: Job, fact: WorkerFact) -> bool:
+    """False for spares. Nor may the newcomer of a failed planned change displace a rank that has pieces."""
+    if has_pieces(job.spec) and job.generation is not None and job.generation.planned:
+        return _has_state(fact)
+    return fact.generation > 0
+
+
+_Left = tuple[tuple[Member, WorkerFact], ...]
+
+
+def _left_of(job: Job, facts: Facts, seen: Survey) -> _Left:
+    """A failed generation's survivors, with their former ranks, and its spares, on usable nodes."""
+    incarnations = {host.node: host.incarnation for host in seen.hosts}
+    return tuple(
+        (Member(fact.rank, 0, name, incarnations[name]), fact)
+        for name, fact in workers_of(job, facts)
+        if name in incarnations and may_go_on(fact, name, job)
+    )
+
+
+def _has_state_on(job: Job, left: _Left, node: str) -> bool:
+    here = (fact for member, fact in left if member.node == node)
+    return job.spec.script is None and any(map(_has_state, here))
+
+
+def has_unsaved_steps(turn: Turn, job: Job) -> bool:
+    """Whether a recovering job has more than its last commit: in survivors, or in a checkpoint that is being committed."""
+    done = _survivors_step(_left_of(job, turn.facts, turn.survey)) or 0
+    committing = _awaited(job, turn.facts, turn.now, turn.settings, None) is not None
+    return committing or done > job.steps_in(job.origin())
+
+
+def _survivors_step(left: _Left) -> int | None:
+    """Most steps that any survivor completed; None where none has a state."""
+    return max((fact.step for _, fact in left if _has_state(fact)), default=None)
+
+
+def _has_state(fact: WorkerFact) -> bool:
+    return fact.has_state or fact.phase in (WorkerPhase.TRAINING, WorkerPhase.FINISHING)
+
+
+def _held(job: Job, facts: Facts, now: Now, settings: ReconcilerSettings, left: _Left) -> str:
+    """Why a recovering job may not start yet although there may be slots; empty if it may."""
+    waited_s = now.monotonic_s - sighting_of(job, facts).since_s
+    if waited_s < job.backoff_s:
+        return f"it restarts {job.backoff_s:.1f} s after the failure"
+    awaited = _awaited(job, facts, now, settings, _survivors_step(left))
+    if awaited is not None:
+        return f"checkpoint of step {awaited} is being committed"
+    return ""
+
+
+def _held_if_short(
+    job: Job, facts: Facts, now: Now, settings: ReconcilerSettings, seen: Survey
+) -> str:
+    """A dataset job takes what is free and never grows, so a slot that it misses by a moment is missed for hours.
+
+    And a job on one node that misses the slot of the rank that failed would leave all its survivors behind.
+    """
+    freeing = seen.freeing
+    if job.spec.resources.one_node and job.status is JobStatus.RECOVERING and job.generation:
+        freeing = tuple(node for node in freeing if node == job.generation.members[0].node)
+    elif not runs_the_program(job.spec):
+        return ""
+    if not freeing:
+        return ""
+    if now.monotonic_s - sighting_of(job, facts).since_s >= job.backoff_s + settings.settle_s:
+        return ""
+    return f"more slots are about to be free on {', '.join(freeing[:MAX_NAMED_NODES])}"
+
+
+def _awaited(
+    job: Job, facts: Facts, now: Now, settings: ReconcilerSettings, done: int | None
+) -> int | None:
+    """The newest step whose commit is awaited; None if the survivors' ``done`` steps already reach
+    it."""
+    if now.monotonic_s - sighting_of(job, facts).since_s >= settings.commit_wait_s:
+        return None
+    assert job.generation is not None  # the job is recovering
+    number, goes_on = job.generation.number, job.generation.resume_step
+    committing = [
+        step
+        for job_id, of, step in facts.writing
+        # Include the previous generation's checkpoints if the log would accept them: the failed one
+        # may never have started.
+        if job_id == job.job_id
+        and (of == number or (of == number - 1 and (job.generation.planned or step <= goes_on)))
+    ]
+    # Survivors go on from their own steps; the commit may come when they do (see the state machine).
+    return max((step for step in committing if done is None or done < step), default=None)
+
+
+def on_waiting(turn: Turn, job: Job) -> list[Decision]:
+    """For a QUEUED job: form a generation once the scheduler has found slots for its ranks."""
+    placement = turn.schedule.placements.get(job.job_id)
+    return [_form(turn, job, placement, None)] if placement else []
+
+
+def _steps_kept(turn: Turn, job: Job, placement: Placement) -> int | None:
+    """The highest step that a surviving rank is certain to have; None if they may have no whole state.
+
+    If only some of a node's survivors stay, its agent chooses which.
+    """
+    kept: _Left = ()
+    left = _left_of(job, turn.facts, turn.survey)
+    staying = [one.node for one in placement.members if one.rank not in placement.joining]
+    for node in set(staying):
+        here = [one for one in left if one[0].node == node and one[1].generation > 0]
+        here.sort(key=lambda one: _survivors_step((one,)) or 0)
+        kept += tuple(here[: staying.count(node)])
+    return _survivors_step(kept) if _have_all_pieces(job, kept) else None
+
+
+def _have_all_pieces(job: Job, survivors: _Left) -> bool:
+    """Whether that is known: pieces are under way until a generation trains.
+
+    Either answer is safe. The ranks go on from the newest whole state that they find, and leave if it is less than promised.
+    """
+    if not has_pieces(job.spec):
+        return True
+    failed = job.generation
+    if failed is None or failed.running_at is None:
+        return False
+    holders = (member for member, fact in survivors if fact.generation == failed.number)
+    return hold_all_pieces(job.spec, failed, holders)
+
+
+def on_recovering(turn: Turn, job: Job) -> list[Decision]:
+    """For a RECOVERING job: commit what was whole when the generation failed, then form the next one."""
+    run = running(job, turn.facts)
+    initial = job.origin()
+    if initial is not None and initial is job.initial and initial.reason:
+        why = f"it cannot begin with {_initial_text(job)}: {initial.reason}"
+        return [finish(run, JobStatus.FAILED, why)]
+    writing = write_decisions(turn, run, progress(turn, run).whole)
+    placement = turn.schedule.placements.get(job.job_id)
+    if placement is None:
+        return writing
+    done = _steps_kept(turn, job, placement)
+    if any(
+        one.action.step > (done or 0) for one in writing if isinstance(one.action, WriteManifest)
+    ):
+        return writing  # commit first, then resume from it
+    if _awaited(job, turn.facts, turn.now, turn.settings, done) is not None:
+        return writing  # the survivors that were far enough ahead got no slots
+    return [*writing, _form(turn, job, placement, done)]
+
+
+def _form(turn: Turn, job: Job, placement: Placement, done: int | None) -> Decision:
+    if job.spec.script is not None:
+        placement, done = side_by_side(placement), None
+    owned = _ownership(turn, job, placement, planned=False)
+    placement = owned.placement
+    newest = job.origin()
+    number = job.generation_number + 1
+    saved = job.steps_in(newest)
+    source = _source_text(job, placement, done)
+    reason = f"generation {number}: {describe(placement.members)}{source}{_remarks(job, owned)}"
+    generation = Generation(
+        number=number,
+        members=placement.members,
+        joining=placement.joining if number > 1 else (),
+        spares=placement.spares,
+        formed_at=turn.now.wall_s,
+        reason=reason,
+        resume_step=max(saved, done or 0),
+        checkpoint_step=newest.step if newest else None,
+        from_initial=newest is not None and newest is job.initial,
+        owners=owned.owners,
+        homes=owned.homes,
+    )
+    return Decision(action=FormGeneration(job_id=job.job_id, generation=generation), reason=reason)
+
+
+def _source_text(job: Job, placement: Placement, done: int | None) -> str:
+    newest = job.origin()
+    saved = job.steps_in(newest)
+    if done is not None and done >= saved:
+        what = "pieces" if has_pieces(job.spec) else f"{done} steps"
+        return f" from the {what} that its survivors have"
+    if newest is not None and newest is job.initial:
+        source = f" from {_initial_text(job)}"
+    elif job.generation is None or job.spec.script is not None:
+        return ""  # only a script knows where it resumes
+    else:
+        source = f" from the checkpoint of step {saved}" if newest else " from scratch"
+    has_survivors = len(placement.joining) < len(placement.members)
+    if done is not None or job.generation is None or not (has_survivors and has_pieces(job.spec)):
+        return source
+    if job.generation.running_at is None:
+        return f"{source}, unless its survivors have all pieces of a newer state"
+    return f"{source}, since a piece of its state has no holder left"
+
+
+def _ownership(turn: Turn, job: Job, placement: Placement, *, planned: bool) -> Ownership:
+    if turn.level < OWNERS_LEVEL:
+        return Ownership(placement)
+    return ownership(job.spec, job.at_work, placement, planned=planned)
+
+
+def _remarks(job: Job, owned: Ownership) -> str:
+    layout = layout_of(job.spec, [one.node for one in owned.placement.members], owned.owners)
+    moves = owned.reason if job.datasets else ""  # other jobs have no files to fetch anew
+    return "".join(f"; {one}" for one in (moves, layout.warning(saves=job.spec.saves)) if one)
+
+
+def _initial_text(job: Job) -> str:
+    wanted, initial = job.spec.init_from, job.initial
+    assert wanted is not None
+    assert initial is not None  # the one follows from the other
+    what = "the model in " if wanted.weights_only else ""
+    return f"{what}the checkpoint of step {initial.step} of job {wanted.job}"
+
+
+# --- planned changes -------------------------------------------------------------------------------------------
+
+
+def change(turn: Turn, run: Running) -> list[Decision]:
+    """Begin a planned change: ranks or spares of a running job belong elsewhere, and there is room for them."""
+    job, placement = run.job, turn.changes.get(run.job.job_id)
+    if placement is None:
+        return []
+    if placement.members == run.generation.members:
+        reason = f"{describe(placement.spares)} as spares" if placement.spares else "no spares"
+        command = PlaceSpares(
+            job_id=job.job_id,
+            generation=run.generation.number,
+            spares=placement.spares,
+            reason=reason,
+        )
+        return [Decision(action=command, reason=reason)]
+    before, after = len(run.generation.members), len(placement.members)
+    verb = "moves to" if after == before else "grows to" if after > before else "shrinks to"
+    owned = _ownership(turn, job, placement, planned=True)
+    return [_plan(turn, run, owned, f"{verb} {describe(placement.members)}{_remarks(job, owned)}")]
+
+
+def undo(turn: Turn, run: Running, why: str) -> list[Decision]:
+    """Give up a planned change that no rank has made yet. The ranks that train continue."""
+    outgoing = run.job.outgoing
+    if outgoing is None:
+        return []
+    placement = Placement(outgoing.members, spares=outgoing.spares)
+    owned = Ownership(placement, outgoing.owners, outgoing.homes)
+    return [_plan(turn, run, owned, clip(f"stays as it was: {why}", MAX_REASON_BYTES))]
+
+
+def _plan(turn: Turn, run: Running, owned: Ownership, what: str) -> Decision:
+    placement, newest = owned.placement, run.job.origin()
+    number = run.job.generation_number + 1
+    reason = f"generation {number} {what}"
+    generation = Generation(
+        number=number,
+        members=placement.members,
+        joining=placement.joining,
+        spares=placement.spares,
+        planned=True,
+        formed_at=turn.now.wall_s,
+        reason=reason,
+        resume_step=at_work(run.job, turn.facts).highest_step,
+        checkpoint_step=newest.step if newest else None,
+        from_initial=newest is not None and newest is run.job.initial,
+        owners=owned.owners,
+        homes=owned.homes,
+    )
+    command = FormGeneration(job_id=run.job.job_id, generation=generation)
+    return Decision(action=command, reason=reason)

@@ -1,0 +1,107 @@
+"""Moves ranks away from their nodes when no other rank has their state: they save it, and the run
+resumes elsewhere.
+
+Pure; used by ``reconciler``. Most planned changes hand the state to newcomers (``resizing``), for
+which some rank has to stay. None stays if a run of one rank is drained, or all its nodes shut down
+at once; and none can if only nodes with workers of another version have room. Nor is it
+enough that some stay if all holders of a piece leave, and a job on one node moves as a whole.
+Then ``VacateGeneration`` has the ranks stop
+at a step boundary and save a checkpoint there. Once that is
+committed, the generation ends, and the next one begins with it as soon as there is room. Whoever
+dies meanwhile, the log knows which checkpoint is whole.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from distroml.model import FailureKind
+from distroml.model.commands import VacateGeneration
+from distroml.model.reports import WorkerOutcome
+from distroml.runtime.coordinator.checkpoints.progress import Progress
+from distroml.runtime.coordinator.decisions import Decision, Running, Turn
+from distroml.runtime.coordinator.lifecycle.completion import final_checkpoint_problem
+from distroml.runtime.coordinator.lifecycle.failing import fail_generation, made_up
+from distroml.runtime.coordinator.lifecycle.failure_cause import ranks_text
+from distroml.runtime.coordinator.monitoring.worker_versions import free_slots
+from distroml.runtime.coordinator.scheduling.eligibility import barred_for, closed_to
+from distroml.runtime.coordinator.scheduling.holders import hold_all_pieces
+
+
+def has_no_successor(turn: Turn, run: Running) -> bool:
+    """Whether the ranks have to leave their nodes and no other process could take over their state."""
+    spec, members = run.job.spec, run.generation.members
+    planned = turn.changes.get(run.job.job_id)
+    if run.job.outgoing is not None or (planned is not None and planned.members != members):
+        return False
+    views = [turn.survey.views.get(member.node) for member in members]
+    lasting = [one for one, view in zip(members, views, strict=True) if not (view and view.leaving)]
+    stops = len(lasting) < len(members)
+    if stops and not (lasting and hold_all_pieces(spec, run.generation, lasting)):
+        return True  # what is not saved now is lost, whether there is room elsewhere or not
+    staying = [member for member in members if not turn.survey.to_move(member)]
+    if len(staying) == len(members):
+        return False
+    hosts = closed_to(barred_for(run.job, turn.survey).nodes, turn.schedule.left).values()
+    if spec.resources.one_node:
+        return any(not host.closed and host.free >= spec.resources.fewest for host in hosts)
+    free = free_slots(hosts)
+    if spec.script is not None:
+        return stops or max(free.values(), default=0) + len(staying) >= spec.resources.fewest
+    if len(members) == 1:
+        return any(free.values())
+    own = turn.survey.worker_protocol(members)
+    if own is None:
+        return False
+    if not hold_all_pieces(spec, run.generation, staying):
+        free[own] = free.get(own, 0) + len(staying)
+    elif free.pop(own, 0) > 0:
+        return False
+    # A node that stops during an upgrade returns with another worker version, which could not take
+    # over the state.
+    if stops and turn.survey.has_other_workers(own):
+        return True
+    return max(free.values(), default=0) >= spec.resources.fewest
+
+
+def ask_to_vacate(turn: Turn, run: Running) -> list[Decision]:
+    """Have the ranks save a checkpoint and end, unless they are asked already or need not leave."""
+    if run.generation.vacated or not has_no_successor(turn, run):
+        return []
+    views = (turn.survey.views.get(member.node) for member in run.generation.members)
+    if any(one and one.node.drain_deadline and one.notice_s is None for one in views):
+        return []  # its next report tells all nodes the deadline, which a script asks for at once
+    number = run.generation.number
+    then = "a checkpoint is saved, and the run goes on elsewhere"
+    if run.job.spec.script is not None:
+        then = "its script is asked to end, and starts again elsewhere"
+    reason = f"generation {number}: {_left(run)}; {then}"
+    command = VacateGeneration(job_id=run.job.job_id, generation=number, reason=reason)
+    return [Decision(action=command, reason=reason)]
+
+
+def end_when_vacated(
+    turn: Turn, run: Running, outcomes: Mapping[int, WorkerOutcome], at: Progress
+) -> list[Decision]:
+    """The end of a generation whose ranks have ended as asked; nothing while their checkpoint is being committed."""
+    outcome = outcomes[min(outcomes)]
+    if run.job.spec.script is not None:
+        reason = f"{_left(run)}; its script starts again elsewhere"
+        verdict = made_up(turn, run, FailureKind.NODE_LEFT, reason, run.generation.members)
+        return fail_generation(turn, run, verdict, [])
+    problem = final_checkpoint_problem(turn, run, outcome, at)
+    if problem is None:
+        return []
+    saved = "saved" if not problem else f"not saved because {problem}"
+    reason = f"{_left(run)}; step {outcome.step} is {saved}"
+    verdict = made_up(turn, run, FailureKind.NODE_LEFT, reason, run.generation.members)
+    return fail_generation(turn, run, verdict, [])
+
+
+def _left(run: Running) -> str:
+    members = run.generation.members
+    nodes = sorted({member.node for member in members})
+    ranks = ranks_text([member.rank for member in members])
+    return (
+        f"{ranks} leave{'s'[: len(members) == 1]} node{'s'[: len(nodes) != 1]} {', '.join(nodes)}"
+    )

@@ -1,0 +1,47 @@
+"""What the reason of an ended run says about its numbers: that they were not finite, and what their bits depend on. Pure."""
+
+from __future__ import annotations
+
+from distroml.model import Job, Result
+from distroml.model.nodes.platforms import round_alike
+from distroml.model.reports import first_not_finite
+from distroml.runtime.coordinator.decisions import Running
+from distroml.runtime.coordinator.lifecycle.failure_cause import clip
+
+MAX_PLATFORMS_BYTES = 400
+"""The result has all of them."""
+
+
+def remarks_on(run: Running, result: Result | None) -> str:
+    """What is added to the reason, each with a semicolon before it."""
+    seen = run.job.not_finite_step or first_not_finite(run.ranks.values())
+    step = result.not_finite_step if result else seen
+    remarks = (
+        f"the loss was first not finite at step {step}" if step else "",
+        _checkpoints_text(run.job),
+        _platforms_text(result) if result else "",
+    )
+    return "".join(f"; {one}" for one in remarks if one)
+
+
+def _checkpoints_text(job: Job) -> str:
+    newest, finite = job.newest_checkpoint(), job.newest_finite_checkpoint()
+    if newest is None or newest is finite:
+        return ""
+    if finite is None:
+        return "none of its checkpoints is finite"
+    known = "last finite checkpoint" if finite.finite else "last checkpoint that may be finite"
+    return (
+        f"its {known}, of step {finite.step}, is kept, and that of step {newest.step} is not finite"
+    )
+
+
+def _platforms_text(result: Result) -> str:
+    if round_alike(use.platform for use in result.platforms):
+        return ""
+    told = (
+        f"{use.platform} in steps {use.first_step} to {use.last_step or result.step}"
+        for use in result.platforms
+    )
+    text = f"its bits depend on hosts that round differently: {' and '.join(told)}"
+    return clip(text, MAX_PLATFORMS_BYTES)

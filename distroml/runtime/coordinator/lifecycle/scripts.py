@@ -1,0 +1,117 @@
+"""The rules that differ for script jobs: their failures, restarts and end. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from msgspec.structs import replace
+
+from distroml.consensus import restarts
+from distroml.model import FailureKind, Job
+from distroml.model.commands import MarkStepped
+from distroml.model.datasets.task_jobs import runs_the_program
+from distroml.model.reports import WorkerOutcome, WorkerPhase
+from distroml.runtime.coordinator.decisions import Decision, Running, Turn
+from distroml.runtime.coordinator.lifecycle.failure_cause import Blame, ranks_text
+from distroml.runtime.coordinator.monitoring.hang import STANDSTILL, HangSettings
+from distroml.spec import JobSpec
+
+MORE_PATIENCE = 4
+MISCONFIGURED_EXIT = 78
+"""``EX_CONFIG`` of sysexits.h: with it a script says that it would only fail again."""
+_LEFT_EARLY = (
+    "exited with code 0 while other ranks still needed it. All ranks must take part in init_process_group and in "
+    "every collective: look for an exit or return that only some of them reach"
+)
+
+
+def explained(run: Running, verdict: Blame) -> Blame:
+    """If ranks failed only because a peer exited early with success, blame that peer."""
+    done = sorted(
+        rank
+        for rank, fact in run.ranks.items()
+        if fact.outcome is not None or fact.phase is WorkerPhase.FINISHING
+    )
+    stopped = any(fact.stopped_s > 0 for fact in run.ranks.values())
+    missed = verdict.echoes_only or (verdict.cause.kind is FailureKind.HANG and not stopped)
+    if not done or not missed or run.generation.vacated or run.job.is_to_end:
+        return verdict
+    node = next(member.node for member in run.generation.members if member.rank == done[0])
+    cause = replace(
+        verdict.cause,
+        kind=FailureKind.EXIT,
+        rank=done[0],
+        node=node,
+        pid=None,
+        exit_code=0,
+        signal=None,
+        error=_LEFT_EARLY,
+    )
+    return replace(
+        verdict,
+        cause=cause,
+        collateral=tuple(sorted(run.ranks.keys() - set(done))),
+        reason=f"the script of {ranks_text(done[:8])} {_LEFT_EARLY}",
+        echoes_only=False,
+    )
+
+
+def hopeless(run: Running, verdict: Blame, highest_step: int) -> str | None:
+    """Why no retry can help, if the exit code shows that; otherwise None.
+
+    One early exit is tolerated, because many scripts respond to SIGTERM that way.
+    """
+    job, cause = run.job, verdict.cause
+    before = job.incidents[-1] if job.incidents else None
+    stuck = before and before.cause.error == cause.error and highest_step <= before.highest_step + 1
+    if cause.exit_code == MISCONFIGURED_EXIT or (cause.error == _LEFT_EARLY and stuck):
+        return verdict.reason
+    return None
+
+
+def patience(job: Job, settings: HangSettings) -> HangSettings:
+    """A script that seemed to hang may only have waited for something, so each time it gets longer."""
+    hangs = sum(STANDSTILL in (incident.cause.error or "") for incident in job.incidents)
+    floors = settings.script_floors * MORE_PATIENCE**hangs
+    return replace(settings, script_floors=min(floors, settings.ceiling_s / settings.floor_s))
+
+
+def tell_restart(turn: Turn, run: Running, *, ends: bool = False) -> list[Decision]:
+    """Have the log say what came of a restart, once each rank has made a step.
+
+    Args:
+        ends: the generation is about to end, so that what any rank knows now is all that will be known.
+    """
+    if not restarts.is_restart(run.job, turn.level):
+        return []
+    marks = [fact.marks for fact in run.ranks.values()]
+    times = [one.stepped_at for one in marks if one.stepped_at is not None]
+    step = min((one.resume_step for one in marks if one.resume_step is not None), default=None)
+    all_stepped = len(times) == len(run.generation.members)
+    is_due = all_stepped or (ends and step is not None)
+    if not is_due or not restarts.is_news(run.generation, step):
+        return []
+    command = MarkStepped(
+        job_id=run.job.job_id,
+        generation=run.generation.number,
+        stepped_at=max(times) if all_stepped else 0.0,
+        resume_step=step,
+    )
+    reason = f"generation {run.generation.number}: {restarts.outcome(step)}"
+    return [Decision(action=command, reason=reason)]
+
+
+def completed_text(spec: JobSpec, outcomes: Mapping[int, WorkerOutcome]) -> str:
+    """Describe the end of a script that exited with code 0 on all ranks."""
+    count, step = len(outcomes), outcomes[min(outcomes)].step
+    if runs_the_program(spec):
+        return "all of its lots are done; 'distroml dataset ls' shows what came of them"
+    told = "its script has ended"
+    told += f" on all {count} workers" if count > 1 else ""
+    told += f" at step {step}" if step else ""
+    if count > 1 and all(outcome.alone for outcome in outcomes.values()):
+        told += (
+            ", but it never called init_process_group, so each worker ran by itself. To train one model together, "
+            "call torch.distributed.init_process_group or distroml.elastic; else use --workers 1"
+        )
+    return told

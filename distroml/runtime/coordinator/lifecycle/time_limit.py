@@ -1,0 +1,78 @@
+"""The time limit of a run: its ranks save their state at a step boundary and end, and the job is COMPLETED.
+
+Pure; used by ``reconciler``. ``LimitRun`` puts into the log that the time is over, and the agents
+then tell the ranks what they tell them for a stop. A failure meanwhile is recovered from as usual:
+the next generation is formed from what survivors have, is told the same and ends without a further
+step. The same applies if a stop is requested after a failure. That is bounded: a run that gets no
+slots, or otherwise cannot save its state, ends and keeps the checkpoints that it has.
+"""
+
+from __future__ import annotations
+
+from distroml.model import LIMITABLE, Job, JobStatus
+from distroml.model.commands import LimitRun
+from distroml.runtime.coordinator.decisions import Decision, Turn, at_work, running
+from distroml.runtime.coordinator.lifecycle.completion import (
+    finish,
+    kept_text,
+    place_text,
+    stopped_by_failure,
+)
+from distroml.runtime.coordinator.monitoring.facts import lasted_s, sighting_of
+
+
+def reach_limit(turn: Turn, job: Job) -> list[Decision]:
+    """Have the ranks save their state and end once the run has lasted as long as it may."""
+    limit_s = job.spec.time_limit_s
+    if limit_s is None or job.is_to_end or job.status not in LIMITABLE:
+        return []
+    if lasted_s(job, turn.facts, turn.now) < limit_s:
+        return []
+    where = place_text(at_work(job, turn.facts).highest_step, job)
+    reason = f"the time limit of {limit_s} s was reached at {where}; it saves its state and ends"
+    return [Decision(action=LimitRun(job_id=job.job_id, reason=reason), reason=reason)]
+
+
+def end_overdue(turn: Turn, job: Job) -> list[Decision]:
+    """End a run that has failed to save its state in time; nothing while it still can."""
+    if not job.is_to_end or job.status not in LIMITABLE:
+        return []
+    why = _too_late(turn, job) or _without_slots(turn, job)
+    if not why:
+        return []
+    run = running(job, turn.facts)
+    if job.stop_requested:
+        return [stopped_by_failure(run, why)]
+    where = place_text(max(at_work(job, turn.facts).highest_step, job.highest_step), job)
+    reason = (
+        f"the time limit of {job.spec.time_limit_s} s was reached at {where}, and its state could not be saved "
+        f"because {why}; {kept_text(job)}"
+    )
+    return [finish(run, JobStatus.FAILED, reason)]
+
+
+def _over_s(turn: Turn, job: Job) -> float | None:
+    """How long ago the run's time limit expired; None if that is not why it is ending."""
+    if not job.limited or job.spec.time_limit_s is None:
+        return None
+    return lasted_s(job, turn.facts, turn.now) - job.spec.time_limit_s
+
+
+def _too_late(turn: Turn, job: Job) -> str:
+    over_s = _over_s(turn, job)
+    if over_s is None or over_s < turn.settings.stop_deadline_s:
+        return ""
+    if any(fact.outcome is not None for fact in at_work(job, turn.facts).ranks.values()):
+        return ""  # only a commit remains, which has its own time limit
+    return f"its workers did not end within {over_s:.0f} s"
+
+
+def _without_slots(turn: Turn, job: Job) -> str:
+    if job.status is not JobStatus.RECOVERING or job.job_id in turn.schedule.placements:
+        return ""
+    waited_s = turn.now.monotonic_s - sighting_of(job, turn.facts).since_s
+    over_s = _over_s(turn, job)
+    if min(waited_s, waited_s if over_s is None else over_s) < turn.settings.limit_wait_s:
+        return ""
+    waits_for = turn.schedule.waiting.get(job.job_id, "there are no slots for it")
+    return f"it was recovering from a failure: {waits_for}"

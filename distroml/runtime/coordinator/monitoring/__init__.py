@@ -1,0 +1,1 @@
+"""What the leader knows from reports: liveness, hangs, clocks and worker versions."""

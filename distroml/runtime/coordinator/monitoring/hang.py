@@ -1,0 +1,185 @@
+"""Finds the rank that hangs, and says why, from what agents see of the ranks of a generation.
+
+Pure; used by ``reconciler``. A rank that stands still stops all others within a step, since they
+wait for it in a collective. So the only symptom is that no rank advances, and the culprit is the
+one that does not wait: its process is stopped, or its control thread is silent, or it is busy
+outside of collectives, or it came to the collective last. The deadline is derived from the job's
+own step times; there is no such estimate for evaluations. A job's ``hang_limit_s`` replaces all of that.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from distroml.model.reports import StepTiming, WorkerFact, WorkerPhase
+from distroml.runtime.control.messages import PULSE_S
+
+STANDSTILL = "no rank completed a step"
+SILENT_S = 4 * PULSE_S
+"""A control thread that is silent for longer is not running."""
+SIGN_LAG_S = 1.5
+"""How late a script's output and work may be noticed: its worker looks at them about once a second."""
+
+
+_BEFORE_TRAINING = frozenset({WorkerPhase.SPAWNING, WorkerPhase.CONNECTING, WorkerPhase.RESTORING})
+
+
+class HangSettings(Struct, frozen=True, gc=False, kw_only=True):
+    """Limits on the time without progress."""
+
+    stopped_grace_s: float = 2.0
+    """How long a process may be stopped (a debugger, a job control signal)."""
+    steps: float = 10.0
+    """The deadline, as a multiple of the job's slowest step."""
+    floor_s: float = 10.0
+    script_floors: float = 3.0
+    """Multiplier of the minimum deadline for scripts, which may wait for anything between two
+    steps."""
+    ceiling_s: float = 600.0
+    """Also the deadline while no step has been timed, and of an evaluation."""
+    limit_s: float | None = None
+    """The job's own deadline, whatever its ranks do."""
+
+
+class Hang(Struct, frozen=True, kw_only=True):
+    """The rank to blame."""
+
+    rank: int
+    said: str
+    """End of a sentence that starts with the worker."""
+    since_s: float
+    """How long it has been hanging."""
+    only_script: bool = False
+    """True if the script hangs but its worker is healthy."""
+
+
+def find_hang(
+    ranks: Mapping[int, WorkerFact], still_s: float, settings: HangSettings
+) -> Hang | None:
+    """The rank that keeps a generation from going on, if one does.
+
+    Args:
+        ranks: what is known of each rank, from recent reports.
+        still_s: for how long none of them has advanced, or begun or ended an evaluation.
+    """
+    return _stopped(ranks, settings) or _without_progress(ranks, still_s, settings)
+
+
+def find_idle(
+    ranks: Mapping[int, WorkerFact], still_s: float, settings: HangSettings
+) -> Hang | None:
+    """Like ``find_hang``, for ranks that run a script. One that computes without making steps
+    counts as evaluating.
+
+    Args:
+        still_s: for how long none of them has completed a step or printed anything.
+    """
+    at_work = {rank: fact for rank, fact in ranks.items() if fact.outcome is None}
+    found = _stopped(at_work, settings)
+    if found is None and at_work and all(fact.program_pid for fact in at_work.values()):
+        limit_s = _script_deadline_s(at_work, settings, some_ended=len(at_work) < len(ranks))
+        found = _overdue(at_work, still_s, settings) if still_s >= limit_s else None
+    if found is None:
+        return None
+    return replace(found, only_script=at_work[found.rank].silent_s < 2 * PULSE_S)
+
+
+def _script_deadline_s(
+    at_work: Mapping[int, WorkerFact], settings: HangSettings, *, some_ended: bool
+) -> float:
+    if settings.limit_s is not None:
+        return settings.limit_s + SIGN_LAG_S
+    if some_ended:  # the others wait in vain, or have more to do by themselves
+        in_vain = all(fact.waiting_s > 0 for fact in at_work.values())
+        return settings.floor_s if in_vain else settings.ceiling_s
+    return max(deadline_s(at_work, settings), settings.script_floors * settings.floor_s)
+
+
+def deadline_s(ranks: Mapping[int, WorkerFact], settings: HangSettings) -> float:
+    """How long a step, or an evaluation, may take at most before somebody is said to hang."""
+    if settings.limit_s is not None:
+        return settings.limit_s
+    if any(fact.evaluating for fact in ranks.values()):
+        return settings.ceiling_s
+    slowest_s = _slowest_step_s([fact.timing for fact in ranks.values() if fact.timing])
+    if slowest_s <= 0:
+        return settings.ceiling_s
+    return min(settings.ceiling_s, max(settings.floor_s, settings.steps * slowest_s))
+
+
+def _slowest_step_s(timings: list[StepTiming]) -> float:
+    """A rank leaves its wait for a dataset out of its steps, but cannot tell that of another rank from slowness. So where
+    datasets are read, the rank that waited knows best."""
+    slowest_s = [one.slowest_s for one in timings if one.slowest_s > 0]
+    reads = any(one.data_wait_s is not None for one in timings)
+    return min(slowest_s, default=0.0) if reads else max(slowest_s, default=0.0)
+
+
+def waits_for_data(fact: WorkerFact) -> bool:
+    """Whether a worker waits for a registered dataset, and has said so just now. That is no hang, and no late start."""
+    return fact.data_waiting_s > 0 and fact.silent_s < SILENT_S and fact.ended_at is None
+
+
+def find_mute(ranks: Mapping[int, WorkerFact], settings: HangSettings) -> Hang | None:
+    """The rank of a training generation that has not reported training since its agent
+    restarted."""
+    mute = {
+        rank: fact.silent_s
+        for rank, fact in ranks.items()
+        if fact.phase in _BEFORE_TRAINING and fact.silent_s >= settings.floor_s
+    }
+    if not mute:
+        return None
+    rank = max(mute, key=lambda one: (mute[one], -one))
+    said = f"hangs: it said nothing for {mute[rank]:.1f} s after its agent had started again"
+    return Hang(rank=rank, said=said, since_s=mute[rank])
+
+
+def _stopped(ranks: Mapping[int, WorkerFact], settings: HangSettings) -> Hang | None:
+    worst = max(ranks, key=lambda rank: (ranks[rank].stopped_s, -rank), default=None)
+    if worst is None or ranks[worst].stopped_s < settings.stopped_grace_s:
+        return None
+    stopped_s = ranks[worst].stopped_s
+    return Hang(rank=worst, said=f"has been stopped for {stopped_s:.1f} s", since_s=stopped_s)
+
+
+def _without_progress(
+    ranks: Mapping[int, WorkerFact], still_s: float, settings: HangSettings
+) -> Hang | None:
+    if not ranks or any(fact.phase is not WorkerPhase.TRAINING for fact in ranks.values()):
+        return None
+    return _overdue(ranks, still_s, settings) if still_s >= deadline_s(ranks, settings) else None
+
+
+def _overdue(ranks: Mapping[int, WorkerFact], still_s: float, settings: HangSettings) -> Hang:
+    """The rank to blame for a missed deadline, and how to get another one."""
+    found = _to_blame(ranks, still_s)
+    advice = "to change the limit, set hang_limit_s"
+    if settings.limit_s is not None:
+        advice = f"the job's hang_limit_s is {settings.limit_s:.10g}"
+    return replace(found, said=f"{found.said}; {advice}")
+
+
+def _to_blame(ranks: Mapping[int, WorkerFact], still_s: float) -> Hang:
+    said = f"hangs: {STANDSTILL} for {still_s:.1f} s"
+    silent = [rank for rank, fact in ranks.items() if fact.silent_s >= SILENT_S]
+    if silent:
+        rank = max(silent, key=lambda one: (ranks[one].silent_s, -one))
+        return Hang(
+            rank=rank,
+            said=f"{said}, and it said nothing for {ranks[rank].silent_s:.1f} s",
+            since_s=still_s,
+        )
+    busy = [rank for rank, fact in ranks.items() if fact.waiting_s <= 0]
+    if len(busy) > 1 and ranks[busy[0]].program_pid:  # a script's collectives are not seen
+        rank = min(busy, key=lambda one: (ranks[one].step, one))
+        return Hang(rank=rank, said=f"or another one {said}", since_s=still_s)
+    if busy:
+        return Hang(
+            rank=min(busy), said=f"{said}, and it was not waiting for the others", since_s=still_s
+        )
+    last = min(ranks, key=lambda one: (ranks[one].waiting_s, one))
+    return Hang(rank=last, said=f"{said}, and it was the last to wait", since_s=still_s)

@@ -1,0 +1,53 @@
+"""Converts agents' timestamps to the leader's clock: two hosts' clocks may be an hour apart.
+
+A report carries its host's time, and its arrival gives the matching local time. The only error is
+the transit time, which varies but is never negative.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from distroml.model.reports import WorkerFact
+
+SLOWEST_REPORT_S = 5.0
+"""If a report seems delayed by more than this, the node's clock was set."""
+AGREE_S = 1.0
+"""Clocks that NTP sets differ by less; their times are taken as they are."""
+
+
+def zero_of(known: float | None, heard_s: float, told_at: float) -> float:
+    """When, in the monotonic seconds of ``heard_s``, a node's clock showed 0; the fastest report
+    gives the best estimate.
+
+    Args:
+        known: the previous estimate; None for a node's first report since it started.
+        heard_s: when the report came.
+        told_at: when it was made, by the node's clock.
+    """
+    zero_s = heard_s - told_at
+    return known if known is not None and 0 <= zero_s - known < SLOWEST_REPORT_S else zero_s
+
+
+def on_our_clock(fact: WorkerFact, behind_s: float) -> WorkerFact:
+    """``fact`` with its times converted to a clock that is ``behind_s`` ahead of the node's."""
+
+    def later(at: float | None) -> float | None:
+        return None if at is None else at + behind_s
+
+    marks, failure = fact.marks, fact.failure
+    return replace(
+        fact,
+        started_at=fact.started_at + behind_s,
+        step_at=fact.step_at + behind_s,
+        parked_at=later(fact.parked_at),
+        ended_at=later(fact.ended_at),
+        failure=failure and replace(failure, at=failure.at + behind_s),
+        marks=replace(
+            marks,
+            left_at=later(marks.left_at),
+            met_at=later(marks.met_at),
+            restored_at=later(marks.restored_at),
+            stepped_at=later(marks.stepped_at),
+        ),
+    )

@@ -1,0 +1,242 @@
+"""What this node has heard from the agents: the newest report of each, and when it came.
+
+Every node keeps this, so that a new leader decides from facts at once and any node can show workers and steps.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Set
+
+import msgspec
+from msgspec import Struct
+
+from distroml.errors import UNDECODABLE
+from distroml.model.reports import NodeReport
+from distroml.runtime.coordinator.monitoring.facts import Now
+from distroml.runtime.coordinator.monitoring.failure_detector import NodeObservation
+from distroml.runtime.coordinator.monitoring.node_clocks import AGREE_S, zero_of
+from distroml.runtime.coordinator.monitoring.worker_versions import unreserved
+
+MAX_NODES = 4096
+"""Most nodes that are remembered. Host names come and go, and the oldest are evicted."""
+
+
+class ObservedNode(Struct, frozen=True):
+    """The newest report of one node."""
+
+    report: NodeReport
+    age_s: float
+    connected: bool
+
+
+class Received(Struct, frozen=True):
+    """The news in a frame."""
+
+    reports: tuple[NodeReport, ...] = ()
+    news: bool = False
+    """Whether decisions may follow from it: more than steps has changed."""
+
+
+NOTHING = Received()
+
+
+class _Heard(Struct):
+    report: NodeReport
+    at_s: float
+    zero_s: float
+    """When its clock showed 0; see ``node_clocks``."""
+    telling: tuple[object, ...] | None = None
+    """Cached result of ``_telling``."""
+
+
+class Observations:
+    """Newest reports by node; times are of the local monotonic clock, in seconds."""
+
+    def __init__(
+        self,
+        *,
+        name: str,
+        monotonic: Callable[[], float],
+        relays: Set[str] = frozenset(),
+    ) -> None:
+        self._name = name
+        self._relays = relays
+        """On a learner, the voters whose relayed reports it accepts; empty on a voter."""
+        self._monotonic = monotonic
+        self._heard: dict[str, _Heard] = {}
+        self._linked: set[str] = set()
+        """Peers with a connection; others may be heard through a voter."""
+        self._down_since_s: dict[str, float] = {}
+        """When each disconnected peer lost its connection, earliest first."""
+        self._registered: Mapping[str, object] = {}
+        self._decoder: msgspec.msgpack.Decoder[NodeReport | list[NodeReport]] = (
+            msgspec.msgpack.Decoder(NodeReport | list[NodeReport])
+        )
+        self.refused = 0
+
+    def receive(self, peer: str, body: bytes) -> Received:
+        """Take the report that a peer sent, or what a voter passes on of several learners.
+
+        Ignores reports that are invalid, stale, or that the peer may not relay.
+        """
+        try:
+            told = self._decoder.decode(body)
+        except UNDECODABLE:
+            self.refused += 1
+            return NOTHING
+        if isinstance(told, NodeReport):
+            told = unreserved(told)
+            if not self._may_tell(peer, told):
+                self.refused += 1
+                return NOTHING
+            return self.take_and_compare(told)
+        others = [unreserved(report) for report in told if report.node != self._name]
+        allowed = [report for report in others if self._may_tell(peer, report)]
+        self.refused += len(others) - len(allowed)
+        taken = tuple(report for report in allowed if self.take(report))
+        return Received(taken, bool(taken))
+
+    def take_and_compare(self, report: NodeReport) -> Received:
+        """``take``, which also tells whether the report has news."""
+        before = self._heard.get(report.node)
+        known = None if before is None else before.telling or _telling(before.report)
+        if not self.take(report):
+            return NOTHING
+        self._heard[report.node].telling = telling = _telling(report)
+        return Received((report,), telling != known)
+
+    def _may_tell(self, peer: str, report: NodeReport) -> bool:
+        if report.node == peer:
+            return True
+        return peer in self._relays and report.node not in self._relays | {self._name}
+
+    def take(self, report: NodeReport) -> bool:
+        """Keep a report unless a newer one of that node was seen."""
+        known = self._heard.get(report.node)
+        order = (report.incarnation, report.sequence)
+        if known and order <= (known.report.incarnation, known.report.sequence):
+            return False
+        if known is None and len(self._heard) >= MAX_NODES and not self._make_room():
+            self.refused += 1
+            return False
+        now_s = self._monotonic()
+        same = known is not None and known.report.incarnation == report.incarnation
+        zero_s = zero_of(known.zero_s if known and same else None, now_s, report.at)
+        self._heard[report.node] = _Heard(report, now_s, zero_s)
+        return True
+
+    def link(self, peer: str, up: bool) -> None:
+        """The connection with a peer came up or went down."""
+        if up:
+            self._linked.add(peer)
+            self._down_since_s.pop(peer, None)
+            return
+        self._linked.discard(peer)
+        if peer not in self._down_since_s and len(self._down_since_s) >= MAX_NODES:
+            self._forget(next(iter(self._down_since_s)))
+        self._down_since_s.setdefault(peer, self._monotonic())
+
+    def registered(self, nodes: Mapping[str, object]) -> None:
+        """Take note of the cluster's present nodes, and forget former ones."""
+        if nodes is self._registered:
+            return
+        for name in self._registered.keys() - nodes.keys() - {self._name}:
+            self._forget(name)
+        self._registered = nodes
+
+    def _make_room(self) -> bool:
+        """Evict the disconnected node that has been silent longest; False if there is none."""
+        silent = self._heard.keys() - self._linked - {self._name}
+        if silent:
+            self._forget(min(silent, key=lambda name: (self._heard[name].at_s, name)))
+        return bool(silent)
+
+    def _forget(self, name: str) -> None:
+        self._heard.pop(name, None)
+        self._down_since_s.pop(name, None)
+
+    def report(self, node: str) -> NodeReport | None:
+        """The newest report of a node."""
+        heard = self._heard.get(node)
+        return heard.report if heard else None
+
+    def age_s(self, node: str, now_s: float) -> float:
+        """Seconds since the newest report of a node came; 0 for one never heard of."""
+        heard = self._heard.get(node)
+        return now_s - heard.at_s if heard else 0.0
+
+    def notice_s(self, node: str) -> float | None:
+        """The seconds that a node's notice leaves by now; None if it has none."""
+        heard = self._heard.get(node)
+        if heard is None or heard.report.notice_s is None:
+            return None
+        return max(0.0, heard.report.notice_s - (self._monotonic() - heard.at_s))
+
+    def behind_s(self, node: str, now: Now) -> float:
+        """Offset that converts the times in a node's report to the clock of ``now``; 0 if the
+        clocks agree."""
+        heard = self._heard.get(node)
+        behind_s = heard.zero_s + now.wall_s - now.monotonic_s if heard else 0.0
+        return behind_s if abs(behind_s) > AGREE_S else 0.0
+
+    def view(self) -> dict[str, ObservedNode]:
+        """All nodes heard of, for the API."""
+        now_s = self._monotonic()
+        return {
+            node: ObservedNode(heard.report, now_s - heard.at_s, self._connected(node))
+            for node, heard in self._heard.items()
+        }
+
+    def observations(self, nodes: dict[str, int]) -> dict[str, NodeObservation]:
+        """Input of the failure detector for the registered ``nodes`` (name -> incarnation)."""
+        return {name: self._observe(name, incarnation) for name, incarnation in nodes.items()}
+
+    def _observe(self, name: str, incarnation: int) -> NodeObservation:
+        heard = self._heard.get(name)
+        return NodeObservation(
+            node=name,
+            incarnation=heard.report.incarnation if heard else incarnation,
+            last_heard_s=heard.at_s if heard else None,
+            connected=self._connected(name),
+            down_since_s=self._down_since_s.get(name),
+        )
+
+    def _connected(self, node: str) -> bool:
+        return node == self._name or node not in self._down_since_s
+
+
+def _telling(report: NodeReport) -> tuple[object, ...]:
+    """The parts of a report that may need an immediate decision, which excludes its arrival and its
+    step counts.
+
+    Time-based decisions are made in every regular turn, so the rest needs no extra one: with a
+    thousand workers a turn takes milliseconds.
+    """
+    return (
+        report.incarnation,
+        report.slots,
+        report.applied_index,
+        report.draining,
+        report.notice_s is None,
+        report.ready,
+        report.reach,
+        report.unfit,
+        report.broken,
+        [
+            (
+                fact.run_id,
+                fact.generation,
+                fact.rank,
+                fact.phase,
+                fact.pid,
+                fact.total_steps,
+                fact.shards,
+                fact.abandoned,
+                fact.failure,
+                fact.outcome,
+                fact.exit_code,
+                fact.ended_at,
+            )
+            for fact in report.workers
+        ],
+    )

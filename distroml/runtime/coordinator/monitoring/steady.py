@@ -1,0 +1,38 @@
+"""Whether a cluster runs so steadily that the leader may take fewer turns.
+
+Pure. Every deadline that a turn watches is preceded by something that ends this: a node that is suspect, a job that stands
+still, starts, saves or waits.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from distroml.model import Job, JobStatus
+from distroml.runtime.coordinator.monitoring.facts import Facts, sighting_of
+from distroml.runtime.coordinator.monitoring.failure_detector import Health
+
+SETTLED_S: Final = 5.0
+"""The age of a generation from which on its start has no more consequences that are in a hurry."""
+MOVING_S: Final = 0.5
+"""A job whose steps have not changed for longer may be about to hang."""
+
+
+def is_steady(active: Iterable[Job], facts: Facts) -> bool:
+    """Whether no node is in doubt, and all ``active`` jobs just train."""
+    if any(node.health is Health.SUSPECT for node in facts.nodes.values()):
+        return False
+    return all(_just_trains(job, facts) for job in active)
+
+
+def _just_trains(job: Job, facts: Facts) -> bool:
+    seen = sighting_of(job, facts)
+    return (
+        job.status is JobStatus.RUNNING
+        and job.outgoing is None
+        and job.spec.time_limit_s is None
+        and seen.failing_since_s is None
+        and facts.looked_s - seen.generation_since_s >= SETTLED_S
+        and facts.looked_s - seen.still_since_s <= MOVING_S
+    )

@@ -1,0 +1,108 @@
+"""Keeps workers of different versions apart while a cluster is upgraded: a generation has those of one version only.
+
+Pure. Each node reports the version of its workers (``control.protocol``). ``scheduler`` places a
+gang on nodes of one version, ``resizing`` gives a running job only newcomers of its own version,
+and ``lifecycle.migration`` has it save a checkpoint if it can only continue with another one.
+
+First-version leaders know nothing of this. To keep them from mixing versions, upgraded nodes report
+their slots as taken by placeholder workers for as long as first-version nodes with slots exist.
+Newer leaders ignore the placeholders. A node that cannot start workers does the same, since older
+leaders do not know ``NodeReport.unfit``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from typing import TYPE_CHECKING, Final
+
+from msgspec.structs import replace
+
+from distroml.consensus.state import ClusterState
+from distroml.model import GONE, levels
+from distroml.model.reports import NodeReport, WorkerFact, WorkerPhase
+from distroml.runtime.control.protocol import FIRST_PROTOCOL
+
+if TYPE_CHECKING:
+    from distroml.runtime.coordinator.scheduling.placement import Host
+
+RESERVED: Final = "slots-of-upgraded-nodes"
+"""The job id of placeholder workers in a report."""
+UNFIT: Final = "no-worker-can-start"
+"""The same for unfit nodes; second-version leaders ignore ``RESERVED`` but count this one."""
+
+
+def by_version(hosts: Iterable[Host]) -> dict[int, list[Host]]:
+    """The hosts by the version of their workers, the newest first."""
+    found: dict[int, list[Host]] = {}
+    for host in sorted(hosts, key=lambda host: -host.worker_protocol):
+        found.setdefault(host.worker_protocol, []).append(host)
+    return found
+
+
+def free_slots(hosts: Iterable[Host]) -> dict[int, int]:
+    """Slots that newcomers can have, by the version of workers."""
+    return {
+        version: sum(max(0, host.free) for host in alike if not host.closed)
+        for version, alike in by_version(hosts).items()
+    }
+
+
+def shortage(wanted: int, hosts: Iterable[Host]) -> str:
+    """Why a job does not start although ``wanted`` slots are free; empty if they are not free."""
+    free = free_slots(hosts)
+    if len(free) < 2 or sum(free.values()) < wanted:
+        return ""
+    return (
+        f"workers of different versions do not train together, and {max(free.values())} of these slots at most are on "
+        "nodes of one version: it starts when more nodes are upgraded"
+    )
+
+
+# --- under a leader of an earlier version -----------------------------------------------------------------------
+
+
+def must_reserve(
+    node: str, state: ClusterState, report_of: Callable[[str], NodeReport | None]
+) -> bool:
+    """Whether a leader of the first version could put workers of ``node`` and of older nodes into one generation."""
+    if state.level > levels.FIRST:
+        return False
+    others = (one for one in state.nodes.values() if one.name != node and one.slots > 0)
+    return any(_is_first(report_of(one.name)) for one in others if one.status not in GONE)
+
+
+def _is_first(report: NodeReport | None) -> bool:
+    return report is None or report.worker_protocol == FIRST_PROTOCOL
+
+
+def for_others(report: NodeReport, *, upgrading: bool) -> NodeReport:
+    """The report as it is sent, with placeholders so that older leaders do not see unusable slots
+    as free.
+
+    Args:
+        upgrading: as ``must_reserve`` says.
+    """
+    if report.unfit:
+        return _taken(report, UNFIT)
+    return _taken(report, RESERVED) if upgrading else report
+
+
+def _taken(report: NodeReport, by: str) -> NodeReport:
+    taken = tuple(
+        WorkerFact(job_id=by, run_id=by, generation=0, rank=rank, phase=WorkerPhase.SPARE)
+        for rank in range(report.slots)
+    )
+    return replace(report, workers=(*report.workers, *taken))
+
+
+def unreserved(report: NodeReport) -> NodeReport:
+    """The report without the entries that ``for_others`` added."""
+    if not report.workers or report.workers[-1].job_id not in (RESERVED, UNFIT):
+        return report
+    real = (one for one in report.workers if one.job_id not in (RESERVED, UNFIT))
+    return replace(report, workers=tuple(real))
+
+
+def of_version(hosts: Mapping[str, Host], version: int | None) -> dict[str, Host]:
+    """Nodes whose workers have that version."""
+    return {name: host for name, host in hosts.items() if host.worker_protocol == version}

@@ -1,0 +1,1 @@
+"""Which jobs get slots, and on which nodes. Pure."""

@@ -1,0 +1,77 @@
+"""Ensures that the ranks of a generation are on nodes that can all reach each other.
+
+Pure. Before they get ranks, nodes probe each other (``agent.reachability``) and report failures.
+An unreachable node can still run jobs that fit on it alone.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping, Set
+from typing import TYPE_CHECKING
+
+from distroml.model.reports import ALL_NODES
+
+if TYPE_CHECKING:
+    from distroml.runtime.coordinator.scheduling.placement import Host
+
+
+def companies(hosts: Collection[Host]) -> list[frozenset[str]]:
+    """Partition the nodes into mutually reachable groups, greedily making the first one large."""
+    left = {host.node: host for host in hosts}
+    if not any(host.apart for host in hosts):
+        return [frozenset(left)]
+    strangers = _strangers(left)
+    found = []
+    while left:
+        group = set(left)
+        counts = {name: len(strangers[name] & group) for name in group}
+        while True:
+            worst = max(group, key=lambda name: (counts[name], -left[name].slots, name))
+            if counts[worst] == 0:
+                break
+            group.remove(worst)
+            for name in strangers[worst] & group:
+                counts[name] -= 1
+        found.append(frozenset(group))
+        left = {name: host for name, host in left.items() if name not in group}
+    return found
+
+
+def in_company(hosts: Mapping[str, Host], nodes: Iterable[str]) -> Mapping[str, Host]:
+    """The hosts on which new ranks can join ranks that are on ``nodes``."""
+    if not any(host.apart for host in hosts.values()):
+        return hosts
+    there = frozenset(nodes)
+    strangers = _strangers(hosts)
+    able = {name: host for name, host in hosts.items() if not strangers[name] & there}
+    group = max(companies(able.values()), key=lambda group: len(there & group), default=frozenset())
+    return {name: host for name, host in able.items() if name in group}
+
+
+def largest(hosts: Iterable[Host], groups: Iterable[Set[str]]) -> int:
+    """The slots that one job can have at most."""
+    slots = {host.node: host.slots for host in hosts if not host.closed}
+    return max((sum(slots.get(name, 0) for name in group) for group in groups), default=0)
+
+
+def distance(wanted: int, hosts: Collection[Host], groups: Collection[Set[str]]) -> str:
+    """Why a job does not start although ``wanted`` slots are free; empty if they are not free."""
+    free = {host.node: max(0, host.free) for host in hosts if not host.closed}
+    if len(groups) < 2 or sum(free.values()) < wanted:
+        return ""
+    most = max(sum(free.get(name, 0) for name in group) for group in groups)
+    return (
+        f"not all nodes reach each other, and {most} of these slots at most are on nodes that do: "
+        "'distroml nodes' says which cannot"
+    )
+
+
+def _strangers(hosts: Mapping[str, Host]) -> dict[str, set[str]]:
+    """For each node, the nodes that it cannot connect with, whichever side reported it."""
+    found: dict[str, set[str]] = {name: set() for name in hosts}
+    for name, host in hosts.items():
+        for other in hosts if ALL_NODES in host.apart else host.apart:
+            if other in found and other != name:
+                found[name].add(other)
+                found[other].add(name)
+    return found

@@ -1,0 +1,138 @@
+"""How many slots the jobs would use if the cluster had them; autoscalers go by it. Pure."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Mapping, Sequence, Set
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from distroml.consensus.accounting.usage import (
+    Usage,
+    exceeded,
+    least_of,
+    of_workers,
+    takes_gpus,
+    usage_of,
+    workers_allowed,
+)
+from distroml.consensus.state import ClusterState
+from distroml.model import LIMITABLE, Job, JobStatus
+from distroml.model.nodes.inventory import Inventory
+from distroml.runtime.coordinator.checkpoints.storage_quota import full_projects
+from distroml.runtime.coordinator.scheduling.eligibility import suits
+from distroml.runtime.coordinator.scheduling.fair_share import Tenant, tenants_of
+from distroml.runtime.coordinator.scheduling.needs import Needs, needs_of
+from distroml.runtime.coordinator.scheduling.queue_window import present_part
+
+
+class Demand(NamedTuple):
+    slots: int
+    """Those in use and those that jobs lack."""
+    one_node: list[int]
+    """For each of these jobs that waits for slots on one node, the fewest that it needs; those that recover first."""
+
+
+class PoolDemand(NamedTuple):
+    """For an autoscaler that adds nodes of one kind, its pool."""
+
+    demand: Demand
+    pool_slots: int
+    """What the jobs want that no node outside of the pool suits."""
+    unsuited: int
+    """Queued jobs that a new node would not suit."""
+
+
+def pool_demand_of(
+    state: ClusterState,
+    max_slots: int,
+    node_slots: int | None,
+    prefix: str,
+    up: Mapping[str, Inventory],
+) -> PoolDemand:
+    """Like ``demand_of``, if new nodes have what those ``up`` have whose names begin with ``prefix``; anything while none is up."""
+    pool = [(prefix, has) for name, has in up.items() if name.startswith(prefix)]
+    others = [(name, has) for name, has in up.items() if not name.startswith(prefix)]
+    unsuited = _unsuited(state, pool) if pool else set()
+    confined = {job_id: state.jobs[job_id] for job_id in _unsuited(state, others)}
+    return PoolDemand(
+        demand_of(state, max_slots, node_slots, unsuited),
+        demand_of(replace(state, jobs=confined), max_slots, node_slots, unsuited).slots,
+        sum(state.jobs[one].status is JobStatus.QUEUED for one in unsuited),
+    )
+
+
+def _unsuited(state: ClusterState, nodes: Sequence[tuple[str, Inventory]]) -> set[str]:
+    """The active jobs that none of these nodes suits."""
+
+    @functools.cache
+    def is_met(needs: Needs) -> bool:
+        return any(suits(needs, name, has) for name, has in nodes)
+
+    return {job.job_id for job in state.active_jobs() if not is_met(needs_of(job))}
+
+
+def demand_of(
+    state: ClusterState,
+    max_slots: int,
+    node_slots: int | None = None,
+    unsuited: Set[str] = frozenset(),
+) -> Demand:
+    """What jobs want of a cluster that can grow to ``max_slots``, by nodes of ``node_slots`` (None: of any size).
+
+    Jobs that more nodes would not start do not count: paused ones, those that wait for another job or their
+    project's quota, those that need more than ``max_slots``, and those that need more than ``node_slots`` on one node.
+    Those ``unsuited`` to new nodes count with what they have.
+    """
+    per_node = max_slots if node_slots is None else node_slots
+    active = [job for job in state.active_jobs() if not _fits_no_new_node(job, per_node)]
+    active.sort(key=lambda job: (-job.spec.priority, job.submit_index))
+    full = full_projects(state, present_part(state, state.index))
+    tenants = tenants_of(state, active, full)
+    active = [job for job in active if job.job_id not in unsuited]
+    jobs: dict[str, list[Job]] = {project: [] for project in tenants}
+    for job in active:
+        jobs[job.project].append(job)
+    slots, waiting = 0, [job for job in active if job.status is JobStatus.RECOVERING]
+    for name, own in jobs.items():
+        wanted, starting = _of_project(tenants[name], own, max_slots, per_node)
+        slots += wanted
+        waiting += starting
+    resources = (job.spec.resources for job in waiting)
+    return Demand(min(max_slots, slots), [one.fewest for one in resources if one.one_node])
+
+
+def _fits_no_new_node(job: Job, per_node: int) -> bool:
+    resources = job.spec.resources
+    return job.status is JobStatus.QUEUED and resources.one_node and resources.fewest > per_node
+
+
+def _of_project(
+    tenant: Tenant, jobs: list[Job], max_slots: int, per_node: int
+) -> tuple[int, list[Job]]:
+    """Its slots, and the jobs that would start. In the scheduler's order: those start, then all grow and get their spares."""
+    if tenant.full:
+        return tenant.used.slots, []
+    used, starting = tenant.used, []
+    sizes = [(job, usage_of(job).slots) for job in jobs if job.status in LIMITABLE]
+    for job in (job for job in jobs if job.status is JobStatus.QUEUED and not job.awaits):
+        least = least_of(job.spec)
+        if least.slots > max_slots or exceeded(tenant.quota, least):
+            continue
+        if used.slots >= max_slots or exceeded(tenant.quota, least, used):
+            break  # it holds back the jobs behind it
+        used += least
+        starting.append(job)
+        sizes.append((job, least.slots))
+    for job, slots in sizes:
+        used += _growth(tenant, used, job, slots, per_node)
+    return used.slots, starting
+
+
+def _growth(tenant: Tenant, used: Usage, job: Job, slots: int, per_node: int) -> Usage:
+    resources, gpus = job.spec.resources, takes_gpus(job.spec)
+    lacking = resources.workers + resources.spares - slots
+    if resources.one_node:
+        lacking = min(lacking, max(0, per_node - slots))
+    return of_workers(workers_allowed(tenant.quota, used, lacking, gpus=gpus), gpus=gpus)

@@ -1,0 +1,127 @@
+"""The nodes on which a job may not get new ranks or spares, and why. Pure; ranks that run there stay."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Set
+from typing import TYPE_CHECKING, NamedTuple
+
+from msgspec.structs import replace
+
+from distroml.model import GONE, Job, JobStatus
+from distroml.model.nodes.inventory import EXTRAS, Inventory
+from distroml.runtime.coordinator.scheduling.needs import Needs, needs_of
+from distroml.runtime.coordinator.scheduling.pending_reason import MAX_NAMED, named
+from distroml.spec.names import DEFAULT_PROJECT
+from distroml.spec.node_labels import NAME_LABEL, Term, terms_of
+
+if TYPE_CHECKING:
+    from distroml.runtime.coordinator.scheduling.node_survey import NodeView, Survey
+    from distroml.runtime.coordinator.scheduling.placement import Host
+
+
+class Barred(NamedTuple):
+    nodes: frozenset[str] = frozenset()
+    why: str = ""
+    """For the job's own project to read."""
+
+
+def barred_for(job: Job, survey: Survey, *, patient: bool = True) -> Barred:
+    """Nodes that lack what it needs or are set aside, and those that it has ruled out.
+
+    Args:
+        patient: False once it has waited long enough for other nodes than those that it has ruled out.
+    """
+    needs = needs_of(job)
+    # Its survivors may have the only state on a node that was set aside meanwhile.
+    failed = job.generation if job.status is JobStatus.RECOVERING else None
+    own = frozenset(one.node for one in failed.members) if failed else frozenset()
+    key = (needs, own)
+    if key not in survey.barred:
+        survey.barred[key] = _barred(needs, own, survey.views)
+    barred = survey.barred[key]
+    if not job.ruled_out or not patient:
+        return barred
+    nodes = barred.nodes | frozenset(job.ruled_out)
+    if not fits_without(job, survey, nodes):
+        return barred
+    why = f"it kept failing on {named(job.ruled_out)}, so it waits for other nodes"
+    return Barred(nodes, "; ".join(filter(None, (why, barred.why))))
+
+
+def fits_without(job: Job, survey: Survey, nodes: Set[str]) -> bool:
+    """Whether the other nodes could hold a job once their slots are free."""
+    slots = {host.node: host.slots for host in survey.hosts if not host.closed} | survey.returning
+    others = [count for name, count in slots.items() if name not in nodes]
+    resources = job.spec.resources
+    return (max(others, default=0) if resources.one_node else sum(others)) >= resources.fewest
+
+
+def suits(needs: Needs, name: str, has: Inventory) -> bool:
+    """Whether a node matches the selector and lacks nothing, whatever its state."""
+    return not _unmet_term(needs.selector, name, has) and not any(_missing(needs, has))
+
+
+def closed_to(barred: Set[str], hosts: Mapping[str, Host]) -> dict[str, Host]:
+    """The hosts as a running job sees them: its ranks may stay on those that are barred, and no others come."""
+    return {
+        name: replace(host, closed=True) if name in barred else host for name, host in hosts.items()
+    }
+
+
+def _barred(needs: Needs, own: Set[str], views: Mapping[str, NodeView]) -> Barred:
+    views = {name: view for name, view in views.items() if view.node.slots}
+    if needs.gpu_if_any and any(view.inventory.gpus for view in views.values()):
+        needs = needs._replace(gpu=True)
+    by_cause: defaultdict[str, list[str]] = defaultdict(list)
+    for name, view in views.items():
+        causes = _mismatch(needs.selector, view) or list(_missing(needs, view.inventory))
+        if not causes and name not in own and view.node.failures.is_aside_for(needs.project):
+            causes = ["set aside: {} ('distroml nodes' says why)"]
+        for cause in causes:
+            by_cause[cause].append(name)
+    nodes = frozenset(name for names in by_cause.values() for name in names)
+    if not nodes:
+        return Barred()
+    said = [cause.format(named(names)) for cause, names in by_cause.items()]
+    if len(said) > MAX_NAMED:
+        said[MAX_NAMED:] = [f"and {len(said) - MAX_NAMED} more such reasons"]
+    if down := [name for name, view in views.items() if name not in nodes and view.status in GONE]:
+        said.append(f"down: {named(down)}")
+    return Barred(nodes, "; ".join(said))
+
+
+def _mismatch(selector: str, view: NodeView) -> list[str]:
+    """The first condition that does not hold, with a place for the names of nodes."""
+    term = _unmet_term(selector, view.node.name, view.inventory)
+    if term is None:
+        return []
+    if term.name == NAME_LABEL:
+        return [f"node_selector '{term.text}' does not match {{}}"]
+    labels = view.inventory.labels
+    has = f"{term.name}={labels[term.name]}" if term.name in labels else f"no label {term.name}"
+    has = has if view.report or view.returned else "labels not reported"
+    return [f"node_selector '{term.text}' does not match {{}} ({has})"]
+
+
+def _unmet_term(selector: str, name: str, has: Inventory) -> Term | None:
+    if not selector:
+        return None
+    labels = has.labels | {NAME_LABEL: name}
+    return next((one for one in terms_of(selector) if not one.holds(labels)), None)
+
+
+def _missing(needs: Needs, has: Inventory) -> Iterator[str]:
+    """Each thing that a node lacks, with a place for the names of nodes."""
+    if has.projects is not None and needs.project not in has.projects:
+        yield f"no user for project '{needs.project}' on {{}} (add one to --project-users)"
+    for name in needs.secrets:
+        if has.lacks_secret(needs.project, name):
+            folder = "" if needs.project == DEFAULT_PROJECT else f"projects/{needs.project} of "
+            yield f"no secret {name} for project '{needs.project}' on {{}} (put it into {folder}--secrets-dir)"
+    for name in sorted(needs.packages):
+        if has.packages.get(name) is False:
+            wanted = f"'distroml[{EXTRAS[name]}]'" if name in EXTRAS else name
+            yield f"no package {name} on {{}} (pip install {wanted})"
+    if needs.gpu and has.gpus == 0:
+        yield "no GPU on {}"

@@ -1,0 +1,115 @@
+"""Where each project stands in the competition for slots, and what its fair share of them is. Pure."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence, Set
+from fractions import Fraction
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from distroml.consensus.accounting.usage import (
+    Usage,
+    exceeded,
+    of_workers,
+    spares_of,
+    usage_of,
+    workers_allowed,
+)
+from distroml.consensus.state import ClusterState
+from distroml.model import ADMITTED, Job, Member
+from distroml.model.projects import Project, Quota
+from distroml.runtime.coordinator.scheduling.placement import Request
+
+
+class Tenant(Struct, frozen=True, kw_only=True):
+    """A project with what it has now."""
+
+    project: Project
+    used: Usage = Usage()
+    spares: Usage = Usage()
+    """Apart from ``used``, since spares give way to ranks."""
+    debt: float = 0.0
+    """See ``ClusterState.start_debts``."""
+    full: bool = False
+    """It stores all that it may."""
+    releasing: bool = False
+    """One of its jobs is about to free its slots."""
+    claim: str = ""
+    """See ``ClusterState.claims``."""
+    claim_place: int = 0
+    """How many claims are older."""
+    gangs: tuple[tuple[Member, ...], ...] = ()
+    """Where its ranks are."""
+
+    @property
+    def quota(self) -> Quota:
+        return self.project.quota
+
+    @property
+    def load(self) -> float:
+        """Slots per weight: the project with the lowest is served first."""
+        return self.used.slots / self.project.weight
+
+    def using(self, more: Usage) -> Tenant:
+        return replace(self, used=self.used + more)
+
+    def with_spares(self, count: int, *, gpus: bool) -> Tenant:
+        return replace(self, spares=self.spares + of_workers(count, gpus=gpus))
+
+    def ranks_allowed(self, request: Request) -> int:
+        """The most ranks that the quota leaves a job. One that recovers may always have as many as before."""
+        more = request.workers - request.admitted
+        return request.admitted + workers_allowed(self.quota, self.used, more, gpus=request.gpus)
+
+    def spares_allowed(self, wanted: int, *, gpus: bool) -> int:
+        return workers_allowed(self.quota, self.used + self.spares, wanted, gpus=gpus)
+
+
+def tenants_of(state: ClusterState, active: Iterable[Job], full: Set[str]) -> dict[str, Tenant]:
+    """The projects that have active jobs."""
+    admitted: defaultdict[str, list[Job]] = defaultdict(list)
+    for job in active:
+        admitted[job.project] += [job] if job.status in ADMITTED else []
+    places = {name: place for place, name in enumerate(state.claims)}
+    return {
+        name: Tenant(
+            project=state.project(name) or Project(name=name),
+            used=sum(map(usage_of, jobs), Usage()),
+            spares=sum((spares_of(job) for job in jobs if job.spec.resources.spares), Usage()),
+            debt=state.start_debts.get(name, 0.0),
+            full=name in full,
+            releasing=any(job.is_to_release for job in jobs),
+            claim=state.claims.get(name, ""),
+            claim_place=places.get(name, 0),
+            gangs=tuple([job.generation.members for job in jobs if job.generation]),
+        )
+        for name, jobs in admitted.items()
+    }
+
+
+def fair_shares(
+    slots: int, tenants: Mapping[str, Tenant], lines: Mapping[str, Sequence[Request]]
+) -> dict[str, Fraction]:
+    """Slots by weight, where what one project has no use for goes to the others (weighted max-min fairness)."""
+    demands = {name: _demand(one, lines.get(name, ()), slots) for name, one in tenants.items()}
+    weights = {name: one.project.weight for name, one in tenants.items()}
+    left, weight = Fraction(slots), sum(weights.values())
+    shares = {}
+    for name in sorted(tenants, key=lambda name: demands[name] / weights[name]):
+        shares[name] = min(Fraction(demands[name]), left * weights[name] / weight)
+        left, weight = left - shares[name], weight - weights[name]
+    return shares
+
+
+def _demand(tenant: Tenant, line: Iterable[Request], slots: int) -> int:
+    """Slots that a project would use if it had the cluster to itself."""
+    for request in line:
+        if tenant.full or tenant.used.slots >= slots:
+            break
+        if request.least <= slots and not exceeded(
+            tenant.quota, request.usage(request.least), tenant.used
+        ):
+            tenant = tenant.using(request.usage(tenant.ranks_allowed(request)))
+    return tenant.used.slots

@@ -1,0 +1,98 @@
+"""What a job needs of a node, as far as its specification tells. Pure.
+
+In doubt a thing is not needed: a job that fails for lack of it says so, and is tried on other nodes.
+"""
+
+from __future__ import annotations
+
+import functools
+import re
+from collections.abc import Iterator
+from typing import Final, NamedTuple
+
+import msgspec
+
+from distroml.consensus.accounting.usage import takes_gpus
+from distroml.errors import UNDECODABLE
+from distroml.model import Job
+from distroml.model.datasets.task_jobs import ORDER_VARIABLE, Order, runs_the_program
+from distroml.model.nodes.inventory import UV
+from distroml.spec.node_labels import selector_text
+
+_MODULES: Final = {
+    "s3": "aiobotocore",
+    "gs": "gcsfs",
+    "az": "adlfs",
+    "parquet": "pyarrow",
+    "arrow": "pyarrow",
+    "images": "PIL",
+    "audio": "soundfile",
+}
+"""By scheme of a URL, and by format of a dataset."""
+_OWN_PYTHON: Final = re.compile(r"\s*(python3?|\S+\.py)(\s|\Z)")
+
+
+class Needs(NamedTuple):
+    """Jobs with equal needs can run on the same nodes."""
+
+    project: str
+    selector: str
+    secrets: tuple[str, ...]
+    packages: frozenset[str]
+    """As ``Inventory.packages`` names them."""
+    gpu: bool
+    gpu_if_any: bool
+    """A script that names GPUs. Where no node has one, it may well do without."""
+
+
+def needs_of(job: Job) -> Needs:
+    spec, gpu = job.spec, takes_gpus(job.spec)
+    is_script = spec.script is not None
+    selector, packages = selector_text(spec.node_selector), frozenset(_packages(job))
+    return Needs(
+        spec.project, selector, spec.secrets, packages, gpu and not is_script, gpu and is_script
+    )
+
+
+def _packages(job: Job) -> Iterator[str]:
+    spec = job.spec
+    urls = [one.dataset.url for one in job.datasets] if job.datasets else []
+    if spec.checkpointing.enabled:
+        urls.append(spec.checkpointing.store)
+    if job.initial is not None:
+        urls.append(job.initial.store)
+    formats = [one.dataset.format for one in job.datasets] if _reads_with_the_nodes(job) else []
+    yield from _modules(urls, formats)
+    if spec.script is None:
+        if spec.dataset == "digits" and spec.entrypoint is None:
+            yield "sklearn"
+    elif spec.environment is not None and spec.environment.rpartition("/")[2] == "uv.lock":
+        yield UV
+    elif runs_the_program(spec):
+        yield from _of_order(str(spec.env.get(ORDER_VARIABLE)))
+
+
+def _reads_with_the_nodes(job: Job) -> bool:
+    """Whether it reads datasets with the node's packages, and brings none of its own."""
+    spec = job.spec
+    if not job.datasets or spec.environment is not None or "PYTHONPATH" in spec.env:
+        return False
+    return spec.script is None or _OWN_PYTHON.match(spec.script) is not None
+
+
+@functools.lru_cache(maxsize=256)
+def _of_order(text: str) -> tuple[str, ...]:
+    try:
+        order = msgspec.json.decode(text, type=Order)
+    except UNDECODABLE:
+        return ()
+    source, how = order.source, order.preparation
+    urls = [order.url, *([source.url] if source else [])]
+    format_ = source.format if source and how else order.parsing.format
+    tokenizes = how is not None and how.tokenizer is not None
+    return (*_modules(urls, [format_ or ""]), *(["tokenizers"] if tokenizes else []))
+
+
+def _modules(urls: list[str], formats: list[str]) -> list[str]:
+    schemes = [url.partition("://")[0] for url in urls if "://" in url]
+    return [_MODULES[one] for one in (*schemes, *formats) if one in _MODULES]

@@ -1,0 +1,327 @@
+"""The nodes of this turn: whose status changes, who is gone, who may get work.
+
+Pure; the first step of ``reconciler``. It merges what the log says of each node with what the failure
+detector says, so that the rest of the turn sees the statuses as they will be once the changes are applied.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+
+from msgspec import Struct
+
+from distroml.consensus.state import ClusterState
+from distroml.model import ADMITTED, FailureKind, Member, Node, NodeStatus
+from distroml.model.commands import SetNodeStatus
+from distroml.model.nodes.inventory import Inventory
+from distroml.model.reports import NodeReport
+from distroml.runtime.coordinator.monitoring.facts import (
+    Facts,
+    NodeFacts,
+    NodeSighting,
+    Now,
+    ReconcilerSettings,
+    node_sighting_of,
+    reported_to_hold,
+)
+from distroml.runtime.coordinator.monitoring.failure_detector import Health
+from distroml.runtime.coordinator.scheduling.eligibility import Barred
+from distroml.runtime.coordinator.scheduling.needs import Needs
+from distroml.runtime.coordinator.scheduling.occupancy import (
+    assigned_places,
+    leftover_workers,
+    possible_workers,
+)
+from distroml.runtime.coordinator.scheduling.placement import Host
+
+_SHUTS_DOWN, _HEARD_AGAIN = "it is shutting down", "heard again"
+
+
+class GoneNode(Struct, frozen=True):
+    """A node that can no longer hold the ranks of a generation."""
+
+    kind: FailureKind
+    said: str
+    """Such as ``lost (silent for 3.1 s)``."""
+
+
+class NodeView(Struct, frozen=True, kw_only=True):
+    """One node with the status that it has after this turn."""
+
+    node: Node
+    status: NodeStatus
+    reason: str
+    health: Health
+    sighting: NodeSighting
+    incarnation: int
+    """The newest known, registered or heard."""
+    report: NodeReport | None
+    """Set only if it comes from the registered incarnation."""
+    returned: NodeReport | None = None
+    """The report of a later incarnation, which has yet to register."""
+
+    def holds(self, member: Member) -> bool:
+        """Whether a worker that was given to ``member.incarnation`` may still run there.
+
+        An agent that has come back says so before it is registered. Afterwards the log and its
+        reports have to agree: a rank that only one of them considers valid would be waited for by
+        one part of the decisions and overlooked by the other.
+        """
+        if self.returned is not None:
+            return reported_to_hold(self.returned, member)
+        if self.report is not None and not reported_to_hold(self.report, member):
+            return False
+        return self.node.holds(member)
+
+    @property
+    def changed(self) -> bool:
+        return self.status is not self.node.status
+
+    @property
+    def leaving(self) -> bool:
+        """Whether the node shuts down or has a notice: what runs there will end soon."""
+        draining = self.report is not None and self.report.draining
+        return (draining or self.notice_s is not None) and self.status is NodeStatus.DRAINING
+
+    @property
+    def notice_s(self) -> float | None:
+        """The seconds that its notice leaves, if it has one."""
+        return self.report.notice_s if self.report is not None else None
+
+    @property
+    def unfit(self) -> str:
+        """Why no worker can be started there; empty if no problem is known."""
+        return (self.report.unfit or self.report.broken) if self.report is not None else ""
+
+    @property
+    def inventory(self) -> Inventory:
+        """What it last said that it has."""
+        report = self.report or self.returned
+        return report.inventory if report else Inventory()
+
+    @property
+    def speaks(self) -> bool:
+        """Whether its report describes what runs there now."""
+        gone = self.status in (NodeStatus.LOST, NodeStatus.LEFT)
+        return self.report is not None and not gone
+
+
+class Survey(Struct, frozen=True, kw_only=True):
+    """All registered nodes, by name in sorted order."""
+
+    views: dict[str, NodeView]
+    hosts: tuple[Host, ...]
+    unheard: tuple[str, ...]
+    """Nodes whose first report or reachability results must arrive before anything is placed."""
+    returning: dict[str, int]
+    """Slots of nodes that cannot get work now but may be back soon."""
+    freeing: tuple[str, ...] = ()
+    """Nodes with slots that are assigned to nobody, yet not free: workers are ending there, or the node is late."""
+    barred: dict[tuple[Needs, frozenset[str]], Barred] = {}
+    """What ``eligibility`` has found in this turn: hundreds of jobs have few kinds of needs."""
+
+    @property
+    def returning_slots(self) -> int:
+        return sum(self.returning.values())
+
+    @property
+    def without_slots(self) -> list[str]:
+        """For each live node that offers no slots, the reason."""
+        drained = NodeStatus.DRAINING
+        return [
+            f"{name} cannot start workers ({view.unfit})" if view.unfit else f"{name} is drained"
+            for name, view in self.views.items()
+            if view.node.slots and view.speaks and (view.unfit or view.status is drained)
+        ]
+
+    def changes(self) -> list[SetNodeStatus]:
+        """The commands that record the new statuses in the log."""
+        return [
+            SetNodeStatus(
+                name=name,
+                incarnation=view.node.incarnation,
+                status=view.status,
+                reason=view.reason,
+            )
+            for name, view in self.views.items()
+            if view.changed
+        ]
+
+    def gone(
+        self, member: Member, *, may_move: bool = False, starting: bool = False
+    ) -> GoneNode | None:
+        """Why the node of ``member`` cannot hold it any more; None if it can.
+
+        With ``may_move`` a node that shuts down holds it until the planned change is made. A broken node holds
+        it unless it is still ``starting``.
+        """
+        view = self.views.get(member.node)
+        if view is None:
+            return GoneNode(FailureKind.NODE_LOST, "is not registered")
+        if not view.holds(member):
+            said = f"restarted (incarnation {view.incarnation}, was {member.incarnation})"
+            return GoneNode(FailureKind.NODE_RESTARTED, said)
+        if view.status is NodeStatus.LOST:
+            return GoneNode(FailureKind.NODE_LOST, f"lost ({view.reason})")
+        if view.status is NodeStatus.LEFT:
+            return GoneNode(FailureKind.NODE_LEFT, f"left ({view.reason})")
+        if view.leaving and view.notice_s == 0:
+            return GoneNode(FailureKind.NODE_LEFT, f"is past its deadline ({view.reason})")
+        if view.leaving and not may_move:
+            return GoneNode(FailureKind.NODE_LEFT, f"is draining ({view.reason})")
+        if view.report and (view.report.unfit or (starting and view.report.broken)):
+            # Not the job's fault, so no restart is counted.
+            return GoneNode(FailureKind.NODE_LEFT, f"cannot start workers ({view.unfit})")
+        return None
+
+    def to_move(self, member: Member) -> bool:
+        """Whether the rank is to go to another node as soon as there is room."""
+        view = self.views.get(member.node)
+        return view is not None and view.status is NodeStatus.DRAINING
+
+    def worker_protocol(self, members: Iterable[Member]) -> int | None:
+        """The worker version of a generation with these members; None if none of their nodes has a
+        current report."""
+        views = (self.views.get(member.node) for member in members)
+        return next((view.report.worker_protocol for view in views if view and view.report), None)
+
+    def has_other_workers(self, version: int) -> bool:
+        """Whether some node has workers of another version."""
+        reports = (view.report for view in self.views.values())
+        return any(one is not None and one.worker_protocol != version for one in reports)
+
+    def suspects(self, members: tuple[Member, ...]) -> bool:
+        """Whether the detector is still undecided about a node of ``members``."""
+        views = [self.views[m.node] for m in members if m.node in self.views]
+        return any(view.health is Health.SUSPECT for view in views)
+
+
+def survey(state: ClusterState, facts: Facts, now: Now, settings: ReconcilerSettings) -> Survey:
+    """Look at every registered node once."""
+    views = {
+        name: _view(node, facts.nodes.get(name), node_sighting_of(node, facts), now, settings)
+        for name, node in sorted(state.nodes.items())
+    }
+    used = state.slots_used()
+    hosts = _hosts(state, views, used)
+    free = {host.node: host.free for host in hosts}
+    hosting = {host.node for host in hosts if not host.closed}
+    absent = {name: view for name, view in views.items() if name not in hosting}
+    return Survey(
+        views=views,
+        hosts=hosts,
+        unheard=tuple(n for n, v in absent.items() if _awaited(v, now, settings)),
+        returning={n: v.node.slots for n, v in absent.items() if _may_return(v, now, settings)},
+        freeing=tuple(n for n, v in views.items() if _frees(v, free.get(n, 0) + used.get(n, 0))),
+    )
+
+
+def _hosts(
+    state: ClusterState, views: dict[str, NodeView], used: Mapping[str, int]
+) -> tuple[Host, ...]:
+    reports = {name: view.report for name, view in views.items() if view.report and _may_host(view)}
+    oldest = min((report.applied_index for report in reports.values()), default=state.index)
+    released = {
+        job_id: job.release.index if job.release and job.admitted_at is None else job.change_index
+        for job_id, job in state.jobs.items()
+        if job.change_index > oldest and job.generation and job.status not in ADMITTED
+    }
+    places = assigned_places(state.jobs.values())
+    hosts = []
+    for name, report in reports.items():
+        node = views[name].node
+        unseen = possible_workers(report, released, state.jobs)
+        taken = used.get(name, 0) + leftover_workers(report, state.jobs, places) + unseen
+        hosts.append(
+            Host(
+                node=name,
+                incarnation=node.incarnation,
+                slots=node.slots,
+                free=node.slots - taken,
+                ready=report.ready,
+                closed=views[name].status is NodeStatus.DRAINING,
+                worker_protocol=report.worker_protocol,
+                apart=report.reach.apart,
+            )
+        )
+    return tuple(hosts)
+
+
+def _view(
+    node: Node,
+    seen: NodeFacts | None,
+    sighting: NodeSighting,
+    now: Now,
+    settings: ReconcilerSettings,
+) -> NodeView:
+    report = seen.report if seen else None
+    fresh = now.monotonic_s - sighting.since_s < settings.settle_s
+    status, reason = _next_status(node, seen, fresh)
+    heard = report.incarnation if report else 0
+    return NodeView(
+        node=node,
+        status=status,
+        reason=reason,
+        health=seen.health if seen else Health.SUSPECT,
+        sighting=sighting,
+        incarnation=max(node.incarnation, heard),
+        report=report if heard == node.incarnation else None,
+        returned=report if heard > node.incarnation else None,
+    )
+
+
+def _next_status(node: Node, seen: NodeFacts | None, fresh: bool) -> tuple[NodeStatus, str]:
+    kept = (node.status, node.reason)
+    if seen is None or node.status is NodeStatus.LEFT:
+        return kept
+    own = seen.report if seen.report and seen.report.incarnation == node.incarnation else None
+    if seen.health is Health.LOST:
+        # What was heard of an earlier incarnation says nothing about one that registered just now.
+        unjudged = fresh and own is None
+        known = node.status is NodeStatus.LOST
+        return kept if unjudged or known else (NodeStatus.LOST, seen.reason)
+    if node.status is NodeStatus.LOST and seen.health is Health.ALIVE and own:
+        stays = not node.drained and not own.draining
+        return (NodeStatus.ALIVE if stays else NodeStatus.DRAINING), _HEARD_AGAIN
+    if node.status is NodeStatus.ALIVE and own and own.draining:
+        return NodeStatus.DRAINING, _SHUTS_DOWN
+    was_noticed = node.status is NodeStatus.DRAINING and node.reason in (_SHUTS_DOWN, _HEARD_AGAIN)
+    if was_noticed and own and not own.draining and not node.drained:
+        return NodeStatus.ALIVE, "its notice is over"
+    return kept
+
+
+def _may_host(view: NodeView) -> bool:
+    return (
+        view.status in (NodeStatus.ALIVE, NodeStatus.DRAINING)
+        and view.health is Health.ALIVE
+        and view.report is not None
+        and not view.report.draining
+        and not view.leaving
+        and view.report.reach.settled
+        and not view.unfit
+    )
+
+
+def _awaited(view: NodeView, now: Now, settings: ReconcilerSettings) -> bool:
+    if view.status is not NodeStatus.ALIVE or view.node.slots == 0:
+        return False
+    if view.report is not None and view.report.reach.settled:
+        return False
+    return now.monotonic_s - view.sighting.since_s < settings.settle_s
+
+
+def _frees(view: NodeView, free_or_assigned: int) -> bool:
+    return view.status is NodeStatus.ALIVE and not view.unfit and free_or_assigned < view.node.slots
+
+
+def _may_return(view: NodeView, now: Now, settings: ReconcilerSettings) -> bool:
+    if view.unfit:
+        return False
+    if view.status is NodeStatus.ALIVE:
+        return True
+    if view.status is not NodeStatus.LOST or view.node.drained:
+        return False
+    seen_lost_s = now.monotonic_s - view.sighting.status_since_s
+    lost_s = max(seen_lost_s, now.wall_s - view.node.changed_at)
+    return view.changed or lost_s < settings.return_wait_s

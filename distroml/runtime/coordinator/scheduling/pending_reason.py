@@ -1,0 +1,73 @@
+"""What a job that waits for slots is told: how many it needs, where some are free, and what would help.
+
+Pure; used by ``scheduler``. The text is for people, and stays short even with hundreds of nodes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from distroml.runtime.coordinator.scheduling.placement import Host
+
+MAX_NAMED: Final = 4
+"""Nodes that are named; more are counted."""
+TO_SPREAD: Final = "to allow several nodes, submit it with --set resources.one_node=false and without --standalone, --nnodes 1 or --nodes 1"
+
+
+def offer(hosts: Iterable[Host]) -> str:
+    """What newcomers can have, such as ``2 of 2 are free on a`` or ``3 of 6 are free: 1 on a, 2 on b``."""
+    offering = [host for host in hosts if not host.closed and host.slots > 0]
+    total = sum(host.slots for host in offering)
+    free = {host.node: host.free for host in offering if host.free > 0}
+    if not total:
+        return "no node offers any"
+    if not free:
+        return f"0 of {total} {_are(total)} free"
+    said = f"{sum(free.values())} of {total} {_are(total)} free"
+    if len(free) == 1:
+        return f"{said} on {next(iter(free))}"
+    if len(free) > MAX_NAMED:
+        return f"{said} on {len(free)} nodes"
+    return f"{said}: " + ", ".join(f"{count} on {node}" for node, count in sorted(free.items()))
+
+
+def need(least: int, workers: int, *, one_node: bool = False) -> str:
+    """Such as ``needs 4 slots``."""
+    where = " on one node" if one_node and least > 1 else ""
+    return f"needs {'at least ' if least < workers else ''}{counted(least, 'slot')}{where}"
+
+
+def counted(number: int, noun: str) -> str:
+    """Such as ``1 worker`` or ``4 workers``."""
+    return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
+
+
+def named(nodes: Sequence[str]) -> str:
+    """Such as ``a, b, c, d and 7 more``."""
+    more = len(nodes) - MAX_NAMED
+    return ", ".join(nodes[:MAX_NAMED]) + (f" and {more} more" if more > 0 else "")
+
+
+def absent(unfit: Sequence[str]) -> str:
+    """Why nodes offer nothing, a sentence for each; the last ones are only counted."""
+    more = len(unfit) - MAX_NAMED
+    return "; ".join([*unfit[:MAX_NAMED], *([f"{more} more nodes offer none"] if more > 0 else [])])
+
+
+def remedy(least: int) -> str:
+    """Advice for a job that can never fit the current cluster."""
+    return "start more nodes" + (", or set resources.min_workers" if least > 1 else "")
+
+
+def no_node_holds(least: int, largest: int) -> str:
+    """Advice for a job that must be on one node, and is larger than each."""
+    return (
+        f"the largest node has {largest}, so other jobs go first: start a node with {least} slots, or ask for fewer "
+        f"workers; {TO_SPREAD}"
+    )
+
+
+def _are(total: int) -> str:
+    return "is" if total == 1 else "are"

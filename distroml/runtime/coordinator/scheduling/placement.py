@@ -1,0 +1,362 @@
+"""Where the ranks of one job go: spread over the nodes, beside its survivors.
+
+Pure; ``scheduler`` says whose turn it is. A gang's nodes must all reach each other and, during an upgrade,
+have the same worker version. A job with ``one_node`` gets the best single node, or none.
+
+An elastic job (``fewest`` below ``workers``) fits as soon as its fewest ranks do, and takes what is
+free. Survivors of a failed generation keep their nodes, and their ranks if these still exist: they
+have the state. Their slots, like those of spares, count as free: the order of the queue protects
+them, and agents evict them if the slot goes to another job.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Iterable, Mapping, Sequence, Set
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from distroml.consensus.accounting.usage import Usage, of_workers
+from distroml.model import Member
+from distroml.runtime.control.protocol import FIRST_PROTOCOL
+from distroml.runtime.coordinator.monitoring.worker_versions import by_version
+from distroml.runtime.coordinator.scheduling.holders import Affinity, grouped
+from distroml.runtime.coordinator.scheduling.pending_reason import counted
+from distroml.spec.names import DEFAULT_PROJECT
+
+
+class Host(Struct, frozen=True, kw_only=True):
+    """A node that may get work, and what is free on it."""
+
+    node: str
+    incarnation: int
+    slots: int
+    free: int
+    ready: bool = True
+    """False while its forkserver is not warm: a start there takes seconds."""
+    closed: bool = False
+    """True while it is drained: existing workers may stay, but no new ones are placed."""
+    worker_protocol: int = FIRST_PROTOCOL
+    """Version of its workers."""
+    apart: tuple[str, ...] = ()
+    """Nodes that this one's ranks cannot connect with (``reports.Reach``)."""
+
+
+class Request(Struct, frozen=True, kw_only=True):
+    """A job that waits for ``workers`` slots, or ``fewest`` at least."""
+
+    job_id: str
+    workers: int
+    priority: int
+    submit_index: int
+    fewest: int = 0
+    """0: as many as ``workers``."""
+    spares: int = 0
+    nodes: int | None = None
+    """How many nodes to use, if that many have enough slots; None: all. Scripts that were written
+    for one host expect one disk."""
+    one_node: bool = False
+    affinity: Affinity | None = None
+    recovering: bool = False
+    survivors: tuple[Member, ...] = ()
+    """Processes that it has, with the ranks they had."""
+    prepared: tuple[str, ...] = ()
+    """Nodes of its spares, once for each."""
+    held: str = ""
+    """Why it may not start yet (backoff); its slots are kept for it meanwhile."""
+    held_if_short: str = ""
+    """The same, but only if it would start with fewer than ``workers`` or, with ``one_node``, without survivors."""
+    project: str = DEFAULT_PROJECT
+    gpus: bool = False
+    """Whether each of its workers counts as a GPU."""
+    admitted: int = 0
+    """Ranks that count against the quota already, since it recovers."""
+    nominated: bool = False
+    """Other jobs were preempted for it."""
+    barred: frozenset[str] = frozenset()
+    """Nodes on which it cannot run (``eligibility``)."""
+    barred_why: str = ""
+    avoided: tuple[str, ...] = ()
+    """Nodes on which it failed, the latest first (``retries``)."""
+    leaves: bool = False
+    """It may give up its survivors on the first of these."""
+
+    @property
+    def least(self) -> int:
+        return self.fewest or self.workers
+
+    def usage(self, ranks: int) -> Usage:
+        """What its project uses in addition once it has so many ranks."""
+        return of_workers(
+            max(0, ranks - self.admitted), gpus=self.gpus, jobs=int(not self.recovering)
+        )
+
+
+class Placement(Struct, frozen=True):
+    """Where the ranks of a generation go, and its spares."""
+
+    members: tuple[Member, ...]
+    joining: tuple[int, ...] = ()
+    """Ranks of newcomers."""
+    spares: tuple[Member, ...] = ()
+    renumbered: tuple[tuple[int, int], ...] = ()
+    """Survivors that could not keep their ranks: the new one and the former."""
+
+
+def place_alike(
+    request: Request, hosts: Iterable[Host], groups: Sequence[Set[str]]
+) -> Placement | None:
+    """Where the ranks of one job go if all workers must have the same version, and their nodes be in one of the ``groups``.
+
+    It does without as many of the nodes that it avoids as it can at no loss.
+    """
+    hosts = list(hosts)
+    usual = _best(request, hosts, groups)
+    for count in range(len(request.avoided) if usual else 0, 0, -1):
+        avoided, left = request.avoided[:count], request.avoided[: int(request.leaves)]
+        others = [
+            replace(host, closed=True) if host.node in avoided else host
+            for host in hosts
+            if host.node not in left
+        ]
+        placed = _best(request, others, groups)
+        if usual and placed and _is_as_good(request, placed, usual):
+            return placed
+    return usual
+
+
+def _is_as_good(request: Request, placed: Placement, usual: Placement) -> bool:
+    """As large, with as many survivors unless it leaves them, and for a script on no more nodes."""
+    if len(placed.members) < len(usual.members):
+        return False
+    if len(placed.joining) > len(usual.joining) and not request.leaves:
+        return False
+    now, before = ({member.node for member in one.members} for one in (placed, usual))
+    return request.nodes is None or len(now) <= max(len(before), request.nodes)
+
+
+def _best(request: Request, hosts: Sequence[Host], groups: Sequence[Set[str]]) -> Placement | None:
+    """The placement that keeps the most survivors, then the one with the most ranks, then the newest version."""
+    found = (place(request, pool) for pool in _pools(request, hosts, groups))
+    return max(
+        (placement for placement in found if placement is not None),
+        key=lambda one: (len(one.members) - len(one.joining), len(one.members)),
+        default=None,
+    )
+
+
+def _pools(request: Request, hosts: Iterable[Host], groups: Sequence[Set[str]]) -> list[list[Host]]:
+    """The sets of nodes that a job could run on, the preferred first."""
+    if request.one_node:
+        roomy = [host for host in hosts if host.free >= request.least]
+        roomy.sort(key=lambda one: (-one.worker_protocol, not one.ready, -one.free, one.node))
+        return [[host] for host in roomy]
+    return [
+        [host for host in alike if host.node in group]
+        for alike in by_version(hosts).values()
+        for group in reversed(groups)  # save the largest for jobs that need it
+    ]
+
+
+def place(request: Request, hosts: Iterable[Host]) -> Placement | None:
+    """Where the ranks of one job go, or None if they do not fit.
+
+    Survivors stay. Newcomers go where the job has spares, then to the node with fewest of its ranks, then to the
+    one with most free slots (then by name), so that counts differ by at most one unless a node is full.
+    Newcomers' ranks on a node are adjacent. Without spares, a mesh's groups come before even counts.
+    """
+    usable = {host.node: host for host in hosts if host.free > 0}
+    kept = _kept(request, usable)
+    open_hosts = [host for host in usable.values() if not host.closed]
+    if request.recovering:
+        # Training stands still meanwhile: do not wait for a cold node if the warm ones suffice.
+        warm = [host for host in open_hosts if host.ready]
+        needed = request.workers - len(kept)
+        open_hosts = warm if _free(warm, kept) >= needed else open_hosts
+    size = min(request.workers, len(kept) + _free(open_hosts, kept))
+    if size < request.least:
+        return None
+    kept = kept[:size]
+    if request.nodes is not None:
+        open_hosts = _fewest_hosts(size - len(kept), request.nodes, open_hosts, kept)
+    counts = _deal(size, open_hosts, kept, request.prepared)
+    placement = _numbered(kept, counts, usable, size)
+    return placement if request.prepared else _grouped(placement, request.affinity, open_hosts)
+
+
+def resize(
+    kept: Sequence[Member],
+    size: int,
+    hosts: Iterable[Host],
+    prepared: Sequence[str] = (),
+    affinity: Affinity | None = None,
+) -> Placement:
+    """Place ``size`` ranks: ``kept``, whose slots are not counted as free, plus newcomers.
+
+    There must be enough slots.
+    """
+    own = [one.node for one in kept]
+    with_own = {host.node: replace(host, free=host.free + own.count(host.node)) for host in hosts}
+    open_hosts = [host for host in with_own.values() if not host.closed]
+    placement = _numbered(kept, _deal(size, open_hosts, kept, prepared), with_own, size)
+    return placement if prepared else _grouped(placement, affinity, open_hosts)
+
+
+def place_spares(wanted: int, first_rank: int, hosts: Mapping[str, Host]) -> tuple[Member, ...]:
+    """Up to ``wanted`` slots for spares, spread like ranks; their numbers follow those of the ranks."""
+    open_hosts = [host for host in hosts.values() if not host.closed and host.free > 0]
+    counts = _deal(min(wanted, _free(open_hosts, ())), open_hosts, (), ())
+    spares: list[Member] = []
+    for node, count in counts.items():
+        for local_rank in range(count):
+            rank = first_rank + len(spares)
+            spares.append(Member(rank, local_rank, node, hosts[node].incarnation))
+    return tuple(spares)
+
+
+def without(hosts: Mapping[str, Host], members: Iterable[Member]) -> dict[str, Host]:
+    """The hosts with these members' slots subtracted."""
+    left = dict(hosts)
+    for member in members:
+        host = left[member.node]
+        left[member.node] = replace(host, free=host.free - 1)
+    return left
+
+
+def locally_ranked(members: Iterable[Member]) -> tuple[Member, ...]:
+    """The members by rank, with their local ranks counted anew."""
+    local: dict[str, int] = {}
+    ranked = []
+    for member in sorted(members, key=lambda one: one.rank):
+        local_rank = local.get(member.node, 0)
+        local[member.node] = local_rank + 1
+        ranked.append(Member(member.rank, local_rank, member.node, member.incarnation))
+    return tuple(ranked)
+
+
+def side_by_side(placement: Placement) -> Placement:
+    """Renumber the ranks to be consecutive on each node, as scripts expect. Script ranks hold no
+    state."""
+    first: dict[str, int] = {}
+    for member in placement.members:
+        first.setdefault(member.node, member.rank)
+    sorted_by_node = sorted(placement.members, key=lambda one: (first[one.node], one.rank))
+    numbers = {member.rank: number for number, member in enumerate(sorted_by_node)}
+    members = (
+        Member(numbers[one.rank], one.local_rank, one.node, one.incarnation)
+        for one in sorted_by_node
+    )
+    joining = tuple(sorted(numbers[rank] for rank in placement.joining))
+    return Placement(locally_ranked(members), joining=joining)
+
+
+def describe(members: Sequence[Member]) -> str:
+    """Workers per node, such as ``4 workers on a(2), b(2)``."""
+    counts: dict[str, int] = {}
+    for member in members:
+        counts[member.node] = counts.get(member.node, 0) + 1
+    where = ", ".join(f"{node}({count})" for node, count in counts.items())
+    return f"{counted(len(members), 'worker')} on {where}"
+
+
+def _grouped(placement: Placement, affinity: Affinity | None, hosts: Sequence[Host]) -> Placement:
+    if affinity is None:
+        return placement
+    spread, slots = placement.members, {host.node: host.free for host in hosts}
+    nodes = grouped(affinity, [one.node for one in spread], set(placement.joining), slots)
+    incarnations = {host.node: host.incarnation for host in hosts}
+    members = (
+        one if one.node == node else Member(one.rank, 0, node, incarnations[node])
+        for one, node in zip(spread, nodes, strict=True)
+    )
+    return replace(placement, members=locally_ranked(members))
+
+
+def _kept(request: Request, usable: Mapping[str, Host]) -> tuple[Member, ...]:
+    """The survivors that have room where they are, by former rank."""
+    taken: dict[str, int] = {}
+    kept = []
+    for one in sorted(request.survivors, key=lambda one: (one.rank, one.node)):
+        host = usable.get(one.node)
+        if host is not None and taken.get(one.node, 0) < host.free:
+            taken[one.node] = taken.get(one.node, 0) + 1
+            kept.append(one)
+    return tuple(kept[: request.workers])
+
+
+def _free(hosts: Iterable[Host], kept: Iterable[Member]) -> int:
+    """Slots on ``hosts`` other than those of ``kept``."""
+    nodes = [one.node for one in kept]
+    return sum(host.free - nodes.count(host.node) for host in hosts)
+
+
+def _fewest_hosts(
+    wanted: int, least: int, hosts: Sequence[Host], kept: Sequence[Member]
+) -> list[Host]:
+    """The fewest hosts (at least ``least``) that fit ``wanted`` newcomers: those with ranks first,
+    then the emptiest."""
+    used = {one.node for one in kept}
+    chosen: list[Host] = []
+    for host in sorted(hosts, key=lambda one: (one.node not in used, -one.free, one.node)):
+        if wanted > 0 or len(chosen) < least or host.node in used:
+            chosen.append(host)
+            wanted -= _free([host], kept)
+    return chosen
+
+
+def _deal(
+    size: int, hosts: Sequence[Host], kept: Iterable[Member], prepared: Iterable[str]
+) -> dict[str, int]:
+    """How many newcomers each host takes until there are ``size`` ranks; hosts in the order they were dealt to."""
+    ranks: dict[str, int] = {}
+    for one in kept:
+        ranks[one.node] = ranks.get(one.node, 0) + 1
+    missing = size - sum(ranks.values())
+    free = {host.node: host.free - ranks.get(host.node, 0) for host in hosts}
+    dealt: dict[str, int] = {}
+
+    def deal(node: str) -> None:
+        free[node] -= 1
+        dealt[node] = dealt.get(node, 0) + 1
+
+    for node in prepared:
+        if missing > 0 and free.get(node, 0) > 0:
+            deal(node)
+            missing -= 1
+    line = [
+        (ranks.get(host.node, 0) + dealt.get(host.node, 0), -host.free, host.node)
+        for host in hosts
+        if free[host.node] > 0
+    ]
+    heapq.heapify(line)
+    for _ in range(missing):
+        count, order, node = heapq.heappop(line)
+        deal(node)
+        if free[node] > 0:
+            heapq.heappush(line, (count + 1, order, node))
+    return dealt
+
+
+def _numbered(
+    kept: Sequence[Member], counts: Mapping[str, int], hosts: Mapping[str, Host], size: int
+) -> Placement:
+    """Ranks 0 to ``size`` - 1: survivors keep theirs if it is in range, the others fill the
+    gaps."""
+    placed: dict[int, str] = {}
+    renumbered: list[Member] = []
+    for one in kept:
+        if one.rank < size and one.rank not in placed:
+            placed[one.rank] = one.node
+        else:
+            renumbered.append(one)
+    newcomers = [node for node, count in counts.items() for _ in range(count)]
+    gaps = [rank for rank in range(size) if rank not in placed]
+    placed |= dict(zip(gaps, [*(one.node for one in renumbered), *newcomers], strict=True))
+    incarnations = {one.node: one.incarnation for one in kept}
+    incarnations |= {node: host.incarnation for node, host in hosts.items()}
+    members = locally_ranked(
+        Member(rank, 0, node, incarnations[node]) for rank, node in placed.items()
+    )
+    former = tuple((rank, one.rank) for rank, one in zip(gaps, renumbered, strict=False))
+    return Placement(members, joining=tuple(gaps[len(renumbered) :]), renumbered=former)

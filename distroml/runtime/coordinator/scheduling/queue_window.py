@@ -1,0 +1,227 @@
+"""The part of thousands of jobs that a turn of the coordinator looks at.
+
+No I/O. The queue is strict, so of thousands of waiting jobs only the first ones can start; looking at
+all of them would take longer than an election timeout. An ended job matters only while some node
+has not learned of its end and may still start its workers.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter, defaultdict
+from collections.abc import Hashable
+
+from msgspec.structs import replace
+
+from distroml.consensus.accounting.usage import exceeded, least_of
+from distroml.consensus.state import ClusterState
+from distroml.model import TERMINAL, Event, Job, JobStatus
+from distroml.model.commands import Entry, SubmitJob
+from distroml.runtime.coordinator.scheduling.needs import needs_of
+
+WINDOW = 512
+"""QUEUED jobs that are looked at; far more than can start in one turn."""
+LEAST_PER_PROJECT = 4
+"""The projects that have such jobs share the window, and each gets this much of it at least."""
+LEAST_PER_KIND = 4
+"""So many of each size and needs are looked at beyond the window, until it is twice as long: no node may take those in it."""
+_AT_REST = TERMINAL | {JobStatus.PAUSED}
+
+
+_Line = tuple[str, bool]
+"""A project, and whether the jobs could ever start."""
+_Order = tuple[int, int, str]
+
+
+def present_part(state: ClusterState, applied_by_all: int, window: int = WINDOW) -> ClusterState:
+    """``state`` without jobs that had ended or paused by the log index ``applied_by_all`` or wait for another, and with a ``queue_window``."""
+    return queue_window(_without_jobs_at_rest(state, applied_by_all), window)
+
+
+def queue_window(state: ClusterState, window: int = WINDOW) -> ClusterState:
+    """``state`` without the QUEUED jobs after the first ``window`` ones.
+
+    The scheduler skips jobs that are larger than the whole cluster or their quota, so they are counted
+    separately: however many are at the head of the queue, they hide no other job.
+    """
+    return _cut_queue(state, _Kinds(), window)[0]
+
+
+def contenders(state: ClusterState) -> ClusterState:
+    """``state`` without the new jobs that stand behind more jobs of their project and kind than the cluster has slots.
+
+    Whatever holds up one of those holds them up too, and not all of those can start. So no decision depends on them.
+    """
+    slots = sum(node.slots for node in state.nodes.values())
+    new = [
+        job
+        for job in state.jobs.values()
+        if job.status is JobStatus.QUEUED and job.generation is None and not _concerns_others(job)
+    ]
+    ahead: Counter[object] = Counter()
+    behind = set()
+    for job in sorted(new, key=_queue_order):
+        alike = _kind_of(job)
+        ahead[alike] += 1
+        if ahead[alike] > slots + 1:
+            behind.add(job.job_id)
+    if not behind:
+        return state
+    return replace(state, jobs={key: job for key, job in state.jobs.items() if key not in behind})
+
+
+def only_queues(entry: Entry | None, events: tuple[Event, ...]) -> bool:
+    """Whether an entry added at most one job to the queue, and changed no other job, no node and no project."""
+    return entry is not None and type(entry.command) is SubmitJob and len(events) <= 1
+
+
+class PresentPart:
+    """Keeps a ``present_part`` for as long as it holds: finding it looks at every job, and most submits leave it as it is."""
+
+    def __init__(self, window: int = WINDOW) -> None:
+        self.queued = 0
+        """How many of its jobs are QUEUED."""
+        self._window = window
+        self._state: ClusterState | None = None
+        self._jobs: dict[str, Job] = {}
+        self._contenders: dict[str, Job] | None = None
+        self._kinds = _Kinds()
+        self._ends: dict[int, _Order] = {}
+        self._applied_from, self._applied_below = 0, math.inf
+        """The values of ``applied_by_all`` that give the same jobs."""
+
+    def of(self, state: ClusterState, applied_by_all: int) -> ClusterState:
+        """``present_part`` of these."""
+        holds = self._applied_from <= applied_by_all < self._applied_below
+        if state is not self._state or not holds:
+            self._find(state, applied_by_all)
+        return state if self._jobs is state.jobs else replace(state, jobs=self._jobs)
+
+    def contenders_of(self, state: ClusterState, applied_by_all: int) -> ClusterState:
+        """The ``contenders`` in the present part."""
+        part = self.of(state, applied_by_all)
+        if self._contenders is None:
+            self._contenders = contenders(part).jobs
+        return part if self._contenders is part.jobs else replace(part, jobs=self._contenders)
+
+    def applied(self, state: ClusterState, entry: Entry | None, events: tuple[Event, ...]) -> None:
+        """To be called after each entry, with the state that it led to; or never."""
+        holds = self._state is not None and only_queues(entry, events)
+        if holds and events:
+            job = state.jobs[events[0].job_id or ""]
+            end = self._ends.get(self._kinds.of(job))
+            holds = end is not None and _queue_order(job) > end and not _concerns_others(job)
+        self._state = state if holds else None
+
+    def leaves_out(self, state: ClusterState, job_id: str) -> bool:
+        """Whether it is known, without a look at all jobs, that this one is not in the present part of ``state``."""
+        return state is self._state and job_id not in self._jobs
+
+    def _find(self, state: ClusterState, applied_by_all: int) -> None:
+        present = _without_jobs_at_rest(state, applied_by_all)
+        self._state = state
+        self._kinds.prune(state)
+        part, self._ends = _cut_queue(present, self._kinds, self._window)
+        self._jobs, self._contenders = part.jobs, None
+        self.queued = [job.status for job in part.jobs.values()].count(JobStatus.QUEUED)
+        resting = (job.change_index for job in part.jobs.values() if job.status in _AT_REST)
+        self._applied_from = applied_by_all if present is not state else 0
+        self._applied_below = min(
+            (one for one in resting if one > applied_by_all), default=math.inf
+        )
+
+
+def _line_of(job: Job, state: ClusterState, slots: list[int]) -> _Line:
+    """In which line a QUEUED job stands, on nodes with these slots."""
+    resources, project = job.spec.resources, state.project(job.project)
+    most = max(slots, default=0) if resources.one_node else sum(slots)
+    over = project is not None and exceeded(project.quota, least_of(job.spec))
+    return job.project, resources.fewest <= most and not over
+
+
+class _Kinds:
+    """Numbers the kinds of jobs. Finding those of thousands takes too long for each turn, and they never change."""
+
+    def __init__(self) -> None:
+        self._numbers: dict[Hashable, int] = {}
+        self._by_job: dict[int, int] = {}
+
+    def of(self, job: Job) -> int:
+        if job.submit_index not in self._by_job:
+            number = self._numbers.setdefault(_kind_of(job), len(self._numbers) + 1)
+            self._by_job[job.submit_index] = number
+        return self._by_job[job.submit_index]
+
+    def of_all(self, jobs: list[Job]) -> list[int]:
+        known = self._by_job
+        return [known.get(job.submit_index) or self.of(job) for job in jobs]
+
+    def prune(self, state: ClusterState) -> None:
+        """Begin anew if most of the jobs are gone."""
+        if len(self._by_job) > 2 * len(state.jobs):
+            self._numbers, self._by_job = {}, {}
+
+
+def _kind_of(job: Job) -> Hashable:
+    """Equal for jobs of a project of which the later one cannot start while the earlier one waits."""
+    return job.spec.resources, needs_of(job)
+
+
+def _without_jobs_at_rest(state: ClusterState, applied_by_all: int) -> ClusterState:
+    present = {
+        job_id: job
+        for job_id, job in state.jobs.items()
+        if (not job.awaits and (job.change_index > applied_by_all or job.status not in _AT_REST))
+        or (job.status not in TERMINAL and _concerns_others(job))
+    }
+    return replace(state, jobs=present) if len(present) < len(state.jobs) else state
+
+
+def _cut_queue(
+    state: ClusterState, kinds: _Kinds, window: int
+) -> tuple[ClusterState, dict[int, _Order]]:
+    """``queue_window``, and for the kinds that have their share of it, the place after which none gets in."""
+    queued = [
+        job for job in state.jobs.values() if job.status is JobStatus.QUEUED and not job.awaits
+    ]
+    if len(queued) <= window:
+        return state, {}
+    queued.sort(key=_queue_order)
+    numbers, slots = kinds.of_all(queued), [node.slots for node in state.nodes.values()]
+    one_of_each = dict(zip(numbers, queued, strict=True))
+    lines = {kind: _line_of(job, state, slots) for kind, job in one_of_each.items()}
+    by_line: defaultdict[_Line, list[tuple[int, Job]]] = defaultdict(list)
+    for one in zip(numbers, queued, strict=True):
+        by_line[lines[one[0]]].append(one)
+    each = max(window // len({project for project, _ in by_line}), min(window, LEAST_PER_PROJECT))
+    least = min(window, LEAST_PER_KIND)
+    behind: list[Job] = []
+    ends: dict[int, _Order] = {}
+    for line in (one for one in by_line.values() if len(one) >= each):
+        seen = Counter(kind for kind, _ in line[:each])
+        last, room = line[each - 1][1], each
+        for kind, job in line[each:]:
+            if room and seen[kind] < least:
+                seen[kind] += 1
+                last, room = job, room - 1
+            else:
+                behind.append(job)
+        ends |= {kind: _queue_order(last) for kind, count in seen.items() if count >= least}
+    hidden = _of_no_concern(behind)
+    jobs = {key: job for key, job in state.jobs.items() if key not in hidden}
+    return replace(state, jobs=jobs), ends
+
+
+def _of_no_concern(jobs: list[Job]) -> set[str]:
+    """The ids of those that no other job depends on. Of a sweep that begins with one checkpoint, one job keeps it."""
+    keeping = {job.initial.directory: job.job_id for job in reversed(jobs) if job.initial}
+    return {job.job_id for job in jobs if job.preempted is None} - {*keeping.values()}
+
+
+def _concerns_others(job: Job) -> bool:
+    """Whether it keeps another job's checkpoint from being retired, or says who is to have its slots."""
+    return job.initial is not None or job.preempted is not None
+
+
+def _queue_order(job: Job) -> _Order:
+    return (-job.spec.priority, job.submit_index, job.job_id)

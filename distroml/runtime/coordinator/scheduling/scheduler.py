@@ -1,0 +1,406 @@
+"""Gang scheduling: each project has a strict line, and the projects take turns by their weights.
+
+Pure; called by ``reconciler`` with one ``Request`` per job that waits for slots and one ``Host`` per node that
+may get work. A line goes by priority, then those recovering from a failure, then by submission. The next job
+is always the first of the project with the fewest slots per weight, on the nodes that this job can use.
+
+The first job that finds too few slots blocks all lines on those nodes: nothing may take the slots it waits for, else a
+large job would starve. While the others drain they come to have fewer slots, which would give them the turn; so a job
+for which slots were kept free gets a claim (``ClusterState.claims``), and keeps its turn until it starts.
+
+One that waits for jobs of its own project to end, as under a quota, blocks only its own line. One that is larger than
+its ``Capacity`` or its quota is skipped, since waiting for it would be for nothing.
+"""
+
+from __future__ import annotations
+
+import heapq
+import math
+from collections import Counter, defaultdict, deque
+from collections.abc import Iterable, Mapping, Sequence
+from fractions import Fraction
+from typing import Final
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from distroml.consensus.accounting.usage import Usage, exceeded
+from distroml.model.projects import Project
+from distroml.runtime.coordinator.monitoring.worker_versions import of_version, shortage
+from distroml.runtime.coordinator.scheduling.capacity import Capacities
+from distroml.runtime.coordinator.scheduling.connectivity import distance, in_company
+from distroml.runtime.coordinator.scheduling.fair_share import Tenant, fair_shares
+from distroml.runtime.coordinator.scheduling.pending_reason import (
+    TO_SPREAD,
+    absent,
+    need,
+    no_node_holds,
+    offer,
+    remedy,
+)
+from distroml.runtime.coordinator.scheduling.placement import (
+    Host,
+    Placement,
+    Request,
+    place_alike,
+    place_spares,
+    without,
+)
+
+FOREIGN: Final = "a job of another project"
+"""All that a project is ever told of the others."""
+_TurnOrder = tuple[bool, bool, float, float, float, int, str]
+
+
+class Head(Struct, frozen=True, kw_only=True):
+    """The job that holds up its project's line."""
+
+    request: Request
+    by_quota: bool = False
+    behind: bool = False
+    """A job of another project has the first claim to free slots."""
+
+
+class Schedule(Struct, frozen=True, kw_only=True):
+    """Where each job goes that starts now, and why each of the others waits; both in queue order."""
+
+    placements: dict[str, Placement]
+    waiting: dict[str, str]
+    left: dict[str, Host] = {}
+    """What is free after that, for running jobs to grow into."""
+    blocked: frozenset[str] = frozenset()
+    """The nodes on which a job is waiting for slots; running jobs may not grow into them."""
+    claiming: tuple[str, ...] = ()
+    """Jobs that have earned a claim in this pass."""
+    heads: dict[str, Head] = {}
+    """By project, in queue order."""
+    tenants: dict[str, Tenant] = {}
+    """With the jobs that start now."""
+    shares: dict[str, Fraction] = {}
+
+    def may_grow(self, project: str) -> bool:
+        """Whether there are nodes beside those ``blocked``, and no waiting job of the project needs what its others would take."""
+        tenant = self.tenants[project]
+        none_may_start = exceeded(tenant.quota, Usage(running_jobs=1), tenant.used)
+        is_open = len(self.blocked) < len(self.left)
+        return is_open and (project not in self.heads or bool(none_may_start))
+
+
+def schedule(
+    requests: Iterable[Request],
+    hosts: Iterable[Host],
+    tenants: Mapping[str, Tenant] | None = None,
+    *,
+    returning_slots: int = 0,
+    unfit: Sequence[str] = (),
+) -> Schedule:
+    """Place gangs in queue order; ``hosts`` and ``requests`` may come in any order.
+
+    A project that is not among ``tenants`` has no quota and uses nothing. ``returning_slots`` are slots of
+    nodes lost a moment ago. Nothing is placed on them, but a job that fits only with them keeps its place in
+    the line. ``unfit`` gives the reason for each node that offers none.
+    """
+    lines: defaultdict[str, deque[Request]] = defaultdict(deque)
+    queue = sorted(requests, key=_line_order)
+    if len(tenants or ()) > 1:
+        # A run that recovers counts against its project's share. Behind a higher job it would lose its slots to other
+        # projects and still count, so that neither of the two might ever start.
+        queue.sort(key=lambda request: not request.recovering)
+    for request in queue:
+        lines[request.project].append(request)
+    known = {name: Tenant(project=Project(name=name)) for name in lines} | dict(tenants or {})
+    serving = _Pass(hosts, known, lines, returning_slots, unfit)
+    turns: list[_TurnOrder] = []
+
+    def line_up(line: deque[Request]) -> None:
+        # Whose turn it is does not go by a job that cannot use it.
+        while line and serving.passes_over(line[0]):
+            serving.serve(line.popleft())
+        if line:
+            heapq.heappush(turns, serving.turn_order(line[0]))
+
+    for line in lines.values():
+        line_up(line)
+    while turns:
+        line = lines[heapq.heappop(turns)[-1]]
+        serving.serve(line.popleft())
+        line_up(line)
+    return serving.finish()
+
+
+def _line_order(request: Request) -> tuple[int, bool, int, str]:
+    return (-request.priority, not request.recovering, request.submit_index, request.job_id)
+
+
+class _Pass:
+    """One pass over the queue: what is still free, and what was decided so far."""
+
+    def __init__(
+        self,
+        hosts: Iterable[Host],
+        tenants: Mapping[str, Tenant],
+        lines: Mapping[str, Sequence[Request]],
+        returning_slots: int,
+        unfit: Sequence[str],
+    ) -> None:
+        self.tenants = dict(tenants)
+        self._left = {host.node: host for host in hosts}
+        self._capacities = Capacities(list(self._left.values()), returning_slots)
+        self._slots = sum(one.slots for one in self._left.values())
+        self._offers: dict[frozenset[str], str] = {}
+        self._absent = absent(unfit)
+        possible = {name: [one for one in line if self._fits(one)] for name, line in lines.items()}
+        self._shares = fair_shares(self._capacities.whole.slots, tenants, possible)
+        self._contested = len(lines) > 1
+        self._unserved = {one.job_id for line in possible.values() for one in line}
+        self._starting: list[tuple[Request, Placement]] = []
+        self._waiting: dict[str, str] = {}
+        self._heads: dict[str, Head] = {}
+        self._ranks: dict[str, Counter[str]] = {}
+        self._blocked: frozenset[str] = frozenset()
+        self._blocked_lines: defaultdict[str, frozenset[str]] = defaultdict(frozenset)
+        """By project: the nodes that its waiting jobs keep from those behind them."""
+        self._keeping: list[tuple[Request, frozenset[str]]] = []
+        """Jobs that block all lines, with the nodes on which they are the first to and slots are free."""
+        self._claiming: dict[str, None] = {}
+
+    def passes_over(self, request: Request) -> bool:
+        """Whether the job could not start even if it had the cluster to itself."""
+        return not self._fits(request) or bool(self._skipped(request))
+
+    def turn_order(self, first: Request) -> _TurnOrder:
+        """A failure costs a project no slots, and those freed or kept free for a job go to that job."""
+        tenant = self.tenants[first.project]
+        return (
+            not first.recovering,
+            not first.nominated,
+            tenant.claim_place if self._has_claim(first) else math.inf,
+            self._used_beside(first) / tenant.project.weight,
+            tenant.debt,
+            first.submit_index,
+            first.project,
+        )
+
+    def serve(self, request: Request) -> None:
+        """Place the next job, or note why it waits."""
+        self._unserved.discard(request.job_id)
+        reason = (
+            self._skipped(request)
+            or self._in_line(request)
+            or self._over_quota(request)
+            or self._place(request)
+        )
+        if reason:
+            self._waiting[request.job_id] = reason
+
+    def finish(self) -> Schedule:
+        """Give the jobs that start their spares, from what all ranks have left."""
+        placements: dict[str, Placement] = {}
+        for request, placed in self._starting:
+            tenant, version = (
+                self.tenants[request.project],
+                self._left[placed.members[0].node].worker_protocol,
+            )
+            alike = in_company(
+                of_version(self._left, version), (one.node for one in placed.members)
+            )
+            if request.one_node:
+                alike = {placed.members[0].node: self._left[placed.members[0].node]}
+            alike = {node: host for node, host in alike.items() if node not in request.barred}
+            wanted = tenant.spares_allowed(request.spares, gpus=request.gpus)
+            spares = place_spares(wanted, len(placed.members), alike)
+            self._left = without(self._left, spares)
+            self.tenants[request.project] = tenant.with_spares(len(spares), gpus=request.gpus)
+            placements[request.job_id] = replace(placed, spares=spares)
+        return Schedule(
+            placements=placements,
+            waiting=self._waiting,
+            left=self._left,
+            blocked=self._blocked,
+            claiming=tuple(self._claiming),
+            heads=self._heads,
+            tenants=self.tenants,
+            shares=self._shares,
+        )
+
+    # Each of these returns why the job waits, or nothing.
+
+    def _skipped(self, request: Request) -> str:
+        tenant = self.tenants[request.project]
+        if tenant.full and not request.recovering:
+            return f"project '{request.project}' stores all that its quota allows; remove checkpoints, free those of removed jobs ('distroml checkpoint leftovers'), or have the quota raised"
+        if limit := exceeded(tenant.quota, request.usage(request.least)):
+            return (
+                f"it needs more than the quota of project '{request.project}', which is {limit} now"
+            )
+        return ""
+
+    def _in_line(self, request: Request) -> str:
+        head = self._heads.get(request.project)
+        # A job that recovers holds its part of the quota, so the head may be waiting for it to end.
+        if head is None or (head.by_quota and request.recovering):
+            return ""
+        if request.barred and not self._fits(request):
+            return ""
+        # It may pass on nodes that those ahead of it cannot use, as long as it leaves the head its part of the quota.
+        if (
+            not head.by_quota
+            and self._capacities.of(request).nodes - self._blocked_lines[request.project]
+        ):
+            tenant = self._after_head(request)
+            if not exceeded(tenant.quota, request.usage(request.least), tenant.used):
+                return ""
+        return self._short_of_slots(request, f"ahead of it: {head.request.job_id}")
+
+    def _over_quota(self, request: Request) -> str:
+        tenant = self.tenants[request.project]
+        limit = exceeded(tenant.quota, request.usage(request.least), tenant.used)
+        if not limit:
+            return ""
+        if too_large := self._too_large(request):
+            return too_large
+        self._hold_up(request, by_quota=True)
+        return f"project '{request.project}' has a quota of {limit}, and its other jobs leave too little of that"
+
+    def _place(self, request: Request) -> str:
+        capacity = self._capacities.of(request)
+        nodes = capacity.nodes - self._blocked - self._blocked_lines[request.project]
+        placed = None
+        if nodes and request.least <= self._slots:
+            hosts = [host for host in self._left.values() if host.node in nodes]
+            placed = place_alike(self._capped(request), hosts, capacity.groups)
+        if placed is None:
+            return self._too_large(request) or self._wait_for_slots(request)
+        self._left = without(self._left, placed.members)
+        self._offers.clear()
+        more = request.usage(len(placed.members))
+        self.tenants[request.project] = self.tenants[request.project].using(more)
+        self._ranks_of(request.project).update(one.node for one in placed.members)
+        head = self._heads.get(request.project)
+        # Each start costs the project a turn, so a head that is passed by its own line would never have one.
+        if head and not head.by_quota and self._contested and not self._used_beside(head.request):
+            self._claim(head.request)
+        is_short = len(placed.members) < request.workers
+        all_new = len(placed.joining) == len(placed.members)
+        moves = request.one_node and bool(request.survivors) and all_new
+        held = request.held or (request.held_if_short if is_short or moves else "")
+        if not held:
+            self._starting.append((request, placed))
+        return held
+
+    def _too_large(self, request: Request) -> str:
+        if self._fits(request):
+            return ""
+        capacity = self._capacities.of(request)
+        if request.one_node and capacity.largest_node:
+            advice = no_node_holds(request.least, capacity.largest_node)
+            return self._short_of_slots(request, self._absent, advice)
+        if request.one_node or request.least > capacity.slots:
+            advice = "" if request.barred_why else remedy(request.least)
+            return self._short_of_slots(request, self._absent or advice)
+        return self._short_of_slots(
+            request, self._absent, "more than nodes offer that reach each other"
+        )
+
+    def _wait_for_slots(self, request: Request) -> str:
+        capacity = self._capacities.of(request)
+        for keeper, nodes in self._keeping:
+            if keeper.project != request.project and nodes & capacity.nodes:
+                self._claim(keeper)
+        head = self._heads.get(request.project)
+        if head and not head.by_quota and capacity.nodes & self._blocked_lines[request.project]:
+            self._blocked_lines[request.project] |= capacity.nodes
+            return self._short_of_slots(request, f"ahead of it: {head.request.job_id}")
+        if self._hold_up(request).behind:
+            return self._short_of_slots(request, f"ahead of it: {FOREIGN}")
+        hosts = self._allowed(request)
+        if request.one_node:
+            free = sum(max(0, one.free) for one in hosts if not one.closed)
+            advice = TO_SPREAD if free >= request.least else ""
+            return self._short_of_slots(request, self._absent, request.held, advice)
+        versions = shortage(request.least, hosts)
+        apart = distance(request.least, hosts, capacity.groups)
+        return self._short_of_slots(request, self._absent, versions, apart, request.held)
+
+    def _short_of_slots(self, request: Request, *more: str) -> str:
+        needs = need(request.least, request.workers, one_node=request.one_node)
+        if request.barred not in self._offers:
+            self._offers[request.barred] = offer(self._allowed(request))
+        offered = self._offers[request.barred]
+        return "; ".join(filter(None, (needs, offered, request.barred_why, *more)))
+
+    # What a job that waits does to the others.
+
+    def _hold_up(self, request: Request, *, by_quota: bool = False) -> Head:
+        """Block the job's line on its nodes, and the others too if what they leave free can start it."""
+        tenant, nodes = self.tenants[request.project], self._capacities.of(request).nodes
+        head = Head(request=request, by_quota=by_quota, behind=bool(nodes & self._blocked))
+        if not by_quota:
+            self._blocked_lines[request.project] |= nodes
+        if request.project in self._heads and not request.recovering:
+            return head  # it has passed the head, and holds up other projects once that has started
+        self._heads[request.project] = head
+        is_due = request.recovering or (request.nominated and tenant.releasing)
+        if is_due or not (by_quota or self._waits_for_own(request)):
+            first = (self._left[node] for node in nodes - self._blocked)
+            free = frozenset(host.node for host in first if host.free > 0 and not host.closed)
+            self._keeping += [(request, free)] if free else []
+            self._blocked |= nodes
+        return head
+
+    def _claim(self, request: Request) -> None:
+        if not request.recovering and not self._has_claim(request):
+            self._claiming[request.job_id] = None
+
+    def _has_claim(self, request: Request) -> bool:
+        """A job of a higher priority may use its project's claim, but only within the fair share."""
+        tenant = self.tenants[request.project]
+        if tenant.claim == request.job_id:
+            return True
+        is_fair = tenant.used.slots + request.least <= self._shares[request.project]
+        return is_fair and tenant.claim in self._unserved
+
+    def _waits_for_own(self, request: Request) -> bool:
+        capacity = self._capacities.of(request)
+        if not request.one_node:
+            return self._used_beside(request) + request.least > capacity.slots
+        own, hosts = self._ranks_of(request.project), (self._left[one] for one in capacity.nodes)
+        return all(one.closed or one.slots - own[one.node] < request.least for one in hosts)
+
+    # What there is for a job.
+
+    def _fits(self, request: Request) -> bool:
+        return request.least <= self._capacities.of(request).most
+
+    def _allowed(self, request: Request) -> list[Host]:
+        return [host for host in self._left.values() if host.node not in request.barred]
+
+    def _used_beside(self, request: Request) -> int:
+        """The slots of its project, without those on nodes that it cannot use."""
+        used, others = self.tenants[request.project].used.slots, self._capacities.of(request).others
+        if not others:
+            return used
+        own = self._ranks_of(request.project)
+        return max(0, used - sum(count for node, count in own.items() if node in others))
+
+    def _ranks_of(self, project: str) -> Counter[str]:
+        """By node, with those of the jobs that start now."""
+        if project not in self._ranks:
+            gangs = self.tenants[project].gangs
+            self._ranks[project] = Counter(one.node for members in gangs for one in members)
+        return self._ranks[project]
+
+    def _after_head(self, request: Request) -> Tenant:
+        """Its project once the job that it passes, if any, has started too."""
+        tenant, head = self.tenants[request.project], self._heads.get(request.project)
+        if head is None or head.by_quota:
+            return tenant
+        return tenant.using(head.request.usage(head.request.least))
+
+    def _capped(self, request: Request) -> Request:
+        """An elastic job starts within its quota and, while other projects wait, within its fair share."""
+        tenant = self._after_head(request)
+        most = tenant.ranks_allowed(request)
+        if self._contested and not request.recovering:
+            most = min(most, int(self._shares[request.project]) - tenant.used.slots)
+        return replace(request, workers=max(most, request.least), fewest=request.least)

@@ -1,0 +1,209 @@
+"""How a process of a job gets datasets from its node.
+
+Each question takes a connection to itself, so any thread may ask. Objects hold an address and no connection: they may be
+pickled and used after a fork, and they find the next agent where the last one was.
+"""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import os
+import socket
+from collections import deque
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from distroml.errors import (
+    UNDECODABLE,
+    ConfigError,
+    DataAway,
+    DistroMLError,
+    InvalidDataset,
+    all_kinds,
+)
+from distroml.model.datasets.dataset import DatasetVersion, PinnedDataset
+from distroml.runtime.datasets.cache import wire
+from distroml.runtime.datasets.cache.address import VARIABLE, Address, address_of
+from distroml.runtime.datasets.cache.wire import Answer, Question
+from distroml.runtime.datasets.index import Index, Span, decode_stream
+from distroml.runtime.datasets.stores.direct import DirectSupply
+from distroml.runtime.datasets.stores.interface import DataStore, Listed, Range, Supply
+from distroml.runtime.datasets.stores.local import LocalStore
+from distroml.runtime.datasets.stores.opening import place_of
+from distroml.spec.store_urls import data_url
+
+if TYPE_CHECKING:
+    from distroml.runtime.control.messages import WorkerPlan
+
+ANSWER_S = 900
+"""Longer than the node takes to give up on a store."""
+KEPT_CONNECTIONS = 64
+
+_KINDS = {kind.slug: kind for kind in all_kinds()}
+_idle: dict[str, deque[socket.socket]] = {}
+"""By path."""
+
+
+@dataclass(frozen=True)
+class NodeLink:
+    """Methods raise ``DataAway`` while the node does not answer, and what the node raises."""
+
+    address: Address
+
+    @classmethod
+    def of_environment(cls, environ: Mapping[str, str] = os.environ) -> NodeLink | None:
+        """None outside of a job."""
+        if not (text := environ.get(VARIABLE)):
+            return None
+        try:
+            return cls(msgspec.json.decode(text, type=Address))
+        except UNDECODABLE:
+            raise ConfigError(f"{VARIABLE} is not as a node sets it; leave it alone.") from None
+
+    @classmethod
+    def of_plan(cls, plan: WorkerPlan) -> NodeLink:
+        return cls(address_of(plan))
+
+    def pinned(self) -> tuple[PinnedDataset, ...]:
+        told = self.ask(wire.Pinned())[1]
+        return msgspec.msgpack.decode(told, type=tuple[PinnedDataset, ...])
+
+    def lineage(self) -> tuple[tuple[DatasetVersion, ...], ...]:
+        told = self.ask(wire.Lineage())[1]
+        return msgspec.msgpack.decode(told, type=tuple[tuple[DatasetVersion, ...], ...])
+
+    def resolve(self, reference: str) -> DatasetVersion:
+        """In the job's project; without a version, the newest one from before the job was submitted. The job pins it."""
+        told = self.ask(wire.Resolve(reference[: wire.MAX_MESSAGE_BYTES // 8]))[1]
+        return msgspec.msgpack.decode(told, type=DatasetVersion)
+
+    def index(self, version: DatasetVersion) -> Index:
+        """It is decoded as it comes, since it may have hundreds of MiB."""
+        with self._reaching():
+            connection, answer, size_bytes = self._first(wire.IndexOf(version.reference), b"")
+            with connection:
+                _raise_problem(answer)
+                return decode_stream(wire.reader(connection, size_bytes), size_bytes)
+
+    def previous_scans(self) -> bytes:
+        """For a job that registers files; empty where none can be had."""
+        return self.ask(wire.PreviousScans())[1]
+
+    def supply(self, version: DatasetVersion) -> Supply:
+        """Buckets through the node; a directory is read by this process, as its own user."""
+        if place_of(version.url).scheme == "file":
+            return DirectSupply(self.store(version.url))
+        return _NodeSupply(self, version.reference)
+
+    def store(self, url: str) -> DataStore:
+        """A directory, or the place in a bucket that the order of a dataset job names."""
+        place = place_of(url)
+        if place.scheme == "file":
+            return LocalStore(place.place, self.address.node)
+        return _NodeStore(self, data_url(place))
+
+    def ask(self, question: Question, data: bytes = b"") -> tuple[Answer, bytes]:
+        [answer] = self.answers(question, data)
+        return answer
+
+    def answers(self, question: Question, data: bytes = b"") -> Iterator[tuple[Answer, bytes]]:
+        with self._reaching(), contextlib.ExitStack() as stack:
+            connection, answer, size_bytes = self._first(question, data)
+            stack.enter_context(connection)
+            while answer.more:
+                yield answer, wire.exactly(connection, size_bytes)
+                answer, size_bytes = wire.receive(connection, Answer)
+            last = wire.exactly(connection, size_bytes)
+            if len(idle := _idle.setdefault(self.address.path, deque())) < KEPT_CONNECTIONS:
+                stack.pop_all()
+                idle.append(connection)
+        _raise_problem(answer)
+        yield answer, last
+
+    @contextlib.contextmanager
+    def _reaching(self) -> Iterator[None]:
+        try:
+            yield
+        except OSError as error:
+            why = "it is silent" if isinstance(error, BlockingIOError) else error.strerror or error
+            raise DataAway(f"Node '{self.address.node}' gives no data now: {why}.") from None
+
+    def _first(self, question: Question, data: bytes) -> tuple[socket.socket, Answer, int]:
+        asked = wire.Asked(self.address.job_id, question)
+        # The node closes idle connections, and one that was restarted has closed all.
+        with contextlib.suppress(KeyError, IndexError, ConnectionError):
+            return _exchange(_idle[self.address.path].pop(), asked, data)
+        return _exchange(socket.socket(socket.AF_UNIX), asked, data, self.address.path)
+
+
+@dataclass(frozen=True)
+class _NodeSupply:
+    link: NodeLink
+    reference: str
+
+    def fetch(self, span: Span) -> bytes:
+        return self.link.ask(wire.Fetch(self.reference, span.file, span.offset, span.hash))[1]
+
+
+@dataclass
+class _NodeStore:
+    link: NodeLink
+    url: str
+
+    def list(self) -> Iterator[Listed]:
+        for _, page in self.link.answers(wire.List(self.url, with_stamps=True)):
+            yield from msgspec.msgpack.decode(page, type=tuple[Listed, ...])
+
+    def read(self, name: str, offset: int, length: int) -> Range:
+        pieces, end = [], offset + length
+        while True:
+            wanted = min(end - offset, wire.MAX_READ_BYTES)
+            answer, piece = self.link.ask(wire.Read(self.url, name, offset, wanted))
+            pieces.append(piece)
+            offset += len(piece)
+            if not piece or offset >= min(end, answer.file_bytes):
+                return Range(b"".join(pieces), answer.file_bytes)
+
+    def write(self, name: str, data: bytes) -> None:
+        if len(data) > wire.MAX_WRITE_BYTES:
+            raise InvalidDataset(
+                f"{name!r} has {len(data):,} bytes, and a node writes {wire.MAX_WRITE_BYTES:,} at most to "
+                f"{self.url}. Make smaller files."
+            )
+        self.link.ask(wire.Write(self.url, name), data)
+
+
+def _raise_problem(answer: Answer) -> None:
+    if answer.problem:
+        raise _KINDS.get(answer.problem, DistroMLError)(answer.detail)
+
+
+def _exchange(
+    connection: socket.socket, asked: wire.Asked, data: bytes, path: str = ""
+) -> tuple[socket.socket, Answer, int]:
+    """Ask, after connecting to ``path`` if there is one; a failure closes the connection."""
+    try:
+        if path:
+            connection.settimeout(None)  # whatever default the user's code has set
+            wire.limit_waits(connection, ANSWER_S)
+            connection.connect(path)
+        wire.send(connection, asked, data)
+        return connection, *wire.receive(connection, Answer)
+    except BaseException:
+        connection.close()
+        raise
+
+
+def _close_idle() -> None:
+    """A fork must not read its parent's answers."""
+    for idle in list(_idle.values()):
+        while idle:
+            idle.pop().close()
+
+
+os.register_at_fork(after_in_child=_close_idle)
+atexit.register(_close_idle)

@@ -1,0 +1,127 @@
+"""The node's answers to the processes of its jobs, each in the thread of its connection."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Mapping
+from itertools import islice
+from weakref import WeakValueDictionary
+
+import msgspec
+
+from distroml.consensus.state import ClusterState
+from distroml.errors import DataAway, DistroMLError, PermissionDenied
+from distroml.model import Job, levels
+from distroml.model.commands.datasets import OpenDataset
+from distroml.model.datasets.dataset import DatasetVersion
+from distroml.runtime.datasets.cache import wire
+from distroml.runtime.datasets.cache.server import permissions
+from distroml.runtime.datasets.cache.server.limits import Gate
+from distroml.runtime.datasets.cache.server.listener import Answering, Body
+from distroml.runtime.datasets.cache.server.sources import Sources
+from distroml.runtime.datasets.cache.server.waiting import BlockingIndexes
+from distroml.runtime.datasets.cache.wire import Answer
+from distroml.spec.store_urls import is_on_disk
+
+PAGE_FILES = 1000
+INDEX_BYTES_PER_CHUNK = 32
+"""About, as it is encoded."""
+
+
+class Answerer:
+    """Args:
+    current: whether the state has all that was acknowledged before this node began.
+    propose: returns when this node has applied the command.
+    uids: of projects; None where workers run as the node's user.
+    """
+
+    def __init__(
+        self,
+        sources: Sources,
+        indexes: BlockingIndexes,
+        *,
+        state: Callable[[], ClusterState],
+        current: Callable[[], bool],
+        propose: Callable[[OpenDataset], object],
+        uids: Mapping[str, int] | None,
+    ) -> None:
+        self._propose = propose
+        self._sources, self._indexes = sources, indexes
+        self._state, self._current, self._uids = state, current, uids
+        self._lock = threading.Lock()
+        self._gates: WeakValueDictionary[str, Gate] = WeakValueDictionary()
+
+    def answer(self, asked: wire.Asked, uid: int, body: Body) -> Answering:
+        if not self._current():
+            raise DataAway("The node is catching up with its cluster.")
+        state = self._state()
+        job = permissions.job_of(state, asked.job_id, uid, self._uids)
+        match asked.question:
+            case wire.Pinned():
+                yield Answer(), msgspec.msgpack.encode(job.datasets)
+            case wire.Resolve(reference):
+                yield Answer(), msgspec.msgpack.encode(self._pinned(state, job, reference))
+            case wire.Lineage():
+                yield Answer(), msgspec.msgpack.encode(job.lineage)
+            case wire.IndexOf(reference):
+                version = permissions.indexed_version_of(state, job, reference)
+                with self._gate(job).passing(INDEX_BYTES_PER_CHUNK * version.extent.chunks):
+                    yield Answer(), self._indexes.encoded(version)
+            case wire.PreviousScans():
+                version = permissions.previous_of(state, job)
+                with self._gate(job).passing(INDEX_BYTES_PER_CHUNK * version.extent.chunks):
+                    yield Answer(), self._indexes.scans(version)
+            case wire.Fetch() as fetch:
+                yield from self._chunk(state, job, fetch)
+            case question:
+                yield from self._of_store(state, job, question, body)
+
+    def _pinned(self, state: ClusterState, job: Job, reference: str) -> DatasetVersion:
+        """Nothing is read of a version before the log says that the job has it."""
+        version = permissions.version_of(state, job, reference)
+        if reference in job.opened or not levels.knows(state.level, OpenDataset):
+            return version
+        try:
+            self._propose(OpenDataset(job_id=job.job_id, reference=reference))
+        except DistroMLError as error:
+            raise DataAway(f"{version.reference} cannot be pinned now: {error.detail}") from None
+        state = self._state()  # the version may have been removed just before
+        return permissions.version_of(state, state.jobs.get(job.job_id, job), reference)
+
+    def _chunk(self, state: ClusterState, job: Job, fetch: wire.Fetch) -> Answering:
+        version = permissions.version_of(state, job, fetch.reference)
+        if is_on_disk(version.url):
+            raise PermissionDenied(f"A job reads the files of {version.reference} by itself.")
+        span = permissions.span_in(
+            self._indexes.index(version), fetch.file, fetch.offset, fetch.hash
+        )
+        with self._gate(job).passing(span.length):
+            yield Answer(), self._sources.fetch(version.url, span, job.job_id)
+
+    def _of_store(
+        self,
+        state: ClusterState,
+        job: Job,
+        question: wire.List | wire.Read | wire.Write,
+        body: Body,
+    ) -> Answering:
+        writes = isinstance(question, wire.Write)
+        store = self._sources.store(permissions.place_of(state, job, question.url, writes=writes))
+        size_bytes = question.length if isinstance(question, wire.Read) else body.size_bytes
+        with self._gate(job).passing(size_bytes), self._sources.counting_errors():
+            match question:
+                case wire.List(_, with_stamps):
+                    files = (file if with_stamps else file[:2] for file in store.list())
+                    while page := list(islice(files, PAGE_FILES)):
+                        yield Answer(more=True), msgspec.msgpack.encode(page)
+                    yield Answer(), msgspec.msgpack.encode(())
+                case wire.Read(_, name, offset, length):
+                    data, file_bytes = store.read(name, offset, length)
+                    yield Answer(file_bytes=file_bytes), data
+                case wire.Write(_, name):
+                    store.write(name, body.take())
+                    yield Answer(), b""
+
+    def _gate(self, job: Job) -> Gate:
+        with self._lock:
+            return self._gates.setdefault(job.job_id, Gate())

@@ -1,0 +1,134 @@
+"""The Unix socket at which the processes of jobs ask for datasets: frames in, frames out, nothing decided here.
+
+Each connection has a thread, so disks, stores and the copying of chunks stay out of the event loop that runs Raft.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import socket
+import threading
+from collections import Counter
+from collections.abc import Callable, Generator
+from pathlib import Path
+
+from distroml.common.host.isolation.users import peer_of
+from distroml.errors import DataAway, DistroMLError, FilesAway, Unavailable
+from distroml.runtime.datasets.cache import wire
+from distroml.runtime.datasets.cache.wire import Answer, Asked
+
+MAX_CONNECTIONS = 1024
+"""Of one user. Further ones are closed, and their processes ask again."""
+IDLE_S = 30
+ACCEPT_PAUSE_S = 0.1
+MAX_DETAIL_CHARACTERS = 4096
+
+_log = logging.getLogger(__name__)
+
+
+class Body:
+    """The bytes that follow a question. They stay in the socket until the question is known to be allowed."""
+
+    def __init__(self, connection: socket.socket, size_bytes: int) -> None:
+        self._connection, self.size_bytes = connection, size_bytes
+
+    def take(self) -> bytes:
+        size_bytes, self.size_bytes = self.size_bytes, 0
+        return wire.exactly(self._connection, size_bytes)
+
+    def discard(self) -> None:
+        while self.size_bytes:
+            piece_bytes = min(self.size_bytes, wire.MAX_MESSAGE_BYTES)
+            self.size_bytes -= len(wire.exactly(self._connection, piece_bytes))
+
+
+Answering = Generator[tuple[Answer, bytes], None, None]
+
+
+class ChunkServer:
+    """Args:
+    answer: is given a question, the uid of who asks, and the body; blocks.
+    """
+
+    def __init__(
+        self, path: Path, mode: int, answer: Callable[[Asked, int, Body], Answering]
+    ) -> None:
+        self.path, self._mode, self._answer = path, mode, answer
+        self._stopped = threading.Event()
+        self._lock = threading.Lock()
+        self._open: set[socket.socket] = set()
+        self._by_user: Counter[int] = Counter()
+
+    def start(self) -> None:
+        """Raises ``OSError`` where the socket cannot be made."""
+        self.path.unlink(missing_ok=True)
+        with contextlib.ExitStack() as stack:
+            listener = stack.enter_context(socket.socket(socket.AF_UNIX))
+            listener.bind(str(self.path))
+            self.path.chmod(self._mode)
+            listener.listen(MAX_CONNECTIONS)
+            stack.pop_all()
+        self._open.add(listener)
+        threading.Thread(target=self._accept, args=(listener,), name="chunks", daemon=True).start()
+
+    def stop(self) -> None:
+        """Wake all threads that wait for a socket; wait for none."""
+        self._stopped.set()
+        with self._lock:
+            for one in self._open:
+                with contextlib.suppress(OSError):
+                    one.shutdown(socket.SHUT_RDWR)
+        self.path.unlink(missing_ok=True)
+
+    def _accept(self, listener: socket.socket) -> None:
+        while not self._stopped.is_set():
+            try:
+                self._admit(listener.accept()[0])
+            except (OSError, RuntimeError):  # no descriptors or threads are left, for now
+                self._stopped.wait(ACCEPT_PAUSE_S)
+        with self._lock, listener:
+            self._open.discard(listener)
+
+    def _admit(self, connection: socket.socket) -> None:
+        uid = peer_of(connection).uid
+        with self._lock, contextlib.ExitStack() as stack:
+            stack.enter_context(connection)
+            if self._by_user[uid] < MAX_CONNECTIONS and not self._stopped.is_set():
+                given = (connection, uid)
+                threading.Thread(target=self._serve, args=given, name="chunks", daemon=True).start()
+                self._open.add(connection)
+                self._by_user[uid] += 1
+                stack.pop_all()
+
+    def _serve(self, connection: socket.socket, uid: int) -> None:
+        try:
+            with contextlib.suppress(OSError):
+                wire.limit_waits(connection, IDLE_S)
+                while True:
+                    asked, size_bytes = wire.receive(connection, Asked)
+                    if size_bytes > wire.MAX_WRITE_BYTES:
+                        return
+                    self._respond(connection, asked, uid, Body(connection, size_bytes))
+        finally:
+            with self._lock, connection:
+                self._open.discard(connection)
+                self._by_user[uid] -= 1
+
+    def _respond(self, connection: socket.socket, asked: Asked, uid: int, body: Body) -> None:
+        try:
+            with contextlib.closing(self._answer(asked, uid, body)) as answers:
+                for answer, data in answers:
+                    body.discard()
+                    wire.send(connection, answer, data)
+            return
+        except OSError:
+            raise
+        except DistroMLError as error:
+            may_pass = isinstance(error, FilesAway | Unavailable)
+            slug, detail = DataAway.slug if may_pass else error.slug, error.detail
+        except Exception as error:
+            _log.exception("datasets: a question of job %s could not be answered", asked.job_id)
+            slug, detail = DistroMLError.slug, f"{type(error).__name__} in the node; see its log."
+        body.discard()
+        wire.send(connection, Answer(problem=slug, detail=detail[:MAX_DETAIL_CHARACTERS]))

@@ -1,0 +1,1 @@
+"""Fetches chunks from the caches of other nodes."""

@@ -1,0 +1,58 @@
+"""Requests and replies about chunks, over the bulk lane."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Protocol
+
+from msgspec import Struct
+
+from distroml.consensus.transport.frames import Channel
+from distroml.runtime.checkpoint.replicas.wire import Keep
+from distroml.runtime.datasets.cache.server.peers import wire
+from distroml.runtime.datasets.cache.server.peers.wire import (
+    Have,
+    Part,
+    Question,
+    Read,
+    Stage,
+    Stages,
+)
+from distroml.runtime.storage.peers.rpc import NotAnswered, Questions
+
+
+class Answers(Protocol):
+    """Serves the requests of peers."""
+
+    def stage(self, digest: bytes) -> Stage: ...
+    async def part(self, digest: bytes, offset: int, length: int) -> bytes | None: ...
+
+
+class ChunkExchange(Questions[Question, Answers]):
+    """One node's end. Requests may raise ``NotAnswered``."""
+
+    _channel, _fetching = Channel.CHUNKS, Keep  # no question makes a node fetch anything
+
+    async def stages(self, peer: str, hashes: Sequence[bytes]) -> tuple[Stage, ...]:
+        told = await self._ask(peer, lambda number: Have(number, tuple(hashes)), Stages)
+        if len(told.stages) != len(hashes):
+            raise NotAnswered(f"Node '{peer}' told of {len(told.stages)}, not {len(hashes)}.")
+        return told.stages
+
+    async def read(self, peer: str, digest: bytes, offset: int, length: int) -> bytes | None:
+        part = await self._ask(peer, lambda number: Read(number, digest, offset, length), Part)
+        return part.data
+
+    def _take(self, peer: str, body: bytes) -> None:
+        message = wire.decode(body)
+        if isinstance(message, Question):
+            self._take_question(peer, message.number, message)
+        else:
+            self._take_answer(peer, message.number, message)
+
+    async def _answer(self, question: Question, answers: Answers) -> Struct:
+        if isinstance(question, Have):
+            return Stages(question.number, tuple(map(answers.stage, question.hashes)))
+        data = await answers.part(question.hash, question.offset, question.length)
+        self.counts["sent_bytes"] += len(data or b"")
+        return Part(question.number, data)

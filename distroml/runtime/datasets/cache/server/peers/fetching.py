@@ -1,0 +1,223 @@
+"""Chunks from the caches of other nodes. It lives in the node's event loop, and never touches the disk there.
+
+The bucket is always there as well, so every wait is short and every failure is an answer of "no".
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field
+from itertools import islice
+
+from distroml.consensus.state import ClusterState
+from distroml.runtime.datasets.cache.disk_cache import DiskCache
+from distroml.runtime.datasets.cache.server.peers.exchange import ChunkExchange
+from distroml.runtime.datasets.cache.server.peers.selection import MAX_ASKED, choose, to_ask
+from distroml.runtime.datasets.cache.server.peers.wire import MAX_HASHES, Stage
+from distroml.runtime.datasets.stores.direct import has_hash
+from distroml.runtime.storage.peers.messages import CHUNK_BYTES
+from distroml.runtime.storage.peers.rpc import Links, NotAnswered
+
+LEVEL = 7
+ANSWER_S = 1.0
+"""For a question. A chunk has twice as long, its wait for a turn included, and more by its size."""
+LEAST_BYTES_PER_S = 8 * 1024**2
+SHUN_S = 15.0
+"""How long a peer is left alone that was too slow, or sent wrong bytes."""
+FOLLOW_S = 10.0
+"""How long a chunk is waited for that another node is fetching."""
+FIRST_POLL_S, LONGEST_POLL_S = 0.005, 0.2
+PAUSE_FOR_EACH_NODE_S = 0.001
+"""After a question in vain. So a voter, whom all learners may ask, gets a thousand a second at most."""
+LONGEST_QUEUE_S = 0.1
+"""A peer that may not be asked for longer than this is passed over."""
+TURN_S = 0.1
+"""How long the same few of many peers are asked, so that questions to them can be batched."""
+READS_PER_PEER = 4
+"""Parts in flight, which bounds what a report waits behind on the lane."""
+DISK_THREADS = 4
+MAX_DISK_READS = 64
+
+_log = logging.getLogger(__name__)
+
+
+@dataclass(slots=True)
+class _Peer:
+    waiting: dict[bytes, asyncio.Future[Stage]] = field(default_factory=dict)
+    """For the next question. One is under way at a time."""
+    asking: asyncio.Task[None] | None = None
+    next_s: float = 0.0
+    """It is not asked before."""
+    reads: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(READS_PER_PEER))
+
+
+class Peers:
+    """``is_possible`` and ``finished`` may be called from any thread."""
+
+    def __init__(
+        self, node: str, links: Links, cache: DiskCache, state: Callable[[], ClusterState]
+    ) -> None:
+        self._node, self._links, self._cache, self._state = node, links, cache, state
+        self.exchange = ChunkExchange(links)
+        self._peers: dict[str, _Peer] = {}
+        """Those with a link."""
+        self._helpful: dict[str, None] = {}
+        self._stages: dict[bytes, Stage] = {}
+        self._disk = ThreadPoolExecutor(DISK_THREADS, thread_name_prefix="chunks-for-peers")
+        self._disk_reads = 0
+
+    def start(self) -> None:
+        self.exchange.start(self)
+        self._links.on_link(self._on_link)
+        for name in self.exchange.connected():
+            self._on_link(name, True)
+
+    async def stop(self) -> None:
+        peers, self._peers = self._peers, {}
+        asking = [peer.asking for peer in peers.values() if peer.asking]
+        for task in asking:
+            task.cancel()
+        await asyncio.gather(*asking, return_exceptions=True)
+        await self.exchange.stop()
+        self._disk.shutdown(wait=False, cancel_futures=True)
+
+    @property
+    def is_possible(self) -> bool:
+        return bool(self._peers) and self._state().level >= LEVEL
+
+    async def find(self, digest: bytes, size_bytes: int) -> bytes | None:
+        """A chunk, verified. None: the caller is to fetch it, and others rely on that until it calls ``finished``."""
+        ends_s, pause_s = time.monotonic() + FOLLOW_S, FIRST_POLL_S
+        tried: set[str] = set()
+        self._stages[digest] = Stage.LOOKING
+        while time.monotonic() < ends_s:
+            told = {name: self._question(name, digest) for name in self._candidates(tried)}
+            choice = choose(self._node, digest, await _answers(told))
+            if choice.stage is Stage.FETCHING:
+                break
+            self._stages[digest] = choice.stage
+            if not choice.holders:
+                await asyncio.sleep(pause_s)
+                pause_s = min(2 * pause_s, LONGEST_POLL_S)
+            elif (data := await self._read(choice.holders[0], digest, size_bytes)) is not None:
+                return data
+            tried.update(choice.holders[:1])
+        self._stages[digest] = Stage.FETCHING
+        return None
+
+    def finished(self, digest: bytes) -> None:
+        """What ``find`` was asked for is in the cache, or cannot be had."""
+        self._stages.pop(digest, None)
+
+    # --- asking ---
+
+    def _candidates(self, tried: set[str]) -> list[str]:
+        now_s, nodes = time.monotonic(), self._state().nodes
+        able = [
+            name
+            for name, peer in self._peers.items()
+            if peer.next_s <= now_s + LONGEST_QUEUE_S and name not in tried
+            if name in nodes and nodes[name].slots
+        ]
+        return to_ask(able, list(self._helpful), int(now_s / TURN_S))
+
+    def _question(self, name: str, digest: bytes) -> asyncio.Future[Stage]:
+        peer = self._peers[name]
+        if peer.asking is None or peer.asking.done():
+            peer.asking = asyncio.create_task(self._ask_in_batches(name, peer))
+        return peer.waiting.setdefault(digest, asyncio.get_running_loop().create_future())
+
+    async def _ask_in_batches(self, name: str, peer: _Peer) -> None:
+        try:
+            while peer.waiting and (pause_s := peer.next_s - time.monotonic()) <= LONGEST_QUEUE_S:
+                await asyncio.sleep(pause_s)
+                hashes = list(islice(peer.waiting, MAX_HASHES))
+                async with asyncio.timeout(ANSWER_S):
+                    stages = await self.exchange.stages(name, hashes)
+                for digest, stage in zip(hashes, stages, strict=True):
+                    peer.waiting.pop(digest).set_result(stage)
+                if any(stages):
+                    self._helped(name)
+                if Stage.HELD not in stages:
+                    _pause(peer, PAUSE_FOR_EACH_NODE_S * len(self._state().nodes))
+        except (NotAnswered, TimeoutError):
+            _shun(name, peer, "does not answer")
+        finally:
+            while peer.waiting:
+                peer.waiting.popitem()[1].set_result(Stage.NONE)
+
+    async def _read(self, name: str, digest: bytes, size_bytes: int) -> bytes | None:
+        if (peer := self._peers.get(name)) is None:
+            return None
+        parts = []
+        try:
+            async with asyncio.timeout(2 * ANSWER_S + size_bytes / LEAST_BYTES_PER_S), peer.reads:
+                for offset in range(0, size_bytes, CHUNK_BYTES):
+                    part = await self.exchange.read(name, digest, offset, CHUNK_BYTES)
+                    if part is None:
+                        return None
+                    parts.append(part)
+        except (NotAnswered, TimeoutError):
+            _shun(name, peer, "is too slow")
+            return None
+        data = await asyncio.to_thread(_verified, parts, digest)
+        if data is None:
+            _shun(name, peer, "has a damaged chunk")
+        return data
+
+    def _helped(self, name: str) -> None:
+        self._helpful.pop(name, None)
+        self._helpful[name] = None
+        if len(self._helpful) > MAX_ASKED:
+            del self._helpful[next(iter(self._helpful))]
+
+    def _on_link(self, name: str, up: bool) -> None:
+        if up:
+            self._peers.setdefault(name, _Peer())
+        else:
+            self._peers.pop(name, None)
+
+    # --- answering ---
+
+    def stage(self, digest: bytes) -> Stage:
+        # In this order: a chunk is put into the cache before its stage is forgotten.
+        stage = self._stages.get(digest, Stage.NONE)
+        return Stage.HELD if digest in self._cache else stage
+
+    async def part(self, digest: bytes, offset: int, length: int) -> bytes | None:
+        if self._disk_reads >= MAX_DISK_READS:
+            return None
+        self._disk_reads += 1
+        try:
+            loop = asyncio.get_running_loop()
+            return await loop.run_in_executor(self._disk, self._cache.part, digest, offset, length)
+        finally:
+            self._disk_reads -= 1
+
+
+async def _answers(asked: dict[str, asyncio.Future[Stage]]) -> dict[str, Stage]:
+    """All of them, or as many as have come when one has the chunk."""
+    told: dict[str, Stage] = {}
+    while len(told) < len(asked) and Stage.HELD not in told.values():
+        open_ones = [answer for name, answer in asked.items() if name not in told]
+        await asyncio.wait(open_ones, return_when=asyncio.FIRST_COMPLETED)
+        told = {name: answer.result() for name, answer in asked.items() if answer.done()}
+    return told
+
+
+def _verified(parts: list[bytes], digest: bytes) -> bytes | None:
+    data = b"".join(parts)
+    return data if has_hash(data, digest) else None
+
+
+def _pause(peer: _Peer, pause_s: float) -> None:
+    peer.next_s = max(peer.next_s, time.monotonic() + pause_s)
+
+
+def _shun(name: str, peer: _Peer, why: str) -> None:
+    _log.info("datasets: node %s %s; it is not asked for %.0f s", name, why, SHUN_S)
+    _pause(peer, SHUN_S)

@@ -1,0 +1,87 @@
+"""A chunk of a bucket from wherever is nearest: this node's cache, another node's, the bucket."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import lru_cache, partial
+from typing import TYPE_CHECKING
+
+from distroml.common.single_flight import Flights
+from distroml.errors import DataAway, DatasetChanged, InvalidDataset
+from distroml.runtime.datasets.cache.disk_cache import DiskCache
+from distroml.runtime.datasets.cache.server.needs import Needs
+from distroml.runtime.datasets.cache.server.peers.fetching import Peers
+from distroml.runtime.datasets.cache.server.waiting import NodeLoop
+from distroml.runtime.datasets.stores.direct import DirectSupply
+from distroml.runtime.datasets.stores.interface import DataStore
+from distroml.runtime.datasets.stores.opening import open_store
+from distroml.spec.store_urls import StoreSettings, StoreUrl, data_url
+
+if TYPE_CHECKING:
+    from distroml.runtime.datasets.index import Span
+
+MAX_OPENED = 256
+"""Stores; they own no connections."""
+
+
+class Sources:
+    """Methods block, and may be called from many threads."""
+
+    def __init__(
+        self, cache: DiskCache, peers: Peers, needs: Needs, loop: NodeLoop, settings: StoreSettings
+    ) -> None:
+        self._cache, self._peers, self._needs, self._loop = cache, peers, needs, loop
+        self._opened = lru_cache(MAX_OPENED)(partial(open_store, settings=settings))
+        self._flights = Flights()
+        self._lock = threading.Lock()
+        self.bytes_by_source = {"cache": 0, "peer": 0, "store": 0}
+        self.errors = {"away": 0, "changed": 0, "refused": 0}
+
+    def store(self, place: StoreUrl) -> DataStore:
+        return self._opened(data_url(place))
+
+    def fetch(self, url: str, span: Span, user: str) -> bytes:
+        """As ``Supply.fetch``. Who gets a chunk that came for somebody else counts as served by the cache."""
+        source = "cache"
+
+        def nearest() -> bytes:
+            nonlocal source
+            if (data := self._cache.get(span.hash, user)) is None:
+                data, source = self._bring(url, span, user)
+            return data
+
+        # By place too: what is wrong with one bucket is nothing to the readers of another.
+        data = self._flights.share((url, span.hash), nearest)
+        self._count(self.bytes_by_source, source, len(data))
+        return data
+
+    @contextmanager
+    def counting_errors(self) -> Iterator[None]:
+        try:
+            yield
+        except DataAway:
+            self._count(self.errors, "away")
+            raise
+        except InvalidDataset as error:
+            self._count(self.errors, "changed" if isinstance(error, DatasetChanged) else "refused")
+            raise
+
+    def _bring(self, url: str, span: Span, user: str) -> tuple[bytes, str]:
+        data, source = None, "peer"
+        try:
+            if self._peers.is_possible:
+                data = self._loop.run(partial(self._peers.find, span.hash, span.length))
+            if data is None:
+                with self.counting_errors():
+                    data, source = DirectSupply(self._opened(url)).fetch(span), "store"
+            self._needs.refresh()
+            self._cache.put(span.hash, data, user)
+        finally:
+            self._peers.finished(span.hash)
+        return data, source
+
+    def _count(self, counts: dict[str, int], key: str, amount: int = 1) -> None:
+        with self._lock:
+            counts[key] += amount

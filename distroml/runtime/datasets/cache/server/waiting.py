@@ -1,0 +1,86 @@
+"""How the threads that serve chunks wait for what lives in the node's event loop."""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import TYPE_CHECKING, Protocol, TypeVar
+from weakref import WeakValueDictionary
+
+from distroml.errors import DataAway
+from distroml.model.datasets.dataset import DatasetVersion
+
+if TYPE_CHECKING:
+    from distroml.runtime.datasets.index import Index
+
+WAIT_S = 300.0
+
+_T = TypeVar("_T")
+
+
+class Indexes(Protocol):
+    """The indexes of this node."""
+
+    async def index(self, version: DatasetVersion) -> Index: ...
+    async def encoded(self, version: DatasetVersion) -> bytes: ...
+    async def scans(self, version: DatasetVersion) -> bytes: ...
+
+
+class NodeLoop:
+    """``open`` and ``close`` are called in the loop, ``run`` in other threads."""
+
+    def __init__(self) -> None:
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._calls: set[asyncio.Task[object]] = set()
+
+    def open(self) -> None:
+        self._loop = asyncio.get_running_loop()
+
+    async def close(self) -> None:
+        self._loop = None
+        for call in self._calls:
+            call.cancel()
+        await asyncio.gather(*self._calls, return_exceptions=True)
+
+    def run(self, work: Callable[[], Awaitable[_T]]) -> _T:
+        """Raises ``DataAway`` where the node is not running, or it takes too long."""
+        loop = self._loop
+        if loop is None:
+            raise DataAway("The node is starting or stopping.")
+        call = asyncio.run_coroutine_threadsafe(self._tracked(work), loop)
+        try:
+            return call.result(WAIT_S)
+        except concurrent.futures.CancelledError:
+            raise DataAway("The node is stopping.") from None
+        except TimeoutError:
+            call.cancel()
+            raise DataAway(f"The node has waited {WAIT_S:.0f} s for other nodes.") from None
+
+    async def _tracked(self, work: Callable[[], Awaitable[_T]]) -> _T:
+        task = asyncio.current_task()
+        if self._loop is None or task is None:
+            raise asyncio.CancelledError
+        self._calls.add(task)
+        task.add_done_callback(self._calls.discard)
+        return await work()
+
+
+class BlockingIndexes:
+    def __init__(self, indexes: Indexes, loop: NodeLoop) -> None:
+        self._indexes, self._loop = indexes, loop
+        self._known: WeakValueDictionary[str, Index] = WeakValueDictionary()
+        """As long as ``indexes`` keeps them, so that a chunk from the cache costs the loop nothing."""
+
+    def index(self, version: DatasetVersion) -> Index:
+        if (known := self._known.get(version.index)) is None:
+            known = self._loop.run(partial(self._indexes.index, version))
+            self._known[version.index] = known
+        return known
+
+    def encoded(self, version: DatasetVersion) -> bytes:
+        return self._loop.run(partial(self._indexes.encoded, version))
+
+    def scans(self, version: DatasetVersion) -> bytes:
+        return self._loop.run(partial(self._indexes.scans, version))

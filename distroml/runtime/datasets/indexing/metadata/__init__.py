@@ -1,0 +1,1 @@
+"""Joins ``metadata.csv`` and similar files to images and audio."""

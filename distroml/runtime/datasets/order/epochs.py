@@ -1,0 +1,53 @@
+"""Which epoch a step belongs to, for data whose length is known only once they end."""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Mapping
+from typing import Any
+
+from msgspec import Struct
+
+from distroml.model.reports import DataCursor
+
+MAX_KEPT_ENDS = 1024
+"""Limit on remembered epoch ends. A run never rolls back past its newest checkpoints."""
+_ENDS, _FORGOTTEN = "epoch_ends", "epochs_forgotten"
+
+
+class EpochEnds(Struct, frozen=True):
+    """The steps at which epochs ended."""
+
+    steps: tuple[int, ...] = ()
+    """Steps completed at the end of each epoch, in order."""
+    forgotten: int = 0
+    """Epochs that ended before the first of them."""
+
+    def add(self, steps_done: int) -> EpochEnds:
+        """Return a copy with an epoch end after ``steps_done`` steps. Idempotent."""
+        if self.steps and steps_done <= self.steps[-1]:
+            return self
+        steps = (*self.steps, steps_done)
+        excess = max(0, len(steps) - MAX_KEPT_ENDS)
+        return EpochEnds(steps[excess:], self.forgotten + excess)
+
+    def cursor(self, step: int) -> DataCursor:
+        """Where a state that has completed ``step`` steps goes on reading.
+
+        Raises:
+            IndexError: the step is of an epoch that was forgotten.
+        """
+        place = bisect_right(self.steps, step)
+        if place == 0 and self.forgotten:
+            raise IndexError(f"step {step} is of an epoch before the last {MAX_KEPT_ENDS}")
+        begin = self.steps[place - 1] if place else 0
+        return DataCursor(epoch=self.forgotten + place, batch=step - begin)
+
+    def values(self) -> dict[str, Any]:
+        """The ends as plain values; {} before the first end."""
+        return {_ENDS: list(self.steps), _FORGOTTEN: self.forgotten} if self.steps else {}
+
+    @classmethod
+    def of(cls, values: Mapping[str, Any]) -> EpochEnds:
+        """Inverse of ``values``."""
+        return cls(tuple(values.get(_ENDS, ())), values.get(_FORGOTTEN, 0))

@@ -1,0 +1,224 @@
+"""From the files that a completed dataset job has left to what its task comes to."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import TypeVar
+
+import msgspec
+from msgspec.structs import replace
+
+from distroml.common.text.quantities import counted, first_of
+from distroml.errors import UNDECODABLE, DatasetChanged, InvalidDataset
+from distroml.model import Job
+from distroml.model.datasets.task_jobs import (
+    DROPPED,
+    LEFT_OVER,
+    LOT_SUFFIX,
+    PLAN_SUFFIX,
+    READ,
+    RESULTS,
+    Lot,
+    Order,
+)
+from distroml.model.trees import Entry
+from distroml.runtime.datasets.index import MAX_INDEX_BYTES, Index
+from distroml.runtime.datasets.indexing.merging import merge
+from distroml.runtime.datasets.indexing.parts import decode_part
+from distroml.runtime.datasets.indexing.planning import Plan
+from distroml.runtime.datasets.indexing.reusing import joined
+from distroml.runtime.datasets.registry import reuse
+from distroml.runtime.datasets.registry.packing_notes import packing_notes
+from distroml.runtime.storage.blobs.service import Blobs
+from distroml.spec.store_urls import parse_data_url
+
+MAX_NOTES, MAX_NOTE_CHARACTERS = 10, 400
+MAX_NAMED = 10
+"""Files of one kind in a sentence."""
+MAX_FINDINGS = 3
+MAX_SCANS_BYTES = 2**30
+"""Larger scans are not kept, and the next version reads all files."""
+
+_T = TypeVar("_T")
+
+
+@dataclass(frozen=True)
+class Outcome:
+    url: str
+    index: Index | None
+    """None for ``verify``."""
+    notes: tuple[str, ...]
+    scans: bytes = b""
+    """What is kept of each file for the next version."""
+
+
+async def outcome_of(blobs: Blobs, job: Job, order: Order) -> Outcome:
+    """What a completed job has found.
+
+    Raises:
+        InvalidDataset: the task has failed.
+        StoreError: its files cannot be brought here, as for ``Blobs.bring``.
+    """
+    found: dict[str, Entry] = {}
+    # No file of these is ever deleted, and one that is written again is as good, so the order of the trees does not matter.
+    for name in job.folder.working_trees if job.folder else ():
+        entries = (await blobs.bring(name, job)).entries
+        found |= {one.path: one for one in entries if one.blob and one.path.startswith(RESULTS)}
+    scans = {path: found.pop(path) for path in list(found) if path.endswith(reuse.SCANS_SUFFIX)}
+    if sum(one.size_bytes for one in found.values()) > MAX_INDEX_BYTES:
+        raise InvalidDataset(
+            "The index would be too large. Register the files in several parts, or with a larger --chunk-bytes."
+        )
+    if sum(one.size_bytes for one in scans.values()) <= MAX_SCANS_BYTES:
+        found |= scans
+    chunks = blobs.disk.blobs.chunks
+    files = await blobs.disk.run(
+        lambda: {path: b"".join(chunks(one.blob)) for path, one in found.items()}
+    )
+    outcome = await asyncio.to_thread(outcome_from, order, files)
+    if order.kind == "prepare" and outcome.index is not None:
+        await asyncio.to_thread(check_shared, order.url, outcome.index.names, blobs.node)
+    return outcome
+
+
+def check_shared(url: str, names: Iterable[str], node: str) -> None:
+    """A source may be copied to each node's own disk. Then each has only the new files that it wrote itself.
+
+    Raises:
+        InvalidDataset: this node does not see a file that was written into a directory.
+    """
+    place = parse_data_url(url, "to")
+    for name in names if place.scheme == "file" else ():
+        try:
+            os.lstat(f"{place.place}/{name}")
+        except (FileNotFoundError, NotADirectoryError):
+            raise InvalidDataset(
+                f"{name} was written to {place.place}, and node '{node}' does not see it there. Give --to a directory "
+                "that all nodes share, or a bucket."
+            ) from None
+        except OSError:
+            return  # the project's user may have rights that the node's has not
+
+
+def outcome_from(order: Order, files: Mapping[str, bytes]) -> Outcome:
+    """The same, of the contents by their paths. The user's transform may have written them, so they are checked."""
+    plans = [
+        _decoded(path, data, Plan) for path, data in files.items() if path.endswith(PLAN_SUFFIX)
+    ]
+    if len(plans) > 1:
+        raise InvalidDataset(_disagreement(plans[0], plans[1], order.url))
+    lots = [_decoded(path, data, Lot) for path, data in files.items() if path.endswith(LOT_SUFFIX)]
+    lots.sort(key=lambda one: one.number)
+    is_whole = lots and [(one.number, one.count) for one in lots] == [
+        (number, len(lots)) for number in range(len(lots))
+    ]
+    if not is_whole or (order.kind == "index" and not plans):
+        raise InvalidDataset(
+            "Its job has ended without the results of all of its work; its log may say why. Try again."
+        )
+    if order.kind == "verify":
+        return Outcome(order.url, None, _bounded(_verified(order, lots)))
+    index, notes = _prepared(order, lots) if order.kind == "prepare" else _indexed(plans[0], lots)
+    if order.total_samples not in (None, index.extent.samples):
+        raise InvalidDataset(
+            f"The files have {counted(index.extent.samples, 'sample')}, and total_samples says "
+            f"{order.total_samples:,}. Look whether files are missing, or correct the number."
+        )
+    if order.kind == "prepare":
+        return Outcome(order.url, index, _bounded(notes))
+    reused = reuse.told(order.previous, _tally(lots)) if order.previous else []
+    scans = joined(files[path] for path in sorted(files) if path.endswith(reuse.SCANS_SUFFIX))
+    return Outcome(order.url, index, (*reused, *_bounded(notes)), scans)
+
+
+def _tally(lots: Sequence[Lot]) -> Counter[str]:
+    return sum((Counter(lot.tally) for lot in lots), Counter[str]())
+
+
+def _indexed(plan: Plan, lots: Sequence[Lot]) -> tuple[Index, list[str]]:
+    index = _merged(plan, lots)
+    summary, notes = index.summary, []
+    if summary.skipped:
+        notes.append(f"Left out ({counted(summary.skipped, 'broken sample')}):")
+        for one in summary.findings[:MAX_FINDINGS]:
+            notes.append(f"  {one.file}{f', line {one.line}' if one.line else ''}: {one.reason}")
+    return index, [*notes, *summary.warnings]
+
+
+def _prepared(order: Order, lots: Sequence[Lot]) -> tuple[Index, list[str]]:
+    tally, notes = _tally(lots), []
+    if tally[DROPPED]:
+        notes.append(
+            f"The transform dropped {tally[DROPPED]:,} of {counted(tally[READ], 'sample')}."
+        )
+    plans = [_decoded("a plan", data, Plan) for lot in lots for data in lot.plans]
+    if tally[LEFT_OVER]:
+        left_over = counted(tally[LEFT_OVER], "token")
+        notes.append(
+            f"Left out at the ends of {counted(len(lots), 'lot')}: {left_over}, too few for a sample."
+            + ("" if plans else " Give a smaller --context.")
+        )
+    notes += packing_notes(order.preparation, tally) if order.preparation else []
+    if not plans:
+        raise InvalidDataset(" ".join(["No sample is left.", *notes]))
+    files = sorted(file for plan in plans for file in plan.files)
+    return _merged(replace(plans[0], files=files, warnings=()), lots), notes
+
+
+def _merged(plan: Plan, lots: Iterable[Lot]) -> Index:
+    return merge(plan, (decode_part(part) for lot in lots for part in lot.parts))
+
+
+def _verified(order: Order, lots: Sequence[Lot]) -> list[str]:
+    assert order.source is not None
+    reference, files = order.source.reference, counted(order.source.extent.files, "file")
+    replaced, missing, new = (
+        [name for lot in lots for name in lot.files.get(what, ())]
+        for what in ("replaced", "missing", "new")
+    )
+    beside = (
+        [f"Not in this version (new, or not chosen): {first_of(new, MAX_NAMED)}."] if new else []
+    )
+    if not replaced and not missing:
+        return [f"{reference}: {files} verified; nothing has changed.", *beside]
+    told = [
+        f"{what}: {first_of(names, MAX_NAMED)}."
+        for what, names in (("Replaced", replaced), ("Missing", missing))
+        if names
+    ]
+    advice = "Put them back, or register the files again as a new version."
+    if replaced:  # its stamp may not show it
+        advice = "Put them back, or register the files again as a new version, with --reread."
+    raise DatasetChanged(
+        " ".join([f"The files of {reference} in {order.url} have changed.", *told, advice, *beside])
+    )
+
+
+def _disagreement(one: Plan, other: Plan, url: str) -> str:
+    names = sorted({file.name for file in set(one.files) ^ set(other.files)})
+    what = first_of(names, MAX_NAMED) if names else "the files that describe the others"
+    return (
+        f"The workers did not find the same files in {url}; they differ in {what}. All nodes must see the same "
+        "files there, and nothing may write to them meanwhile."
+    )
+
+
+def _bounded(notes: Sequence[str]) -> tuple[str, ...]:
+    if len(notes) > MAX_NOTES:
+        more = len(notes) - MAX_NOTES + 1
+        notes = [*notes[: MAX_NOTES - 1], f"'distroml dataset show' has {more} more warnings."]
+    return tuple(
+        one if len(one) <= MAX_NOTE_CHARACTERS else f"{one[: MAX_NOTE_CHARACTERS - 1]}…"
+        for one in notes
+    )
+
+
+def _decoded(what: str, data: bytes, kind: type[_T]) -> _T:
+    try:
+        return msgspec.msgpack.decode(data, type=kind)
+    except UNDECODABLE as error:
+        raise InvalidDataset(f"Its job has left {what}, which cannot be read: {error}.") from None

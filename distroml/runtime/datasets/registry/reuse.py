@@ -1,0 +1,53 @@
+"""What a task tells about the files that it did not read again. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Final
+
+from distroml.common.text.quantities import counted
+from distroml.model.datasets.dataset import DatasetVersion
+from distroml.spec.store_urls import is_on_disk
+
+if TYPE_CHECKING:
+    from distroml.runtime.datasets.indexing.reusing import Why
+
+SCANS_SUFFIX: Final = ".scans"
+"""Of the file in which a job leaves the scans of a lot."""
+REUSED: Final = "reused"
+REUSED_BYTES: Final = "reused_bytes"
+READ_BYTES: Final = "read_bytes"
+"""In the tally of a lot, which also counts the files that were read by why they were."""
+
+_WHY: Final[dict[Why, str]] = {
+    "new": "new",
+    "changed": "changed",
+    "unstamped": "that may have changed",
+    "options": "that {} read with other options",
+    "settings": "whose format, labels or types differ from those in {}",
+    "code": "that {} read with another version of DistroML or its libraries",
+    "unkept": "of which no scan is at hand from {}",
+}
+
+
+def told(previous: DatasetVersion, tally: Mapping[str, int]) -> list[str]:
+    """What was reused and what that assumes, and why the rest was read."""
+    notes, reference = [], previous.reference
+    if reused := tally.get(REUSED):
+        same = (
+            "size, times and inode"
+            if is_on_disk(previous.url)
+            else "size and ETag, generation or hash"
+        )
+        notes.append(
+            f"Reused from {reference}: {_amount(reused, tally.get(REUSED_BYTES, 0))}. A file with the same {same} "
+            "is taken to be unchanged; --reread reads all."
+        )
+    if read := {why: tally[why] for why in _WHY if tally.get(why)}:
+        reasons = ", ".join(f"{read[why]:,} {_WHY[why].format(reference)}" for why in read)
+        notes.append(f"Read {_amount(sum(read.values()), tally.get(READ_BYTES, 0))}: {reasons}.")
+    return notes
+
+
+def _amount(files: int, size_bytes: int) -> str:
+    return f"{counted(files, 'file')} ({counted(size_bytes, 'byte')})"

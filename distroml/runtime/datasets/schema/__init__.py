@@ -1,0 +1,1 @@
+"""The fields of a dataset, their types, and its class labels."""

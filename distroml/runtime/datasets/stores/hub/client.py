@@ -1,0 +1,193 @@
+"""Requests to Hugging Face's hub, and to the hosts that it redirects to. Only the hub is sent the token.
+
+The variables are those of huggingface_hub. That library is not used: it reads them once when it is imported, sleeps
+through a rate limit without telling anybody, and asks the hub anew for each range of a file.
+"""
+
+from __future__ import annotations
+
+import itertools
+import os
+import time
+from collections.abc import Mapping
+from contextlib import AsyncExitStack
+from pathlib import Path
+from typing import Any, Final
+from urllib.request import getproxies, proxy_bypass
+
+import aiohttp
+from yarl import URL
+
+from distroml.errors import DataAway, InvalidDataset
+from distroml.runtime.datasets.stores.hub import responses
+from distroml.runtime.datasets.stores.hub.responses import Answer
+from distroml.runtime.storage.stores.loop_thread import urgent_loop_thread
+from distroml.runtime.storage.stores.retrying import attempt_timeout_s
+
+DEFAULT_ENDPOINT: Final = "https://huggingface.co"
+SILENCE_S = 10.0
+"""Of a server, after which an attempt is over."""
+ATTEMPTS = 3
+"""Then the caller hears of it, and decides how long to go on."""
+FIRST_PAUSE_S = 0.2
+MAX_REDIRECTS = 8
+MAX_BODY_BYTES = 2**25
+"""Of an answer that is no range, such as a page of a listing."""
+
+_held_until_s: dict[tuple[URL, bool], float] = {}
+"""By host, and by whether its API is meant: that and the files have a rate limit each."""
+
+
+class RateLimited(DataAway):
+    def __init__(self, detail: str, wait_s: float = 0.0) -> None:
+        super().__init__(detail)
+        self.wait_s = wait_s
+
+
+class HubClient:
+    """Methods block, and may be called from many threads.
+
+    Raises:
+        InvalidDataset: ``HF_ENDPOINT`` is wrong.
+    """
+
+    def __init__(self, environ: Mapping[str, str] = os.environ) -> None:
+        self._environ = environ
+        self.endpoint = _endpoint(environ)
+
+    def token(self) -> str:
+        """Looked up each time, so that a file with a new one counts at once. Empty if there is none."""
+        environ = self._environ
+        token = (environ.get("HF_TOKEN") or environ.get("HUGGING_FACE_HUB_TOKEN") or "").strip()
+        token = token or _saved_token(environ)
+        if not (token.isascii() and token.isprintable()):
+            raise InvalidDataset(
+                "The token for Hugging Face has characters that no token has. Correct HF_TOKEN, or its file."
+            )
+        return token
+
+    def is_hub(self, url: URL) -> bool:
+        return _origin(url) == _origin(self.endpoint)
+
+    def follow(self, method: str, url: URL, **request: Any) -> Answer:
+        """As ``ask``, to the end of all redirects."""
+        for _ in range(MAX_REDIRECTS):
+            answer = self.ask(method, url, **request)
+            if (location := answer.location) is None:
+                return answer
+            url = location
+        raise InvalidDataset(f"{self.endpoint} redirects without end. Look at HF_ENDPOINT.")
+
+    def ask(
+        self,
+        method: str,
+        url: URL,
+        *,
+        headers: Mapping[str, str] | None = None,
+        form: Mapping[str, str] | None = None,
+        size_bytes: int = 0,
+    ) -> Answer:
+        """An answer that another attempt would not change.
+
+        Args:
+            size_bytes: of the range that is asked for.
+
+        Raises:
+            DataAway: there was none.
+        """
+        host = url.origin()
+        limit = host, url.path.startswith(f"{self.endpoint.path.rstrip('/')}/api/datasets/")
+        headers = {"Accept-Encoding": "identity", "User-Agent": "distroml", **(headers or {})}
+        if self.is_hub(url) and (token := self.token()):
+            headers["Authorization"] = f"Bearer {token}"
+        for attempt in itertools.count(1):
+            if (left_s := _held_until_s.get(limit, 0.0) - time.monotonic()) > 0:
+                more = "" if self.token() else " With HF_TOKEN it allows more."
+                said = (
+                    f"{host} limits the rate of requests (HTTP 429), for {left_s:.0f} s more.{more}"
+                )
+                raise RateLimited(said, left_s)
+            try:
+                answer = urgent_loop_thread().run(_send(method, url, headers, form, size_bytes))
+            except aiohttp.ClientConnectorCertificateError:
+                raise InvalidDataset(
+                    f"The certificate of {host} is not trusted. SSL_CERT_FILE may name its authority."
+                ) from None
+            except (aiohttp.ClientError, OSError) as error:  # its text may hold a signed address
+                why = type(error).__name__
+            else:
+                if not answer.may_pass:
+                    return answer
+                why = f"HTTP {answer.status}"
+                if answer.status == 429:
+                    wait_s = responses.wait_s(answer, time.time())
+                    _held_until_s[limit] = time.monotonic() + wait_s
+                    continue
+            if attempt >= ATTEMPTS:
+                break
+            time.sleep(FIRST_PAUSE_S * attempt)
+        raise DataAway(f"{host} cannot be reached, or fails ({why}). Tried {ATTEMPTS} times.")
+
+
+async def _send(
+    method: str, url: URL, headers: dict[str, str], form: Mapping[str, str] | None, size_bytes: int
+) -> Answer:
+    session = await urgent_loop_thread().client(__name__, _session)
+    most_bytes = max(size_bytes, MAX_BODY_BYTES)
+    timeout = aiohttp.ClientTimeout(
+        total=attempt_timeout_s(size_bytes), sock_connect=SILENCE_S, sock_read=SILENCE_S
+    )
+    # With trust_env, aiohttp would also send what a .netrc has.
+    proxy = None if proxy_bypass(url.host_port_subcomponent or "") else getproxies().get(url.scheme)
+    async with session.request(
+        method,
+        url,
+        headers=headers,
+        data=form,
+        timeout=timeout,
+        allow_redirects=False,
+        proxy=proxy if proxy is None or "://" in proxy else f"http://{proxy}",
+    ) as response:
+        body = bytearray()
+        async for piece in response.content.iter_any():
+            body += piece
+            if len(body) > most_bytes:
+                raise InvalidDataset(
+                    f"{url.origin()} sends far more than it was asked for. A mirror of the hub has to serve ranges."
+                )
+        return Answer(url, response.status, response.headers, bytes(body))
+
+
+async def _session(stack: AsyncExitStack) -> aiohttp.ClientSession:
+    session = aiohttp.ClientSession(cookie_jar=aiohttp.DummyCookieJar())
+    return await stack.enter_async_context(session)
+
+
+def _origin(url: URL) -> tuple[str, str | None, int | None]:
+    return url.scheme, url.host, url.port
+
+
+def _endpoint(environ: Mapping[str, str]) -> URL:
+    try:
+        url = URL((environ.get("HF_ENDPOINT", "").strip() or DEFAULT_ENDPOINT).rstrip("/"))
+    except ValueError:
+        url = URL()
+    if url.scheme not in ("http", "https") or not url.host or url.user or url.password or url.query:
+        raise InvalidDataset(
+            f"HF_ENDPOINT must be the URL of a server without credentials, such as {DEFAULT_ENDPOINT}."
+        )
+    return url
+
+
+def _saved_token(environ: Mapping[str, str]) -> str:
+    home = environ.get("HF_HOME") or Path(
+        environ.get("XDG_CACHE_HOME") or "~/.cache", "huggingface"
+    )
+    path = os.path.expanduser(environ.get("HF_TOKEN_PATH") or Path(home, "token"))
+    try:
+        return Path(path).read_text("utf-8-sig", errors="replace").strip()
+    except OSError as error:
+        # A service may be locked out of the home directory, and public repositories need no token.
+        if not environ.get("HF_TOKEN_PATH"):
+            return ""
+        raise InvalidDataset(f"Cannot read HF_TOKEN_PATH, {path}: {error.strerror}.") from None

@@ -1,0 +1,84 @@
+"""What the answers of Hugging Face's hub mean. Pure."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from typing import Final, NamedTuple
+
+from yarl import URL
+
+from distroml.runtime.storage.stores.redaction import redacted
+from distroml.runtime.storage.stores.retrying import asked_wait_s
+
+WINDOW_S = 300.0
+"""The hub counts requests for so long, so no wait has to be longer."""
+USUAL_WAIT_S = 5.0
+"""After an HTTP 429 that names no time."""
+
+_REDIRECTS: Final = (301, 302, 303, 307, 308)
+_RESET: Final = re.compile(r";\s*t\s*=\s*(\d+)")
+_NEXT: Final = re.compile(r'<([^>]*)>\s*;\s*rel="?next\b')
+_GIVE_TOKEN: Final = (
+    "set HF_TOKEN in the environment of the nodes, or of a process that reads it itself"
+)
+
+
+class Answer(NamedTuple):
+    url: URL
+    """That gave it."""
+    status: int
+    headers: Mapping[str, str]
+    """In any case of letters."""
+    body: bytes
+
+    @property
+    def code(self) -> str:
+        return self.headers.get("x-error-code", "")
+
+    @property
+    def location(self) -> URL | None:
+        """Where a redirect leads. It stays as it is spelt, since it may be signed."""
+        if self.status not in _REDIRECTS or "location" not in self.headers:
+            return None
+        return self.url.join(URL(self.headers["location"], encoded=True))
+
+    @property
+    def next_page(self) -> URL | None:
+        """Only the query is taken from the link: mirrors pass on links to the hub itself."""
+        found = _NEXT.search(self.headers.get("link", ""))
+        if found is None:
+            return None
+        return URL(f"{self.url.with_query(None)}?{found[1].partition('?')[2]}", encoded=True)
+
+    @property
+    def may_pass(self) -> bool:
+        return self.status in (408, 429) or self.status >= 500
+
+
+def wait_s(answer: Answer, now: float) -> float:
+    """How long an HTTP 429 asks to send nothing."""
+    reset = _RESET.search(answer.headers.get("ratelimit", ""))
+    asked_s = float(reset[1]) if reset else asked_wait_s(answer.headers.get("retry-after", ""), now)
+    return min(asked_s or USUAL_WAIT_S, WINDOW_S)
+
+
+def refusal(answer: Answer, token: str) -> str:
+    """Why the hub has refused and what to do, as a clause."""
+    told = redacted(answer.headers.get("x-error-message", ""), [token])
+    if answer.code == "GatedRepo":
+        account = "the account of the token" if token else f"your account, and {_GIVE_TOKEN}"
+        return f"the repository is gated. Accept its terms on its page with {account}"
+    if answer.code == "RevisionNotFound":
+        return (
+            "the repository has no such branch, tag or commit. Write a slash in the name of a branch as %2F; if "
+            "its history was rewritten, register it again"
+        )
+    if answer.status == 401 and token and answer.code != "RepoNotFound":
+        return (
+            "the token is not accepted. Replace HF_TOKEN, or the one that 'hf auth login' has saved"
+        )
+    if answer.status == 401 or answer.code == "RepoNotFound":
+        advice = "use a token that may read it" if token else _GIVE_TOKEN
+        return f"there is no such repository, or it is private. Correct its name, or {advice}"
+    return f"it refused (HTTP {answer.status}){f': {told}' if told else ''}".rstrip(".")

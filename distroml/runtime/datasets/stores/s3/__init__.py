@@ -1,0 +1,1 @@
+"""Datasets in S3, read by range requests."""

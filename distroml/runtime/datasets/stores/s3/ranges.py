@@ -1,0 +1,80 @@
+"""Ranges of S3 objects as plain HTTP requests, signed by botocore and sent from the caller's thread.
+
+A first batch needs dozens of ranges at once. Importing aiobotocore and making a client takes five times as long as importing
+the signer, and a range through the client twice the processor time. Only success and the troubles that pass are
+understood here; for any other answer the caller asks the client, which follows redirects and knows what errors mean.
+"""
+
+from __future__ import annotations
+
+import ssl
+import time
+from http.client import HTTPException, HTTPResponse
+
+from botocore.auth import S3SigV4Auth
+from botocore.awsrequest import AWSRequest
+from botocore.utils import get_environ_proxies
+
+from distroml.runtime.datasets.stores.interface import Range
+from distroml.runtime.datasets.stores.ranges import announced, wanted
+from distroml.runtime.datasets.stores.s3.connections import getting
+from distroml.runtime.datasets.stores.s3.signing import Signing
+from distroml.runtime.storage.stores.retrying import asked_wait_s, attempt_timeout_s
+from distroml.runtime.storage.stores.s3.errors import Failure, Kind
+
+PIECE_BYTES = 96 * 1024
+"""Below the size at which ``malloc`` maps fresh memory for each."""
+
+_NOT_UNDERSTOOD = Failure(Kind.REFUSED, "the client has to ask")
+
+
+def is_direct(url: str) -> bool:
+    """False where the environment names a proxy for it, which is left to the client."""
+    return url.partition(":")[0] not in get_environ_proxies(url)
+
+
+def get(
+    url: str, signing: Signing, offset: int, length: int, silence_s: float, *, pays: bool
+) -> Range | Failure:
+    """One attempt. A failure of another kind than ``AGAIN`` says nothing of its cause.
+
+    Args:
+        silence_s: of the server, after which the attempt is over.
+        pays: the requester accepts the charges.
+    """
+    request = AWSRequest("GET", url, headers={"Range": wanted(offset, length)})
+    if pays:
+        request.headers["x-amz-request-payer"] = "requester"
+    if signing.keys is not None:
+        S3SigV4Auth(signing.keys, "s3", signing.region).add_auth(request)
+    ends_s = time.monotonic() + attempt_timeout_s(length)
+    try:
+        with getting(url, dict(request.headers.items()), silence_s) as response:
+            return _taken(response, offset, length, ends_s)
+    except (ssl.SSLCertVerificationError, FileNotFoundError):
+        return _NOT_UNDERSTOOD  # the client may know other authorities, or says what is wrong
+    except TimeoutError:
+        return Failure(Kind.AGAIN, "it does not answer in time")
+    except ConnectionRefusedError:
+        return Failure(Kind.AGAIN, "nobody answers there")
+    except (HTTPException, OSError):
+        return Failure(Kind.AGAIN, "the connection failed")
+
+
+def _taken(response: HTTPResponse, offset: int, length: int, ends_s: float) -> Range | Failure:
+    if response.status == 429 or response.status >= 500:
+        wait_s = asked_wait_s(response.headers.get("retry-after", ""), time.time())
+        return Failure(Kind.AGAIN, f"it failed (HTTP {response.status})", wait_s)
+    sizes = announced(response.headers, offset, length) if response.status in (200, 206) else None
+    if sizes is None:
+        return _NOT_UNDERSTOOD
+    pieces, left = [], sizes[0]
+    while left > 0:
+        # Whatever has come: a trickle must not keep the attempt alive.
+        if not (piece := response.read1(min(left, PIECE_BYTES))):
+            return Failure(Kind.AGAIN, "its answer was cut short")
+        pieces.append(piece)
+        left -= len(piece)
+        if left and time.monotonic() > ends_s:
+            return Failure(Kind.AGAIN, "it is too slow")
+    return Range(b"".join(pieces), sizes[1])

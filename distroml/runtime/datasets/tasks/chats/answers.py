@@ -1,0 +1,137 @@
+"""Which characters of a rendered chat are answers, and which tokens. Pure.
+
+Where the template does not mark them, an answer is what it adds to the prompt for that answer: what the model has to generate.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from distroml.runtime.datasets.tasks.chats.messages import ASSISTANT, Chat
+from distroml.runtime.datasets.tasks.chats.templates import Span, Template
+from distroml.runtime.datasets.tasks.packing import Unfit
+
+_MARK_THEM: Final = (
+    "Give a --chat-template that encloses each answer in {% generation %} and {% endgeneration %}"
+)
+_PROBE: Final = "DistroML0probe"
+
+
+class Rendered(NamedTuple):
+    text: str
+    answers: list[Span]
+
+
+def by_marks(template: Template, chat: Chat) -> Rendered:
+    """Raises ``Unfit``."""
+    text, spans = template.marked(chat.messages, chat.variables)
+    said = [at for at, one in enumerate(chat.messages) if one["role"] == ASSISTANT]
+    if not spans:
+        raise Unfit(f"has answers, and the chat template marks none of them. {_MARK_THEM}")
+    if said == chat.answers:
+        return Rendered(text, spans)
+    if len(spans) != len(said):
+        raise Unfit(
+            f"has {len(said)} answers, of which only some are learned, and the chat template marks {len(spans)} places. "
+            f"{_MARK_THEM}, once"
+        )
+    return Rendered(text, [one for at, one in zip(said, spans, strict=True) if at in chat.answers])
+
+
+def by_prompts(
+    template: Template, chat: Chat, ends: tuple[str, ...], *, may_split: bool
+) -> list[Rendered]:
+    """The whole chat; before it, with ``may_split``, its beginnings up to each answer that reads otherwise later on.
+
+    Args:
+        ends: the tokens that can end a turn.
+
+    Raises:
+        Unfit: the answers cannot be told for certain.
+    """
+    if chat.answers[0] == 0:
+        raise Unfit(
+            "begins with an answer, which has no prompt. Have a --transform mend or drop it"
+        )
+    found = [Rendered(template.text(chat.messages, chat.variables), [])]
+    closing = _closing(template, chat, ends)
+    for at in reversed(chat.answers):
+        prompt = template.text(chat.messages[:at], chat.variables, prompts=True)
+        is_last = at == len(chat.messages) - 1
+        whole = found[0].text if is_last else template.text(chat.messages[: at + 1], chat.variables)
+        if not whole.startswith(prompt):
+            raise Unfit(
+                f"has an answer (message {at + 1}) that the chat template does not write after its prompt for an answer, "
+                f"which ends in {prompt[-40:]!r}. {_MARK_THEM}"
+            )
+        # Generation stops at the end of the turn, so what follows it is not learned.
+        turn = whole.rstrip()
+        if (shorter := turn.removesuffix(closing).rstrip()).endswith(ends, len(prompt)):
+            turn = shorter
+        elif not turn.endswith(ends, len(prompt)):
+            raise Unfit(
+                f"has an answer (message {at + 1}) that the chat template does not end with a special token, so a model "
+                f"would not learn to stop: {whole[-40:]!r}. {_MARK_THEM}, with the token that ends it"
+            )
+        if not found[-1].text.startswith(turn):
+            if not may_split:
+                raise Unfit(
+                    f"has an answer (message {at + 1}) that the chat template rewrites, or whose prompt it rewrites, once "
+                    "more messages follow. Give --split-turns to learn each answer as the model would generate it, or a "
+                    "--chat-template with {% generation %} marks"
+                )
+            found.append(Rendered(whole, []))
+        found[-1].answers.insert(0, (len(prompt), len(turn)))
+    return [one for one in reversed(found) if one.answers]
+
+
+def _closing(template: Template, chat: Chat, ends: tuple[str, ...]) -> str:
+    """The token that the template writes at the end of a text in place of a prompt, if any.
+
+    Raises:
+        Unfit: it writes no prompt, and adds a header to the answer, before it or after it.
+    """
+    at = chat.answers[0]
+    before, eos = chat.messages[:at], template.tokens.get("eos_token", "")
+    closed = template.text(before, chat.variables)
+    prompt = template.text(before, chat.variables, prompts=True)
+    if closed != prompt:
+        is_closed = closed.rstrip().endswith(eos) and not prompt.startswith(closed.rstrip())
+        return eos if is_closed else ""
+    is_in_parts = isinstance(chat.messages[at].get("content"), list)
+    content = [{"type": "text", "text": _PROBE}] if is_in_parts else _PROBE
+    text = template.text([*before, {"role": ASSISTANT, "content": content}], chat.variables)
+    head, _, tail = text.removeprefix(prompt).partition(_PROBE)
+    if head.strip() or (tail.strip() and tail.strip() not in ends):
+        raise Unfit(
+            "has answers that cannot be told from their headers, since the chat template ignores add_generation_prompt. "
+            + _MARK_THEM
+        )
+    return ""
+
+
+def learned(rendered: Rendered, offsets: Sequence[Span], *, is_marked: bool) -> NDArray[np.bool_]:
+    """For each token, whether it belongs to an answer. Marks claim every token that they touch, as in transformers.
+
+    Raises:
+        Unfit: without marks, a token has text from both sides of a border.
+    """
+    text, mask = rendered.text, np.zeros(len(offsets), np.bool_)
+    firsts, lasts = np.array(offsets, np.int64).reshape(-1, 2).T
+    for begin, end in rendered.answers:
+        touched = (lasts > begin) & (firsts < end)
+        for at in () if is_marked else np.flatnonzero(touched & ((firsts < begin) | (lasts > end))):
+            first, last = offsets[int(at)]
+            if (text[first:begin] + text[end:last]).strip():
+                if text[max(first, begin) : min(last, end)].strip():
+                    raise Unfit(
+                        f"has the token {text[first:last]!r}, which is part prompt and part answer. {_MARK_THEM}, or one "
+                        "that ends the prompt with a special token or a line break"
+                    )
+                touched[at] = False
+        mask |= touched
+    return mask

@@ -1,0 +1,163 @@
+"""From the forms in which datasets hold chats to the messages that chat templates take. Pure."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any, Final
+
+from distroml.errors import UNDECODABLE
+from distroml.runtime.datasets.formats.interface import Sample
+from distroml.runtime.datasets.tasks.packing import Unfit
+
+Message = dict[str, Any]
+
+ASSISTANT: Final = "assistant"
+USUAL_FIELDS: Final = ("messages", "conversations", "conversation")
+_SPEAKERS: Final = {
+    "system": "system",
+    "human": "user",
+    "user": "user",
+    "gpt": ASSISTANT,
+    "chatgpt": ASSISTANT,
+    "model": ASSISTANT,
+    "assistant": ASSISTANT,
+    "tool": "tool",
+    "observation": "tool",
+}
+"""ShareGPT's names of roles."""
+_REASONING: Final = ("reasoning_content", "thinking", "reasoning")
+
+
+@dataclass(frozen=True)
+class Chat:
+    messages: list[Message]
+    answers: list[int]
+    """The places of the messages that are learned."""
+    variables: dict[str, Any]
+    """What else the template is given, such as ``tools``."""
+
+
+def chat_of(sample: Sample, field: str | None, *, has_structs: bool) -> Chat:
+    """Raises ``Unfit``.
+
+    Args:
+        has_structs: it comes from a table, where each object has the keys of all others, with nulls. Elsewhere a null
+            within the arguments of a tool means something.
+    """
+
+    def value(name: str, *, may_be_json: bool = True) -> Any:
+        found = _plain(sample.get(name), name, drops_nulls=has_structs)
+        return _parsed(found, name) if may_be_json and isinstance(found, str) else found
+
+    field = field or next((name for name in USUAL_FIELDS if sample.get(name) is not None), None)
+    if field is not None and field in sample:
+        given, messages = [], _messages(value(field), field)
+    elif field is None and "prompt" in sample and "completion" in sample:
+        given = _turns(value("prompt", may_be_json=False), "prompt", "user")
+        messages = given + _turns(value("completion", may_be_json=False), "completion", ASSISTANT)
+    else:
+        wanted = (
+            f"field {field!r}" if field else "messages, conversations, or prompt and completion"
+        )
+        raise Unfit(
+            f"has no {wanted} (it has: {', '.join(map(str, sample)) or 'none'}). Name the list of messages with --field, "
+            "or make one with a --transform"
+        )
+    system, first = sample.get("system"), len(given)
+    if isinstance(system, str) and system and all(one["role"] != "system" for one in messages):
+        messages, first = [{"role": "system", "content": system}, *messages], first + 1
+    answers = [at for at in range(first, len(messages)) if _is_learned(messages[at])]
+    variables = value("chat_template_kwargs") or {}
+    if not isinstance(variables, dict):
+        raise Unfit("has no object in 'chat_template_kwargs'")
+    for name in ("tools", "documents"):
+        if found := value(name):
+            if not isinstance(found, list) or not all(isinstance(one, dict) for one in found):
+                raise Unfit(
+                    f"has no list of objects in {name!r}. Have a --transform mend or remove it"
+                )
+            variables[name] = found
+    return Chat(messages, answers, variables)
+
+
+def _is_learned(message: Message) -> bool:
+    if message["role"] != ASSISTANT:
+        return False
+    if (weight := message.get("weight", 1)) not in (0, 1):
+        raise Unfit(f"has an answer with the weight {weight!r:.40}; it can be 0 or 1")
+    return bool(weight)
+
+
+def _turns(value: Any, field: str, role: str) -> list[Message]:
+    return [{"role": role, "content": value}] if isinstance(value, str) else _messages(value, field)
+
+
+def _messages(value: Any, field: str) -> list[Message]:
+    if not isinstance(value, list):
+        kind = "null" if value is None else type(value).__name__
+        raise Unfit(
+            f"has {kind} in {field!r}, not a list of messages. Name another --field, or have a --transform mend or drop it"
+        )
+    return [_message(one, f"message {at} of {field!r}") for at, one in enumerate(value, 1)]
+
+
+def _message(value: Any, where: str) -> Message:
+    items = value.items() if isinstance(value, dict) else ()
+    message = {key: one for key, one in items if one is not None}
+    if "role" not in message and "from" in message:
+        if (speaker := str(message.pop("from"))) not in _SPEAKERS:
+            raise Unfit(
+                f"has {speaker!r:.40} as the speaker of {where}, which is none of {', '.join(_SPEAKERS)}. Have a "
+                "--transform give it a role and a content"
+            )
+        message["role"] = _SPEAKERS[speaker]
+        if "value" in message:
+            message["content"] = message.pop("value")
+    if not isinstance(message.get("role"), str) or message.keys().isdisjoint(
+        ("content", "tool_calls")
+    ):
+        raise Unfit(
+            f"has neither role and content nor from and value in {where}: {value!r:.80}. Have a --transform mend or drop it"
+        )
+    content = message.get("content", "")
+    is_text = isinstance(content, list) and all(_is_text(part) for part in content)
+    if not is_text and not isinstance(content, str):
+        raise Unfit(
+            f"has something else than text in {where}: {content!r:.80}. Have a --transform mend or drop it"
+        )
+    # Templates differ in the name under which they look for it.
+    if names := [name for name in _REASONING if name in message]:
+        message["reasoning_content"] = message[names[0]]
+        message.setdefault("thinking", message[names[0]])
+    return message
+
+
+def _is_text(part: Any) -> bool:
+    return isinstance(part, dict) and isinstance(part.get("text"), str)
+
+
+def _parsed(text: str, field: str) -> Any:
+    try:
+        return json.loads(text) if text.strip() else None
+    except UNDECODABLE as error:
+        raise Unfit(
+            f"has text in {field!r} that is not JSON ({error}). Have a --transform mend or drop it"
+        ) from None
+
+
+def _plain(value: Any, field: str, *, drops_nulls: bool) -> Any:
+    """A copy of nothing but JSON's types: a template can call the methods of what it is given."""
+    if value is None or type(value) in (str, int, float, bool):
+        return value
+    if isinstance(value, Mapping):
+        kept = {key: one for key, one in value.items() if one is not None or not drops_nulls}
+        return {key: _plain(one, field, drops_nulls=drops_nulls) for key, one in kept.items()}
+    if isinstance(value, list | tuple):
+        return [_plain(one, field, drops_nulls=drops_nulls) for one in value]
+    if hasattr(value, "tolist"):
+        return _plain(value.tolist(), field, drops_nulls=drops_nulls)
+    raise Unfit(
+        f"has {type(value).__name__} in {field!r}, which is no text. Have a --transform mend or drop it"
+    )

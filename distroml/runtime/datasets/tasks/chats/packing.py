@@ -1,0 +1,177 @@
+"""Chats as documents of which the answers are learned."""
+
+from __future__ import annotations
+
+import datetime
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+import numpy as np
+from msgspec import Struct
+
+from distroml.errors import UNDECODABLE, InvalidDataset
+from distroml.model.datasets.task_jobs import Preparation
+from distroml.runtime.datasets.formats.interface import Sample
+from distroml.runtime.datasets.index import PREPARED
+from distroml.runtime.datasets.tasks.chats import answers
+from distroml.runtime.datasets.tasks.chats.messages import Chat, chat_of
+from distroml.runtime.datasets.tasks.chats.templates import Template
+from distroml.runtime.datasets.tasks.documents import Document, DocumentPacker, Source
+from distroml.runtime.datasets.tasks.packing import Unfit, load_tokenizer, refuse_surrogates
+
+_WITH_STRUCTS: Final = ("parquet", "arrow", PREPARED)
+
+
+class _Named(Struct):
+    name: str
+    template: str
+
+
+class _Added(Struct):
+    content: str
+    single_word: bool = False
+    lstrip: bool = False
+    rstrip: bool = False
+    normalized: bool = False
+    special: bool = False
+
+
+class _Config(Struct):
+    chat_template: str | list[_Named]
+    added_tokens_decoder: dict[int, _Added] = {}
+
+
+@dataclass(frozen=True)
+class _ChatSource(Source):
+    rendered: Sequence[answers.Rendered]
+    is_marked: bool
+
+
+class ChatPacker(DocumentPacker):
+    """Nothing is added to what the template writes, so there is no second BOS.
+
+    Args:
+        settings: a ``tokenizer_config.json``.
+        format: of the source.
+
+    Raises:
+        InvalidDataset: the tokenizer or the template cannot be loaded.
+    """
+
+    def __init__(self, path: Path, settings: Path, how: Preparation, format: str) -> None:
+        tokenizer = load_tokenizer(path)
+        config, tokens = _settings(settings)
+        _add_tokens(tokenizer, config.added_tokens_decoder)
+        sources = config.chat_template
+        named = [_Named("default", sources)] if isinstance(sources, str) else sources
+        self._templates = {
+            one.name: Template(one.template, tokens, _date(how.chat_date))
+            for one in named
+            if one.name in ("default", "tool_use")
+        }
+        if "default" not in self._templates:
+            raise InvalidDataset(f"{settings.name} has no chat template of the name default.")
+        if how.split_turns and all(one.has_marks for one in self._templates.values()):
+            raise InvalidDataset(
+                "--split-turns has no effect: this chat template marks its answers with {% generation %}."
+            )
+        if how.chat_date and not any(
+            one.mentions("strftime_now") for one in self._templates.values()
+        ):
+            raise InvalidDataset(
+                "--chat-date has no effect: this chat template does not call strftime_now."
+            )
+        added = {one.content for one in tokenizer.get_added_tokens_decoder().values()}
+        self._ends = tuple(one.strip() for one in added if one.strip())
+        self._how, self._has_structs = how, format in _WITH_STRUCTS
+        padding = tokenizer.token_to_id(tokens.get("pad_token") or tokens.get("eos_token", ""))
+        super().__init__(tokenizer, how, padding or 0)
+
+    def taken(self, sample: Sample, number: int) -> _ChatSource:
+        chat = chat_of(sample, self._how.field, has_structs=self._has_structs)
+        template = self._templates["default"]
+        if "tools" in chat.variables:
+            template = self._templates.get("tool_use", template)
+        if not chat.answers:
+            rendered = []
+        elif template.has_marks:
+            rendered = [answers.by_marks(template, chat)]
+        else:
+            may_split = self._how.split_turns
+            rendered = answers.by_prompts(template, chat, self._ends, may_split=may_split)
+        if texts := [one.text for one in rendered]:
+            _check_written(template, chat, "".join(texts))
+        return _ChatSource(number, texts, rendered, template.has_marks)
+
+    def documents(self, source: _ChatSource, encodings: Sequence[Any]) -> list[Document]:
+        documents = []
+        for rendered, encoding in zip(source.rendered, encodings, strict=True):
+            ids = np.array(encoding.ids, np.int32)
+            learned = answers.learned(rendered, encoding.offsets, is_marked=source.is_marked)
+            documents.append(np.where(learned, ids, ~ids))
+        return documents
+
+
+def _check_written(template: Template, chat: Chat, text: str) -> None:
+    """Jinja passes in silence over what a template does not expect."""
+    refuse_surrogates(text, "its chat")
+    used = ["tools"] * ("tools" in chat.variables)
+    used += ["tool_calls"] * any(one.get("tool_calls") for one in chat.messages)
+    for name in used:
+        if not template.mentions(name):
+            raise Unfit(
+                f"has {name}, which the chat template does not write. Name another --chat-template, or have a --transform "
+                "remove them"
+            )
+    answer = chat.messages[chat.answers[-1]].get("content")
+    words = re.findall(r"\w+", answer) if isinstance(answer, str) else []
+    if words and not any(word in text for word in words):
+        raise Unfit(
+            "has an answer that the chat template does not write. If the template expects each content as a list of parts, "
+            "have a --transform make one"
+        )
+    contents = (one.get("content") for one in chat.messages)
+    if any(one and isinstance(one, list) and str(one) in text for one in contents):
+        raise Unfit(
+            "has a content in parts, which the chat template prints as a Python list. Have a --transform join them"
+        )
+
+
+def _date(text: str | None) -> datetime.date | None:
+    try:
+        return None if text is None else datetime.date.fromisoformat(text)
+    except ValueError:
+        raise InvalidDataset(f"--chat-date must be a date like 2026-01-31, not {text!r}.") from None
+
+
+def _settings(path: Path) -> tuple[_Config, dict[str, str]]:
+    """With the special tokens by their names."""
+    try:
+        data = path.read_bytes()
+        config, document = msgspec.json.decode(data, type=_Config), msgspec.json.decode(data)
+    except (OSError, *UNDECODABLE) as error:
+        raise InvalidDataset(
+            f"The tokenizer's settings cannot be read: {error}. They must be a tokenizer_config.json with a chat_template."
+        ) from None
+    named = {key: one for key, one in document.items() if key.endswith("_token")}
+    texts = {
+        key: one.get("content") if isinstance(one, dict) else one for key, one in named.items()
+    }
+    return config, {key: one for key, one in texts.items() if isinstance(one, str)}
+
+
+def _add_tokens(tokenizer: Any, added: dict[int, _Added]) -> None:
+    """Some models have tokens in their settings that their ``tokenizer.json`` lacks."""
+    from tokenizers import AddedToken
+
+    for number, token in sorted(added.items()):
+        tokenizer.add_tokens([AddedToken(**msgspec.structs.asdict(token))])
+        if (found := tokenizer.token_to_id(token.content)) != number:
+            raise InvalidDataset(
+                f"The token {token.content!r} has the id {number} in tokenizer_config.json, and {found} by tokenizer.json. "
+                "Take both files from one model."
+            )

@@ -1,0 +1,138 @@
+"""Chat templates in the dialect of Jinja that transformers gives them, without anything that depends on time or chance."""
+
+from __future__ import annotations
+
+import datetime
+import json
+import re
+from collections.abc import Callable, Mapping
+from typing import Any, Final, NoReturn
+
+import jinja2
+from jinja2 import ext, nodes
+from jinja2.parser import Parser
+from jinja2.runtime import Context
+from jinja2.sandbox import ImmutableSandboxedEnvironment
+
+from distroml.errors import InvalidDataset
+from distroml.runtime.datasets.tasks.chats.messages import Message
+from distroml.runtime.datasets.tasks.packing import Unfit
+
+Span = tuple[int, int]
+"""Of characters: the first, and the one after the last."""
+
+_SHOWS_MARKS: Final = "distroml_shows_marks"
+_MARK: Final = "\ufdd0\ufdef\ufdd0"
+"""Noncharacters, which Unicode keeps for such use."""
+
+
+class _Generation(ext.Extension):
+    """``{% generation %}``. Its place is read from the finished text, so it is right within macros too."""
+
+    tags = {"generation"}
+
+    def parse(self, parser: Parser) -> nodes.Node:
+        line = next(parser.stream).lineno
+        body = parser.parse_statements(("name:endgeneration",), drop_needle=True)
+        call = self.call_method("_shown", [nodes.ContextReference()])
+        return nodes.CallBlock(call, [], [], body, lineno=line)
+
+    def _shown(self, context: Context, caller: Callable[[], str]) -> str:
+        return f"{_MARK}{caller()}{_MARK}" if context.get(_SHOWS_MARKS) else caller()
+
+
+class Template:
+    """Raises ``InvalidDataset`` if it cannot be compiled.
+
+    Args:
+        tokens: the special tokens, by names such as ``bos_token``.
+    """
+
+    def __init__(self, source: str, tokens: Mapping[str, str], today: datetime.date | None) -> None:
+        self._source, self.tokens, self._today = source, tokens, today
+        environment = ImmutableSandboxedEnvironment(
+            trim_blocks=True, lstrip_blocks=True, extensions=[_Generation, ext.loopcontrols]
+        )
+        environment.filters |= {"tojson": _json, "random": _by_chance}
+        environment.globals |= {
+            "raise_exception": _raise,
+            "strftime_now": self._now,
+            "lipsum": _by_chance,
+        }
+        try:
+            tree = environment.parse(source)
+            self.has_marks = any(tree.find_all(nodes.ExtensionAttribute))
+            self._compiled = environment.from_string(tree)
+        except jinja2.TemplateSyntaxError as error:
+            raise InvalidDataset(
+                f"The chat template has an error in line {error.lineno}: {error.message} Mend it, or name another with "
+                "--chat-template."
+            ) from None
+
+    def mentions(self, name: str) -> bool:
+        return re.search(rf"\b{name}\b", self._source) is not None
+
+    def text(
+        self, messages: list[Message], variables: Mapping[str, Any], *, prompts: bool = False
+    ) -> str:
+        """Raises ``Unfit``.
+
+        Args:
+            prompts: it ends with what makes the model answer.
+        """
+        given = {"tools": None, "documents": None, **self.tokens, **variables}
+        try:
+            return self._compiled.render(given, messages=messages, add_generation_prompt=prompts)
+        except (Unfit, MemoryError):
+            raise
+        except Exception as error:  # a template is a program
+            raise Unfit(
+                f"makes the chat template fail: {str(error).rstrip('.'):.200}. Have a --transform mend or drop it, or name "
+                "another --chat-template"
+            ) from None
+
+    def marked(
+        self, messages: list[Message], variables: Mapping[str, Any]
+    ) -> tuple[str, list[Span]]:
+        """The text, and what ``{% generation %}`` encloses in it. Raises ``Unfit``."""
+        text = self.text(messages, variables)
+        parts = self.text(messages, {**variables, _SHOWS_MARKS: True}).split(_MARK)
+        if "".join(parts) != text or len(parts) % 2 == 0:
+            raise Unfit(
+                "has answers that cannot be located, since the chat template goes on to change what {% generation %} "
+                "encloses. Put these marks around the finished text"
+            )
+        spans, at = [], 0
+        for number, part in enumerate(parts):
+            spans += [(at, at + len(part))] * (number % 2)
+            at += len(part)
+        return text, spans
+
+    def _now(self, format: str) -> str:
+        if self._today is None:
+            raise Unfit(
+                "makes the chat template ask for today's date, which would differ between workers and attempts. Give one, "
+                "such as --chat-date 2026-01-31"
+            )
+        return self._today.strftime(format)
+
+
+def _json(
+    value: Any,
+    ensure_ascii: bool = False,
+    indent: int | None = None,
+    separators: tuple[str, str] | None = None,
+    sort_keys: bool = False,
+) -> str:
+    """Jinja's own sorts the keys, and escapes for HTML."""
+    return json.dumps(
+        value, ensure_ascii=ensure_ascii, indent=indent, separators=separators, sort_keys=sort_keys
+    )
+
+
+def _raise(message: str) -> NoReturn:
+    raise jinja2.TemplateError(message)
+
+
+def _by_chance(*_: Any, **__: Any) -> NoReturn:
+    raise jinja2.TemplateError("it draws at random, so no two attempts would write the same")

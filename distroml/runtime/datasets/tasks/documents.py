@@ -1,0 +1,179 @@
+"""Whole documents in samples that keep their borders, so that attention need not cross them."""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from bisect import bisect_left, insort
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import numpy as np
+from numpy.typing import NDArray
+
+from distroml.model.datasets import task_jobs as tasks
+from distroml.model.datasets.dataset import Parsing
+from distroml.model.datasets.task_jobs import Preparation
+from distroml.runtime.datasets.formats import packed, samples
+from distroml.runtime.datasets.formats.interface import Sample
+from distroml.runtime.datasets.index import PREPARED
+from distroml.runtime.datasets.indexing.planning import Plan
+from distroml.runtime.datasets.schema.fields import field_of
+from distroml.runtime.datasets.schema.value_types import ValueType, list_of
+from distroml.runtime.datasets.stores.interface import DataStore
+from distroml.runtime.datasets.tasks import packing
+from distroml.runtime.datasets.tasks.packing import Packer, Unfit, batches
+
+WINDOW_TOKENS = 2**23
+"""Documents are packed among so many tokens at a time."""
+
+Document = NDArray[np.int32]
+"""Its ids, each inverted (``~id``) unless it is learned. They wait as bytes, which millions of short ones can afford."""
+
+
+@dataclass(frozen=True)
+class Source:
+    """What is tokenized of the sample with this id."""
+
+    number: int
+    texts: Sequence[str]
+
+    def __len__(self) -> int:
+        return sum(map(len, self.texts))
+
+
+def best_fit(lengths: Sequence[int], room: int) -> list[list[int]]:
+    """The numbers of the items in each bin: from the longest on, each goes where it leaves the least room."""
+    bins: list[list[int]] = []
+    with_room: defaultdict[int, list[list[int]]] = defaultdict(list)
+    rooms: list[int] = []
+    for item in sorted(range(len(lengths)), key=lambda one: -lengths[one]):
+        at = bisect_left(rooms, lengths[item])
+        if at == len(rooms):
+            left, chosen = room, list[int]()
+            bins.append(chosen)
+        else:
+            left, chosen = rooms[at], with_room[rooms[at]].pop()
+            if not with_room[left]:
+                del rooms[at]
+        chosen.append(item)
+        left -= lengths[item]
+        if not with_room[left]:
+            insort(rooms, left)
+        with_room[left].append(chosen)
+    # A job mixes only a few chunks at a time, so they must not be sorted by length.
+    return sorted(bins)
+
+
+class DocumentPacker(Packer):
+    suffix = ".samples"
+    parsing = Parsing()
+
+    def __init__(self, tokenizer: Any, how: Preparation, padding: int) -> None:
+        self.beside = {}
+        self._tokenizer, self._padding = tokenizer, padding
+        self._context = how.context or tasks.DEFAULT_CONTEXT
+        self._too_long = how.too_long or ("refuse" if how.chat else "split")
+        self._vocabulary = max(tokenizer.get_vocab().values()) + 1
+        self._dtype = packing.dtype_for(self._vocabulary)
+
+    @abstractmethod
+    def documents(self, source: Any, encodings: Sequence[Any]) -> list[Document]:
+        """Of what ``taken`` gave, with an encoding for each of its texts. Raises ``Unfit``."""
+
+    def files(self, taken: Iterable[Source], tally: Counter[str]) -> Iterator[bytes]:
+        windows = batches(self._pieces(taken, tally), 4 * WINDOW_TOKENS)
+        records = (
+            self._record([window[one] for one in some], tally)
+            for window in windows
+            for some in best_fit([len(one) // 4 for one in window], self._context)
+        )
+        return (b"".join([samples.MAGIC, *some]) for some in batches(records, packing.FILE_BYTES))
+
+    def planned(self, store: DataStore) -> Plan:
+        row, text = list_of(ValueType("int64")), f"int64[{self._context}]"
+        fields = [field_of(name, row, text=text) for name in packed.FIELDS]
+        settings = {
+            packed.SETTING: self._dtype.str,
+            "context": self._context,
+            "vocabulary": self._vocabulary,
+            samples.FIELDS: msgspec.to_builtins(fields),
+        }
+        return Plan(format=PREPARED, files=list(store.list()), settings=settings)
+
+    def _pieces(self, taken: Iterable[Source], tally: Counter[str]) -> Iterator[bytes]:
+        for some in batches(taken, packing.BATCH_CHARACTERS):
+            texts = [text for source in some for text in source.texts]
+            encodings = iter(packing.tokenized(self._tokenizer, texts))
+            for source in some:
+                try:
+                    documents = self.documents(source, [next(encodings) for _ in source.texts])
+                    pieces = [piece for one in documents for piece in self._fitted(one, tally)]
+                except Unfit as error:
+                    raise Unfit(str(error), source.number) from None
+                tally[tasks.EMPTY] += not documents
+                tally[tasks.REWRITTEN] += len(documents) > 1
+                yield from (piece.tobytes() for piece in pieces)
+
+    def _fitted(self, document: Document, tally: Counter[str]) -> list[Document]:
+        context = self._context
+        if not _teaches(document):
+            tally[tasks.EMPTY] += 1
+            return []
+        pieces = [document]
+        if len(document) > context:
+            if self._too_long == "refuse":
+                raise Unfit(
+                    f"has {len(document):,} tokens, and the context is {context:,}. Give a larger --context, or say what "
+                    "happens to such samples: --too-long drop or --too-long truncate"
+                )
+            tally[tasks.TOO_LONG] += 1
+            end = {"drop": 0, "truncate": context, "split": len(document)}[self._too_long]
+            pieces = [document[at : at + context] for at in range(0, end, context)]
+            pieces = list(filter(_teaches, pieces))
+            if self._too_long == "truncate":
+                tally[tasks.CUT_OFF] += len(document) - context
+                tally[tasks.CUT_EMPTY] += not pieces
+        tally[tasks.DOCUMENTS] += bool(pieces)
+        return pieces
+
+    def _record(self, pieces: list[bytes], tally: Counter[str]) -> bytes:
+        lengths = [len(one) // 4 for one in pieces]
+        used = sum(lengths)
+        row = np.full(self._context, ~self._padding, np.int32)
+        row[:used] = np.frombuffer(b"".join(pieces), np.int32)
+        ids, learned = np.where(row < 0, ~row, row).astype(self._dtype), row >= 0
+        learned[np.cumsum(lengths) - lengths] = False  # or the document before would predict it
+        tally[tasks.TOKENS] += used
+        tally[tasks.LEARNED] += int(learned.sum())
+        tally[tasks.PADDING] += self._context - used
+        # As one more document: kernels for sequences of varying length are slow with many short ones.
+        lengths += [self._context - used] * (used < self._context)
+        return samples.framed(packed.encoded(ids, learned, lengths))
+
+
+def _teaches(document: Document) -> bool:
+    return bool((document[1:] >= 0).any())
+
+
+class TextPacker(DocumentPacker):
+    """Each text is followed by the end token, and all of it is learned.
+
+    Raises:
+        InvalidDataset: the tokenizer cannot be loaded, or has no such end token.
+    """
+
+    def __init__(self, path: Path, how: Preparation) -> None:
+        tokenizer = packing.load_tokenizer(path)
+        self._end = packing.end_token(tokenizer.get_vocab(), how.eos)
+        self._field = how.field or "text"
+        super().__init__(tokenizer, how, self._end)
+
+    def taken(self, sample: Sample, number: int) -> Source:
+        return Source(number, [packing.text_of(sample, self._field)])
+
+    def documents(self, source: Source, encodings: Sequence[Any]) -> list[Document]:
+        return [np.array([*one.ids, self._end], np.int32) for one in encodings]

@@ -1,0 +1,1 @@
+"""Copies each node's history to the other nodes."""

@@ -1,0 +1,155 @@
+"""Before a job's history is read, fetches what other nodes recorded while this one was away.
+
+A node that was down or partitioned lacks what was recorded meanwhile, and a series with a gap looks
+complete. So the first read of a job after a link comes up asks the peer how much it has, and waits
+until this node has as much. From then on the peer pushes new records.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import math
+from collections.abc import Callable, Iterable
+
+from msgspec import Struct
+
+from distroml.runtime.history.records import StreamKey
+from distroml.runtime.history.replication.sync import Heads
+
+COMPARISON_S = 3.0
+"""How long a reader waits for a comparison. A later reader waits again only if more has arrived meanwhile."""
+ASK_AGAIN_S = 0.5
+LOOK_S = 0.05
+
+
+class _Comparison(Struct):
+    """A peer's answer about a job."""
+
+    number: int
+    """Request id, echoed in the reply: the reply to an earlier request may still be arriving."""
+    asked_s: float | None = None
+    """When the question was sent."""
+    due: dict[StreamKey, int] = {}
+    """By stream: the sequence number after its newest record there."""
+    told: bool = False
+    """Whether the reply is complete."""
+    lacked: float = math.inf
+    """Number of records still missing when a reader timed out."""
+
+
+class CatchingUp:
+    """Compares jobs with peers, each once for each link.
+
+    Args:
+        peers: those that are connected.
+        ask: asks a peer how much it has of a job, with the request id; False if it cannot be sent.
+        lacks: how many records of a stream cannot be read here yet, up to a sequence number.
+        clock: monotonic seconds.
+    """
+
+    def __init__(
+        self,
+        *,
+        peers: Callable[[], Iterable[str]],
+        ask: Callable[[str, str, int], bool],
+        lacks: Callable[[StreamKey, int], int],
+        clock: Callable[[], float],
+    ) -> None:
+        self._peers, self._ask, self._lacks, self._clock = peers, ask, lacks, clock
+        self._over: dict[str, set[str]] = {}
+        """By peer: the jobs that were compared since its link came up."""
+        self._open: dict[tuple[str, str], _Comparison] = {}
+        """By peer and job."""
+        self._numbers = itertools.count(1)
+        self._news = asyncio.Event()
+
+    @property
+    def jobs(self) -> set[str]:
+        """Jobs that somebody wants to read."""
+        return {job_id for _, job_id in self._open}
+
+    async def caught_up(self, job_id: str) -> None:
+        """Return once this node has what its peers had of the job, or after ``COMPARISON_S``."""
+        due_s = self._clock() + COMPARISON_S
+        while waiting := self._waiting(job_id):
+            if self._clock() >= due_s:
+                self._let_go(waiting, job_id)
+                return
+            self._news.clear()
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(LOOK_S):
+                    await self._news.wait()
+
+    def _waiting(self, job_id: str) -> list[str]:
+        """The connected peers whose comparison is unfinished. Asks those that have not
+        replied yet."""
+        waiting = []
+        for peer in self._peers():
+            if job_id in self._over.get(peer, ()):
+                continue
+            comparison = self._open.get((peer, job_id))
+            if comparison is None:
+                comparison = self._open[peer, job_id] = _Comparison(next(self._numbers))
+            if not comparison.told:
+                self._ask_for(comparison, peer, job_id)
+            if comparison.told and self._lacking(comparison) == 0:
+                self._end(peer, job_id)
+            else:
+                waiting.append(peer)
+        return waiting
+
+    def _ask_for(self, comparison: _Comparison, peer: str, job_id: str) -> None:
+        now_s = self._clock()
+        asked = comparison.asked_s is not None and now_s - comparison.asked_s < ASK_AGAIN_S
+        if not asked and self._ask(peer, job_id, comparison.number):
+            comparison.asked_s = now_s
+
+    def _lacking(self, comparison: _Comparison) -> int:
+        return sum(self._lacks(*due) for due in comparison.due.items())
+
+    def _let_go(self, waiting: Iterable[str], job_id: str) -> None:
+        """Release a reader that has timed out. Later readers wait only if there has been
+        progress."""
+        for peer in waiting:
+            comparison = self._open[peer, job_id]
+            lacking = self._lacking(comparison)
+            if comparison.told and lacking < comparison.lacked:
+                comparison.lacked = lacking
+            else:
+                self._end(peer, job_id)
+
+    def _end(self, peer: str, job_id: str) -> None:
+        del self._open[peer, job_id]
+        self._over.setdefault(peer, set()).add(job_id)
+
+    def take(self, peer: str, heads: Heads) -> None:
+        """Record a peer's stream heads, and the jobs for which its reply is complete."""
+        for span in heads.spans:
+            comparison = self._open.get((peer, span.key.job_id))
+            if comparison is not None:
+                comparison.due[span.key] = span.next
+        for job_id in heads.complete:
+            comparison = self._open.get((peer, job_id))
+            if comparison is not None and comparison.number == heads.number:
+                comparison.told = True
+        self._news.set()
+
+    def written(self) -> None:
+        """Called when new records have become readable."""
+        self._news.set()
+
+    def link_changed(self, peer: str) -> None:
+        """The link with a peer came up or went down: its earlier replies are stale."""
+        self._over.pop(peer, None)
+        for key in [key for key in self._open if key[0] == peer]:
+            del self._open[key]
+        self._news.set()
+
+    def forget(self, job_id: str) -> None:
+        """A job was removed."""
+        for jobs in self._over.values():
+            jobs.discard(job_id)
+        for key in [key for key in self._open if key[1] == job_id]:
+            del self._open[key]

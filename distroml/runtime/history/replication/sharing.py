@@ -1,0 +1,73 @@
+"""Checks that the records of this node's ranks have reached another node.
+
+Pushes are not acknowledged and need not be: what gets lost is pulled later. But a step that is part
+of a committed checkpoint is never trained again, so if this node's disk were lost before others
+have the step's records, they could not be recreated. So a shard is reported as safe only after this
+check.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Iterable
+
+from distroml.runtime.history.records import StreamKey
+from distroml.runtime.history.replication.sync import MAX_SPANS, Span
+from distroml.runtime.history.storage.store import HistoryStore
+
+ASK_AGAIN_S = 0.02
+MAX_HELD = 4096
+"""Limit on streams for which the heads of other nodes are remembered."""
+
+
+class Sharing:
+    """Asks other nodes how much they have of the streams that originate here.
+
+    Args:
+        others: whether there is any other node that could have them.
+        ask: sends a question for the heads of some streams to all nodes that can be reached.
+    """
+
+    def __init__(
+        self,
+        store: HistoryStore,
+        *,
+        others: Callable[[], bool],
+        ask: Callable[[tuple[StreamKey, ...]], object],
+    ) -> None:
+        self._store, self._others, self._ask = store, others, ask
+        self._held: dict[StreamKey, int] = {}
+        """For each queried stream, the highest head that another node reported."""
+        self._told = asyncio.Event()
+
+    async def shared(self, job_id: str) -> None:
+        """Wait until other nodes have this node's records of a job so far. Returns at once if there
+        are no others."""
+        due = self._store.own_heads(job_id)
+        while self._others() and (lacking := self._lacking(due)):
+            for key in lacking:
+                self._held.setdefault(key, 0)
+            while len(self._held) > MAX_HELD:
+                del self._held[next(iter(self._held))]
+            self._store.hurry()
+            self._told.clear()
+            self._ask(tuple(lacking[:MAX_SPANS]))
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(ASK_AGAIN_S):
+                    await self._told.wait()
+
+    def _lacking(self, due: dict[StreamKey, int]) -> list[StreamKey]:
+        return [key for key, head in due.items() if self._held.get(key, 0) < head]
+
+    def take(self, spans: Iterable[Span]) -> None:
+        """Record the heads that another node reports."""
+        for span in spans:
+            if self._held.get(span.key, span.next) < span.next:
+                self._held[span.key] = span.next
+                self._told.set()
+
+    def forget(self, job_id: str) -> None:
+        """A job was removed."""
+        for key in [key for key in self._held if key.job_id == job_id]:
+            del self._held[key]

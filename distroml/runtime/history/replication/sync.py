@@ -1,0 +1,192 @@
+"""The messages of history replication, and the pure decision of what to request from which peer.
+
+Streams have one writer and no holes, so "I have n of S, you have m > n: send me n..m" is the whole
+protocol; every message may be lost, duplicated or late. ``service`` sends and receives these,
+``plan_pulls`` decides.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping
+from typing import Annotated
+
+import msgspec
+from msgspec import Meta, Struct
+
+from distroml.errors import UNDECODABLE
+from distroml.runtime.history.records import MAX_RECORD_BYTES, Id, StreamKey
+
+MAX_BODY_BYTES = 256 * 1024
+"""Limit on record bytes per message. One record may exceed it, by at most ``MAX_RECORD_BYTES``."""
+MAX_OUTLINES_BYTES = 2 * 1024 * 1024
+"""Limit on outline bytes per message; larger than any one stream's outline."""
+MAX_DIGESTS = 128
+MAX_SPANS = 1024
+MAX_WANTS = 64
+MAX_CHUNKS = 1024
+
+Seq = Annotated[int, Meta(ge=0, le=2**62)]
+
+
+class Span(Struct, frozen=True, array_like=True):
+    """What a node holds of a stream: records ``first`` up to, not including, ``next``."""
+
+    key: StreamKey
+    first: Seq
+    next: Seq
+
+
+class Want(Struct, frozen=True, array_like=True):
+    """Records of one stream are wanted from ``from_seq`` on."""
+
+    key: StreamKey
+    from_seq: Seq
+    skip: bool = False
+    """Skip ahead to ``from_seq``, giving up the records before it, which no node has."""
+
+
+class Chunk(Struct, frozen=True, array_like=True):
+    """Records of one stream, and what the sender holds of it in all."""
+
+    span: Span
+    from_seq: Seq
+    records: list[Annotated[bytes, Meta(max_length=MAX_RECORD_BYTES)]]
+    before: list[Annotated[bytes, Meta(max_length=MAX_RECORD_BYTES)]] = []
+    """The sender's outline of the metrics before ``span.first``, if ``from_seq`` skips them."""
+
+
+class Digests(Struct, frozen=True, array_like=True, tag=1):
+    """How much the sender has of some jobs, as one hash each."""
+
+    jobs: Annotated[tuple[tuple[Id, bytes], ...], Meta(max_length=MAX_DIGESTS)]
+
+
+class AskHeads(Struct, frozen=True, array_like=True, tag=2):
+    """Tell the sender all heads of these jobs."""
+
+    jobs: Annotated[tuple[Id, ...], Meta(max_length=MAX_DIGESTS)]
+    digests: Annotated[tuple[bytes, ...], Meta(max_length=MAX_DIGESTS)] = ()
+    """The sender's digest of each job (optional); no heads are needed for a job whose digest
+    matches."""
+    number: Seq = 0
+    """Request id, echoed in the reply."""
+
+
+class Heads(Struct, frozen=True, array_like=True, tag=3):
+    """What the sender holds of some streams."""
+
+    spans: Annotated[tuple[Span, ...], Meta(max_length=MAX_SPANS)]
+    complete: Annotated[tuple[Id, ...], Meta(max_length=MAX_DIGESTS)] = ()
+    """Jobs whose heads have now all been sent."""
+    number: Seq = 0
+    """The id of the request."""
+
+
+class Pull(Struct, frozen=True, array_like=True, tag=4):
+    """Send records; answered by one ``Records`` with the same number."""
+
+    number: int
+    wants: Annotated[tuple[Want, ...], Meta(max_length=MAX_WANTS)]
+
+
+class Records(Struct, frozen=True, array_like=True, tag=5):
+    """Records: the answer to a ``Pull``, or (number 0) what the sender has just written itself."""
+
+    number: int
+    chunks: Annotated[tuple[Chunk, ...], Meta(max_length=MAX_CHUNKS)]
+
+
+class AskHeadsOf(Struct, frozen=True, array_like=True, tag=6):
+    """A request for the receiver's heads of these streams. The receiver also writes what it has pending."""
+
+    keys: Annotated[tuple[StreamKey, ...], Meta(max_length=MAX_SPANS)]
+
+
+Message = Digests | AskHeads | Heads | Pull | Records | AskHeadsOf
+
+Undecodable = UNDECODABLE
+"""Raised by ``decode``."""
+
+_encoder = msgspec.msgpack.Encoder()
+_decoder: msgspec.msgpack.Decoder[Message] = msgspec.msgpack.Decoder(Message)
+
+
+def encode(message: Message) -> bytes:
+    """The body of a frame."""
+    return _encoder.encode(message)
+
+
+def decode(body: bytes) -> Message:
+    """Raises Undecodable for a body that is none of the messages."""
+    return _decoder.decode(body)
+
+
+class Offer(Struct, frozen=True):
+    """A peer has reported that it holds more of a stream than this node."""
+
+    first: int
+    next: int
+    since: float
+    """When it first did, in seconds of the caller's clock."""
+
+
+def choose(
+    wanted: int, offers: Mapping[str, Offer], skip_before: float
+) -> tuple[str, int, bool] | None:
+    """Choose the peer to ask for a stream and the record to begin with, and say whether that gives up older records.
+
+    Among the peers that have the next record, the one with the most is chosen. Records are given up
+    only if all peers with newer records have dropped the next one, and one has reported that since
+    before ``skip_before``.
+
+    Args:
+        wanted: this node's next sequence number of the stream.
+        offers: what each reachable peer said of it.
+    """
+    newer = {peer: offer for peer, offer in offers.items() if offer.next > wanted}
+    whole = {peer: offer for peer, offer in newer.items() if offer.first <= wanted}
+    if whole:
+        return max(whole, key=lambda peer: (whole[peer].next, peer)), wanted, False
+    told = {peer: offer for peer, offer in newer.items() if offer.since <= skip_before}
+    if told:
+        peer = min(told, key=lambda peer: (told[peer].first, peer))
+        return peer, told[peer].first, True
+    return None
+
+
+def plan_pulls(
+    mine: Mapping[StreamKey, int],
+    offers: Mapping[str, Mapping[StreamKey, Offer]],
+    in_flight: Collection[StreamKey],
+    slots: Mapping[str, int],
+    skip_before: float,
+    first: Collection[str] = (),
+) -> list[tuple[str, tuple[Want, ...]]]:
+    """The pulls to send now: ``(peer, wants)``, never two at once for one stream.
+
+    Args:
+        mine: the next sequence number wanted of each stream that this node keeps; others are not asked for.
+        slots: how many more pulls each reachable peer may have in flight.
+        first: jobs that somebody waits for.
+    """
+    by_key: dict[StreamKey, dict[str, Offer]] = {}
+    for peer in sorted(slots):
+        for key, offer in offers.get(peer, {}).items():
+            if key in mine and key not in in_flight:
+                by_key.setdefault(key, {})[peer] = offer
+    chosen: dict[str, list[Want]] = {}
+    for key in sorted(by_key, key=lambda key: (key.job_id not in first, key)):
+        if choice := choose(mine[key], by_key[key], skip_before):
+            peer, from_seq, skip = choice
+            chosen.setdefault(peer, []).append(Want(key, from_seq, skip))
+    return [
+        (peer, tuple(wants[start : start + MAX_WANTS]))
+        for peer, wants in sorted(chosen.items())
+        for start in range(0, min(len(wants), slots[peer] * MAX_WANTS), MAX_WANTS)
+    ]
+
+
+def differing(mine: Iterable[tuple[str, bytes]], theirs: Mapping[str, bytes]) -> tuple[str, ...]:
+    """Jobs for which a peer's digest differs from this node's."""
+    own = dict(mine)
+    return tuple(job_id for job_id, digest in theirs.items() if own.get(job_id, b"") != digest)

@@ -1,0 +1,1 @@
+"""History on one node's disk: streams, segments and eviction."""

@@ -1,0 +1,253 @@
+"""Gets pending records to disk: one task, one thread, one batch at a time.
+
+A batch is taken from the dirty streams in the event loop, written by the thread, and committed in
+the event loop, so streams change in one thread only and a disk that stalls never stalls the node.
+The same thread removes obsolete files after the batch; metric segments only once their outline is
+saved.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import shutil
+import time
+from collections.abc import Callable, Iterable
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import NamedTuple
+
+from distroml.runtime.history.records import StreamKey
+from distroml.runtime.history.storage.downsampling import fold
+from distroml.runtime.history.storage.segments import write_at
+from distroml.runtime.history.storage.streams import Stream, StreamWrite
+from distroml.runtime.wakeups import aligned_s
+
+log = logging.getLogger(__name__)
+
+RETRY_S = 1.0
+"""Pause after the disk refused a write."""
+PATIENCE = 12
+"""Writes of records that nobody waits for are this many times ``flush_s`` apart: one costs the same for one step and for many."""
+EAGER_S = 1.0
+"""For how long all records count as awaited after a sign of readers."""
+
+
+class _Removal(NamedTuple):
+    """Files or directories to remove, and the outline to keep of them."""
+
+    paths: tuple[Path, ...]
+    outline: Path | None = None
+    """Where the outline of the metrics in them is kept."""
+    told: tuple[bytes, ...] = ()
+    """Older records for the outline, as another node has them."""
+
+
+class Writeback:
+    """Writes dirty streams and removes doomed files.
+
+    Args:
+        committed: called in the event loop with what has just become readable.
+        segment_bytes: size at which a stream rolls over to a new file.
+        flush_s: how long a record may wait for a write to start.
+    """
+
+    def __init__(
+        self, committed: Callable[[list[StreamWrite]], None], *, segment_bytes: int, flush_s: float
+    ) -> None:
+        self.pending_bytes = 0
+        """Bytes accepted but not yet written, across all live streams."""
+        self._committed = committed
+        self._segment_bytes = segment_bytes
+        self._flush_s = flush_s
+        self._dirty: dict[StreamKey, Stream] = {}
+        self._failing: set[StreamKey] = set()
+        self._doomed: list[_Removal] = []
+        self._due = asyncio.Event()
+        self._timer: asyncio.TimerHandle | None = None
+        self._eager_until_s = 0.0
+        self._is_collecting = False
+        """Whether the next write may be more than ``flush_s`` away."""
+        self._written_s = 0.0
+        """When the last write began, by the loop's clock."""
+        self._idle = asyncio.Event()
+        self._idle.set()
+        self._thread: ThreadPoolExecutor | None = None
+        self._task: asyncio.Task[None] | None = None
+
+    def mark(self, stream: Stream, *, is_awaited: bool = True) -> None:
+        """Schedule a write of the stream if it has pending data."""
+        if stream.dirty:
+            self._dirty[stream.key] = stream
+            self._awaken(is_awaited=is_awaited)
+
+    def doom(self, paths: Iterable[Path]) -> None:
+        """Schedule the removal of files or directories."""
+        if gone := tuple(paths):
+            self._doomed.append(_Removal(gone))
+            self._awaken()
+
+    def outline(self, path: Path, gone: Iterable[Path], told: Iterable[bytes] = ()) -> None:
+        """Schedule the removal of metric segments, saving their outline at ``path``."""
+        self._doomed.append(_Removal(tuple(gone), path, tuple(told)))
+        self._awaken()
+
+    def forget(self, stream: Stream) -> None:
+        """Drop what is pending of a stream. What is being written is ignored when it is done."""
+        stream.dead = True
+        self.pending_bytes -= stream.pending_bytes
+        if self._dirty.get(stream.key) is stream:
+            del self._dirty[stream.key]
+
+    def start(self) -> None:
+        """Write in the background from now on."""
+        self._thread = ThreadPoolExecutor(1, thread_name_prefix="history")
+        self._task = asyncio.create_task(self._run(), name="history-writeback")
+        if self._dirty or self._doomed:
+            self._awaken()
+
+    async def close(self) -> None:
+        """Stop the background task, then write what is pending."""
+        if self._task is not None:
+            self._task.cancel()
+            with contextlib.suppress(asyncio.CancelledError):
+                await self._task
+            self._task = None
+        self._cancel_timer()
+        if self._thread is not None:
+            await asyncio.to_thread(self._thread.shutdown)
+            self._thread = None
+        self.flush()
+
+    def hurry(self) -> None:
+        """Start writing pending records now, without waiting for more."""
+        self.expect_readers()
+        if self._dirty:
+            self._due.set()
+
+    def expect_readers(self) -> None:
+        """Write the records that are being collected, and treat those that come soon as awaited."""
+        self._eager_until_s = time.monotonic() + EAGER_S
+        if self._dirty and self._is_collecting:
+            self._due.set()
+
+    async def settled(self) -> None:
+        """Return once everything accepted and doomed so far is dealt with."""
+        await self._idle.wait()
+
+    def flush(self) -> None:
+        """Write all that is pending, now and in this thread.
+
+        Raises:
+            RuntimeError: the background task is running.
+        """
+        if self._task is not None:
+            raise RuntimeError("flush() is for a store whose background task is not running")
+        batch = self._take()
+        self._commit(batch, _write(batch, self._take_doomed()))
+        _write([], self._take_doomed())
+        self._rest()
+
+    def _awaken(self, *, is_awaited: bool = True) -> None:
+        self._idle.clear()
+        if self._task is None:
+            return
+        loop = self._task.get_loop()
+        now_s, wait_s = loop.time(), self._flush_s
+        if not is_awaited and time.monotonic() >= self._eager_until_s:
+            if self._timer is not None:
+                return
+            self._is_collecting, written_s = True, self._written_s
+            wait_s = max(wait_s, written_s + aligned_s(PATIENCE * wait_s, written_s) - now_s)
+        if self._timer is None or now_s + wait_s < self._timer.when():
+            self._cancel_timer()
+            self._timer = loop.call_at(now_s + wait_s, self._due.set)
+
+    def _cancel_timer(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+
+    def _rest(self) -> None:
+        if not self._dirty and not self._doomed:
+            self._idle.set()
+
+    async def _run(self) -> None:
+        while True:
+            await self._due.wait()
+            self._due.clear()
+            self._cancel_timer()
+            batch, doomed = self._take(), self._take_doomed()
+            loop = asyncio.get_running_loop()
+            self._written_s, self._is_collecting = loop.time(), False
+            write = loop.run_in_executor(self._thread, _write, batch, doomed)
+            try:
+                failed = await asyncio.shield(write)
+            except asyncio.CancelledError:
+                # the thread goes on regardless, and close() must know what it wrote
+                self._commit(batch, await write)
+                raise
+            self._commit(batch, failed)
+            self._rest()
+            if failed:
+                await asyncio.sleep(RETRY_S)
+
+    def _take(self) -> list[StreamWrite]:
+        dirty, self._dirty = self._dirty, {}
+        return [stream.take(self._segment_bytes) for stream in dirty.values()]
+
+    def _take_doomed(self) -> list[_Removal]:
+        doomed, self._doomed = self._doomed, []
+        return doomed
+
+    def _commit(self, batch: list[StreamWrite], failed: dict[StreamKey, OSError]) -> None:
+        done: list[StreamWrite] = []
+        for write in batch:
+            stream = write.stream
+            error = failed.get(stream.key)
+            if stream.dead or error is None:
+                self.pending_bytes -= sum(map(len, write.records))
+            if stream.dead:
+                continue
+            if error is not None:
+                if stream.key not in self._failing:  # the node's log may be on the same disk
+                    log.error("history: cannot write %s: %s; trying again", stream.key, error)
+                stream.abort(write)
+                with contextlib.suppress(OSError):
+                    stream.directory.mkdir(parents=True, exist_ok=True)
+            else:
+                stream.commit(write)
+                done.append(write)
+            # What came during the write has set its own timer.
+            self.mark(stream, is_awaited=error is not None)
+        self._failing = set(failed)
+        self._committed(done)
+
+
+def _write(batch: list[StreamWrite], doomed: list[_Removal]) -> dict[StreamKey, OSError]:
+    """Runs on the thread; touches files only. Returns the streams that could not be written."""
+    failed: dict[StreamKey, OSError] = {}
+    for write in batch:
+        try:
+            for path, offset, data in write.writes:
+                write_at(path, offset, data)
+        except OSError as error:
+            failed[write.stream.key] = error
+    for removal in doomed:
+        _remove(removal)
+    return failed
+
+
+def _remove(removal: _Removal) -> None:
+    if removal.outline is not None:
+        try:
+            fold(removal.outline, removal.paths, removal.told)
+        except FileNotFoundError:  # the job was removed meanwhile
+            return
+        except OSError as error:  # on a full disk, freeing space matters more
+            log.error("history: cannot write %s: %s", removal.outline, error)
+    for path in removal.paths:
+        # a file that stays is found again when the job is next opened or removed
+        with contextlib.suppress(OSError):
+            shutil.rmtree(path) if path.is_dir() else path.unlink()

@@ -1,0 +1,1 @@
+"""Systems that a cluster sends data to: PostgreSQL, webhooks and experiment trackers."""

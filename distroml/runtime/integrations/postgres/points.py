@@ -1,0 +1,113 @@
+"""Copies metrics from history. A stream is numbered alike on all nodes, so they share one cursor in the database."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from datetime import datetime
+from typing import Final
+
+from asyncpg import Connection
+from msgspec import Struct
+
+from distroml.model import Job
+from distroml.runtime.history.records import StreamKey, UndecodableRecord, decode_metric
+from distroml.runtime.history.storage.store import HistoryStore
+from distroml.runtime.integrations.postgres import rows
+
+BATCH_BYTES: Final = 64 * 1024
+"""Of records in one transaction; decoding them takes a few milliseconds."""
+
+_BIGINT: Final = range(-(2**63), 2**63)
+_CURSORS: Final = "SELECT generation, rank, next_seq FROM metric_cursors WHERE run_key = $1"
+_INSERT: Final = """
+WITH inserted AS (
+    INSERT INTO metric_points (run_key, generation, rank, name, step, epoch, reported_at, value)
+    SELECT $1, $2, $3, *
+    FROM unnest($4::text[], $5::bigint[], $6::bigint[], $7::timestamptz[], $8::float8[])
+    ON CONFLICT (run_key, name, step, generation, rank)
+    DO UPDATE SET value = excluded.value, epoch = excluded.epoch, reported_at = excluded.reported_at
+    RETURNING name, step)
+INSERT INTO metric_ranges AS stored SELECT $1, name, $2, $3, min(step), max(step) FROM inserted GROUP BY name
+ON CONFLICT (run_key, name, generation, rank) DO UPDATE SET
+    first_step = least(stored.first_step, excluded.first_step),
+    last_step = greatest(stored.last_step, excluded.last_step)
+"""
+_ADVANCE: Final = """
+INSERT INTO metric_cursors AS stored VALUES ($1, $2, $3, $4, $5)
+ON CONFLICT (run_key, generation, rank) DO UPDATE SET
+    next_seq = excluded.next_seq, dropped_records = stored.dropped_records + excluded.dropped_records
+"""
+_Point = tuple[str, int, int, datetime | None, float]
+
+
+class Copied(Struct):
+    """What one transaction did."""
+
+    points: int = 0
+    dropped_records: int = 0
+    complete: bool = True
+    """The database has all that this node had when it began."""
+    full: bool = False
+    """It ended at ``BATCH_BYTES``."""
+
+
+def heads_of(history: HistoryStore, job: Job) -> dict[StreamKey, int]:
+    """How many records each stream of a run's metrics has.
+
+    Those on their way to the disk count once it has ended. Before that there are always some.
+    """
+    written = {} if job.imported else history.heads(job.job_id)
+    return {
+        key: history.next_seq(key) if job.terminal else head
+        for key, head in sorted(written.items())
+        if key.kind == "metrics" and key.run_id == job.run_id
+    }
+
+
+async def copy_points(
+    connection: Connection, run_key: int, history: HistoryStore, job: Job
+) -> Copied:
+    """Copy the next batch. The caller has the job's lock."""
+    copied, room_bytes = Copied(), BATCH_BYTES
+    heads = heads_of(history, job)
+    found = await connection.fetch(_CURSORS, run_key) if heads else ()
+    cursors = {(generation, rank): seq for generation, rank, seq in found}
+    for key, head in heads.items():
+        stream, cursor = (key.generation, key.rank), cursors.get((key.generation, key.rank), 0)
+        if cursor >= head:
+            continue
+        first, readable = history.span(key)
+        start = max(cursor, first)
+        records = history.read(key, start, room_bytes)
+        points, unusable = _points_of(records)
+        end, dropped = start + len(records), start - cursor + unusable
+        if points:
+            await connection.execute(_INSERT, run_key, *stream, *zip(*points, strict=True))
+        await connection.execute(_ADVANCE, run_key, *stream, end, dropped)
+        copied.points += len(points)
+        copied.dropped_records += dropped
+        copied.complete &= end >= head
+        room_bytes -= sum(map(len, records))
+        if room_bytes <= 0 or (records and end < readable):
+            copied.complete, copied.full = False, True
+            break
+    return copied
+
+
+def _points_of(records: Iterable[bytes]) -> tuple[list[_Point], int]:
+    """The last value of each name and step, and how many records were unusable."""
+    points: dict[tuple[str, int], _Point] = {}
+    unusable = 0
+    for raw in records:
+        try:
+            record = decode_metric(raw)
+        except UndecodableRecord:
+            record = None
+        if record is None or record.step not in _BIGINT or record.epoch not in _BIGINT:
+            unusable += 1
+            continue
+        at = rows.moment(record.at)
+        for given, value in record.values.items():
+            name = rows.text(given)
+            points[name, record.step] = (name, record.step, record.epoch, at, value)
+    return list(points.values()), unusable

@@ -1,0 +1,236 @@
+"""A run in MLflow, through its REST API.
+
+Its database keeps a metric with the same name, step, time and value once, so a batch may be repeated.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import re
+import zlib
+from collections.abc import Mapping, Sequence
+from http import HTTPStatus
+from typing import Annotated, Final
+
+from msgspec import Meta, Struct
+
+from distroml.model import Job, JobStatus
+from distroml.runtime.integrations.trackers.rows import Row, RowReader
+from distroml.runtime.integrations.trackers.server import Reply, Server
+from distroml.runtime.integrations.trackers.sink import Params, Run, RunDeleted, TrackerError
+from distroml.spec.tracking import Mlflow, Progress
+
+MAX_KEY_CHARACTERS: Final = 240
+MAX_VALUE_CHARACTERS: Final = 5000
+MAX_DELETED_EXPERIMENTS: Final = 50
+_PER_REQUEST: Final = {"metrics": 1000, "params": 100, "tags": 100}
+_API: Final = "/api/2.0/mlflow/"
+_RUN_TAG: Final = "distroml.run_id"
+_LABELS_TAG: Final = "distroml.labels"
+"""Lists the tags that came from the job's labels, to tell them from those that people add in MLflow."""
+_STATUSES: Final = {JobStatus.COMPLETED: "FINISHED", JobStatus.FAILED: "FAILED"}
+_KEY_PART: Final = re.compile(r"[\w -][\w. :-]*")
+_DATABRICKS: Final = re.compile(r"https://[^/]+\.(databricks\.com|azuredatabricks\.net)(/|\Z)")
+
+_Id = Annotated[str, Meta(pattern=r"^[\w-]{1,64}\Z")]
+
+
+class _Experiment(Struct):
+    experiment_id: _Id
+    lifecycle_stage: str = "active"
+
+
+class _Info(_Experiment, kw_only=True):
+    run_id: _Id
+
+
+class _Tag(Struct):
+    key: str
+    value: str = ""
+
+
+class _Data(Struct):
+    tags: list[_Tag] = []
+    params: list[_Tag] = []
+
+
+class _Run(Struct):
+    info: _Info
+    data: _Data
+
+
+class _FoundExperiment(Struct):
+    experiment: _Experiment
+
+
+class _FoundRun(Struct):
+    run: _Run
+
+
+class _FoundRuns(Struct):
+    runs: list[_Run] = []
+
+
+class MlflowSink:
+    """See ``Sink``."""
+
+    def __init__(self, job: Job, params: Params, target: Mlflow, server: Server) -> None:
+        self._job, self._params, self._target, self._server = job, params, target, server
+
+    async def create(self) -> Run:
+        experiment = await self._own_experiment()
+        found = await self._search(experiment)
+        run_id = (found[0] if found else await self._new_run(experiment)).info.run_id
+        site = f"{self._server.url}/{'ml' if _DATABRICKS.match(self._server.url) else '#'}"
+        return Run(run_id, f"{site}/experiments/{experiment}/runs/{run_id}")
+
+    async def describe(self, progress: Progress) -> None:
+        job, run_id = self._job, progress.run
+        data = (await self._run(run_id)).data
+        labels, present = _labels(job), {tag.key: tag.value for tag in data.tags}
+        for key in present.get(_LABELS_TAG, "").split(","):
+            if key in present and key not in labels:
+                await self._post("runs/delete-tag", run_id=run_id, key=key)
+        own = {
+            _RUN_TAG: job.run_id,
+            _LABELS_TAG: ",".join(labels),
+            "distroml.job_id": job.job_id,
+            "distroml.project": job.project,
+        }
+        await self._log(run_id, "tags", _pairs(labels | own))
+        known = {param.key for param in data.params}  # MLflow refuses to change one
+        new = [pair for pair in _pairs(self._params) if pair["key"] not in known]
+        await self._log(run_id, "params", new)
+
+    async def write(self, progress: Progress, rows: Sequence[Row], reader: RowReader) -> int:
+        keys = {name: key_of(name) for name in {name for row in rows for name in row.values}}
+        metrics = [
+            {"key": keys[name], "value": _number(value), "timestamp": _ms(at), "step": step}
+            for step, at, values in rows
+            for name, value in values.items()
+        ]
+        await self._log(progress.run, "metrics", metrics)
+        return progress.offset + len(metrics)
+
+    async def finish(self, progress: Progress) -> None:
+        job, run_id = self._job, progress.run
+        # MLflow chooses the ids of runs, so a request of a former leader may have left an empty twin.
+        for other in await self._search((await self._run(run_id)).info.experiment_id):
+            if other.info.run_id != run_id and not other.data.params:
+                await self._post("runs/delete", run_id=other.info.run_id)
+        end = {
+            "distroml.outcome": job.outcome,
+            "distroml.reason": job.reason,
+            "distroml.restarts": job.restarts,
+        }
+        await self._log(run_id, "tags", _pairs(end))
+        status, at = _STATUSES.get(job.status, "KILLED"), job.finished_at or job.changed_at
+        await self._post("runs/update", run_id=run_id, status=status, end_time=_ms(at))
+
+    async def _own_experiment(self) -> str:
+        named, project = self._target.experiment, self._job.project
+        try:
+            return await self._active_experiment(named or project)
+        except TrackerError as error:
+            if named or "must be an absolute path" not in str(error):
+                raise
+        return await self._active_experiment(f"/Shared/{project}")  # it is Databricks
+
+    async def _active_experiment(self, name: str) -> str:
+        """A deleted experiment keeps its name and takes no runs. Restoring it would bring back all that it had."""
+        for number in range(1, MAX_DELETED_EXPERIMENTS + 1):
+            found = await self._experiment(name if number == 1 else f"{name} ({number})")
+            if found.lifecycle_stage != "deleted":
+                return found.experiment_id
+        raise TrackerError(
+            f"the experiment '{name}' and its successors are deleted; restore one, or remove them with 'mlflow gc'"
+        )
+
+    async def _experiment(self, name: str) -> _Experiment:
+        if found := await self._find_experiment(name):
+            return found
+        try:
+            return await self._server.post(f"{_API}experiments/create", {"name": name}, _Experiment)
+        except TrackerError as error:  # the jobs of a sweep all try at once
+            if not error.wait_s and (found := await self._find_experiment(name)):
+                return found
+            raise
+
+    async def _find_experiment(self, name: str) -> _Experiment | None:
+        path, query = f"{_API}experiments/get-by-name", {"experiment_name": name}
+        try:
+            return (await self._server.get(path, query, _FoundExperiment)).experiment
+        except TrackerError as error:
+            if error.status == HTTPStatus.NOT_FOUND:
+                return None
+            raise
+
+    async def _new_run(self, experiment: str) -> _Run:
+        job = self._job
+        body = {
+            "experiment_id": experiment,
+            "run_name": job.name,
+            "start_time": _ms(job.started_at or job.created_at),
+            "tags": _pairs({_RUN_TAG: job.run_id}),
+        }
+        return (await self._server.post(f"{_API}runs/create", body, _FoundRun)).run
+
+    async def _search(self, experiment: str) -> list[_Run]:
+        wanted = f"tags.`{_RUN_TAG}` = '{self._job.run_id}'"
+        body = {"experiment_ids": [experiment], "filter": wanted}
+        return (await self._server.post(f"{_API}runs/search", body, _FoundRuns)).runs
+
+    async def _run(self, run_id: str) -> _Run:
+        run = (await self._server.get(f"{_API}runs/get", {"run_id": run_id}, _FoundRun)).run
+        if run.info.lifecycle_stage == "deleted":
+            raise RunDeleted(f"its run, or the run's experiment, was deleted at {self._server.url}")
+        return run
+
+    async def _log(self, run_id: str, kind: str, items: Sequence[object]) -> None:
+        size = _PER_REQUEST[kind]
+        for start in range(0, len(items), size):
+            await self._post("runs/log-batch", run_id, **{kind: items[start : start + size]})
+
+    async def _post(self, path: str, /, run_id: str, **body: object) -> None:
+        try:
+            await self._server.post(_API + path, {"run_id": run_id, **body}, Reply)
+        except TrackerError as error:
+            if error.status == HTTPStatus.BAD_REQUEST and path != "runs/delete":
+                await self._run(run_id)  # the answer for a deleted run is that for any bad value
+            raise
+
+
+def key_of(name: str) -> str:
+    """A name that MLflow takes; one bad name would make it refuse the whole batch. A checksum keeps changed names apart."""
+    if len(name) <= MAX_KEY_CHARACTERS and all(map(_KEY_PART.fullmatch, name.split("/"))):
+        return name
+    plain = re.sub(r"\W", "_", name.replace("@", "_at_"))[: MAX_KEY_CHARACTERS - 5]
+    return f"{plain}-{zlib.crc32(name.encode()) & 0xFFFF:04x}"
+
+
+def _labels(job: Job) -> dict[str, str]:
+    labels = job.labels
+    texts = {
+        "mlflow.note.content": labels.notes,
+        "mlflow.user": job.submitted_by,
+        "distroml.group": labels.group,
+    }
+    tags = {key_of(name): value for name, value in labels.tags.items()}
+    return tags | {key: text for key, text in texts.items() if text}
+
+
+def _pairs(values: Mapping[str, object]) -> list[dict[str, str]]:
+    return [
+        {"key": key_of(name), "value": str(value)[:MAX_VALUE_CHARACTERS]}
+        for name, value in values.items()
+    ]
+
+
+def _number(value: float) -> float | str:
+    """Protobuf's JSON has NaN and the infinities as text."""
+    return value if math.isfinite(value) else json.dumps(value)
+
+
+def _ms(at: float) -> int:
+    return int(at * 1000)

@@ -1,0 +1,73 @@
+"""The leader's loop that gives the followers of all jobs their turns."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Callable
+from typing import NamedTuple
+
+from distroml.runtime.integrations.trackers.follower import Follower, Sources
+from distroml.runtime.wakeups import pause
+
+LOOK_EVERY_S = 0.5
+JOBS_PER_TURN = 500
+MAX_TURNS = 32
+"""At a time. This also bounds what followers add to the log."""
+MAX_TURNS_PER_TRACKER = 4
+"""Within one project, so that a silent server holds up neither other trackers nor other projects."""
+
+
+class _Key(NamedTuple):
+    project: str
+    tracker: str
+    job_id: str
+
+
+class TrackingService:
+    """Runs on every node, and has followers while that node leads."""
+
+    def __init__(self, sources: Sources, leads: Callable[[], bool]) -> None:
+        self._sources, self._leads = sources, leads
+        self._followers: dict[_Key, Follower] = {}
+        self._turns: dict[_Key, asyncio.Task[None]] = {}
+
+    async def run(self) -> None:
+        """For as long as the node runs."""
+        try:
+            while True:
+                await pause(LOOK_EVERY_S)
+                self._followers = await self._wanted() if self._leads() else {}
+                self._turns = {key: turn for key, turn in self._turns.items() if not turn.done()}
+                for key, turn in self._turns.items():
+                    if key not in self._followers:
+                        turn.cancel()
+                self._begin_turns()
+        finally:
+            for turn in self._turns.values():
+                turn.cancel()
+            self._sources.sinks.close()
+
+    async def _wanted(self) -> dict[_Key, Follower]:
+        """A follower for each unfinished tracker of the jobs that have left the queue."""
+        wanted = {}
+        tracked = [job for job in self._sources.state().jobs.values() if job.trackers]
+        for number, job in enumerate(tracked, 1):
+            for tracker, progress in job.trackers.items():
+                if (job.generation or job.terminal) and not progress.status.is_terminal:
+                    key = _Key(job.project, tracker, job.job_id)
+                    wanted[key] = self._followers.get(key) or Follower(self._sources, job, tracker)
+            if number % JOBS_PER_TURN == 0:
+                await asyncio.sleep(0)
+        return wanted
+
+    def _begin_turns(self) -> None:
+        """Those who have waited longest come first."""
+        now_s = self._sources.monotonic()
+        busy = Counter((key.project, key.tracker) for key in self._turns)
+        for key, follower in sorted(self._followers.items(), key=lambda item: item[1].due_s):
+            if follower.due_s > now_s or len(self._turns) >= MAX_TURNS:
+                return
+            if busy[key.project, key.tracker] < MAX_TURNS_PER_TRACKER and key not in self._turns:
+                busy[key.project, key.tracker] += 1
+                self._turns[key] = asyncio.create_task(follower.turn(), name="follower")

@@ -1,0 +1,62 @@
+"""The body and the signature of a notification, as the Standard Webhooks specification has them.
+
+Receivers can therefore check it with that project's libraries, as our tests do.
+"""
+
+from __future__ import annotations
+
+import base64
+import hmac
+from collections.abc import Iterable
+from datetime import UTC, datetime
+from secrets import token_bytes
+
+import msgspec
+
+from distroml.model.webhooks import Delivery, Occasion
+from distroml.runtime.integrations.webhooks.chats import Chat, message_for
+
+SECRET_PREFIX = "whsec_"
+SECRET_BYTES = 32
+
+
+def new_secret() -> str:
+    """A secret to sign with."""
+    return SECRET_PREFIX + base64.b64encode(token_bytes(SECRET_BYTES)).decode()
+
+
+def body_of(delivery: Delivery, chat: Chat | None) -> bytes:
+    """The same bytes for every attempt."""
+    if chat:
+        return msgspec.json.encode(message_for(chat, _sentence(delivery)))
+    return msgspec.json.encode(
+        {
+            "type": delivery.event,
+            "timestamp": datetime.fromtimestamp(delivery.created_at, UTC),
+            "text": _sentence(delivery),
+            "data": delivery.job or {},
+        }
+    )
+
+
+def headers_of(delivery_id: str, body: bytes, secrets: Iterable[str], now: float) -> dict[str, str]:
+    """The headers of one attempt, with a signature for each secret."""
+    timestamp = str(int(now))
+    signed = f"{delivery_id}.{timestamp}.".encode() + body
+    keys = (base64.b64decode(secret.removeprefix(SECRET_PREFIX)) for secret in secrets)
+    signatures = (base64.b64encode(hmac.digest(key, signed, "sha256")).decode() for key in keys)
+    return {
+        "Content-Type": "application/json",
+        "User-Agent": "distroml",
+        "webhook-id": delivery_id,
+        "webhook-timestamp": timestamp,
+        "webhook-signature": " ".join(f"v1,{one}" for one in signatures),
+    }
+
+
+def _sentence(delivery: Delivery) -> str:
+    job = delivery.job
+    if job is None:
+        return "This is a test of a DistroML webhook."
+    what = "has recovered from" if delivery.event == Occasion.RECOVERED else f"is {job.outcome}"
+    return f"Job {job.name} ({job.job_id}) {what}: {job.reason}"

@@ -1,0 +1,105 @@
+"""One attempt to hand a notification to its receiver."""
+
+from __future__ import annotations
+
+import os
+import socket
+import time
+from collections.abc import Sequence
+from http import HTTPStatus
+from typing import NamedTuple
+
+import aiohttp
+
+from distroml.errors import InvalidSpec
+from distroml.model.webhooks import ANSWER_TIMEOUT_S, Delivery, DeliveryStatus
+from distroml.runtime.integrations.webhooks.chats import chat_of, hint_for
+from distroml.runtime.integrations.webhooks.destinations import address_refusal, checked_url
+from distroml.runtime.integrations.webhooks.message import body_of, headers_of
+
+
+class Attempt(NamedTuple):
+    """What came of it. Users read ``result``, so it has nothing of what a receiver wrote."""
+
+    status: DeliveryStatus
+    result: str
+    retry_after_s: float = 0.0
+
+
+class AllowedSockets:
+    """Makes sockets for allowed addresses only.
+
+    The address is judged where it is used: a name that is looked up twice may give another one the second time.
+    """
+
+    def __init__(self, allowed: Sequence[str]) -> None:
+        self._allowed = allowed
+        self.refusal: str | None = None
+        self.made = 0
+
+    def __call__(self, target: aiohttp.AddrInfoType) -> socket.socket:
+        family, kind, protocol, _, address = target
+        if refusal := address_refusal(address[0], address[1], self._allowed):
+            self.refusal = refusal
+            raise PermissionError(refusal)
+        self.made += 1
+        return socket.socket(family, kind, protocol)
+
+
+async def post(
+    delivery: Delivery,
+    secrets: Sequence[str],
+    allowed: Sequence[str],
+    timeout_s: float = ANSWER_TIMEOUT_S,
+) -> Attempt:
+    """Send it once: through no proxy and along no redirect, since those could lead anywhere."""
+    sockets = AllowedSockets(allowed)
+    try:
+        url = checked_url(delivery.url, allowed)
+        body = body_of(delivery, chat_of(url))
+        async with (
+            aiohttp.ClientSession(
+                connector=aiohttp.TCPConnector(socket_factory=sockets),
+                timeout=aiohttp.ClientTimeout(total=timeout_s),
+                headers=headers_of(delivery.delivery_id, body, secrets, time.time()),
+            ) as session,
+            session.post(url, data=body, allow_redirects=False) as response,
+        ):
+            attempt = _answered(response.status, response.headers.get("Retry-After", ""))
+            return attempt._replace(result=attempt.result + hint_for(url))
+    except InvalidSpec as error:
+        return Attempt(DeliveryStatus.FAILED, error.detail)
+    except TimeoutError:
+        return Attempt(DeliveryStatus.PENDING, f"no answer within {timeout_s:g} s")
+    except (aiohttp.ClientError, OSError, ValueError) as error:
+        refusal = None if sockets.made else sockets.refusal
+        return Attempt(DeliveryStatus.PENDING, refusal or cause_of(error))
+
+
+def _answered(status: int, retry_after: str) -> Attempt:
+    result = f"answered {status}"
+    if 200 <= status < 300:
+        return Attempt(DeliveryStatus.DELIVERED, result)
+    if status == HTTPStatus.GONE:
+        return Attempt(DeliveryStatus.FAILED, result)
+    if 300 <= status < 400:
+        return Attempt(DeliveryStatus.PENDING, f"{result}; redirects are not followed")
+    return Attempt(
+        DeliveryStatus.PENDING, result, float(retry_after) if retry_after.isdecimal() else 0.0
+    )
+
+
+def cause_of(error: Exception) -> str:
+    if isinstance(error, aiohttp.ClientConnectorCertificateError):
+        return (
+            "its certificate is not trusted; SSL_CERT_FILE of the nodes says which authorities are"
+        )
+    if isinstance(error, aiohttp.ClientSSLError):
+        return "the TLS handshake failed"
+    if isinstance(error, aiohttp.ClientConnectorDNSError | ValueError):
+        return "its name is not known"
+    if isinstance(error, aiohttp.ClientConnectorError):
+        return (
+            f"cannot connect: {os.strerror(error.errno) if error.errno else 'no address answers'}"
+        )
+    return "the connection broke, or the answer is not HTTP"

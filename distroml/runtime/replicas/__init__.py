@@ -1,7 +1,0 @@
-"""Replication of the ``local`` store: each checkpoint file is kept on the disks of several nodes.
-
-``placement`` says (purely) where copies belong, ``wire`` what nodes say about them, ``exchange``
-carries that. ``fetching`` brings one verified file to this node; ``keeping`` has others fetch what
-was written here, before the commit; ``bringing`` gathers a checkpoint for a restore; ``upkeep``
-replaces lost copies, on the leader. ``cluster_store`` shows all of it as one checkpoint store.
-"""

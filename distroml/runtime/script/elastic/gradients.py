@@ -1,0 +1,146 @@
+"""Averages gradients at the end of each backward pass, so that the script finds in ``.grad`` what it would under DDP."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from distroml.runtime.script.elastic.peers import gather
+from distroml.runtime.training import torch_compat
+from distroml.runtime.training.communication.backends.gloo import RankGroup
+from distroml.runtime.training.communication.backends.nccl import DeviceGroup
+from distroml.runtime.training.communication.logical_shards import LogicalShards
+from distroml.runtime.training.gradients.buckets import Bucket, make_buckets
+from distroml.runtime.training.gradients.compression.feedback import ErrorFeedback
+from distroml.runtime.training.gradients.compression.sums import Compressor
+from distroml.runtime.training.gradients.layout import BucketSum
+from distroml.runtime.training.gradients.reduction import Line, OrderedSum
+from distroml.spec import Compression
+
+_UNUSED, _SPARSE, _DENSE = range(3)
+"""What a rank has for a parameter; the largest of all ranks counts."""
+
+
+class BackwardWatch:
+    """Notes which parameters get gradients, and calls ``ended`` before each ``backward()`` returns."""
+
+    def __init__(self, parameters: list[nn.Parameter], ended: Callable[[], None]) -> None:
+        self._parameters, self._ended = parameters, ended
+        self._touched: set[int] = set()
+        self._queued = False
+        self._hooks = []
+        for index, one in enumerate(parameters):
+            if one.is_floating_point() or one.is_complex():
+                # Torch takes no hook for a frozen parameter, and any step may unfreeze it.
+                trained = one.requires_grad
+                one.requires_grad_(True)
+                hook = partial(self._on_gradient, index)
+                self._hooks.append(one.register_post_accumulate_grad_hook(hook))
+                one.requires_grad_(trained)
+
+    def take(self) -> set[int]:
+        """The indexes of the parameters that got gradients since the last call."""
+        touched, self._touched, self._queued = self._touched, set(), False
+        return touched
+
+    def has_touched(self, parameters: list[nn.Parameter]) -> bool:
+        """Whether one of them got a gradient since ``take``."""
+        return not {self._parameters[index] for index in self._touched}.isdisjoint(parameters)
+
+    def close(self) -> None:
+        for hook in self._hooks:
+            hook.remove()
+
+    def _on_gradient(self, index: int, _: Tensor) -> None:
+        self._touched.add(index)
+        if not self._queued:
+            self._queued = True
+            torch_compat.after_backward(self._on_end)
+
+    def _on_end(self) -> None:
+        self._queued = False
+        self._ended()
+
+
+class GradientMean:
+    """The mean over the ranks of one generation, added in the order of the ranks.
+
+    Raises:
+        CollectiveBroken: a rank is gone.
+    """
+
+    def __init__(
+        self,
+        group: RankGroup,
+        parameters: list[nn.Parameter],
+        device: torch.device,
+        compression: Compression,
+        feedback: ErrorFeedback,
+    ) -> None:
+        self._group, self._parameters, self._device = group, parameters, device
+        line: Line = group
+        if device.type == "cuda" and group.world_size > 1:
+            line = DeviceGroup(group, device)
+            line.open()
+        shards = LogicalShards(group.world_size, group.rank, group.world_size)
+        self._sum: BucketSum = OrderedSum(line, shards)
+        self._names = {one: str(index) for index, one in enumerate(parameters)}
+        self._compressor: Compressor | None = None
+        if compression.enabled:
+            self._compressor = Compressor(compression, line, shards, group.traffic, feedback)
+            self._sum = self._compressor.wrap(self._sum, self._names)
+        self._buckets: list[Bucket] = []
+        self._placed: set[nn.Parameter] = set()
+
+    def average(self, touched: set[int]) -> None:
+        """Average the gradients that any rank has touched. The others stay as they are, even if
+        None."""
+        if self._group.world_size == 1:
+            return
+        used = self._used_anywhere(touched)
+        new = [one for one in used if one not in self._placed]
+        self._buckets += make_buckets(new, 1, self._group.world_size)
+        self._placed.update(new)
+        for bucket in self._buckets:
+            places = {place: one for place, one in enumerate(bucket.parameters) if one in used}
+            if places:
+                self._reduce(bucket, places)
+            for place, one in places.items():
+                _put(one, bucket.gradient(place), sparse=used[one] == _SPARSE)
+        if self._compressor is not None:
+            self._compressor.accept({one: self._names[one] for one in used})
+
+    def _used_anywhere(self, touched: set[int]) -> dict[nn.Parameter, int]:
+        mine = bytearray(len(self._parameters))
+        for index in touched:
+            if (gradient := self._parameters[index].grad) is not None:
+                mine[index] = _SPARSE if gradient.is_sparse else _DENSE
+        rows = gather(self._group, "backward()", bytes(mine))
+        kinds = np.frombuffer(b"".join(rows), np.uint8).reshape(len(rows), -1).max(axis=0)
+        paired = zip(self._parameters, kinds.tolist(), strict=True)
+        return {one: kind for one, kind in paired if kind != _UNUSED}
+
+    def _reduce(self, bucket: Bucket, places: dict[int, nn.Parameter]) -> None:
+        for place, one in places.items():
+            if one.grad is None:
+                bucket.target(0, place).zero_()
+            else:  # divided first, as DDP does: a sum in half precision may overflow
+                torch.div(one.grad.to_dense(), self._group.world_size, out=bucket.target(0, place))
+        self._sum.reduce(bucket)
+        if self._device.type == "cuda":
+            with self._group.waiting():
+                torch.cuda.current_stream(self._device).synchronize()
+        self._group.check()  # NCCL leaves garbage when it is aborted
+
+
+def _put(parameter: nn.Parameter, mean: Tensor, *, sparse: bool) -> None:
+    if sparse:
+        parameter.grad = mean.to_sparse(1)
+    elif parameter.grad is None or parameter.grad.is_sparse:
+        parameter.grad = mean.clone()
+    else:
+        parameter.grad.copy_(mean)

@@ -1,0 +1,307 @@
+"""One rank of an elastic run, through all generations that its process lives to see.
+
+A step is committed by an exchange at its end, in which each rank hands the others what only it has: its generators, buffers and
+values. So whoever has committed a step can replace any rank. A rank whose exchange broke goes back to its snapshot, or takes that
+of one that got through. With ``zero`` or error feedback no rank has everything; see ``recovery.sharded``.
+
+The body of a ``for`` loop cannot be left from outside. After a failure it runs to its end without the others, and what it did is
+undone.
+"""
+
+from __future__ import annotations
+
+import atexit
+import os
+import signal
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from typing import NoReturn
+
+import msgspec
+import torch
+from torch import nn
+
+from distroml.errors import DistroMLError
+from distroml.model.reports import Marks, StepTiming, WorkerPhase
+from distroml.runtime.control.host_clock import host_time
+from distroml.runtime.control.messages import Progress
+from distroml.runtime.control.worker_side.console import say
+from distroml.runtime.control.worker_side.data_waits import DATA_WAIT
+from distroml.runtime.control.worker_side.link import end_process
+from distroml.runtime.datasets.stores.retrying import AWAY_LIMIT_S
+from distroml.runtime.script.elastic.batches import reads_registered
+from distroml.runtime.script.elastic.gradients import BackwardWatch, GradientMean
+from distroml.runtime.script.elastic.launchers import Standalone, Worker
+from distroml.runtime.script.elastic.peers import compare
+from distroml.runtime.script.elastic.recovery.agreement import SCRATCH, Meeting
+from distroml.runtime.script.elastic.recovery.pieces import FeedbackPieces, ShardedOptimizers
+from distroml.runtime.script.elastic.recovery.replicated import Keeping
+from distroml.runtime.script.elastic.recovery.sharded import PieceKeeping, StateLost
+from distroml.runtime.script.elastic.recovery.state import State
+from distroml.runtime.script.elastic.snapshots.saving import Saver
+from distroml.runtime.script.log import log
+from distroml.runtime.script.relay_wire import Waiting
+from distroml.runtime.training.communication.backends.gloo import RankGroup
+from distroml.runtime.training.communication.rendezvous import CollectiveBroken
+from distroml.runtime.training.gradients.compression.feedback import ErrorFeedback
+from distroml.runtime.training.loop.timing import StepClock
+from distroml.runtime.training.loop.traffic_meter import TrafficMeter
+from distroml.spec import JobSpec
+
+STOPPED_EXIT = 128 + signal.SIGTERM
+"""The exit code of any script that ends on SIGTERM."""
+ORDER_TIMEOUT_S = 10.0
+"""How long a rank that is about to end waits for its own worker to learn why."""
+COMPARE_EVERY = 100
+"""Steps between two checks that all ranks have the same parameters; the first and the last one are checked too."""
+_STOP, _SAVE, _BUFFERS, _PARAMETERS = "#stop", "#save", "#buffers", "#parameters"
+_DATA_WAIT = "#data_wait"
+
+
+class Member:
+    """The loop behind ``Run.steps``.
+
+    Args:
+        address: of the worker's relay; empty: not running in a job.
+        is_pinned: whether the script may have its rank in a variable.
+        options: the strategy and compression that the script asks for.
+    """
+
+    _gradients: GradientMean
+
+    def __init__(
+        self,
+        state: State,
+        total_steps: int,
+        address: str,
+        saver: Saver | None,
+        is_pinned: Callable[[], bool],
+        options: JobSpec,
+    ) -> None:
+        self._state, self._total_steps = state, total_steps
+        self._saver, self._is_pinned = saver, is_pinned
+        self.step = 0
+        """Steps that are committed."""
+        self.in_step = False
+        self.syncs = True
+        """Whether a backward pass ends with the mean of all ranks."""
+        self.group = RankGroup(0, 0, 1, "", lambda key, value: None)
+        self._spec, self._feedback = options, ErrorFeedback()
+        self._watch = BackwardWatch(state.parameters, self._after_backward)
+        self._keeping = Keeping(state, saver)
+        self._marks = Marks()
+        self._timing: StepTiming | None = None
+        self._waited_s = 0.0
+        self._data_wait_s: float | None = None
+        """Of the present step; None: it has taken no batch of a registered dataset."""
+        self._can_exchange = True
+        """False after an error within an exchange, in which the others may still wait."""
+        self._pid = os.getpid()
+        self._launcher = Worker(address, self._progress) if address else Standalone()
+
+    def steps(self) -> Iterator[int]:
+        """Yield each remaining step, repeating any that was not committed.
+
+        Raises:
+            SystemExit: the job is stopped or moved, and the state is saved.
+        """
+        # A ``break`` does not close a loop that a variable holds, as a progress bar does.
+        atexit.register(self._save_on_leaving)
+        try:
+            self._await_generation()
+            self._take_options()
+            while True:
+                with suppress(CollectiveBroken):
+                    self._meet()
+                    yield from self._train()
+                    break
+                self._await_generation()
+        except StateLost as lost:
+            self.step = 0
+            self._hand_over(str(lost))
+        except GeneratorExit:  # a ``break`` or an error
+            self._save_on_leaving()
+            # What follows the loop must not go on with a step that does not count.
+            if self.group.broken and self._launcher.recovers and self._has_threads():
+                self._hand_over("it left its loop in a step that a failure cut short")
+            raise
+        finally:
+            atexit.unregister(self._save_on_leaving)
+            self._watch.close()
+            self._keeping.close()
+            if self._has_threads():
+                self._launcher.leave()
+        if self.step < self._total_steps:
+            raise SystemExit(STOPPED_EXIT)
+
+    @contextmanager
+    def exchanging(self) -> Iterator[None]:
+        """Wrap the collectives of the loop's body, so that it never sees a recoverable failure."""
+        began_s = time.monotonic()
+        try:
+            yield
+        except CollectiveBroken:
+            if not (self.in_step and self._launcher.recovers):
+                raise
+        except BaseException:
+            self._can_exchange = False
+            raise
+        self._waited_s += time.monotonic() - began_s
+
+    def waited_for_data(self, seconds: float) -> None:
+        self._data_wait_s = (self._data_wait_s or 0.0) + seconds
+
+    def _save_on_leaving(self) -> None:
+        if self._has_threads():
+            self._keeping.save_on_leaving(self.group, self.step, can_exchange=self._can_exchange)
+
+    def _has_threads(self) -> bool:
+        """A forked child and an interpreter that exits close the loop too; there, locks of other threads stay held."""
+        return not sys.is_finalizing() and os.getpid() == self._pid
+
+    # --- between generations -----------------------------------------------------------------------------------
+
+    def _await_generation(self) -> None:
+        old = self.group
+        waiting, left_at = Waiting(reason=old.broken or "", pinned=self._is_pinned()), old.broken_at
+        old.close()
+        group = self._launcher.next_group(waiting)
+        if group is None:
+            self._hand_over("its rank or the world size changes, which it may have in a variable")
+        self._marks, self._timing = Marks(left_at=left_at), None
+        self.group, self._can_exchange = group, True
+
+    def _take_options(self) -> None:
+        state, saver = self._state, self._saver
+        self._spec = spec = self._launcher.options(self._spec)
+        if spec.distributed.kind == "zero":
+            self._keeping = PieceKeeping(
+                state, saver, ShardedOptimizers(state, spec, self._after_update)
+            )
+        elif spec.compression.has_error_feedback:
+            self._keeping = PieceKeeping(state, saver, FeedbackPieces(state, spec, self._feedback))
+
+    def _meet(self) -> None:
+        group, state, launcher = self.group, self._state, self._launcher
+        group.patience_s = AWAY_LIMIT_S if reads_registered() else 0.0
+        group.patience_s += self._spec.hang_limit_s or 0.0
+        group.open()
+        self._gradients = GradientMean(
+            group, state.parameters, state.device, self._spec.compression, self._feedback
+        )
+        met_at = host_time()
+        nodes = launcher.nodes or ("",) * group.world_size
+        meeting = Meeting(self._total_steps, self._spec, nodes, launcher.handover_path)
+        self.step, source = self._keeping.resume(group, meeting)
+        if source != SCRATCH:
+            say(f"distroml: rank {group.rank} goes on after step {self.step}, from {source}")
+        self._mark(met_at=met_at, restored_at=host_time(), resume_step=self.step, source=source)
+
+    def _hand_over(self, why: str) -> NoReturn:
+        """Leave the snapshot to the next process of this worker, and wait to be killed."""
+        say(f"distroml: the script starts anew with the state of step {self.step}: {why}")
+        if self._launcher.handover_path is not None:
+            try:
+                self._keeping.hand_over(self._launcher.handover_path)
+            except DistroMLError as error:
+                say(str(error))
+        self._launcher.leave()
+        time.sleep(ORDER_TIMEOUT_S)
+        end_process(self.group.broken or why)
+
+    # --- within one --------------------------------------------------------------------------------------------
+
+    def _train(self) -> Iterator[int]:
+        clock, meter, stop = StepClock(), TrafficMeter(self.group, self._spec), False
+        while self.step < self._total_steps and not stop:
+            began_s, self._waited_s, self._data_wait_s = time.monotonic(), 0.0, None
+            self.in_step = True
+            try:
+                yield self.step
+            finally:
+                self.in_step = False
+            self._average()  # gradients left by no_sync would be lost with their rank
+            stop = self._commit()
+            meter.step()
+            clock.add(time.monotonic() - began_s, 0.0, self._waited_s, self._waited_s)
+            self._timing = meter.added_to(clock.timing())
+            if self._marks.stepped_at is None:
+                self._mark(stepped_at=host_time())
+        if self._marks.stepped_at is None:
+            self._keeping.save(self.group)
+        self.group.barrier()  # nobody gives up the snapshot before the file has it
+        if stop and self.step < self._total_steps:
+            self._launcher.stop.wait(ORDER_TIMEOUT_S)
+
+    def _after_backward(self) -> None:
+        if self.syncs:
+            self._average()
+
+    def _average(self) -> None:
+        if touched := self._watch.take():
+            if self._spec.compression.has_error_feedback:
+                self._feedback.loss_scale = self._state.loss_scale()
+            with self.exchanging(), torch.no_grad():
+                self._gradients.average(touched)
+
+    def _after_update(self, sharded: ShardedOptimizers, changed: list[nn.Parameter]) -> None:
+        if not self.in_step or self._watch.has_touched(changed):
+            raise DistroMLError(
+                "With the strategy 'zero' each rank updates a part of the model for all. So optimizer.step() belongs in the loop "
+                "over run.steps(), after a backward() outside of run.no_sync()."
+            )
+        with self.exchanging():
+            sharded.gather_weights()
+
+    def _commit(self) -> bool:
+        """Commit the step, save it if that is due, and return whether any rank was asked to stop."""
+        state, group, done = self._state, self.group, self.step + 1
+        group.check()
+        state.check_unchanged()
+        mine = state.own() | {_STOP: b"!" * self._launcher.stop.is_set()}
+        mine[_SAVE] = b"!" * bool(group.rank == 0 and self._saver and self._saver.is_due(done))
+        mine[_DATA_WAIT] = b"" if self._data_wait_s is None else b"%f" % self._data_wait_s
+        if group.world_size > 1:
+            mine[_BUFFERS] = state.buffers()
+            if done in (1, self._total_steps) or done % COMPARE_EVERY == 0:
+                mine[_PARAMETERS] = state.fingerprint()
+        with self.exchanging():
+            own = compare(group, "the end of the step", mine)
+        if len(own.pop(_PARAMETERS, ())) > 1:
+            raise DistroMLError(
+                f"The ranks have different parameters after step {done}. What changes them must be the same on all: get "
+                "gradients from backward() outside of run.no_sync(), and give schedulers run.mean(loss), not a rank's own."
+            )
+        if len(buffers := own.pop(_BUFFERS, [])) > 1:
+            state.average_buffers(buffers)
+        if (waits_s := [float(one) for one in own.pop(_DATA_WAIT) if one]) and group.rank == 0:
+            log({DATA_WAIT: max(waits_s)}, step=done)
+        stop = any(own.pop(_STOP))
+        saves = any(own.pop(_SAVE)) or stop or done == self._total_steps
+        self._keeping.commit(group, done, own, saves=saves)
+        self.step = done
+        if saves:
+            self._keeping.save(group)
+        return stop
+
+    # --- telling -----------------------------------------------------------------------------------------------
+
+    def _mark(self, **marks: object) -> None:
+        self._marks = msgspec.structs.replace(self._marks, **marks)
+        self._launcher.report()
+
+    def _progress(self) -> Progress:
+        group = self.group
+        marks, blocked_s = self._marks, group.blocked_since_s
+        return Progress(
+            generation=group.generation,
+            phase=WorkerPhase.TRAINING if marks.restored_at else WorkerPhase.CONNECTING,
+            step=self.step,
+            epoch=0,
+            total_steps=self._total_steps,
+            marks=marks,
+            timing=self._timing,
+            waiting_s=0.0 if blocked_s is None else time.monotonic() - blocked_s,
+        )

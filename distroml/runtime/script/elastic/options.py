@@ -1,0 +1,49 @@
+"""The strategy and compression of an elastic run: what its script asks for, unless its job says otherwise."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+
+from distroml.runtime.control.worker_side.console import say
+from distroml.runtime.script.relay_wire import Welcome
+from distroml.spec import Compression, Distributed, JobSpec, convert_spec
+
+
+def is_option(given: object) -> bool:
+    """Anything else that is given as ``strategy`` or ``compression`` is an object to register, as under any other name."""
+    if isinstance(given, dict):
+        return not given.keys().isdisjoint(("method", "enabled"))
+    return isinstance(given, str)
+
+
+def as_spec(strategy: object = "data_parallel", compression: object = "none") -> JobSpec:
+    """The arguments of ``elastic``, checked as those of a job are.
+
+    Raises:
+        InvalidSpec: names what is wrong.
+    """
+    return _spec(distributed={"strategy": strategy}, compression=compression)
+
+
+def within_job(own: JobSpec, job: Welcome) -> JobSpec:
+    """``own`` with what the job sets; raises as ``as_spec`` does."""
+    distributed, compression = job.distributed, job.compression
+    if distributed.strategy == Distributed().strategy:
+        distributed = msgspec.structs.replace(distributed, strategy=own.distributed.strategy)
+    if compression == Compression():
+        compression = own.compression
+    elif own.compression not in (Compression(), compression):
+        say("distroml: the job's compression takes the place of the script's")
+    resources = {"workers": job.workers}
+    return _spec(
+        distributed=distributed,
+        compression=compression,
+        resources=resources,
+        hang_limit_s=job.hang_limit_s,
+    )
+
+
+def _spec(**fields: Any) -> JobSpec:
+    return convert_spec({"script": "python train.py", **msgspec.to_builtins(fields, enc_hook=repr)})

@@ -1,0 +1,1 @@
+"""How the ranks of an elastic script agree on a state after a failure, and transfer it."""

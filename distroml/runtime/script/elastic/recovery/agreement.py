@@ -1,0 +1,144 @@
+"""Gives ranks that have just met the same snapshot: the furthest one in memory or in a file, else rank 0's first weights."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from distroml.errors import DistroMLError
+from distroml.runtime.script.elastic.peers import compare
+from distroml.runtime.script.elastic.recovery.state import State
+from distroml.runtime.script.elastic.snapshots import snapshot as files
+from distroml.runtime.script.elastic.snapshots.snapshot import Snapshot
+from distroml.runtime.training.communication.backends.gloo import RankGroup
+from distroml.runtime.training.recovery.rank_status import (
+    NO_STATE,
+    Standing,
+    choose_source,
+    gather_standings,
+)
+from distroml.runtime.training.recovery.state_transfer import Transfer, pack
+from distroml.spec import JobSpec
+
+SCRATCH, SAVED = "scratch", "its saved state"
+
+
+class Meeting(NamedTuple):
+    """What a rank knows of a generation beside its group."""
+
+    total_steps: int
+    spec: JobSpec
+    """Strategy and compression."""
+    nodes: Sequence[str]
+    handover_path: Path | None
+
+
+class Holdings(NamedTuple):
+    """What a rank brings."""
+
+    snapshot: Snapshot | None
+    generation: int
+    """The generation in which its snapshot was last agreed on; 0 if it has none."""
+    paths: Sequence[Path]
+    """Paths that may hold a saved snapshot."""
+
+
+def settle(
+    group: RankGroup, state: State, meeting: Meeting, held: Holdings
+) -> tuple[Snapshot, str]:
+    """The snapshot that all ranks resume from, and a description of where it came from.
+
+    Raises:
+        CollectiveBroken: a rank is gone.
+        DistroMLError: the ranks do not train the same thing, or the file is of no use.
+    """
+    snapshot = held.snapshot
+    saved = {} if snapshot else {files.step_in(one): one for one in held.paths if one.exists()}
+    # At the same step, memory wins over a file.
+    position = 2 * snapshot.step + 1 if snapshot else 2 * max(saved) if saved else NO_STATE
+    standings = agreed_standings(group, state, meeting, position, held.generation)
+    source = choose_source(standings, None)
+    if source is None:
+        source, origin = 0, SCRATCH
+        snapshot = first_snapshot(group, state)
+    elif standings[source].former:
+        origin = f"rank {source}"
+    else:
+        origin = SAVED
+        if group.rank == source:
+            snapshot = read_fitting(saved[max(saved)], state)
+    return share(group, snapshot, source, ranks_behind(standings, source)), origin
+
+
+def agreed_standings(
+    group: RankGroup, state: State, meeting: Meeting, position: int, former: int
+) -> list[Standing]:
+    """Where each rank stands; raises as ``settle`` does."""
+    options = hashlib.sha256(repr((meeting.spec.distributed, meeting.spec.compression)).encode())
+    mine = Standing(position, meeting.total_steps, options.digest(), state.layout, former=former)
+    standings = gather_standings(group, mine)
+    _check_agreement(standings)
+    return standings
+
+
+def first_snapshot(group: RankGroup, state: State) -> Snapshot:
+    """That of ranks that have made no step."""
+    own = compare(group, "the start", state.own())
+    return Snapshot(0, state.shared(None), own, group.world_size)
+
+
+def ranks_behind(standings: Sequence[Standing], source: int) -> list[int]:
+    """The ranks that need the snapshot of ``source``. The same step of another generation may
+    differ, since worlds shrink."""
+    best = standings[source]
+    return [
+        rank
+        for rank, one in enumerate(standings)
+        if rank != source and (not one.former or one != best)
+    ]
+
+
+def _check_agreement(standings: Sequence[Standing]) -> None:
+    first = standings[0]
+    for rank, one in enumerate(standings):
+        if one.total_steps != first.total_steps:
+            raise DistroMLError(
+                f"Rank 0 calls run.steps({first.total_steps}) and rank {rank} run.steps({one.total_steps}); all need "
+                "the same number."
+            )
+        if one.dataset != first.dataset:
+            raise DistroMLError(
+                f"Rank {rank} has another strategy or compression than rank 0; all must give distroml.elastic the same."
+            )
+        if one.model != first.model:
+            raise DistroMLError(
+                f"Rank {rank} has another model than rank 0, or other registered objects; all must give "
+                "distroml.elastic the same."
+            )
+
+
+def read_fitting(path: Path, state: State) -> Snapshot:
+    """Raises ``DistroMLError`` where the file is damaged or of another script."""
+    snapshot = files.read(path)
+    if not state.fits(snapshot):
+        raise DistroMLError(
+            f"{path} was saved with another model or other registered objects. Remove the file to begin anew, or name "
+            "another one (save_to)."
+        )
+    return snapshot
+
+
+def share(group: RankGroup, mine: Snapshot | None, source: int, behind: list[int]) -> Snapshot:
+    """Send the snapshot of ``source`` to the ranks ``behind``."""
+    transfer = Transfer(group, source, behind)
+    if group.rank in behind:
+        arrived = transfer.receive()
+        return Snapshot.of_blob(arrived.blob, arrived.step)
+    assert mine is not None
+    if behind and group.rank == source:
+        transfer.send(pack(mine.as_blob(), mine.step))
+    elif behind:
+        transfer.attend()
+    return mine

@@ -1,0 +1,211 @@
+"""The two kinds of state that not every rank of an elastic run has: sharded optimizers, and error feedback."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+
+import torch
+from torch import Tensor, nn
+
+from distroml.model.layout.pieces import Layout
+from distroml.model.layout.placement import layout_of_shards
+from distroml.model.layout.versions import moves_to
+from distroml.runtime.checkpoint.format.manifest import MODEL_PREFIX, STRATEGY_PREFIX
+from distroml.runtime.script.elastic.peers import gather
+from distroml.runtime.script.elastic.recovery.state import State, copy_tensors
+from distroml.runtime.script.elastic.snapshots.snapshot import ByPiece, Snapshot
+from distroml.runtime.training.communication.backends.gloo import RankGroup
+from distroml.runtime.training.gradients.compression.feedback import ErrorFeedback
+from distroml.runtime.training.recovery.transfer import send_pieces
+from distroml.runtime.training.state.modules.module_names import parameters_by_name
+from distroml.runtime.training.state.train_state import StateBlob
+from distroml.runtime.training.strategies.sharding.optimizers.kinds import needing_whole
+from distroml.runtime.training.strategies.sharding.pieces import Pieces
+from distroml.runtime.training.strategies.sharding.transport import Transport
+from distroml.runtime.training.strategies.sharding.weights import Weights
+from distroml.runtime.training.strategies.zero import cut_of
+from distroml.spec import JobSpec
+
+
+class PieceState(ABC):
+    """There are ``resources.workers`` pieces, on any number of ranks."""
+
+    layout: Layout
+    _group: RankGroup
+
+    def __init__(self, state: State, spec: JobSpec) -> None:
+        self._state, self._spec = state, spec
+        self.count = spec.resources.workers
+
+    @abstractmethod
+    def join(self, group: RankGroup, nodes: Sequence[str]) -> None:
+        """Set ``layout`` for ranks that have met."""
+
+    @abstractmethod
+    def restore(self, snapshot: Snapshot) -> ByPiece:
+        """Restore this rank's state, and return the pieces that it has to keep."""
+
+    def is_due(self, step: int) -> bool:
+        """Whether a snapshot is taken after this step."""
+        return True
+
+    @abstractmethod
+    def update_buddies(self) -> None:
+        """Exchange what ``copy`` needs of other ranks."""
+
+    @abstractmethod
+    def copy(self, reuse: Snapshot | None) -> tuple[StateBlob, ByPiece]:
+        """The common part and the pieces for a snapshot, in the memory of one that is not needed any more."""
+
+    @abstractmethod
+    def split(self, whole: Snapshot) -> Snapshot:
+        """Cut all pieces out of a snapshot that has none."""
+
+    @abstractmethod
+    def merge(self, snapshot: Snapshot) -> Snapshot:
+        """Undo ``split``."""
+
+
+class ShardedOptimizers(PieceState):
+    """``zero``. Weights and gradients stay whole, since a script may do anything with them; pieces have optimizer state only.
+
+    Args:
+        updated: called after each step of an optimizer, with the parameters that have changed; it calls ``gather_weights``.
+
+    Raises:
+        DistroMLError: an optimizer cannot be sharded.
+    """
+
+    _weights: Weights
+
+    def __init__(
+        self,
+        state: State,
+        spec: JobSpec,
+        updated: Callable[[ShardedOptimizers, list[nn.Parameter]], None],
+    ) -> None:
+        super().__init__(state, spec)
+        model, optimizers = state.train_state.model, state.train_state.optimizer
+        named = parameters_by_name(model)
+        cut = cut_of(state.train_state, self.count, needing_whole(optimizers, named))
+        self._pieces = Pieces(model, optimizers, cut, state.device, in_model=True)
+        self._pieces.after_update = lambda names: updated(self, [named[one] for one in names])
+
+    def join(self, group: RankGroup, nodes: Sequence[str]) -> None:
+        self._group = group
+        self.layout = layout_of_shards(self.count, nodes, self._spec.distributed.copies)
+        self._weights = Weights(self._pieces, Transport(group, self._state.device), self.layout)
+
+    def gather_weights(self) -> None:
+        """Fetch the parts that other ranks have updated."""
+        gather(self._group, "optimizer.step()", b"")
+        self._weights.gather()
+
+    def restore(self, snapshot: Snapshot) -> ByPiece:
+        pieces, rank = self._pieces, self._group.rank
+        with pieces.set_aside():
+            self._state.restore(snapshot, rank)
+        # Copies: parts that were cut out of whole tensors would keep those in memory.
+        held = {
+            one: copy_tensors(snapshot.pieces[one].tensors) for one in self.layout.held_by(rank)
+        }
+        pieces.take(
+            {
+                piece: StateBlob(pieces.initial(piece).tensors | copy_tensors(slots), {})
+                for piece, slots in held.items()
+            }
+        )
+        pieces.changed.clear()
+        return {piece: StateBlob(slots, {}) for piece, slots in held.items()}
+
+    def update_buddies(self) -> None:
+        self._pieces.share_plain_slots(self._group)
+
+    def copy(self, reuse: Snapshot | None) -> tuple[StateBlob, ByPiece]:
+        copies = {}
+        for piece, blob in self._pieces.give().items():
+            slots = {name: one for name, one in blob.tensors.items() if self._is_slot(name)}
+            copies[piece] = StateBlob(
+                copy_tensors(slots, reuse.pieces[piece] if reuse else None), {}
+            )
+        with self._pieces.set_aside():
+            return self._state.shared(reuse), copies
+
+    def split(self, whole: Snapshot) -> Snapshot:
+        common = dict(whole.shared.tensors)
+        pieces = {piece: StateBlob({}, {}) for piece in range(self.count)}
+        for name in filter(self._is_slot, whole.shared.tensors):
+            tensor = common.pop(name)
+            for piece, blob in pieces.items():
+                if region := self._pieces.region_of(piece, name, tuple(tensor.shape)):
+                    blob.tensors[name] = tensor[region.index]
+        return replace(whole, shared=StateBlob(common, whole.shared.values), pieces=pieces)
+
+    def merge(self, snapshot: Snapshot) -> Snapshot:
+        slots: dict[str, Tensor] = {}
+        for piece, blob in snapshot.pieces.items():
+            for name, part in blob.tensors.items():
+                region = self._pieces.cut[self._pieces.parameter_of(name) or ""][piece]
+                if part.shape != region.sizes:  # such as a count of steps
+                    slots[name] = part
+                    continue
+                if name not in slots:
+                    slots[name] = torch.empty(region.shape, dtype=part.dtype, device="cpu")
+                slots[name][region.index] = part
+        return _whole(snapshot, slots)
+
+    def _is_slot(self, name: str) -> bool:
+        return not name.startswith(MODEL_PREFIX) and self._pieces.parameter_of(name) is not None
+
+
+class FeedbackPieces(PieceState):
+    """Piece i is the error feedback of rank i. Those beyond the last rank have no errors, and all ranks hold them."""
+
+    def __init__(self, state: State, spec: JobSpec, feedback: ErrorFeedback) -> None:
+        super().__init__(state, spec)
+        self._feedback = feedback
+        self._of_others: ByPiece = {}
+
+    def join(self, group: RankGroup, nodes: Sequence[str]) -> None:
+        self._group = group
+        self.layout = layout_of_shards(group.world_size, nodes, self._spec.distributed.copies)
+
+    def restore(self, snapshot: Snapshot) -> ByPiece:
+        rank = self._group.rank
+        self._state.restore(snapshot, rank)
+        self._feedback.load([snapshot.pieces[rank]])
+        return {one: snapshot.pieces[one] for one in self.layout.held_by(rank)} | self._own()
+
+    def is_due(self, step: int) -> bool:
+        return step % self._spec.compression.copy_every_n_steps == 0
+
+    def update_buddies(self) -> None:
+        group = self._group
+        moves = moves_to(self.layout, [[rank] for rank in range(group.world_size)])
+        with group.traffic.instead_of(0):
+            self._of_others = send_pieces(group, moves, self._own())
+
+    def copy(self, reuse: Snapshot | None) -> tuple[StateBlob, ByPiece]:
+        return self._state.shared(reuse), self._of_others | self._own()
+
+    def split(self, whole: Snapshot) -> Snapshot:
+        saved, found = ErrorFeedback(), whole.shared.tensors.items()
+        saved.load([whole.shared])
+        common = {name: one for name, one in found if not name.startswith(STRATEGY_PREFIX)}
+        pieces = {piece: saved.piece(piece) for piece in range(self.count)}
+        return replace(whole, shared=StateBlob(common, whole.shared.values), pieces=pieces)
+
+    def merge(self, snapshot: Snapshot) -> Snapshot:
+        blobs = snapshot.pieces.values()
+        return _whole(snapshot, {name: one for blob in blobs for name, one in blob.tensors.items()})
+
+    def _own(self) -> ByPiece:
+        pieces = (self._group.rank, *range(self._group.world_size, self.count))
+        return {piece: self._feedback.piece(piece) for piece in pieces}
+
+
+def _whole(snapshot: Snapshot, tensors: dict[str, Tensor]) -> Snapshot:
+    shared = StateBlob(snapshot.shared.tensors | tensors, snapshot.shared.values)
+    return Snapshot(snapshot.step, shared, snapshot.own, snapshot.world_size)

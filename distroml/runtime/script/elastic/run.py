@@ -1,0 +1,316 @@
+"""What a script sees of ``distroml.elastic``."""
+
+from __future__ import annotations
+
+import logging
+import os
+import struct
+import sys
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from numbers import Integral
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, SupportsFloat, overload
+
+from torch import Tensor, nn
+from torch.optim import Optimizer
+from torch.optim.optimizer import register_optimizer_step_pre_hook
+
+from distroml.errors import DistroMLError
+from distroml.runtime.datasets.order.permutation import Schedule
+from distroml.runtime.script.elastic.batches import Batches, is_registered
+from distroml.runtime.script.elastic.launchers import place_in_environment
+from distroml.runtime.script.elastic.member import Member
+from distroml.runtime.script.elastic.options import as_spec, is_option
+from distroml.runtime.script.elastic.peers import gather
+from distroml.runtime.script.elastic.recovery.state import State
+from distroml.runtime.script.elastic.registry import (
+    Registry,
+    check_no_process_group,
+    reads_rank_variables,
+)
+from distroml.runtime.script.elastic.snapshots.saving import STATE_FILE, Saver
+from distroml.runtime.script.log import count_steps
+from distroml.runtime.script.relay_wire import ADDRESS_VARIABLE
+from distroml.runtime.training import torch_compat
+from distroml.runtime.training.state.user_generators import GENERATORS
+from distroml.runtime.training.torch_compat import Part
+from distroml.spec import JobSpec
+
+if TYPE_CHECKING:
+    from distroml.runtime.script.elastic.dataset_batches import DatasetBatches
+
+_NUMBER = struct.Struct(">d")
+_ONE_LOOP = (
+    "A script has one loop over run.steps(): a worker that joins could not know what happened between two. Count the steps "
+    "of all epochs in one, and tell them apart by the step."
+)
+_relays_used: set[str] = set()
+
+
+def elastic(
+    model: nn.Module | Sequence[nn.Module] | Mapping[str, nn.Module],
+    optimizer: Optimizer | Sequence[Optimizer] | Mapping[str, Optimizer],
+    *others: object,
+    save_every: int | None = None,
+    save_to: str | os.PathLike[str] | None = None,
+    strategy: object = None,
+    compression: object = None,
+    **named: object,
+) -> Run:
+    """Train on all ranks of a job so that a failure costs no step, in place of ``init_process_group`` and DDP::
+
+        run = distroml.elastic(model, optimizer, scheduler)
+        for step in run.steps(1000):
+            ...
+
+    Args:
+        others, named: all else that steps change; see ``Run.register``.
+        save_every: steps between two saves of the state, for when no rank survives. By default the clock decides.
+        save_to: the file for that. Outside of a job nothing is saved or resumed unless one of the two is given.
+        strategy: ``"zero"`` shards the state of the optimizers over the ranks.
+        compression: of gradients, as in a job's specification: ``"bf16"``, or ``{"method": "powersgd", "rank": 2}``.
+
+    Raises:
+        DistroMLError: something cannot be kept through a failure; says what to do instead.
+    """
+    registry = Registry()
+    registry.add(model, "model")
+    has_model = bool(registry.modules)
+    registry.add(optimizer, "optimizer")
+    if not has_model or not registry.optimizers:
+        raise DistroMLError(
+            "distroml.elastic(model, optimizer) takes a torch Module and an Optimizer, or lists of them, not "
+            f"{type(model).__name__} and {type(optimizer).__name__}."
+        )
+    check_no_process_group()
+    # Only a warning: the script may never come to the names that are missing.
+    if lacks := torch_compat.probe(Part.TRAINING, Part.CALLBACKS):
+        logging.getLogger(__name__).warning("distroml.elastic may fail: %s", lacks)
+    every = None if save_every is None else _whole(save_every, "save_every", least=1)
+    given = {"strategy": strategy, "compression": compression}
+    options = as_spec(**{name: given.pop(name) for name in list(given) if is_option(given[name])})
+    run = Run(registry, every, None if save_to is None else Path(save_to), options)
+    run.register(*others, **named, **given)
+    return run
+
+
+class Run:
+    """This rank's part in an elastic run; ``elastic`` makes it."""
+
+    def __init__(
+        self,
+        registry: Registry,
+        save_every: int | None,
+        save_to: Path | None,
+        options: JobSpec | None = None,
+    ) -> None:
+        self._options = options or as_spec()
+        self._registry, self._save_every, self._save_to = registry, save_every, save_to
+        self._values: dict[str, Any] = {}
+        registry.add(self._values, "run.values")
+        self._member: Member | None = None
+        self._has_loop = self._remembers_place = self._asks_for_place = False
+
+    @property
+    def rank(self) -> int:
+        """This process's rank. It may change if a node is lost, so read it within the loop."""
+        return self._place()[0]
+
+    @property
+    def world_size(self) -> int:
+        """The number of ranks. It may change if the job has ``min_workers``."""
+        return self._place()[1]
+
+    @property
+    def values(self) -> dict[str, Any]:
+        """Plain values of this rank that are kept with the state, such as the best loss so far."""
+        return self._values
+
+    @property
+    def generation(self) -> int:
+        """Grows with each failure and move; 0 before the loop."""
+        return self._member.group.generation if self._member else 0
+
+    @property
+    def interrupted(self) -> bool:
+        """Whether a failure has cut the present step short: it will be undone and repeated."""
+        member = self._member
+        return member is not None and member.in_step and member.group.broken is not None
+
+    def register(self, *others: object, **named: object) -> None:
+        """Register more objects to preserve through failures. Call it before the loop.
+
+        They may be modules, optimizers, random generators, whatever has ``state_dict`` and ``load_state_dict``, and
+        dicts, lists, sets, dataclasses, namespaces, tensors or arrays of plain values.
+
+        Raises:
+            DistroMLError: one of them is none of these, or the loop has begun.
+        """
+        if self._has_loop:
+            raise DistroMLError(
+                "Call run.register and run.batches before run.steps(): a worker that joins needs them before its first step."
+            )
+        for thing in others:
+            self._registry.add(thing)
+        for name, thing in named.items():
+            self._registry.add(thing, name)
+
+    @overload
+    def batches(
+        self,
+        loader: Iterable[Any],
+        *,
+        batch_size: int,
+        seed: int = 0,
+        drop_last: bool = False,
+        collate: Callable[[list[Any]], Any] | None = None,
+    ) -> DatasetBatches: ...
+
+    @overload
+    def batches(
+        self, loader: Iterable[Any], *, seed: int = 0, sharded: bool | None = None
+    ) -> Batches: ...
+
+    def batches(
+        self,
+        loader: Iterable[Any],
+        *,
+        seed: int = 0,
+        sharded: bool | None = None,
+        batch_size: int | None = None,
+        drop_last: bool = False,
+        collate: Callable[[list[Any]], Any] | None = None,
+    ) -> Batches:
+        """Register a loader, or a ``distroml.dataset``. ``next`` of the result is this rank's next batch, epoch after epoch.
+
+        Args:
+            seed: of shuffling and augmentation; the same on all ranks.
+            sharded: whether the loader gives only this rank's share, as is assumed with a ``DistributedSampler``. Otherwise
+                its batches are dealt out to the ranks in turn.
+            batch_size, drop_last, collate: for a ``distroml.dataset``. A batch counts the samples of all ranks together, and
+                is the same on any number of them.
+        """
+        seed = _whole(seed, "seed", least=0)
+        if is_registered(loader):
+            if sharded is not None:
+                raise DistroMLError(
+                    "A distroml.dataset is shared out by itself; leave 'sharded' out."
+                )
+            return self._dataset_batches(loader, seed, batch_size, drop_last, collate)
+        if batch_size is not None or drop_last or collate is not None:
+            raise DistroMLError(
+                "batch_size, drop_last and collate of run.batches are for a distroml.dataset; a "
+                f"{type(loader).__name__} makes its batches itself."
+            )
+        batches = Batches(loader, self._place_in_loop, seed=seed, sharded=sharded)
+        self._remembers_place |= batches.sharded
+        self.register(batches)
+        return batches
+
+    def _dataset_batches(
+        self,
+        dataset: Any,
+        seed: int,
+        batch_size: int | None,
+        drop_last: bool,
+        collate: Callable[[list[Any]], Any] | None,
+    ) -> DatasetBatches:
+        # Not at the top: see ``reads_registered``.
+        from distroml.runtime.script.elastic.dataset_batches import DatasetBatches
+
+        size = _whole(batch_size, "batch_size of run.batches(dataset)", least=1)
+        batches = DatasetBatches(
+            dataset,
+            Schedule(len(dataset), size, drop_last),
+            self._place_in_loop,
+            lambda: self.interrupted,
+            lambda waited_s: self._begun("next(batches)").waited_for_data(waited_s),
+            seed=seed or dataset.seed,
+            collate=collate,
+        )
+        self.register(batches)
+        return batches
+
+    def steps(self, total: int) -> Iterator[int]:
+        """As ``range(total)``, from where the run is. A step that a failure has cut short is undone and comes again.
+
+        Raises:
+            DistroMLError: there was a loop before, or something that steps change is not registered.
+            SystemExit: the job is stopped or moved, and the state is saved.
+        """
+        total = _whole(total, "The total of run.steps", least=0)
+        if self._has_loop:
+            raise DistroMLError(_ONE_LOOP)
+        check_no_process_group()
+        caller = sys._getframe(1)
+        variables = {**caller.f_globals, **caller.f_locals}
+        self._registry.check_complete(variables)
+        self._registry.warn_of_loaders(variables)
+        generators = {name: one for name, one in variables.items() if isinstance(one, GENERATORS)}
+        state = State(self._registry, generators)
+        # A GPU was chosen by the local rank.
+        self._remembers_place |= reads_rank_variables(caller) or state.device.type != "cpu"
+        self._has_loop = True
+        return self._loop(state, total)
+
+    @contextmanager
+    def no_sync(self) -> Iterator[None]:
+        """As DDP's: gradients only add up, until the next backward pass outside of it or the end of the step."""
+        member = self._begun("run.no_sync()")
+        before, member.syncs = member.syncs, False
+        try:
+            yield
+        finally:
+            member.syncs = before
+
+    def mean(self, value: SupportsFloat) -> float:
+        """The mean of a number over the ranks, which all call this. In a step that is ``interrupted``, the number itself."""
+        member = self._begun("run.mean()")
+        own = float(value.detach() if isinstance(value, Tensor) else value)
+        rows = [_NUMBER.pack(own)]
+        with member.exchanging():
+            rows = gather(member.group, "run.mean()", rows[0])
+        return sum(_NUMBER.unpack(row)[0] for row in rows) / len(rows)
+
+    def _loop(self, state: State, total: int) -> Iterator[int]:
+        address = os.environ.get(ADDRESS_VARIABLE, "")  # a standby process waits here
+        if address and address in _relays_used:
+            raise DistroMLError(_ONE_LOOP)
+        _relays_used.add(address)
+        saver = None
+        if address or self._save_to or self._save_every:
+            saver = Saver(Path(self._save_to or STATE_FILE).absolute(), self._save_every)
+        self._member = member = Member(state, total, address, saver, self._is_pinned, self._options)
+        count_steps(lambda: member.step + member.in_step)
+        with register_optimizer_step_pre_hook(self._registry.check_optimizer):
+            yield from member.steps()
+
+    def _begun(self, call: str) -> Member:
+        if self._member is None:
+            raise DistroMLError(
+                f"{call} belongs in the loop over run.steps(), where the ranks have met."
+            )
+        return self._member
+
+    def _place(self) -> tuple[int, int]:
+        if self._member is None:
+            self._remembers_place = True
+            return place_in_environment()
+        self._asks_for_place = True
+        return self._member.group.rank, self._member.group.world_size
+
+    def _place_in_loop(self) -> tuple[int, int]:
+        self._begun("next(batches)")
+        return self._place()
+
+    def _is_pinned(self) -> bool:
+        """Whether the script may have cached its rank. In doubt assume so: a restart costs seconds,
+        but two processes with the same rank ruin the run."""
+        return self._remembers_place or not self._asks_for_place
+
+
+def _whole(number: object, name: str, *, least: int) -> int:
+    if isinstance(number, bool) or not isinstance(number, Integral) or int(number) < least:
+        raise DistroMLError(f"{name} is a whole number from {least} on, not {number!r}.")
+    return int(number)

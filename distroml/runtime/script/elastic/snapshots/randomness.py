@@ -1,0 +1,68 @@
+"""The states of a script's random generators. They are carried, not seeded anew, so the script draws what it would without us."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import numpy as np
+import torch
+
+from distroml.runtime.training.state.seeding import seed_all
+from distroml.runtime.training.state.user_generators import OwnGenerators, generators_in
+
+
+class Randomness:
+    """The global generators of torch, numpy and ``random``, and those that ``owners`` are or keep."""
+
+    def __init__(self, owners: dict[str, object]) -> None:
+        self._found = generators_in(owners)
+
+    def state_dict(self) -> dict[str, Any]:
+        return {name: _state_of(one) for name, one in self._all().items()}
+
+    def load_state_dict(self, states: dict[str, Any]) -> None:
+        for name, one in self._all().items():
+            if name in states:
+                _set_state(one, states[name])
+
+    def seed(self, *words: int | str) -> None:
+        """Seed each of them from words that identify the position in the run."""
+        seed_all(*words)
+        OwnGenerators(**self._found).seed(repr(words).encode())
+
+    @contextmanager
+    def preserved(self) -> Iterator[None]:
+        """What is seeded or drawn meanwhile leaves no trace."""
+        states = self.state_dict()
+        try:
+            yield
+        finally:
+            self.load_state_dict(states)
+
+    def _all(self) -> dict[str, Any]:
+        found = {"#torch": torch.default_generator, "#numpy": np.random, "#python": random}
+        if torch.cuda.is_initialized():
+            found["#cuda"] = torch.cuda.default_generators[torch.cuda.current_device()]
+        return found | self._found
+
+
+def _state_of(generator: Any) -> Any:
+    if isinstance(generator, np.random.Generator):
+        return generator.bit_generator.state
+    if hasattr(generator, "get_state"):
+        return generator.get_state()
+    version, words, gauss = generator.getstate()
+    return version, np.array(words, np.uint32), gauss  # 625 numbers are slow to encode one by one
+
+
+def _set_state(generator: Any, state: Any) -> None:
+    if isinstance(generator, np.random.Generator):
+        generator.bit_generator.state = state
+    elif hasattr(generator, "set_state"):
+        generator.set_state(state)
+    else:
+        version, words, gauss = state
+        generator.setstate((version, tuple(words.tolist()), gauss))

@@ -1,0 +1,30 @@
+"""When rank 0 writes the snapshot to a file, from which the run goes on if no rank survives."""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+
+from distroml.runtime.script.elastic.snapshots.snapshot import Snapshot, write
+
+STATE_FILE = "elastic-state.safetensors"
+LEAST_INTERVAL_S = 10.0
+TIME_SHARE = 0.02
+"""The share of the run's time that saving may take, unless the script sets an interval."""
+
+
+class Saver:
+    """Saves to ``path``: ``every`` so many steps, or by the clock where that is None."""
+
+    def __init__(self, path: Path, every: int | None) -> None:
+        self.path, self._every = path, every
+        self._due_s = time.monotonic() + LEAST_INTERVAL_S
+
+    def is_due(self, step: int) -> bool:
+        return step % self._every == 0 if self._every else time.monotonic() >= self._due_s
+
+    def save(self, snapshot: Snapshot, began_s: float | None = None) -> None:
+        """``began_s``: when (monotonic) the work for it began, if that was earlier."""
+        began_s = began_s or time.monotonic()
+        write(snapshot, self.path)
+        self._due_s = began_s + max(LEAST_INTERVAL_S, (time.monotonic() - began_s) / TIME_SHARE)

@@ -1,0 +1,137 @@
+"""A run between two steps: what a step is rolled back to, what a newcomer is sent, and what is saved."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import torch
+from blake3 import blake3
+from safetensors import SafetensorError, safe_open
+from safetensors.torch import save_file
+from torch import Tensor
+
+from distroml.common.files import make_directory, replace_durably
+from distroml.errors import DistroMLError
+from distroml.runtime.training.state.serialization import from_store, to_store
+from distroml.runtime.training.state.train_state import StateBlob
+from distroml.runtime.training.state.values.tensor_bytes import tensor_view
+
+FORMAT = "1"
+_OWN, _PIECES, _BEGAN = "#own", "#pieces", "#began"
+
+ByRank = dict[str, list[bytes]]
+"""Encoded objects by name: one entry for each rank, or a single one where all have the same."""
+ByPiece = dict[int, StateBlob]
+
+
+@dataclass(frozen=True)
+class Snapshot:
+    """Shares no memory with the objects of the script."""
+
+    step: int
+    """Steps completed."""
+    shared: StateBlob
+    """Modules, optimizers and gradients."""
+    own: ByRank
+    world_size: int
+    pieces: ByPiece = field(default_factory=dict)
+    """The tensors that this rank holds and others do not."""
+    began: tuple[int, int] = (0, 0)
+    """With pieces: the generation that last agreed on it, and the step from which that went on."""
+
+    def as_blob(self) -> StateBlob:
+        own = bytearray(msgspec.msgpack.encode((self.own, self.world_size)))
+        tensors = self.shared.tensors | {_OWN: torch.frombuffer(own, dtype=torch.uint8)}
+        for piece, blob in self.pieces.items():
+            tensors |= {f"{_PIECES}/{piece}/{name}": one for name, one in blob.tensors.items()}
+        more = {_PIECES: list(self.pieces), _BEGAN: list(self.began)}
+        return StateBlob(tensors, self.shared.values | more)
+
+    @classmethod
+    def of_blob(cls, blob: StateBlob, step: int) -> Snapshot:
+        tensors, values = dict(blob.tensors), dict(blob.values)
+        data = tensor_view(tensors.pop(_OWN))
+        own, world_size = msgspec.msgpack.decode(data, type=tuple[ByRank, int])
+        pieces = {piece: StateBlob({}, {}) for piece in values.pop(_PIECES, ())}
+        for key in blob.tensors:
+            if key.startswith(_PIECES):
+                _, piece, name = key.split("/", 2)
+                pieces[int(piece)].tensors[name] = tensors.pop(key)
+        began = tuple(values.pop(_BEGAN, (0, 0)))
+        return cls(step, StateBlob(tensors, values), own, world_size, pieces, began)
+
+
+def write(snapshot: Snapshot, path: Path) -> None:
+    """Replace the file atomically.
+
+    Raises:
+        DistroMLError: it cannot be written.
+    """
+    blob = snapshot.as_blob()
+    tensors = {
+        # Pieces may share memory, which safetensors refuses.
+        name: one.to("cpu", copy=name.startswith(_PIECES)).contiguous()
+        for name, one in blob.tensors.items()
+    }
+    told = {
+        "elastic": FORMAT,
+        "step": str(snapshot.step),
+        "values": msgspec.json.encode(to_store(blob)).decode(),
+    }
+    draft = path.with_name(f"{path.name}.tmp")
+    try:
+        make_directory(path.parent)
+        save_file(tensors, draft, told | {"blake3": _digest(tensors, told)})
+        replace_durably(draft, path)
+    except (OSError, SafetensorError) as error:
+        raise DistroMLError(
+            f"distroml.elastic cannot save its state as {path}: {error}. Make room there, or name another file (save_to)."
+        ) from None
+
+
+def step_in(path: Path) -> int:
+    """Steps completed in a file; raises as ``read`` does."""
+    with _opened(path) as file:
+        return int(file.metadata()["step"])
+
+
+def read(path: Path) -> Snapshot:
+    """Undo ``write``.
+
+    Raises:
+        DistroMLError: the file is damaged, or of another kind.
+    """
+    with _opened(path) as file:
+        told, names = file.metadata(), file.keys()
+        tensors = {name: file.get_tensor(name).clone() for name in names}
+        if told["blake3"] != _digest(tensors, told):
+            raise ValueError("its bytes are not those that were written")
+        values = from_store(msgspec.json.decode(told["values"]))
+        return Snapshot.of_blob(StateBlob(tensors, values), int(told["step"]))
+
+
+@contextmanager
+def _opened(path: Path) -> Iterator[Any]:
+    try:
+        with safe_open(path, "pt") as file:
+            if (file.metadata() or {}).get("elastic") != FORMAT:
+                raise ValueError("it is no state that this version of distroml.elastic writes")
+            yield file
+    except (OSError, SafetensorError, ValueError, KeyError) as error:
+        raise DistroMLError(
+            f"The run cannot go on from {path}: {error}. Remove the file to begin anew, or name another one (save_to)."
+        ) from None
+
+
+def _digest(tensors: dict[str, Tensor], told: dict[str, str]) -> str:
+    digest = blake3((told["step"] + told["values"]).encode())
+    for name in sorted(tensors):
+        digest.update(name.encode())
+        if tensors[name].numel():
+            digest.update(tensor_view(tensors[name]))
+    return digest.hexdigest()

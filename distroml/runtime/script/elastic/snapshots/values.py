@@ -1,0 +1,112 @@
+"""Registered objects other than modules and optimizers, as bytes and back. They are restored in
+place: the script holds references to them."""
+
+from __future__ import annotations
+
+import dataclasses
+from argparse import Namespace
+from collections import deque
+from enum import Enum
+from types import SimpleNamespace
+from typing import Any
+
+import msgspec
+import numpy as np
+import torch
+from torch import Tensor
+
+from distroml.errors import DistroMLError
+from distroml.runtime.checkpoint.format.shard_file import TensorBytes
+from distroml.runtime.training.state.values.plain_values import Aside, from_plain, to_plain
+from distroml.runtime.training.state.values.tensor_bytes import as_tensor, dtype_name, tensor_view
+
+_CONTAINERS = (dict, list, set, deque, Tensor, np.ndarray)
+_Encoded = tuple[Any, list[tuple[str, str, tuple[int, ...], bytearray]]]
+
+
+def can_restore(thing: object) -> bool:
+    """Whether it can be given another state in place."""
+    return has_state_dict(thing) or _is_record(thing) or isinstance(thing, _CONTAINERS)
+
+
+def has_state_dict(thing: object) -> bool:
+    return hasattr(thing, "state_dict") and hasattr(thing, "load_state_dict")
+
+
+def encode(thing: Any, name: str) -> bytes:
+    """Encode an object's state.
+
+    Raises:
+        DistroMLError: something in it is not a plain value; names it.
+    """
+    aside = Aside()
+    plain = to_plain(_state_of(thing), name, aside)
+    if aside.problems:
+        raise DistroMLError(
+            f"distroml.elastic: {aside.problems[0]}, which cannot be sent to another worker. Keep numbers, text, tensors, "
+            "arrays, and lists, tuples, sets or dicts of them; register objects that have a state_dict by themselves."
+        )
+    tensors = [
+        (key, dtype_name(one.dtype), tuple(one.shape), tensor_view(one) if one.numel() else b"")
+        for key, one in aside.tensors.items()
+    ]
+    return msgspec.msgpack.encode((plain, tensors))
+
+
+def restore(thing: Any, name: str, data: bytes, device: torch.device) -> None:
+    """Give it the state that ``encode`` took."""
+    plain, listed = msgspec.msgpack.decode(data, type=_Encoded)
+    tensors = {
+        key: as_tensor(TensorBytes(key, dtype, shape, memoryview(held))).clone()
+        for key, dtype, shape, held in listed
+    }
+    saved = from_plain(plain, tensors, device)
+    if has_state_dict(thing):
+        thing.load_state_dict(saved)
+    elif isinstance(thing, Tensor):
+        thing.data = saved if thing.shape != saved.shape else thing.data.copy_(saved.detach())
+    elif encode(thing, name) != data:
+        _updated(thing, saved)
+
+
+def _is_record(thing: object) -> bool:
+    has_fields = dataclasses.is_dataclass(thing) and not isinstance(thing, type)
+    return isinstance(thing, SimpleNamespace | Namespace) or has_fields
+
+
+def _state_of(thing: Any) -> Any:
+    if has_state_dict(thing):
+        return thing.state_dict()
+    return vars(thing) if isinstance(thing, SimpleNamespace | Namespace) else thing
+
+
+def _updated(live: Any, saved: Any) -> Any:
+    """Update ``live`` in place to equal ``saved`` and return it; if that is impossible, return
+    ``saved``."""
+    if isinstance(live, SimpleNamespace | Namespace):
+        _updated(vars(live), saved)
+    elif _is_record(live) and isinstance(saved, dict):
+        for field, value in saved.items():
+            object.__setattr__(live, field, _inner(getattr(live, field, None), value))
+    elif isinstance(live, dict) and isinstance(saved, dict):
+        items = {key: _inner(live.get(key), value) for key, value in saved.items()}
+        live.clear()
+        live.update(items)
+    elif isinstance(live, list | deque) and isinstance(saved, list | deque):
+        live.clear()
+        live.extend(saved)
+    elif isinstance(live, set) and isinstance(saved, set):
+        live.clear()
+        live.update(saved)
+    elif isinstance(live, np.ndarray):
+        live[...] = saved
+    else:
+        return saved
+    return live
+
+
+def _inner(live: Any, saved: Any) -> Any:
+    """An array in a container is replaced, as a tensor is: the step may have put one there whose memory is another's."""
+    if isinstance(live, Enum):
+        return next((one for one in type(live) if one.value == saved), saved)
+    return saved if isinstance(live, np.ndarray) else _updated(live, saved)

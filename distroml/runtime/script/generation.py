@@ -1,0 +1,364 @@
+"""A script's part in one generation: the ranks meet, all start at once, and each is watched until it ends or is to leave."""
+
+from __future__ import annotations
+
+import signal
+import time
+from collections import deque
+from pathlib import Path
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from distroml.errors import InvalidSpec
+from distroml.model.reports import ProgramEnd, WorkerOutcome, WorkerPhase, is_echo
+from distroml.runtime.control.host_clock import host_time
+from distroml.runtime.control.messages import MAX_METRIC_NAMES, Join, Rendezvous, WorkerPlan
+from distroml.runtime.control.protocol import rendezvous_prefix
+from distroml.runtime.control.worker_side.barriers import NotMet
+from distroml.runtime.control.worker_side.console import say
+from distroml.runtime.control.worker_side.data_waits import WaitMeter
+from distroml.runtime.control.worker_side.link import ControlLink
+from distroml.runtime.script import deadline
+from distroml.runtime.script.orders import Orders
+from distroml.runtime.script.processes import torchrun_env
+from distroml.runtime.script.processes.addresses import LastStart, Offer, Place
+from distroml.runtime.script.processes.alarm import Alarm
+from distroml.runtime.script.processes.manager import Keeper
+from distroml.runtime.script.processes.on_restart import lacked_save
+from distroml.runtime.script.processes.program import Program
+from distroml.runtime.script.processes.standby import Activity
+from distroml.runtime.script.progress.failure import end_of
+from distroml.runtime.script.progress.observer import Observer
+from distroml.runtime.script.progress.resuming import restart_outcome
+from distroml.runtime.script.progress.status import Status
+from distroml.runtime.script.progress.tracker import Saves, ScriptProgress
+from distroml.runtime.script.relay import Relay
+from distroml.runtime.script.relay_wire import ADDRESS_VARIABLE
+from distroml.runtime.training.step.metrics import first_of
+from distroml.runtime.workspace.workdir.restoring import Restart
+
+LOOK_S = 0.2
+"""How often a script is looked at while nothing happens."""
+PARK_S, IDLE_PARK_S = 90.0, 10.0
+"""How long a survivor may take to finish the body of its loop: while it computes, and while it does not."""
+MAX_KIND_CHARACTERS = 100
+_JOINING = (WorkerPhase.CONNECTING, WorkerPhase.RESTORING)
+
+
+class Surroundings(NamedTuple):
+    """What a worker has for all of its life."""
+
+    plan: WorkerPlan
+    link: ControlLink
+    orders: Orders
+    alarm: Alarm
+    keeper: Keeper
+    relay: Relay
+    relayed: deque[Rendezvous]
+    """Keys of ``distroml.elastic`` on their way to the agent, which would drop them while it
+    considers the rank to be training."""
+
+
+class Left(NamedTuple):
+    """Why a rank is not part of its generation any more, although its work is not done."""
+
+    reason: str
+    program_end: ProgramEnd | None = None
+
+
+class _Stopped(Exception):
+    """The rank is to end in order before its script has started."""
+
+
+class Membership:
+    """One rank of one generation.
+
+    Args:
+        left_at: when this worker had left the generation before.
+        saves: those that it knew of then.
+    """
+
+    def __init__(
+        self, join: Join, around: Surroundings, left_at: float | None, saves: Saves
+    ) -> None:
+        self._join = replace(join, host=join.host or around.plan.host)
+        self._around, self._keeper, self._relay = around, around.keeper, around.relay
+        self._place: Place | None = None
+        self._has_survivors = self._has_warned = self._lacked_save = False
+        self._owes_outcome = join.generation > 1 and join.rank == 0
+        """Whether the log has yet to say what came of this restart."""
+        self._said_outcome = ""
+        self._asked_ns = 0
+        self._observer: Observer | None = None
+        self._deadline_file = deadline.file_of(around.plan.run_dir, around.plan.worker)
+        deadline.announce(self._deadline_file, None)
+        around.link.meetings.join(join.generation)
+        self.status = Status(around.link, join.generation, left_at)
+        self.progress = ScriptProgress(
+            saves, restarted=join.generation > 1, tells_waits=join.rank == 0
+        )
+        self._data_waits = WaitMeter(around.link.data_waits.waited_s)
+
+    def live(self) -> WorkerOutcome | Left:
+        """Until the script is done, has failed, or is to stop. Call ``leave`` before the next one.
+
+        Raises:
+            DistroMLError: it cannot be started.
+            StillThere: something of an earlier generation does not end.
+        """
+        try:
+            return self._watch(*self._start(self._meet()))
+        except _Stopped:
+            self._kill()  # an installer, perhaps
+            return self._outcome(stopped=True)
+        except NotMet as error:
+            return Left(str(error))
+        finally:
+            self._keeper.folder.pause()
+
+    def leave(self) -> None:
+        """End the script, unless it waits for the next generation with its state."""
+        keeper = self._keeper
+        if keeper.program is not None and self._parks():
+            keeper.program.tenancy.rest()
+        else:
+            self._kill()
+        if self._place is not None:
+            self._place.close()
+
+    # --- before it starts --------------------------------------------------------------------------------------
+
+    def _meet(self) -> dict[str, str]:
+        """Find the others, and make the folder ready. Returns what the script is told of them."""
+        join, keeper = self._join, self._keeper
+        if keeper.program is not None and not self._relay.keeps(join):
+            self._kill()
+        keeper.install(self._while_preparing)
+        self._place = Place(join.host, keeps_store=join.rank == 0)
+        offers = self._exchange(
+            self._place.offer(self.progress.saves, keeper.program is not None, keeper.last_start)
+        )
+        self._lacked_save = any(offer.last_start.lacked_save for offer in offers)
+        self._has_survivors = any(offer.survivor for offer in offers)
+        for offer in offers:
+            self.progress.learn(offer.saves)
+        self.status.mark(met_at=host_time())
+        restart = Restart(
+            survivors={
+                node for node, offer in zip(join.nodes, offers, strict=False) if offer.survivor
+            },
+            failed_at_start=any(offer.last_start.failed_at_start for offer in offers),
+        )
+        keeper.prepare(join, self._while_preparing, restart)
+        if self._around.orders.is_to_end(join.generation) and not self._has_survivors:
+            raise _Stopped
+        told = torchrun_env.of_generation(join, offers[0].store, [one.address for one in offers])
+        return told | {ADDRESS_VARIABLE: self._relay.address}
+
+    def _exchange(self, own: Offer) -> list[Offer]:
+        """Collect the offers of all ranks, however long they take: the coordinator decides what is
+        too long."""
+        join, around = self._join, self._around
+        prefix = rendezvous_prefix(join.generation)
+        keys = [f"{prefix}place/{rank}" for rank in range(join.world_size)]
+        around.orders.feed(keys[join.rank], own.encode())
+        around.link.send(Rendezvous(key=keys[join.rank], value=own.encode()))
+        while (found := around.orders.published(keys)) is None:
+            self._check_start()
+            around.alarm.wait(LOOK_S)
+        return [Offer.decode(value) for value in found]
+
+    def _start(self, late: dict[str, str]) -> tuple[Program, Observer]:
+        join, keeper = self._join, self._keeper
+        log = Path(self._around.plan.log_path)
+        observer = Observer(self.progress, log, keeper.folder.path, reads=join.rank == 0)
+        program = keeper.start(join, late, lacked_save=self._lacked_save)
+        keeper.last_start = LastStart(keeper.last_start.error)
+        observer.begin(program)
+        self._observer = observer
+        keeper.folder.watch(join, program.pid)
+        self._relay.begin(join)
+        how = "after a cold start" if program.is_cold else "in standby processes"
+        self.status.mark(restored_at=host_time(), source=how)
+        return program, observer
+
+    def _check(self) -> None:
+        if self._around.orders.is_over(self._join.generation):
+            raise NotMet(f"generation {self._join.generation} is over")
+
+    def _check_start(self) -> None:
+        self._check()
+        # Later on there may be survivors, whose steps can only be saved once all ranks have met.
+        if self._around.orders.is_to_end(self._join.generation) and self._join.generation == 1:
+            raise _Stopped
+
+    def _while_preparing(self) -> None:
+        self._check_start()
+        self.status.prepares()
+
+    # --- while it runs -----------------------------------------------------------------------------------------
+
+    def _watch(self, program: Program, observer: Observer) -> WorkerOutcome | Left:
+        around = self._around
+        while (exit_code := program.exit_code()) is None:
+            self._look(observer)
+            self._check()
+            if self.progress.counted:
+                self._check_options()
+            if broken := self._relay.broken:
+                return Left(broken)
+            if around.orders.is_to_end(self._join.generation):
+                return self._end_in_order(program, observer)
+            self._keeper.tend_standby(Activity(self.progress.stepped_s, observer.busy_s))
+            # Only the first step is urgent.
+            urgent = [program.pipe.descriptor] if self.progress.stepped_s is None else []
+            around.alarm.wait(LOOK_S, urgent)
+        if exit_code != 0 and not around.orders.is_to_end(self._join.generation):
+            return self._failed(program, observer, exit_code)
+        if exit_code == 0:
+            self._look(observer)
+            self._check_options()
+        return self._finish(observer, exit_code, stopped=exit_code != 0)
+
+    def _check_options(self) -> None:
+        """For a script that trains or has ended: only ``distroml.elastic`` acts on a strategy or on compression.
+
+        Raises:
+            InvalidSpec: it has a process group of its own, and so will not come to that.
+        """
+        spec = self._around.plan.spec
+        if self._relay.was_used or not (
+            spec.compression.enabled or spec.distributed.kind == "zero"
+        ):
+            return
+        field = "compression" if spec.compression.enabled else "distributed.strategy"
+        text = f"{field} has no effect on a script that trains without distroml.elastic. Use that, or leave the field out."
+        if self.progress.has_process_group:
+            raise InvalidSpec(text, field=field)
+        if self._join.rank == 0 and not self._has_warned:
+            self._has_warned = True
+            say(f"distroml: {text}")
+
+    def _look(self, observer: Observer, *, final: bool = False) -> None:
+        around, reserve = self._around, self._keeper.reserve
+        keys = [around.relayed.popleft() for _ in range(len(around.relayed))]
+        loop = self._relay.progress
+        self.progress.waited(self._data_waits.lap_s())
+        if loop is not None:
+            stepped = loop.marks is not None and loop.marks.stepped_at is not None
+            self.progress.follow(loop.step, time.monotonic() if stepped else None)
+        observer.look(reserve.pids, final=final)
+        joins = self._relay.attached and (loop is None or loop.phase in _JOINING)
+        self.status.runs(observer, loop, reserve.fact, joins=joins)
+        for key in keys:
+            around.link.send(key)
+        if self._owes_outcome and (final or self.progress.stepped_s is not None):
+            # After a step that was only printed, an optimizer may still show more.
+            self._owes_outcome = not (final or self.progress.counted)
+            outcome = restart_outcome(self.progress, has_files=self._keeper.folder.saved)
+            # distroml.elastic says where its state comes from
+            if outcome != self._said_outcome and not self._relay.was_used:
+                self._said_outcome = outcome
+                say(f"distroml: {outcome}")
+
+    def _end_in_order(self, program: Program, observer: Observer) -> WorkerOutcome:
+        """Have the script end; it may save its state before. The loop of ``distroml.elastic`` needs no signal for that."""
+        keeper = self._keeper
+        keeper.reserve.dismiss("the script was stopped")
+        orders, generation, began_s = self._around.orders, self._join.generation, time.monotonic()
+        usual_s = deadline.GRACE_S if orders.stops else deadline.MOVE_GRACE_S
+        ends_s = orders.deadline_s(generation) or began_s + usual_s
+        deadline.announce(self._deadline_file, ends_s - began_s)
+        joins_survivors = self._has_survivors and self._relay.progress is None
+        if not self._relay.attached and not joins_survivors:
+            keeper.terminate()
+            self._asked_ns = time.time_ns()
+        while not keeper.has_terminated() and not self._relay.broken:
+            self._check()
+            if (noticed_s := orders.deadline_s(generation)) is not None:
+                observer.signs_of_life += 1  # the time is its own: a quiet save is no hang
+                if noticed_s != ends_s:
+                    ends_s = noticed_s
+                    deadline.announce(self._deadline_file, ends_s - time.monotonic())
+            if time.monotonic() >= ends_s:
+                waited_s = max(0.0, ends_s - began_s)
+                say(f"distroml: the script was asked to end {waited_s:.0f} s ago, and is killed")
+                break
+            self._look(observer)
+            self._around.alarm.wait(LOOK_S)
+        return self._finish(observer, program.exit_code(), stopped=True)
+
+    # --- when it has ended -------------------------------------------------------------------------------------
+
+    def _failed(self, program: Program, observer: Observer, exit_code: int) -> WorkerOutcome | Left:
+        self._keeper.folder.pause()
+        end = end_of(exit_code, host_time(), program.error_file, observer.last_output())
+        self._look(observer)
+        self._kill()
+        if exit_code > 0:
+            by_itself = not is_echo(end.error)
+            if by_itself:
+                self._note_failure(end.error or end.last_line or f"exit code {exit_code}")
+            self._keeper.folder.leave_failed(by_itself=by_itself)
+        if self._around.orders.is_to_end(self._join.generation):  # another rank heard that first
+            return self._finish(observer, None, stopped=True)
+        return Left("its script failed", end)
+
+    def _note_failure(self, error: str) -> None:
+        """A script that fails at once may have been given half a save, or none."""
+        keeper, at_start = self._keeper, self.progress.stepped_s is None
+        kind = error.partition(":")[0][:MAX_KIND_CHARACTERS]  # the rest may differ each time
+        folder = keeper.view.path if keeper.view else keeper.folder.path
+        may_lack = at_start and keeper.was_told_to_resume and not self.progress.saves
+        keeper.last_start = LastStart(
+            error=kind,
+            failed_at_start=at_start and kind != keeper.last_start.error,
+            lacked_save=may_lack and lacked_save(error, folder),
+        )
+
+    def _finish(self, observer: Observer, exit_code: int | None, *, stopped: bool) -> WorkerOutcome:
+        keeper = self._keeper
+        keeper.folder.pause()
+        self._look(observer, final=True)
+        self.status.finishes()
+        keeper.reserve.dismiss("the script had ended")
+        self._kill()
+        asked_ns = self._asked_ns if exit_code in (0, 128 + signal.SIGTERM) else 0
+        chose_the_moment = exit_code is not None and exit_code >= 0
+        keeper.folder.finish(
+            self._check, whole=chose_the_moment, stopped=stopped, asked_ns=asked_ns
+        )
+        return self._outcome(stopped=stopped)
+
+    def _parks(self) -> bool:
+        began_s = time.monotonic()
+        while self._relay.attached:
+            if self._relay.await_parked(self._join.generation, LOOK_S):
+                return True
+            if self._observer is None:
+                break
+            self._observer.look(self._keeper.reserve.pids)
+            idle_since_s = max(began_s, self._observer.busy_s)
+            if time.monotonic() >= min(began_s + PARK_S, idle_since_s + IDLE_PARK_S):
+                say("distroml: the script does not come to the end of its step, and is killed")
+                break
+        return False
+
+    def _kill(self) -> None:
+        if self._observer is not None:
+            self._observer.end()
+        self._keeper.kill()
+        self._relay.detach()
+
+    def _outcome(self, *, stopped: bool) -> WorkerOutcome:
+        return WorkerOutcome(
+            step=self.progress.step,
+            epoch=0,
+            state_digest="",
+            sample_digest="",
+            metrics=first_of(self.progress.latest, MAX_METRIC_NAMES),
+            stopped=stopped,
+            checkpoint_step=None,
+            alone=self.progress.alone,
+        )

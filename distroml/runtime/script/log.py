@@ -1,0 +1,70 @@
+"""``distroml.log`` and ``distroml.saved``: what a script reports explicitly. Runs in the script's process, and
+needs no torch."""
+
+from __future__ import annotations
+
+import operator
+import sys
+from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING, SupportsFloat, SupportsIndex
+
+from distroml.errors import DistroMLError
+from distroml.runtime.training.step.metrics import as_metrics
+
+if TYPE_CHECKING:
+    from distroml.runtime.script.inside.rank import Rank
+
+LAST_STEP = 2**53
+
+
+def log(
+    values: Mapping[str, SupportsFloat] | None = None,
+    /,
+    step: SupportsIndex | None = None,
+    **more: SupportsFloat,
+) -> None:
+    """Record metrics of this rank, such as ``log(loss=loss)`` or ``log({"val/loss": 0.3}, step=100)``.
+
+    Outside of a script's job they are checked and dropped, so the script runs anywhere.
+
+    Args:
+        step: by default the number of steps that the optimizer has made.
+
+    Raises:
+        DistroMLError: a value is not one number, or the step is not a non-negative integer.
+    """
+    metrics = as_metrics(values, "distroml.log") | as_metrics(more, "distroml.log")
+    number = None if step is None else _checked(step)
+    if (rank := _rank()) is not None:
+        rank.log(metrics, number)
+
+
+def saved() -> None:
+    """Declare that a save is complete: a restart finds the working directory as it is now, until the next call.
+
+    Call it after each save, on any rank, once all ranks have written their files. Outside of a script's job it does nothing.
+    """
+    if (rank := _rank()) is not None:
+        rank.saved()
+
+
+def count_steps(completed: Callable[[], int]) -> None:
+    """For a loop that reports its steps by itself: optimizers are not watched, and metrics belong to ``completed()``."""
+    if (rank := _rank()) is not None:
+        rank.own_count = completed
+
+
+def _checked(step: SupportsIndex) -> int:
+    try:
+        if 0 <= (number := operator.index(step)) <= LAST_STEP:
+            return number
+    except TypeError:
+        pass
+    raise DistroMLError(
+        f"distroml.log was given step={step!r}; a step is a whole number from 0 on."
+    )
+
+
+def _rank() -> Rank | None:
+    rank: Rank | None = getattr(sys.modules.get("_distroml_inside.rank"), "current", None)
+    return rank

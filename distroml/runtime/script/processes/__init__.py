@@ -1,0 +1,1 @@
+"""A script's processes: their environment, start, standby process and termination."""

@@ -1,0 +1,119 @@
+"""The rendezvous addresses that a rank offers in a generation.
+
+Rank 0's worker keeps torch's store, not its script: whichever rank ends first, the others can still use it. Every rank also has a
+port to itself, for frameworks that make their own server: the worker holds it, and lets its script listen there as well.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import socket
+from datetime import timedelta
+from typing import Any
+
+import msgspec
+from msgspec import Struct
+
+from distroml.runtime.script.progress.tracker import Saves
+
+STORE_TIMEOUT_S = 60.0
+SIOCGIFADDR = 0x8915
+
+
+class LastStart(Struct, frozen=True, array_like=True):
+    """What a worker knows of how its script ended in the generation before."""
+
+    error: str = ""
+    """The type of the last one that it failed with by itself, in any generation."""
+    failed_at_start: bool = False
+    """It failed before its first step, and with another type of error than that before."""
+    lacked_save: bool = False
+    """It was told to resume, and failed for a missing file although no save of it is known."""
+
+
+class Offer(Struct, frozen=True, array_like=True):
+    """What each rank publishes as a generation begins."""
+
+    address: str
+    """``host:port`` that it has to itself."""
+    store: str
+    """The address of torch's store; empty if another rank's worker has it."""
+    saves: Saves
+    """The saves that it knows of."""
+    survivor: bool
+    """Whether its script has stayed, with its state."""
+    last_start: LastStart
+
+    def encode(self) -> bytes:
+        return msgspec.json.encode(self)
+
+    @classmethod
+    def decode(cls, data: bytes) -> Offer:
+        return msgspec.json.decode(data, type=cls)
+
+
+class Place:
+    """What this rank offers.
+
+    Args:
+        host: how other nodes reach this one.
+    """
+
+    def __init__(self, host: str, *, keeps_store: bool) -> None:
+        self._host = f"[{host}]" if ":" in host else host
+        self._reserved = _reserve(host)
+        self._store: Any = None
+        self._store_address = f"{self._host}:{self._open_store(host)}" if keeps_store else ""
+
+    def offer(self, saves: Saves, survivor: bool, last_start: LastStart) -> Offer:
+        address = f"{self._host}:{self._reserved.getsockname()[1]}"
+        return Offer(address, self._store_address, saves, survivor, last_start)
+
+    def close(self) -> None:
+        """Offer nothing any more."""
+        self._reserved.close()
+        self._store = None  # torch ends its server with the object
+
+    def _open_store(self, host: str) -> int:
+        from torch.distributed import TCPStore
+
+        listener = socket.create_server((host, 0), family=_family(host), backlog=2048)
+        port: int = listener.getsockname()[1]
+        self._store = TCPStore(
+            host,
+            port,
+            None,
+            True,
+            timedelta(seconds=STORE_TIMEOUT_S),
+            wait_for_workers=False,
+            master_listen_fd=listener.detach(),
+        )
+        return port
+
+
+def interface_of(host: str) -> str | None:
+    """The network interface whose first IPv4 address this is; None where there is none."""
+    with contextlib.suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as asking:
+        wanted = socket.inet_aton(socket.gethostbyname(host))
+        for _, name in socket.if_nameindex():
+            with contextlib.suppress(OSError):
+                if (
+                    fcntl.ioctl(asking, SIOCGIFADDR, name.encode().ljust(40, b"\0"))[20:24]
+                    == wanted
+                ):
+                    return name
+    return None
+
+
+def _reserve(host: str) -> socket.socket:
+    """A port that nobody else gets, and at which a server of the same user can listen all the same."""
+    reserved = socket.socket(_family(host), socket.SOCK_STREAM)
+    reserved.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+    reserved.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    reserved.bind((host, 0))
+    return reserved
+
+
+def _family(host: str) -> socket.AddressFamily:
+    return socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)[0][0]

@@ -1,0 +1,92 @@
+"""Ensures that processes of two generations never run at once in one folder, whoever has died or
+been forgotten.
+
+Each start of a script has a directory, and its worker holds a lock on that. A worker removes it when all processes of that start are
+gone. So a directory without a lock is what a dead worker left: its processes are found by their mark, and killed. One with a lock
+and an earlier generation belongs to a worker that has yet to end them, and is waited for.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import os
+import shutil
+import time
+import uuid
+from collections.abc import Callable
+from pathlib import Path
+
+from distroml.common.host.marked_processes import kill_marked
+from distroml.runtime.script.processes.descendants import StillThere
+
+PATIENCE_S = 30.0
+LOOK_S = 0.01
+_AT_WORK = "generation-"
+
+
+class Tenancy:
+    """The directory of one start of a script, made in ``root``. At first its processes count as waiting."""
+
+    def __init__(self, root: Path) -> None:
+        self.directory = root / uuid.uuid4().hex
+        # It gets its name once it is locked, or another worker could take it for a dead one's.
+        unnamed = root / f".{self.directory.name}"
+        unnamed.mkdir(mode=0o700, parents=True)
+        self._lock = os.open(unnamed, os.O_RDONLY)
+        fcntl.flock(self._lock, fcntl.LOCK_EX)
+        unnamed.rename(self.directory)
+
+    def begin(self, generation: int) -> None:
+        """Its processes may work from now on."""
+        (self.directory / f"{_AT_WORK}{generation}").touch()
+
+    def rest(self) -> None:
+        """They wait for the next generation, and do nothing meanwhile."""
+        for sign in self.directory.glob(f"{_AT_WORK}*"):
+            sign.unlink()
+
+    def end(self) -> None:
+        """They are gone."""
+        shutil.rmtree(self.directory, ignore_errors=True)
+        os.close(self._lock)
+
+
+def await_vacancy(root: Path, generation: int, check: Callable[[], None]) -> None:
+    """Return when no process of an earlier generation is at work; what ``check`` raises ends the wait.
+
+    Raises:
+        StillThere: some have not ended within ``PATIENCE_S``.
+    """
+    deadline_s = time.monotonic() + PATIENCE_S
+    for directory in root.glob("[!.]*"):
+        while _is_occupied(directory, generation):
+            check()
+            if time.monotonic() >= deadline_s:
+                raise StillThere(
+                    f"a process of an earlier generation still runs on this node {PATIENCE_S:g} s after it was ended; "
+                    f"it has {directory} in its environment"
+                )
+            time.sleep(LOOK_S)
+
+
+def _is_occupied(directory: Path, generation: int) -> bool:
+    with contextlib.suppress(FileNotFoundError):
+        if _is_locked(directory):
+            signs = [name for name in os.listdir(directory) if name.startswith(_AT_WORK)]
+            return any(int(name.removeprefix(_AT_WORK)) < generation for name in signs)
+        if kill_marked(directory):
+            return True
+        shutil.rmtree(directory, ignore_errors=True)
+    return False
+
+
+def _is_locked(directory: Path) -> bool:
+    descriptor = os.open(directory, os.O_RDONLY)
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return True
+    finally:
+        os.close(descriptor)
+    return False

@@ -1,0 +1,172 @@
+"""A worker's processes from one generation to the next: its script, the standby process, and what both are started with."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import signal
+from collections.abc import Callable, Mapping
+from pathlib import Path
+
+from distroml.runtime.control.messages import Join, WorkerPlan
+from distroml.runtime.control.worker_side.console import say
+from distroml.runtime.control.worker_side.link import ControlLink
+from distroml.runtime.script.processes import torchrun_env
+from distroml.runtime.script.processes.addresses import LastStart, interface_of
+from distroml.runtime.script.processes.descendants import descendants, end_all, reap, send
+from distroml.runtime.script.processes.generation_lock import await_vacancy
+from distroml.runtime.script.processes.on_restart import restart_words
+from distroml.runtime.script.processes.program import Launch, Program
+from distroml.runtime.script.processes.same_path import SamePath, View
+from distroml.runtime.script.processes.standby import Activity, Reserve
+from distroml.runtime.workspace.environments.venvs import interpreter_for
+from distroml.runtime.workspace.secrets import secrets_of
+from distroml.runtime.workspace.workdir.code import unpack_code
+from distroml.runtime.workspace.workdir.restoring import Restart
+from distroml.runtime.workspace.workdir.working import Folder
+from distroml.spec.launchers import LOCAL_RANK
+from distroml.spec.scripts import command_of, variables_of
+
+_ACCELERATORS = (
+    "/dev/nvidiactl",
+    "/dev/kfd",
+    "/dev/dxg",
+    "/dev/dri/renderD128",
+    "/dev/accel",
+    "/dev/accel0",
+    "/dev/neuron0",
+    "/dev/davinci0",
+)
+
+
+class Keeper:
+    """Starts and ends them; for the main thread."""
+
+    def __init__(self, plan: WorkerPlan, link: ControlLink) -> None:
+        self._plan, self._link = plan, link
+        self._root = Path(plan.run_dir) / "programs"
+        self._python = ""
+        self._variables: dict[str, str] = {}
+        self._terminated_all = False
+        self.launch: Launch | None = None
+        """How the script was last started."""
+        self.was_told_to_resume = False
+        """Whether the words of ``on_restart`` were added then."""
+        self.last_start = LastStart()
+        self.folder = Folder(plan, link)
+        self._same_path = SamePath(Path(plan.run_dir), plan.node)
+        self.view: View | None = None
+        """The folder as scripts see it, from ``prepare`` on."""
+        self.reserve = Reserve(self._root, wanted=plan.spec.standby)
+        self.program: Program | None = None
+        """The script. One that uses ``distroml.elastic`` stays between generations."""
+
+    def install(self, check: Callable[[], None]) -> None:
+        """Get the job's secrets and packages, once; what ``check`` raises ends that.
+
+        Raises:
+            DistroMLError: they cannot be had.
+        """
+        if self._python:
+            return
+        plan = self._plan
+        own = variables_of(plan.spec.env) | secrets_of(plan)
+        code = unpack_code(plan, self._link, check) if plan.spec.environment else self.folder.path
+        self._python = interpreter_for(plan, code, check)
+        self._variables = torchrun_env.inherited(os.environ, self._python) | own
+
+    def prepare(self, join: Join, check: Callable[[], None], restart: Restart) -> None:
+        """Return when no rank's node runs anything of an earlier generation, and all have the same folder."""
+        await_vacancy(self._root, join.generation, check)
+        self.view = self._same_path.view(self._variables, check)
+        if join.generation > 1 or join.node_count > 1:
+            self._same_path.warn()
+        self.folder.prepare(join, check, restart)
+
+    def start(self, join: Join, late: Mapping[str, str], *, lacked_save: bool) -> Program:
+        """Have the script be this rank: the one that has survived, else the standby process, else a new one.
+
+        Args:
+            lacked_save: the last start was given the words of ``on_restart``, and did not find what they refer to.
+
+        Raises:
+            InvalidSpec: there is no such command or file.
+        """
+        self.launch = launch = self._launch(join)
+        if self.program is not None:
+            self.program.tenancy.begin(join.generation)
+            return self.program
+        spec, restarts = self._plan.spec, join.generation > 1
+        may_resume = restarts or spec.continues is not None
+        # A pattern shows by itself whether there is a save, which may lie outside of the folder.
+        resumes = may_resume and not lacked_save and (self.folder.saved or "*" in spec.on_restart)
+        added = restart_words(
+            spec.on_restart if resumes else "",
+            launch.folder,
+            self.folder.is_foreign,
+            self.view.path if self.view else None,
+        )
+        self.was_told_to_resume = bool(added)
+        prepared, why_cold = self.reserve.take(launch)
+        if restarts:
+            how = f"cold start: {why_cold}" if why_cold else "the standby process takes over"
+            say(f"distroml: {how}")
+        if may_resume and spec.on_restart:
+            told = shlex.join(added) or "nothing, since the job's folder has no save for it"
+            say(f"distroml: on_restart adds {told}")
+        self.program = prepared or Program(launch, self._root)
+        self.program.start(join.generation, late, added)
+        return self.program
+
+    def tend_standby(self, activity: Activity) -> None:
+        if self.program is not None and self.launch is not None:
+            self.reserve.tend(self.program, self.launch, self.folder.code, activity)
+
+    def terminate(self) -> None:
+        """Ask the script to end. A shell would not pass that on; Python needs its data loaders in order to save."""
+        if self.program is not None and self.program.exit_code() is None:
+            if self.program.can_be_fenced:
+                send([self.program.pid], signal.SIGTERM)
+            else:
+                self._terminate_all()
+
+    def has_terminated(self) -> bool:
+        """Whether the script has ended. If it did not catch the signal, its children get their turn first."""
+        exit_code = self.program.exit_code() if self.program is not None else 0
+        if exit_code is None:
+            return False
+        if exit_code == -signal.SIGTERM and not self._terminated_all:
+            self._terminate_all()
+        reap(descendants(self.reserve.pids))
+        return not (self._terminated_all and descendants(self.reserve.pids))
+
+    def kill(self) -> None:
+        """End the script and all that it has started; the standby process stays.
+
+        Raises:
+            StillThere: something does not end.
+        """
+        end_all(but_for=self.reserve.pids)
+        program, self.program, self._terminated_all = self.program, None, False
+        if program is not None:
+            program.close()
+
+    def _terminate_all(self) -> None:
+        self._terminated_all = True
+        send(descendants(self.reserve.pids), signal.SIGTERM)
+
+    def _launch(self, join: Join) -> Launch:
+        spec = self._plan.spec
+        words = command_of(spec.script or "")
+        words = [word.replace(LOCAL_RANK, str(join.local_rank)) for word in words]
+        usual = torchrun_env.defaults(
+            join, interface_of(join.host), has_accelerator=any(map(os.path.exists, _ACCELERATORS))
+        )
+        environment = usual | self._variables | torchrun_env.of_rank(self._plan, join)
+        return Launch(
+            torchrun_env.command(words, self._python),
+            environment,
+            self.folder.path,
+            bool(spec.on_restart),
+            self.view,
+        )

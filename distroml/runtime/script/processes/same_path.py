@@ -1,0 +1,188 @@
+"""Gives the working directory of scripts the same absolute path on every node, since frameworks store that path.
+
+A link would not do: they resolve it. So the run's directory is mounted at a fixed place, in a namespace that only scripts are in.
+The workers of a run on one node share that namespace, or their ranks could not open each other's memory in ``/proc``.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import os
+import subprocess
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any, BinaryIO, Final
+
+import msgspec
+from msgspec import Struct
+
+from distroml.common.host.isolation.mount_point import MountPoint, mount_point_of
+from distroml.common.host.isolation.namespaces import Namespace
+from distroml.errors import InvalidSpec
+from distroml.runtime.control.worker_side.console import say
+from distroml.runtime.script.inside import renames
+from distroml.runtime.workspace.workdir.layout import Check, RunDirectory, locked
+
+SWITCH: Final = "DISTROML_SAME_PATH"
+_ON: Final = ("", "1", "true", "yes", "on")
+_OFF: Final = ("0", "false", "no", "off")
+
+
+class View(Struct, frozen=True):
+    """The working directory as scripts see it."""
+
+    real: Path
+    """Where the worker has it."""
+    path: Path
+    """Where scripts have it."""
+    namespace: Namespace | None = None
+    """None: they are in the worker's."""
+
+    def real_path(self, named: str) -> Path:
+        """Where the worker finds what a script calls so."""
+        path = self.real / named
+        if path.is_relative_to(self.path.parent) and not path.is_relative_to(self.real):
+            return self.real.parent / path.relative_to(self.path.parent)
+        return path
+
+    def popen(
+        self, command: Sequence[str], *, env: Mapping[str, str], **options: Any
+    ) -> subprocess.Popen[bytes]:
+        """Start a process there, with the options of ``subprocess.Popen``.
+
+        Raises:
+            OSError: it cannot be started.
+        """
+        own = {"PWD": str(self.path)}
+        if self.path != self.real:
+            own[renames.MOUNTED_AT] = str(self.path.parent)
+            own[renames.MOUNTED_FROM] = str(self.real.parent)
+        namespace = self.namespace
+        if namespace is None:
+            return subprocess.Popen(command, cwd=self.path, env={**env, **own}, **options)
+        then = options.pop("preexec_fn", None)
+
+        def enter() -> None:
+            namespace.enter()
+            os.chdir(self.path)
+            if then is not None:
+                then()
+
+        try:
+            return subprocess.Popen(command, env={**env, **own}, preexec_fn=enter, **options)
+        except subprocess.SubprocessError:
+            raise OSError(f"a new process cannot enter {self.real} at {self.path}") from None
+
+
+class _Holder(Struct, frozen=True):
+    """What a worker tells the others of its namespace, in a file that it keeps locked."""
+
+    pid: int
+    descriptors: tuple[int, ...]
+    mount_point_inode: int
+
+
+class SamePath:
+    """Lives as long as the worker."""
+
+    def __init__(self, run_dir: Path, node: str) -> None:
+        self._run, self._node = run_dir.resolve(), node
+        self._files = RunDirectory(self._run).files
+        self._shared = self._run / "workers" / "namespace"
+        self._held = contextlib.ExitStack()
+        self._mount_point: MountPoint | None = None
+        self._view: View | None = None
+        self._why_not = ""
+
+    def view(self, variables: Mapping[str, str], check: Check) -> View:
+        """Where the next script starts. Only the first call takes time, unless the mount point has been removed since.
+
+        Args:
+            variables: the script's.
+
+        Raises:
+            InvalidSpec: the switch among them has no known value.
+        """
+        if self._view is None or (self._mount_point and not self._mount_point.is_there()):
+            self._view = self._arrange(check) if is_wanted(variables) else self._plain()
+        return self._view
+
+    def warn(self) -> None:
+        """If scripts have the real path against their will, have the log say so: once for each node of a run."""
+        if not self._why_not:
+            return
+        with contextlib.suppress(OSError):
+            self._shared.mkdir(parents=True, exist_ok=True)
+            (self._shared / "warned").touch(exist_ok=False)
+            say(
+                f"distroml: node '{self._node}' cannot give the working directory the path that it has on other nodes "
+                f"({self._why_not}), so it is {self._files} here. Absolute paths that the script saves hold only on nodes "
+                f"with the same --data-dir. Give all nodes the same one, or allow them namespaces; {SWITCH}=0 ends this warning."
+            )
+
+    def close(self) -> None:
+        """Let go of the namespace; processes that are in it keep it."""
+        self._held.close()
+        self._mount_point = self._view = None
+
+    def _plain(self) -> View:
+        return View(self._files, self._files)
+
+    def _arrange(self, check: Check) -> View:
+        target = mount_point_of(os.geteuid())
+        path = RunDirectory(target).files
+        with contextlib.suppress(OSError):
+            if os.path.samestat(target.lstat(), self._run.stat()):  # a sandbox has mounted it
+                return View(self._files, path)
+        try:
+            with locked(self._shared / "lock", check):
+                self.close()
+                self._mount_point = mount_point = MountPoint(target, expected=path.name)
+                self._held.callback(mount_point.close)
+                namespace = self._of_others(mount_point) or Namespace.make(self._run, target)
+                self._held.callback(namespace.close)
+                self._offer(_Holder(os.getpid(), namespace.descriptors, mount_point.inode))
+        except OSError as error:
+            self.close()
+            self._why_not = str(error)
+            return self._plain()
+        return View(self._files, path, namespace)
+
+    def _of_others(self, mount_point: MountPoint) -> Namespace | None:
+        for path in self._shared.glob("*.json"):
+            with contextlib.suppress(OSError, msgspec.DecodeError), path.open("rb") as file:
+                if not _is_locked(file):  # its worker has ended
+                    path.unlink()
+                    continue
+                holder = msgspec.json.decode(file.read(), type=_Holder)
+                if holder.mount_point_inode == mount_point.inode:
+                    return Namespace.held_by(holder.pid, holder.descriptors)
+        return None
+
+    def _offer(self, holder: _Holder) -> None:
+        path = self._shared / f"{holder.pid}.json"
+        path.unlink(missing_ok=True)
+        file = self._held.enter_context(path.open("xb", buffering=0))
+        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        file.write(msgspec.json.encode(holder))
+
+
+def is_wanted(variables: Mapping[str, str]) -> bool:
+    """Raises ``InvalidSpec`` for a value of the switch that means neither yes nor no."""
+    value = variables.get(SWITCH, "")
+    if value.lower() not in (*_ON, *_OFF):
+        raise InvalidSpec(
+            f"env: {SWITCH} is '{value}' in the variables of the job or the node. Write 0 for the real path of the working "
+            "directory, or 1 for the same path on every node.",
+            field="env",
+        )
+    return value.lower() in _ON
+
+
+def _is_locked(file: BinaryIO) -> bool:
+    try:
+        fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return True
+    return False

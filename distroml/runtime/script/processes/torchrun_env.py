@@ -1,0 +1,112 @@
+"""What a script finds in its environment: all that ``torchrun`` sets, and what JAX, Keras and TensorFlow read. Pure.
+
+Frameworks take one variable or another as the sign that somebody has launched them, so a part of them is not enough.
+"""
+
+from __future__ import annotations
+
+import json
+import os.path
+from collections.abc import Mapping, Sequence
+from typing import Final
+
+from distroml.runtime.control.messages import Join, WorkerPlan
+from distroml.runtime.control.protocol import FILLED_IN
+from distroml.runtime.datasets.cache.address import variables_of
+from distroml.runtime.script import deadline
+
+LATE: Final = (
+    "MASTER_ADDR",
+    "MASTER_PORT",
+    "TORCHELASTIC_RESTART_COUNT",
+    "JAX_COORDINATOR_ADDRESS",
+    "KERAS_DISTRIBUTION_JOB_ADDRESSES",
+    "TF_CONFIG",
+    "DISTROML_RELAY",
+    "DISTROML_STORE",
+)
+"""What is only known once the ranks have met: a standby process that asks for one of them waits."""
+
+
+def command(words: Sequence[str], python: str) -> list[str]:
+    """The words with the interpreter that is meant: a bare ``python``, or none before a ``.py`` file, is the job's own."""
+    if words[0] in ("python", "python3"):
+        return [python, *words[1:]]
+    if words[0].endswith(".py"):
+        return [python, *words]
+    return list(words)
+
+
+def inherited(environ: Mapping[str, str], python: str) -> dict[str, str]:
+    """The node's own environment, with its interpreter's commands, such as ``accelerate``, on the
+    path."""
+    ours = {FILLED_IN, *LATE, *environ.get(FILLED_IN, "").split(",")}
+    kept = {name: value for name, value in environ.items() if name not in ours}
+    folder = os.path.dirname(python)
+    kept["PATH"] = os.pathsep.join([folder, kept.get("PATH", os.defpath)])
+    return kept
+
+
+def of_rank(plan: WorkerPlan, join: Join) -> dict[str, str]:
+    """What stays the same for as long as a rank has its place."""
+    rank, size = str(join.rank), str(join.world_size)
+    return {
+        "RANK": rank,
+        "LOCAL_RANK": str(join.local_rank),
+        "WORLD_SIZE": size,
+        "LOCAL_WORLD_SIZE": str(join.local_world_size),
+        "GROUP_RANK": str(join.node_rank),
+        "GROUP_WORLD_SIZE": str(join.node_count),
+        "ROLE_NAME": "default",
+        "ROLE_RANK": rank,
+        "ROLE_WORLD_SIZE": size,
+        "TORCHELASTIC_RUN_ID": plan.job_id,
+        "TORCHELASTIC_MAX_RESTARTS": str(plan.spec.max_restarts),
+        "TORCHELASTIC_USE_AGENT_STORE": "True",
+        "TORCHELASTIC_SIGNALS_TO_HANDLE": "SIGTERM,SIGINT,SIGHUP,SIGQUIT",
+        "JAX_NUM_PROCESSES": size,
+        "JAX_PROCESS_ID": rank,
+        "KERAS_DISTRIBUTION_NUM_PROCESSES": size,
+        "KERAS_DISTRIBUTION_PROCESS_ID": rank,
+        "DISTROML_JOB_ID": plan.job_id,
+        deadline.VARIABLE: str(deadline.file_of(plan.run_dir, plan.worker)),
+        **variables_of(plan),
+    }
+
+
+def of_generation(join: Join, store: str, places: Sequence[str]) -> dict[str, str]:
+    """What is new each time the ranks meet.
+
+    Args:
+        store: ``host:port`` of torch's store.
+        places: ``host:port`` that each rank has to itself, by rank.
+    """
+    host, _, port = store.rpartition(":")
+    task = {"type": "worker", "index": join.rank}
+    told = {
+        "MASTER_ADDR": host.strip("[]"),
+        "MASTER_PORT": port,
+        "DISTROML_STORE": store,
+        "TORCHELASTIC_RESTART_COUNT": str(join.generation - 1),
+        "JAX_COORDINATOR_ADDRESS": places[0],
+        "KERAS_DISTRIBUTION_JOB_ADDRESSES": ",".join(places),
+    }
+    if len(places) > 1:
+        told["TF_CONFIG"] = json.dumps({"cluster": {"worker": list(places)}, "task": task})
+    return told
+
+
+def defaults(join: Join, interface: str | None, *, has_accelerator: bool) -> dict[str, str]:
+    """What a script gets unless the node or the job says otherwise.
+
+    Args:
+        interface: at which other nodes reach this one. Gloo would take the address of the host's name.
+    """
+    usual = {"PYTHONUNBUFFERED": "1", "TORCH_NCCL_ASYNC_ERROR_HANDLING": "1"}
+    if join.world_size > 1:  # also with one rank on each node, or a move would change the bits
+        usual["OMP_NUM_THREADS"] = "1"
+    if join.world_size > 1 and not has_accelerator:  # or Accelerate has each rank train alone
+        usual["ACCELERATE_USE_CPU"] = "true"
+    if interface is not None:
+        usual["GLOO_SOCKET_IFNAME"] = interface
+    return usual

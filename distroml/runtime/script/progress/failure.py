@@ -1,0 +1,115 @@
+"""Why a script ended: from its exit code, torchrun's error file and the last traceback that it printed."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import platform
+import re
+import signal
+from pathlib import Path
+from typing import Any, Final
+
+from distroml.model.reports import ProgramEnd
+from distroml.runtime.control.worker_side.error_text import (
+    MAX_ERROR_BYTES,
+    MAX_TRACEBACK_BYTES,
+    clip,
+)
+
+READ_BYTES = 64 * 1024
+"""How much is read from the end of its output."""
+_PREFIX: Final = re.compile(r"^\[rank\d+\]: ?", re.MULTILINE)
+"""What torch puts before each line of a traceback once the ranks have met."""
+_BEGINNING: Final = "Traceback (most recent call last):\n"
+_NOT_COMPILED: Final = re.compile(
+    r'^  File ".*", line \d+\n(?: .*\n)*((?:Syntax|Indentation|Tab)Error: .*)\s*\Z', re.MULTILINE
+)
+"""What Python prints in place of a traceback where it cannot read the script itself."""
+MAX_LINE_BYTES = 300
+MAX_ADVISED_BYTES = 200
+"""Length of an error that advice follows; a job's reason has room for both."""
+_ADVICE: Final = {
+    r"ModuleNotFoundError": (
+        "Install the package on all nodes, or name it in a requirements file (--environment, which serves the command "
+        "'python'); a module of your own must be among the files that are submitted"
+    ),
+    r"SyntaxError": (
+        f"If it runs for you, note that 'python' is Python {platform.python_version()} on this node; "
+        "the command may name another one"
+    ),
+    r"FileNotFoundError.*: '[^/]": "If the submit left it out, a line '!PATH' in .distromlignore sends it along",
+    r".*(EADDRINUSE|[Aa]ddress already in use)": "A script that starts its own ranks needs --workers 1",
+}
+"""By the beginning of an error."""
+_IN_USER_NAMESPACE: Final = re.compile(
+    r"^(sudo: .* must be owned by uid 0|fusermount3?: mount failed|Bad owner or permissions on /etc/)",
+    re.MULTILINE,
+)
+"""What programs print that miss root in the user namespace of ``same_path``."""
+_NAMESPACE_ADVICE: Final = (
+    "If sudo, fusermount or ssh works outside of jobs, set DISTROML_SAME_PATH=0 in the job's env"
+)
+
+
+def end_of(exit_code: int, at: float, error_file: Path, output: str) -> ProgramEnd:
+    """Describe how a script ended.
+
+    Args:
+        error_file: where ``@record`` of ``torch.distributed.elastic`` leaves an exception.
+        output: the end of what it printed.
+    """
+    error, traceback = _recorded(error_file)
+    if not error and exit_code in (1, -signal.SIGABRT):  # Gloo's threads abort a Python that ends
+        error, traceback = last_traceback(output)
+    if advice := next((text for start, text in _ADVICE.items() if re.match(start, error)), None):
+        error = f"{clip(error, MAX_ADVISED_BYTES)}. {advice}"
+    said = output.strip().replace("\r", "\n").rpartition("\n")[2] if exit_code > 0 else ""
+    if exit_code > 0 and not advice and _IN_USER_NAMESPACE.search(output):
+        error = f"{clip(error or said, MAX_ADVISED_BYTES)}. {_NAMESPACE_ADVICE}"
+    return ProgramEnd(
+        last_line="" if said.startswith("distroml: ") else clip(said, MAX_LINE_BYTES),
+        exit_code=exit_code,
+        at=at,
+        error=clip(error, MAX_ERROR_BYTES),
+        traceback=clip(traceback, MAX_TRACEBACK_BYTES, keep_end=True),
+    )
+
+
+def last_traceback(output: str) -> tuple[str, str]:
+    """The error and the whole text of the last traceback in what a program printed; empty where there is none."""
+    text = _PREFIX.sub("", output.replace("\r\n", "\n"))
+    _, beginning, rest = text.rpartition(_BEGINNING)
+    if not beginning:
+        found = _NOT_COMPILED.search(text)
+        return (found[1], found[0]) if found else ("", "")
+    taken: list[str] = []
+    for line in rest.splitlines():
+        taken.append(line)
+        if line and not line[0].isspace():
+            return line, beginning + "\n".join(taken)
+    return "", ""
+
+
+def end_of_file(path: Path, since: int = 0) -> str:
+    """The last part of a file that was written after ``since``."""
+    with contextlib.suppress(OSError), path.open("rb") as file:
+        size = file.seek(0, 2)
+        file.seek(max(since if since <= size else 0, size - READ_BYTES))
+        return file.read().decode(errors="replace")
+    return ""
+
+
+def _recorded(path: Path) -> tuple[str, str]:
+    """Error and traceback in torchrun's error file, whose form has changed over time."""
+    message: Any = None
+    with contextlib.suppress(OSError, ValueError):
+        document = json.loads(path.read_bytes())
+        message = document.get("message") if isinstance(document, dict) else None
+    if isinstance(message, str):
+        return message.strip().rpartition("\n")[2], message
+    if not isinstance(message, dict):
+        return "", ""
+    more = message.get("extraInfo")
+    told = more.get("py_callstack") if isinstance(more, dict) else ""
+    return str(message.get("message", "")), str(told or "")

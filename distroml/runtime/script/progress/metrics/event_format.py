@@ -1,0 +1,121 @@
+"""Decodes the scalars in TensorBoard's event files. Pure.
+
+A file is a series of TFRecords (length, its checksum, data, its checksum), each with an ``Event`` in protobuf's wire format. Only
+a few fields matter here, which is not worth having tensorboard, protobuf and gRPC on every node.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterator
+from typing import Final, NamedTuple
+
+from distroml.common.tfrecords import FOOTER, HEADER, checksum
+from distroml.runtime.script.progress.metrics import MAX_STEP
+
+_VARINT, _FIXED64, _DELIMITED, _FIXED32 = 0, 1, 2, 5
+_MAX_VARINT_BYTES = 10
+# Numbers of fields in event.proto, summary.proto and tensor.proto.
+_EVENT_WALL_TIME, _EVENT_STEP, _EVENT_SUMMARY = 1, 2, 5
+_VALUE_TAG, _VALUE_SIMPLE, _VALUE_TENSOR = 1, 2, 8
+_TENSOR_DTYPE, _TENSOR_SHAPE, _TENSOR_CONTENT = 1, 2, 4
+_FIELD_OF_DTYPE: Final[dict[object, int]] = {1: 5, 2: 6}
+"""``float_val`` for ``DT_FLOAT``, ``double_val`` for ``DT_DOUBLE``."""
+
+
+class Damaged(Exception):
+    """Bytes are not what a writer of event files leaves."""
+
+
+class Event(NamedTuple):
+    wall_time: float
+    step: int
+    scalars: dict[str, float]
+
+
+def body_size(header: bytes) -> int:
+    """How many bytes of a record follow its header.
+
+    Raises:
+        Damaged: the checksum does not fit.
+    """
+    length, expected = HEADER.unpack(header)
+    if checksum(header[: -FOOTER.size]) != expected:
+        raise Damaged("the length of a record does not fit its checksum")
+    return int(length) + FOOTER.size
+
+
+def decode_event(body: bytes) -> Event | None:
+    """The event after a header; None for one without scalars, such as an image.
+
+    Raises:
+        Damaged: it cannot be decoded, or the checksum does not fit.
+    """
+    data = body[: -FOOTER.size]
+    event = dict(_fields(data))
+    scalars = dict(_scalars(event.get(_EVENT_SUMMARY, b"")))
+    step = event.get(_EVENT_STEP, 0)
+    if not scalars or not isinstance(step, int) or step > MAX_STEP:
+        return None
+    if FOOTER.pack(checksum(data)) != body[-FOOTER.size :]:
+        raise Damaged("an event does not fit its checksum")
+    return Event(_float(event.get(_EVENT_WALL_TIME)) or 0.0, step, scalars)
+
+
+def _scalars(summary: int | bytes) -> Iterator[tuple[str, float]]:
+    for _, encoded in _fields(summary):
+        value = dict(_fields(encoded))
+        tag, number = value.get(_VALUE_TAG), _float(value.get(_VALUE_SIMPLE))
+        if number is None:
+            number = _scalar_tensor(value.get(_VALUE_TENSOR, b""))
+        if tag and isinstance(tag, bytes) and number is not None:
+            yield tag.decode(errors="replace"), number
+
+
+def _scalar_tensor(encoded: int | bytes) -> float | None:
+    """TensorFlow 2 writes scalars as tensors without dimensions, and so does torch with ``new_style``."""
+    tensor = dict(_fields(encoded))
+    field = _FIELD_OF_DTYPE.get(tensor.get(_TENSOR_DTYPE))
+    if field is None or tensor.get(_TENSOR_SHAPE):
+        return None
+    return _float(tensor.get(_TENSOR_CONTENT) or tensor.get(field))
+
+
+def _float(encoded: int | bytes | None) -> float | None:
+    if not isinstance(encoded, bytes) or len(encoded) not in (4, 8):
+        return None
+    return float(struct.unpack("<f" if len(encoded) == 4 else "<d", encoded)[0])
+
+
+def _fields(message: int | bytes) -> Iterator[tuple[int, int | bytes]]:
+    """Number and content of each field of a protobuf message."""
+    if isinstance(message, int):
+        raise Damaged("a number stands where a message belongs")
+    at = 0
+    while at < len(message):
+        key, at = _varint(message, at)
+        field, wire_type = divmod(key, 8)
+        if wire_type == _VARINT:
+            number, at = _varint(message, at)
+            yield field, number
+            continue
+        if wire_type == _DELIMITED:
+            size, at = _varint(message, at)
+        elif wire_type in (_FIXED32, _FIXED64):
+            size = 4 if wire_type == _FIXED32 else 8
+        else:
+            raise Damaged(f"there is no wire type {wire_type}")
+        if at + size > len(message):
+            raise Damaged("a field is longer than its message")
+        yield field, message[at : at + size]
+        at += size
+
+
+def _varint(data: bytes, at: int) -> tuple[int, int]:
+    """The number that begins at ``at``, and where it ends."""
+    number = 0
+    for index, byte in enumerate(data[at : at + _MAX_VARINT_BYTES]):
+        number |= (byte & 0x7F) << (7 * index)
+        if byte < 0x80:
+            return number, at + index + 1
+    raise Damaged("a number has no end")

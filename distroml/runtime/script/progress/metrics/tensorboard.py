@@ -1,0 +1,115 @@
+"""Finds the TensorBoard files in a run's folder and follows them for scalars."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import time
+from collections import deque
+from collections.abc import Iterator
+from itertools import islice
+from pathlib import Path
+
+from distroml.common.tfrecords import HEADER
+from distroml.runtime.control.messages import MAX_METRIC_NAME_CHARS
+from distroml.runtime.script.progress.metrics import Reading
+from distroml.runtime.script.progress.metrics.event_format import (
+    Damaged,
+    Event,
+    body_size,
+    decode_event,
+)
+
+MAX_ENTRIES = 500
+"""Directory entries that one call looks at; the search of a larger folder goes on in the next."""
+MAX_RECORDS = 1000
+"""Records that one call reads."""
+FINAL_FACTOR = 100
+"""Multiplier of these limits for the final call."""
+MAX_RECORD_BYTES = 16 * 1024
+"""A larger record holds an image or a graph, and is passed over unread."""
+MAX_FILES = 128
+MAX_TAGS = 1024
+MTIME_SLACK_S = 2.0
+"""File systems round the time of a change."""
+
+
+class EventReader:
+    """Reads the scalars that are written below ``folder`` from now on. Making one does not touch the disk."""
+
+    def __init__(self, folder: Path | str) -> None:
+        self._folder = Path(folder)
+        self._since = time.time()
+        self._search = _entries(self._folder)
+        self._offsets: dict[Path, int] = {}
+        self._first_directory: dict[str, Path] = {}
+        """Where each tag was seen first."""
+
+    def read(self, *, final: bool = False) -> list[Reading]:
+        """New scalars in the order of their steps; ``final`` once the script has ended."""
+        factor = FINAL_FACTOR if final else 1
+        if final:
+            self._search = _entries(self._folder)
+        self._find_files(MAX_ENTRIES * factor)
+        by_step: dict[int, dict[str, float]] = {}
+        for directory, event in islice(self._new_records(), MAX_RECORDS * factor):
+            if event is not None and event.wall_time >= self._since:
+                by_step.setdefault(event.step, {}).update(self._named(event, directory))
+        return [Reading(step, values) for step, values in sorted(by_step.items()) if values]
+
+    def _find_files(self, limit: int) -> None:
+        entries = list(islice(self._search, limit))
+        if len(entries) < limit:
+            self._search = _entries(self._folder)
+        for entry in entries:
+            if ".tfevents." in entry.name and len(self._offsets) < MAX_FILES:
+                with contextlib.suppress(OSError):
+                    if entry.is_file() and entry.stat().st_mtime >= self._since - MTIME_SLACK_S:
+                        self._offsets.setdefault(Path(entry.path), 0)
+
+    def _new_records(self) -> Iterator[tuple[Path, Event | None]]:
+        for path in sorted(self._offsets):
+            # After a damaged header no record can be found: the file stays where it is.
+            with contextlib.suppress(OSError, Damaged):
+                for end, event in _records(path, self._offsets[path]):
+                    self._offsets[path] = end
+                    yield path.parent, event
+
+    def _named(self, event: Event, directory: Path) -> Iterator[tuple[str, float]]:
+        """Keras and ``add_scalars`` write one tag into several directories, a curve in each: these must not be mixed."""
+        for tag, number in event.scalars.items():
+            if tag in self._first_directory or len(self._first_directory) < MAX_TAGS:
+                is_first = self._first_directory.setdefault(tag, directory) == directory
+                name = tag if is_first else f"{directory.name}/{tag}"
+                yield name[:MAX_METRIC_NAME_CHARS].encode(errors="replace").decode(), number
+
+
+def _records(path: Path, offset: int) -> Iterator[tuple[int, Event | None]]:
+    """The end and the event of each whole record after ``offset``."""
+    size = path.stat().st_size
+    if size <= offset:
+        return
+    with path.open("rb") as file:
+        file.seek(offset)
+        while len(header := file.read(HEADER.size)) == HEADER.size:
+            length = body_size(header)
+            end = file.tell() + length
+            if end > size:
+                return
+            event = None
+            if length <= MAX_RECORD_BYTES:
+                with contextlib.suppress(Damaged):
+                    event = decode_event(file.read(length))
+            file.seek(end)
+            yield end, event
+
+
+def _entries(folder: Path) -> Iterator[os.DirEntry[str]]:
+    """All that is below a folder, the upper levels first. Links are not followed: they lead to data sets."""
+    directories = deque([str(folder)])
+    while directories:
+        with contextlib.suppress(OSError), os.scandir(directories.popleft()) as entries:
+            for entry in entries:
+                if entry.is_dir(follow_symlinks=False):
+                    directories.append(entry.path)
+                yield entry

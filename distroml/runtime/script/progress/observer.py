@@ -1,0 +1,114 @@
+"""Looks at a running script from outside: its news, its output, its files and its use of the processor."""
+
+from __future__ import annotations
+
+import os
+import threading
+import time
+from collections.abc import Iterable
+from pathlib import Path
+
+from distroml.runtime.control.messages import MetricRecord
+from distroml.runtime.script.processes.descendants import (
+    descendants,
+    moved_bytes,
+    processor_s,
+    reap,
+    waits_for_disk,
+)
+from distroml.runtime.script.processes.program import Program
+from distroml.runtime.script.progress.failure import end_of_file
+from distroml.runtime.script.progress.metrics.lines import LineReader
+from distroml.runtime.script.progress.metrics.tensorboard import EventReader
+from distroml.runtime.script.progress.tracker import ScriptProgress, Source
+
+SURVEY_S = 1.0
+"""How often its processes are looked at."""
+BUSY_SHARE = 0.03
+"""Of a core. Threads that wait for other ranks use less."""
+BUSY_BYTES = 64 * 1024
+"""Read or written between two looks."""
+LAST_BEGINNING_S = 600.0
+"""This long after its last step or output, work that begins no longer counts as an evaluation."""
+
+
+class Observer:
+    """Observes one rank in one generation, from before the script is released.
+
+    Args:
+        reads: whether metrics are taken from its lines and files; rank 0 speaks for all.
+    """
+
+    def __init__(self, progress: ScriptProgress, log: Path, folder: Path, *, reads: bool) -> None:
+        self.progress, self._log = progress, log
+        self.pid: int | None = None
+        self._program: Program | None = None
+        self._lock = threading.RLock()
+        self._log_begins = self._log_bytes = _log_bytes()
+        self._readers: dict[Source, EventReader | LineReader] = {}
+        if reads:
+            self._readers[Source.TENSORBOARD] = EventReader(folder)
+            self._readers[Source.LINES] = LineReader(log, self._log_begins)
+        self._surveyed_s = self._advanced_s = self.busy_s = time.monotonic()
+        """When it was last seen to use the processor."""
+        self._used_s, self._moved_bytes, self._step = 0.0, 0, 0
+        self.signs_of_life = 0
+        self.evaluating = False
+        """Whether it computes between two steps."""
+
+    def begin(self, program: Program) -> None:
+        self._program, self.pid = program, program.pid
+
+    def end(self) -> None:
+        """The program is about to be closed."""
+        with self._lock:
+            self._program = None
+
+    def records(self) -> list[MetricRecord]:
+        """The metrics since the last call."""
+        with self._lock:
+            return self.progress.records(time.time())
+
+    def look(self, standby: Iterable[int], *, final: bool = False) -> None:
+        """Bring the progress up to date; with ``final``, however long that takes."""
+        now_s = time.monotonic()
+        # Read these first, so that the steps that preceded them have already been reported.
+        found = {source: reader.read(final=final) for source, reader in self._readers.items()}
+        with self._lock:
+            self._hear()
+            for source, readings in found.items():
+                self.progress.read(source, readings, now_s)
+        if now_s - self._surveyed_s >= SURVEY_S:
+            self._survey(descendants(standby), now_s)
+
+    def last_output(self) -> str:
+        return end_of_file(self._log, self._log_begins)
+
+    def _hear(self) -> None:
+        with self._lock:
+            if self._program is not None:
+                self.progress.hear(self._program.news(), time.monotonic())
+
+    def _survey(self, pids: list[int], now_s: float) -> None:
+        progress, used_s, log_bytes = self.progress, processor_s(pids), _log_bytes()
+        busy = abs(used_s - self._used_s) >= BUSY_SHARE * (now_s - self._surveyed_s)
+        moved_before, self._moved_bytes = self._moved_bytes, moved_bytes(pids)
+        busy |= abs(self._moved_bytes - moved_before) >= BUSY_BYTES or any(
+            map(waits_for_disk, pids)
+        )
+        if (progress.step, log_bytes) != (self._step, self._log_bytes):
+            self._advanced_s = now_s
+        # A thread that works now and then must not begin a new evaluation each time, for ever.
+        may = self.evaluating or now_s - self._advanced_s < LAST_BEGINNING_S
+        # If steps are counted, CPU use without steps gets an evaluation's time limit, because NCCL
+        # waits by spinning.
+        self.evaluating = may and busy and progress.counted and progress.step == self._step
+        self.signs_of_life += log_bytes != self._log_bytes or (busy and not progress.counted)
+        self.busy_s = now_s if busy else self.busy_s
+        self._surveyed_s, self._used_s = now_s, used_s
+        self._log_bytes, self._step = log_bytes, progress.step
+        reap(pid for pid in pids if pid != self.pid)
+
+
+def _log_bytes() -> int:
+    return os.fstat(1).st_size  # worker and script write to the same file

@@ -1,0 +1,105 @@
+"""What a script tells its worker (``inside.line``), and the reading end of that pipe."""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import os
+from pathlib import Path
+from typing import Annotated
+
+import msgspec
+from msgspec import Meta, Struct
+
+from distroml.runtime.script.log import LAST_STEP
+
+PIPE_BYTES = 1024 * 1024
+MAX_LINE_BYTES = 4096
+
+_Step = Annotated[int, Meta(ge=0, le=LAST_STEP)]
+
+
+class _News(Struct, frozen=True, tag=True, array_like=True):
+    pass
+
+
+class Started(_News, frozen=True):
+    """An interpreter has loaded the reporting hooks."""
+
+    pid: int
+
+
+class Waits(_News, frozen=True):
+    """A standby process has come to its gate."""
+
+    before: str
+
+
+class Meets(_News, frozen=True):
+    """It waits for the other ranks in ``init_process_group``."""
+
+
+class Met(_News, frozen=True):
+    """It has returned from ``init_process_group``."""
+
+
+class Stepped(_News, frozen=True):
+    """Its optimizers made a step."""
+
+    monotonic_s: float
+    step: _Step | None = None
+    """For the first step, its number, if the optimizer knows it."""
+    pid: int = 0
+
+
+class Saved(_News, frozen=True):
+    """``torch.save`` has written a file."""
+
+    modified_ns: int
+
+
+class Loaded(_News, frozen=True):
+    """``torch.load`` has read one."""
+
+    modified_ns: int
+
+
+class Logged(_News, frozen=True):
+    """One value of ``distroml.log``."""
+
+    step: _Step | None
+    name: str
+    value: float
+
+
+News = Started | Waits | Meets | Met | Stepped | Saved | Loaded | Logged
+_decoder: msgspec.json.Decoder[News] = msgspec.json.Decoder(News, strict=False)
+
+
+class NewsPipe:
+    """A named pipe, made here."""
+
+    def __init__(self, path: Path) -> None:
+        os.mkfifo(path, 0o600)
+        # Also open for writing, or it would be at its end whenever no process has it.
+        self.descriptor = os.open(path, os.O_RDWR | os.O_NONBLOCK)
+        with contextlib.suppress(OSError):
+            fcntl.fcntl(self.descriptor, fcntl.F_SETPIPE_SZ, PIPE_BYTES)
+        self._rest = b""
+
+    def read(self) -> list[News]:
+        """What has come since the last call, without what cannot be understood."""
+        try:
+            data = os.read(self.descriptor, PIPE_BYTES)
+        except BlockingIOError:
+            return []
+        *lines, rest = (self._rest + data).split(b"\n")
+        self._rest = rest[:MAX_LINE_BYTES]
+        found = []
+        for line in lines:
+            with contextlib.suppress(msgspec.DecodeError, UnicodeError):
+                found.append(_decoder.decode(line))
+        return found
+
+    def close(self) -> None:
+        os.close(self.descriptor)

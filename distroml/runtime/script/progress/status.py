@@ -1,0 +1,91 @@
+"""What a worker tells its agent of its script in one generation: phase, step, metrics and the marks of a recovery."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+
+from msgspec.structs import replace
+
+from distroml.model.reports import Marks, Standby, WorkerPhase
+from distroml.runtime.control.host_clock import host_time
+from distroml.runtime.control.messages import MetricRecord, Progress
+from distroml.runtime.control.worker_side.link import ControlLink, Position
+from distroml.runtime.script.progress.observer import Observer
+
+
+class Status:
+    """Reports changes of phase and marks at once, and all else as the link finds time.
+
+    Args:
+        left_at: when this worker had left the generation before.
+    """
+
+    def __init__(self, link: ControlLink, generation: int, left_at: float | None) -> None:
+        self._link = link
+        self._marks = Marks(left_at=left_at)
+        self._began_s = time.monotonic()
+        self._resume_step: int | None = None
+        self.position = Position(generation, WorkerPhase.CONNECTING, step=0, epoch=0)
+        self.waiting_s = 0.0
+        """For how long the script has been waiting for other ranks, as far as that is seen."""
+        link.phase(self.position, self._marks)
+
+    def mark(self, **marks: object) -> None:
+        """Note stages of a recovery, to be reported with the next phase."""
+        self._marks = replace(self._marks, **marks)
+
+    def prepares(self) -> None:
+        """Report that packages or files are being fetched; those steps have their own time
+        limits."""
+        lasted_s = int(time.monotonic() - self._began_s)
+        self._tell(self.position._replace(signs_of_life=lasted_s), self._marks)
+
+    def runs(
+        self, observer: Observer, loop: Progress | None, standby: Standby | None, *, joins: bool
+    ) -> None:
+        """Report the script's position.
+
+        Args:
+            loop: what ``distroml.elastic`` has last said in this generation.
+            joins: whether such a loop has yet to begin with its steps.
+        """
+        progress, marks, now_s = observer.progress, self._marks, time.monotonic()
+        self._resume_step = progress.resume_step
+        if loop is not None and loop.marks is not None:
+            marks = replace(loop.marks, left_at=marks.left_at)
+        elif marks.stepped_at is None and progress.stepped_s is not None:
+            stepped_at = host_time() - (now_s - progress.stepped_s)
+            marks = replace(marks, stepped_at=stepped_at, resume_step=progress.resume_step)
+        elif marks.resume_step is None and progress.counted:  # it had printed a step before
+            marks = replace(marks, resume_step=progress.resume_step)
+        self.waiting_s = loop.waiting_s if loop else now_s - (progress.meets_since_s or now_s)
+        position = self.position._replace(
+            phase=WorkerPhase.CONNECTING if joins else WorkerPhase.TRAINING,
+            step=progress.step,
+            total_steps=loop.total_steps if loop else None,
+            timing=progress.with_waits(loop.timing) if loop else progress.timing,
+            evaluating=observer.evaluating,
+            program_pid=observer.pid,
+            signs_of_life=observer.signs_of_life,
+            standby=standby,
+        )
+        self._tell(position, marks, observer.records())
+
+    def finishes(self) -> None:
+        """The script has ended, and its files are being kept."""
+        self.waiting_s = 0.0
+        ended = self.position._replace(
+            phase=WorkerPhase.FINISHING, program_pid=None, standby=None, evaluating=False
+        )
+        marks = self._marks
+        if marks.resume_step is None:  # it may have loaded its last save, and had no step left
+            marks = replace(marks, resume_step=self._resume_step)
+        self._tell(ended, marks)
+
+    def _tell(self, position: Position, marks: Marks, records: Sequence[MetricRecord] = ()) -> None:
+        if (position.phase, marks) != (self.position.phase, self._marks):
+            self._link.phase(position, marks)
+        if records or position != self.position:
+            self._link.progress(position, records)
+        self.position, self._marks = position, marks

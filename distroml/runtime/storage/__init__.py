@@ -1,0 +1,1 @@
+"""Storage that checkpoints, code and datasets share: object stores, blobs and replica placement."""

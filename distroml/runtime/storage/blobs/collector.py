@@ -1,0 +1,160 @@
+"""Deletes the blobs that ``garbage`` gives up: on this node's disk, and what this node wrote to shared stores.
+
+The order within a scan makes it safe: list, make sure that the state is no older than the listing,
+find what is needed, and delete only what nobody has claimed since the listing. Once a job has
+ended, the leader cleans up after all of its nodes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable
+
+from distroml.consensus.state import ClusterState
+from distroml.errors import DistroMLError, FilesLost, Unavailable
+from distroml.model import Job
+from distroml.runtime.storage.blobs import roots
+from distroml.runtime.storage.blobs.local.disk import Disk
+from distroml.runtime.storage.blobs.local.exporting import export_folder
+from distroml.runtime.storage.blobs.roots import Roots
+from distroml.runtime.storage.blobs.shared_store import RunStore, RunStores
+from distroml.runtime.storage.blobs.transfer.fetching import Fetcher
+
+LOOK_S = 10.0
+"""Pause between two rounds."""
+PAUSE_PARTS = 20.0
+"""A pause is also this many times as long as the round before it: a node may have millions of blobs."""
+MAX_PAUSE_S = 300.0
+STORE_DELETIONS_PER_LOOK = 1024
+"""The run's next upload waits for them."""
+
+_log = logging.getLogger(__name__)
+
+
+class Collector:
+    """Collects for as long as the node runs; the arguments are those of ``Blobs``."""
+
+    def __init__(
+        self,
+        disk: Disk,
+        needed: Roots,
+        *,
+        stores: RunStores,
+        fetcher: Fetcher,
+        state: Callable[[], ClusterState],
+        leads: Callable[[], bool],
+        confirm: Callable[[], Awaitable[object]],
+        monotonic: Callable[[], float],
+    ) -> None:
+        self._disk, self._roots, self._stores, self._fetcher = disk, needed, stores, fetcher
+        self._state, self._leads = state, leads
+        self._confirm, self._monotonic = confirm, monotonic
+        self._marked: tuple[set[str], set[str]] = (set(), set())
+        """The trees that were needed at the last look, and their blobs."""
+        self.tasks: list[asyncio.Task[None]] = []
+        self.deleted = 0
+
+    def start(self) -> None:
+        """Begin the rounds; a store that hangs does not let the disk fill up."""
+        self.tasks = [
+            asyncio.create_task(self._repeat(self.clean_disk), name="blobs on disk"),
+            asyncio.create_task(self._repeat(self.clean_stores), name="blobs in stores"),
+        ]
+
+    async def stop(self) -> None:
+        for task in self.tasks:
+            task.cancel()
+        await asyncio.gather(*self.tasks, return_exceptions=True)
+
+    async def _repeat(self, clean: Callable[[], Awaitable[None]]) -> None:
+        took_s = 0.0
+        while True:
+            await asyncio.sleep(min(MAX_PAUSE_S, max(LOOK_S, PAUSE_PARTS * took_s)))
+            began_s = self._monotonic()
+            try:
+                await clean()
+            except Unavailable as error:
+                _log.debug("no blobs are collected for now: %s", error)
+                continue
+            except Exception:  # one bad look must not end collection
+                _log.exception("blobs could not be collected")
+            took_s = self._monotonic() - began_s
+
+    async def clean_disk(self) -> None:
+        """One round on this node's disk."""
+        disk = self._disk
+        if listing := await disk.run(disk.blobs.listing):
+            await self._confirm()
+        await self._export_forgotten()
+        state = self._state()
+        trees, superseded = self._roots.look(state.jobs.values(), self._monotonic())
+        trees.update(roots.indexes_of(state))
+        trees = await disk.run(lambda: set(filter(disk.blobs.has, trees)))
+        if trees != self._marked[0]:
+            self._marked = (trees, await disk.blobs_of(trees))
+        older = await disk.blobs_of(superseded)
+        due = disk.garbage.due(listing, self._marked[1], older, self._monotonic())
+        listed = [(name, listing[name]) for name in due]
+        deleted = await disk.run(disk.blobs.remove_unclaimed, listed)
+        self.deleted += deleted
+
+    async def _export_forgotten(self) -> None:
+        for job in self._roots.forgotten(self._state().jobs):
+            try:
+                await self._disk.run(export_folder, self._disk.blobs, job)
+            except DistroMLError as error:
+                _log.warning("the files of job %s stay blobs for now: %s", job.job_id, error)
+            else:
+                self._roots.release(job)
+
+    async def clean_stores(self) -> None:
+        """One round in shared stores. What jobs that were removed have there is their owner's, like checkpoints."""
+        jobs = self._state().jobs
+        self._stores.forget_others(jobs)
+        failed: set[str] = set()
+        for job in jobs.values():
+            if self._is_due(job) and job.spec.checkpointing.store not in failed:
+                run = self._stores.of(job)
+                try:
+                    async with run.lock:
+                        await self._clean_run(job.job_id, run)
+                except Unavailable:
+                    raise
+                except FilesLost as error:  # nobody knows what is needed, so nothing goes
+                    _log.error("job %s: %s", job.job_id, error)
+                    run.finished = job.terminal
+                except DistroMLError as error:
+                    _log.warning("old files of job %s stay for now: %s", job.job_id, error)
+                    failed.add(job.spec.checkpointing.store)
+
+    def _is_due(self, job: Job) -> bool:
+        if job.spec.script is None or not roots.is_shared(job):
+            return False
+        if job.terminal:
+            return self._leads() and not self._stores.of(job).finished
+        return self._stores.is_used(job)
+
+    async def _clean_run(self, job_id: str, run: RunStore) -> None:
+        listing = await run.listing()
+        await self._confirm()
+        if (job := self._state().jobs.get(job_id)) is None:
+            return
+        leased = () if job.terminal else self._roots.leased(self._monotonic())
+        needed = await self._disk.blobs_of(leased)
+        for name in roots.folder_of(job):
+            tree = await self._fetcher.tree(name, self._fetcher.search(name, job))
+            needed.update(tree.blobs, [name])
+        unneeded = [
+            run.path(node, name)
+            for node, names in listing.items()
+            if job.terminal or node == self._disk.node
+            for name in names - needed
+            if run.may_delete(run.path(node, name))
+        ]
+        due = run.garbage.due_in_store(unneeded, self._monotonic())[:STORE_DELETIONS_PER_LOOK]
+        await run.delete(due)
+        self.deleted += len(due)
+        if job.terminal and not unneeded:
+            await run.remove_unfinished()
+            run.finished = True

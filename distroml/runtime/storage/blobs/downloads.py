@@ -1,0 +1,62 @@
+"""Gives a file of a job to a client, from this node or through it."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator
+from contextlib import aclosing
+
+from blake3 import blake3
+
+from distroml.errors import FilesAway
+from distroml.model import Job
+from distroml.model.trees import Entry, Tree
+from distroml.runtime.storage.blobs.service import Blobs
+from distroml.runtime.storage.blobs.transfer.download import Source, blame, offers, parts_of
+from distroml.runtime.storage.blobs.transfer.sources import Search
+
+VERIFIED_FIRST_BYTES = 32 * 1024**2
+"""A file up to this size is verified, and replaced if it is damaged, before its first byte goes out. For a larger one no
+client would wait so long."""
+
+
+async def contents(blobs: Blobs, job: Job, entry: Entry) -> AsyncGenerator[bytes]:
+    """The bytes of a file in a job's folder. Where they turn out wrong, an error comes in place of the last ones.
+
+    The damaged copy is dropped then, so the next attempt gets another one.
+    """
+    disk, search = blobs.disk, blobs.fetcher.search(entry.blob, job)
+    sizes = {entry.blob: entry.size_bytes}
+    if entry.size_bytes <= VERIFIED_FIRST_BYTES:
+        if not await disk.run(disk.blobs.verify, entry.blob):
+            await blobs.fetcher.blobs(Tree(entries=(entry,)), sizes, search)
+    elif await disk.run(disk.blobs.missing, sizes):
+        async with aclosing(_passed_on(await _holder(entry, search), entry)) as parts:
+            async for part in parts:
+                yield part
+        return
+    chunks = disk.blobs.chunks(entry.blob)
+    while chunk := await disk.run(lambda: next(chunks, b"")):
+        yield chunk
+
+
+async def _holder(entry: Entry, search: Search) -> Source:
+    return await search.ask(
+        entry.blob,
+        lambda source: offers(source, entry.blob, entry.size_bytes),
+        lambda: repr(entry.path),
+    )
+
+
+async def _passed_on(source: Source, entry: Entry) -> AsyncGenerator[bytes]:
+    digest, held_back = blake3(), b""
+    async with aclosing(parts_of(source, entry.blob, 0, entry.size_bytes)) as parts:
+        async for part in parts:
+            if held_back:
+                yield held_back
+            digest.update(held_back := part)
+    if digest.hexdigest() != entry.blob:
+        await blame(source, entry.blob)
+        raise FilesAway(
+            f"The copy of {entry.path!r} at {source.title} was damaged or is gone; try again."
+        )
+    yield held_back

@@ -1,0 +1,1 @@
+"""The blobs on this node's disk."""

@@ -1,0 +1,292 @@
+"""The blobs on one node: a directory of files that are named by their BLAKE3. Blocking; for several processes at once.
+
+A blob gets its name only when its contents are durable. Whoever reads it verifies it, and removes it if it is damaged, so
+that it is fetched again. Whoever is going to rely on a blob *claims* it, which renews its modification time: the
+collector removes only what was not claimed since it looked.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import functools
+import logging
+import os
+import secrets
+import time
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+from blake3 import blake3
+
+from distroml.common.files import sync_directory
+from distroml.common.host import open_files
+from distroml.errors import InvalidTree, StoreError
+from distroml.model import trees
+from distroml.runtime.storage.stores.file import TEMPORARY_PREFIX
+
+CHUNK_BYTES = 1024 * 1024
+MAX_OPEN_FILES = 256
+"""Small blobs that are written before the first of them is waited for."""
+OPEN_FILES_PARTS = 32
+"""They use at most 1/N of the process's limit on open files."""
+SYNC_THREADS = 16
+"""A file system serves all who wait for it with one flush of the disk."""
+CACHED_TREES, CACHED_TREE_BYTES = 8, 1024 * 1024
+
+_log = logging.getLogger(__name__)
+_decode_cached = functools.lru_cache(CACHED_TREES)(trees.decode)
+
+
+class MissingBlob(StoreError):
+    """A blob is not on this node, or was damaged and has been removed; another node may have it."""
+
+
+class NewBlob:
+    """A blob that is being written; gone when it is closed, unless it was published."""
+
+    def __init__(self, directory: Path) -> None:
+        self.path = _temporary_in(directory)
+        self.size_bytes = 0
+        self._digest = blake3()
+        self._file = self.path.open("xb")
+
+    @property
+    def name(self) -> str:
+        return self._digest.hexdigest()
+
+    def write(self, data: bytes) -> None:
+        self._file.write(data)
+        self._file.flush()
+        # Start writeback now, so ``sync`` has little left to wait for.
+        with contextlib.suppress(AttributeError, OSError):
+            os.posix_fadvise(self._file.fileno(), self.size_bytes, 0, os.POSIX_FADV_DONTNEED)
+        self._digest.update(data)
+        self.size_bytes += len(data)
+
+    def sync(self) -> None:
+        os.fsync(self._file.fileno())
+
+    def close(self) -> None:
+        self.path.unlink(missing_ok=True)
+        self._file.close()
+
+
+class BlobDirectory:
+    """Methods raise ``OSError`` where the disk fails, and those that read ``MissingBlob``."""
+
+    def __init__(self, root: str | Path) -> None:
+        self.root = Path(root)
+
+    def path(self, name: str) -> Path:
+        return Path(self._place(name))
+
+    def has(self, name: str) -> bool:
+        return self.size(name) is not None
+
+    def size(self, name: str) -> int | None:
+        """A blob's size; None if it is not here."""
+        try:
+            return os.stat(self._place(name)).st_size
+        except FileNotFoundError:
+            return None
+
+    def missing(self, sizes: Mapping[str, int]) -> dict[str, int]:
+        """Those of these blobs that are not here with their size. No contents are read."""
+        return {name: size for name, size in sizes.items() if self.size(name) != size}
+
+    def claim(self, sizes: Mapping[str, int]) -> dict[str, int]:
+        """As ``missing``; the others are safe from the collector for a while."""
+        with self._locked(fcntl.LOCK_SH):
+            missing, now_ns = self.missing(sizes), time.time_ns()
+            for name in sizes.keys() - missing.keys():
+                try:
+                    os.utime(self._place(name), ns=(now_ns, now_ns))
+                except FileNotFoundError:  # a reader has just found it damaged
+                    missing[name] = sizes[name]
+        return missing
+
+    # --- writing ---
+
+    def put_bytes(self, data: bytes) -> str:
+        """Store these contents and return their name."""
+        name = trees.name_of(data)
+        if self.claim({name: len(data)}) or not self.verify(name):
+            self.put_many([data])
+        return name
+
+    def put_many(self, contents: Sequence[bytes]) -> list[str]:
+        """Write all of these, with few waits for the disk, and return their names."""
+        names = []
+        at_once = max(1, min(MAX_OPEN_FILES, open_files.limit() // OPEN_FILES_PARTS))
+        for begin in range(0, len(contents), at_once):
+            with ExitStack() as stack:
+                written = []
+                for data in contents[begin : begin + at_once]:
+                    written.append(stack.enter_context(contextlib.closing(self.new())))
+                    written[-1].write(data)
+                self.publish(*written)
+                names += [blob.name for blob in written]
+        return names
+
+    def put_file(self, path: str | Path) -> tuple[str, int]:
+        """Store a copy of a file. Returns the name and size of what was read, even if the file
+        changes meanwhile."""
+        with Path(path).open("rb") as file, contextlib.closing(self.new()) as blob:
+            while chunk := file.read(CHUNK_BYTES):
+                blob.write(chunk)
+            self.publish(blob)
+            return blob.name, blob.size_bytes
+
+    def put_tree(self, tree: trees.Tree) -> str:
+        """Store a tree and return its name.
+
+        Raises:
+            InvalidTree: no node would read it.
+        """
+        data = trees.encode(trees.check(tree))
+        if len(data) > trees.MAX_TREE_BYTES:
+            raise InvalidTree(
+                f"The list of files has more than {trees.MAX_TREE_BYTES:,} bytes; leave some out."
+            )
+        return self.put_bytes(data)
+
+    def new(self) -> NewBlob:
+        self._make_root()
+        return NewBlob(self.root)
+
+    def publish(self, *blobs: NewBlob) -> None:
+        """Give blobs their names, replacing existing files, which may be damaged."""
+        if len(blobs) == 1:
+            blobs[0].sync()
+        else:
+            with ThreadPoolExecutor(SYNC_THREADS, "blobs-sync") as threads:
+                list(threads.map(NewBlob.sync, blobs))
+        with self._locked(fcntl.LOCK_SH):
+            for blob in blobs:
+                blob.path.replace(self._place(blob.name))
+
+    def sync(self) -> None:
+        """Return when the names of all blobs are as durable as their contents."""
+        sync_directory(self.root)
+
+    # --- reading ---
+
+    def chunks(self, name: str) -> Iterator[bytes]:
+        """The contents of a blob. The last chunk comes only if all of them were right."""
+        try:
+            file = self.path(name).open("rb")
+        except FileNotFoundError:
+            raise MissingBlob(f"Blob {name} is not in {self.root}.") from None
+        with file:
+            chunk = file.read(CHUNK_BYTES)
+            digest = blake3(chunk)
+            while following := file.read(CHUNK_BYTES):
+                yield chunk
+                digest.update(chunk := following)
+            if digest.hexdigest() != name:
+                self._drop(name, os.fstat(file.fileno()))
+                raise MissingBlob(f"Blob {name} in {self.root} was damaged.")
+        yield chunk
+
+    def verify(self, name: str) -> bool:
+        """Whether it is here with the right contents; all of them are read."""
+        try:
+            for _ in self.chunks(name):
+                pass
+        except MissingBlob:
+            return False
+        return True
+
+    def read_tree(self, name: str) -> trees.Tree:
+        """Raises ``InvalidTree`` for a blob that is something else."""
+        if (self.size(name) or 0) > trees.MAX_TREE_BYTES and self.verify(name):
+            raise InvalidTree(f"Blob {name} is too large to be a list of files.")
+        return decode_tree(b"".join(self.chunks(name)))
+
+    def read_part(self, name: str, offset: int, length: int) -> bytes | None:
+        """For a reader that verifies the whole; None where the blob is not here."""
+        try:
+            with self.path(name).open("rb") as file:
+                file.seek(offset)
+                return file.read(length)
+        except FileNotFoundError:
+            return None
+
+    def copy_to(self, name: str, path: str | Path) -> None:
+        """Make ``path`` a new file with a blob's contents, atomically and verified, or leave it as
+        it is."""
+        temporary = _temporary_in(Path(path).parent)
+        try:
+            with temporary.open("xb") as file:
+                file.writelines(self.chunks(name))
+            temporary.replace(path)
+        except BaseException:
+            temporary.unlink(missing_ok=True)
+            raise
+
+    # --- removing ---
+
+    def listing(self) -> dict[str, int]:
+        """When each blob or unfinished file was last written or claimed, in nanoseconds, by name."""
+        found = {}
+        with contextlib.suppress(FileNotFoundError), os.scandir(self.root) as entries:
+            for entry in entries:
+                if trees.is_name(entry.name) or entry.name.startswith(TEMPORARY_PREFIX):
+                    with contextlib.suppress(FileNotFoundError):
+                        found[entry.name] = entry.stat().st_mtime_ns
+        return found
+
+    def remove_unclaimed(self, listed: Iterable[tuple[str, int]]) -> int:
+        """Remove those items of a ``listing`` that nobody has claimed since or is claiming. Returns
+        their number."""
+        removed = 0
+        for name, claimed_ns in listed:
+            # It does not wait for the lock: a worker that holds it may be stopped.
+            with (
+                contextlib.suppress(FileNotFoundError, BlockingIOError),
+                self._locked(fcntl.LOCK_EX | fcntl.LOCK_NB),
+            ):
+                if (self.root / name).stat().st_mtime_ns == claimed_ns:
+                    (self.root / name).unlink()
+                    removed += 1
+        return removed
+
+    def _drop(self, name: str, damaged: os.stat_result) -> None:
+        _log.error("blobs: %s is damaged and is dropped", self.path(name))
+        with contextlib.suppress(FileNotFoundError):
+            if os.path.samestat(self.path(name).stat(), damaged):  # else it was replaced already
+                self.path(name).unlink()
+
+    def _place(self, name: str) -> str:
+        """As text, since making a ``Path`` takes longer than looking at the file."""
+        if not trees.is_name(name):
+            raise InvalidTree(f"{name[:100]!r} is not the name of a blob.")
+        return f"{self.root}/{name}"
+
+    def _make_root(self) -> None:
+        if not self.root.is_dir():
+            self.root.mkdir(parents=True, exist_ok=True)
+            sync_directory(self.root.parent)
+
+    @contextmanager
+    def _locked(self, how: int) -> Iterator[None]:
+        self._make_root()
+        descriptor = os.open(self.root, os.O_RDONLY | os.O_DIRECTORY)
+        try:
+            fcntl.flock(descriptor, how)
+            yield
+        finally:
+            fcntl.flock(descriptor, fcntl.LOCK_UN)  # a child forked meanwhile would keep holding it
+            os.close(descriptor)
+
+
+def decode_tree(data: bytes) -> trees.Tree:
+    """As ``trees.decode``, which takes far longer than reading and hashing; the same few trees are read again and again."""
+    return _decode_cached(data) if len(data) <= CACHED_TREE_BYTES else trees.decode(data)
+
+
+def _temporary_in(directory: Path) -> Path:
+    return directory / f"{TEMPORARY_PREFIX}{secrets.token_hex(12)}"

@@ -1,0 +1,48 @@
+"""Who has shown that they have which contents.
+
+Equal contents are stored once for all projects. A hash is no secret and can be computed from a guess, so naming one
+must neither deliver a blob nor reveal that it is there. Who may not read all projects sends each blob once, even if
+the node has it.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Iterable
+
+from msgspec import Struct
+
+from distroml.model import trees
+
+MAX_PROOFS = 3 * trees.MAX_ENTRIES
+"""Beyond these the oldest is forgotten, and its blob is asked for again."""
+
+
+class Sender(Struct, frozen=True):
+    """A caller who may read only some projects."""
+
+    subject: str
+    code: tuple[str, ...]
+    """The trees of the jobs that they may read, the newest first."""
+
+
+class Proofs:
+    """The blobs that each sender is known to have; in memory, since a lost proof only costs an upload."""
+
+    def __init__(self) -> None:
+        self._known: OrderedDict[tuple[str, str], None] = OrderedDict()
+
+    def add(self, sender: Sender | None, blobs: Iterable[str]) -> None:
+        if sender is None:
+            return
+        for blob in blobs:
+            self._known[sender.subject, blob] = None
+            self._known.move_to_end((sender.subject, blob))
+            if len(self._known) > MAX_PROOFS:
+                self._known.popitem(last=False)
+
+    def lacking(self, sender: Sender | None, tree: str, blobs: Iterable[str] = ()) -> set[str]:
+        """What the sender has yet to show, of a tree and these blobs of it. No sender: anybody's may be used."""
+        if sender is None or tree in sender.code:
+            return set()
+        return {blob for blob in (tree, *blobs) if (sender.subject, blob) not in self._known}

@@ -1,0 +1,241 @@
+"""The blobs of a run in a store that all nodes share: ``<job>/<run>/files/<node>/<blob>``.
+
+Each node writes, and while the job runs deletes, in a directory of its own only. So nobody can delete a blob that another
+node has just found there and does not send again, though stores have no locks. Readers take a blob from any directory.
+
+``<job>/<run>/PROJECT`` tells whose they are, for people who find them once the log is lost.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import mmap
+import time
+from collections.abc import Awaitable, Callable, Container, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import TypeVar
+
+from blake3 import blake3
+
+from distroml.errors import StoreError
+from distroml.model import Job, trees
+from distroml.runtime.storage.blobs.local.directory import BlobDirectory
+from distroml.runtime.storage.blobs.local.garbage import Garbage
+from distroml.runtime.storage.blobs.wire import Piece
+from distroml.runtime.storage.peers.rpc import NotAnswered
+from distroml.runtime.storage.stores.interface import CheckpointStore, MissingFile, StagingStore
+from distroml.runtime.storage.stores.opening import Stores
+from distroml.runtime.storage.stores.threads import StoreThreads
+
+THREADS = 16
+"""Per store."""
+CALLS_AT_ONCE = 8
+"""Concurrent calls per upload or read."""
+READ_BYTES = 8 * 1024**2
+CALL_LIMIT_S = 120.0
+SLOWEST_BYTES_PER_S = 1024**2
+"""The timeout of a call that moves a whole blob grows by its transfer time at this rate."""
+
+_T = TypeVar("_T")
+
+
+class RunStores:
+    """The runs in shared stores that this node has to do with."""
+
+    def __init__(self, stores: Stores) -> None:
+        self._stores, self._threads = stores, StoreThreads("blobs", THREADS)
+        self._runs: dict[str, RunStore] = {}
+
+    def of(self, job: Job) -> RunStore:
+        if not self.is_used(job):
+            self._runs[job.job_id] = RunStore(job, self._stores, self._threads)
+        return self._runs[job.job_id]
+
+    def is_used(self, job: Job) -> bool:
+        return job.job_id in self._runs
+
+    def forget_others(self, job_ids: Container[str]) -> None:
+        self._runs = {job_id: run for job_id, run in self._runs.items() if job_id in job_ids}
+
+    def close(self) -> None:
+        self._threads.close()
+
+
+class RunStore:
+    """One run's part of its ``checkpointing.store``. Methods raise ``StoreError``."""
+
+    def __init__(self, job: Job, stores: Stores, threads: StoreThreads) -> None:
+        self._url, self._stores, self._threads = job.spec.checkpointing.store, stores, threads
+        self._directory = f"{job.job_id}/{job.run_id}/files"
+        self._owner: tuple[str, bytes] | None = (
+            f"{job.job_id}/{job.run_id}/PROJECT",
+            f"{job.project}\n".encode(),
+        )
+        """A file and its content, until it is written."""
+        self.title = f"the store {self._url}"
+        self.lock = asyncio.Lock()
+        """Held by whoever adds to this node's directory or deletes."""
+        self.garbage = Garbage()
+        self.finished = False
+        """The job has ended, and nothing is left to collect."""
+        self._written: set[str] | None = set() if job.restored else None
+        """Of a restored job: the paths that this process has written. Others may be the lost cluster's."""
+        self._deleting: set[str] = set()
+        """Paths; also those of calls that hang, and that nobody waits for any more."""
+
+    async def listing(self) -> dict[str, set[str]]:
+        """Names of blobs, by the node that wrote them."""
+        found: dict[str, set[str]] = {}
+        for path in await self.call(lambda store: store.list(self._directory)):
+            node, _, name = path.removeprefix(f"{self._directory}/").partition("/")
+            if trees.is_name(name):
+                found.setdefault(node, set()).add(name)
+        return found
+
+    async def sources(self) -> list[Written]:
+        return [Written(self, node, names) for node, names in (await self.listing()).items()]
+
+    async def put(self, node: str, blobs: BlobDirectory, sizes: Mapping[str, int]) -> None:
+        """Upload these local blobs to this node's directory; they are durable on return."""
+        if any(self.path(node, name) in self._deleting for name in sizes):
+            raise StoreError(f"A deletion in {self.title} has not been answered yet.")
+        if self._owner is not None:
+            path, content = self._owner
+            await self.call(lambda store: store.put_if_absent(path, [content]))
+            self._owner = None
+        await _some_at_once(
+            partial(self.call, partial(_put, blobs, name, size, self.path(node, name)), size)
+            for name, size in sizes.items()
+        )
+        if self._written is not None:
+            self._written.update(self.path(node, name) for name in sizes)
+
+    def may_delete(self, path: str) -> bool:
+        return self._written is None or path in self._written
+
+    async def delete(self, paths: Iterable[str]) -> None:
+        await _some_at_once(partial(self.call, partial(self._delete, path)) for path in paths)
+
+    def _delete(self, path: str, store: CheckpointStore) -> None:
+        self._deleting.add(path)
+        try:
+            store.delete(path)
+            if self._written is not None:
+                self._written.discard(path)
+        finally:
+            self._deleting.discard(path)
+
+    async def remove_unfinished(self) -> None:
+        """Remove what writers that died have left, once nobody writes for the run any more."""
+        await self.call(lambda store: store.remove_orphans(self._directory, time.time(), 0.0))
+
+    def path(self, node: str, name: str) -> str:
+        return f"{self._directory}/{node}/{name}"
+
+    async def call(self, work: Callable[[CheckpointStore], _T], size_bytes: int = 0) -> _T:
+        limit_s = CALL_LIMIT_S + size_bytes / SLOWEST_BYTES_PER_S
+        try:
+            return await self._threads.run(
+                self._url, lambda: work(self._stores.of(self._url)), limit_s
+            )
+        except OSError as error:
+            raise StoreError(
+                f"A file cannot be copied to or from {self.title}: {error}."
+            ) from error
+
+
+@dataclass(frozen=True)
+class Written:
+    """One node's directory as a ``Source``."""
+
+    run: RunStore
+    node: str
+    names: set[str]
+    read_bytes: int = READ_BYTES
+
+    @property
+    def title(self) -> str:
+        return f"{self.run.title} (directory '{self.node}')"
+
+    async def size(self, name: str) -> int | None:
+        return await self._ask(name, lambda store, path: store.size(path))
+
+    async def read(self, pieces: Sequence[Piece]) -> list[bytes | None]:
+        return await _some_at_once(
+            partial(self._ask, piece.name, partial(_read, piece)) for piece in pieces
+        )
+
+    async def doubt(self, name: str) -> None:
+        await self._ask(name, partial(_drop_if_damaged, name), await self.size(name) or 0)
+
+    async def _ask(
+        self, name: str, work: Callable[[CheckpointStore, str], _T], size_bytes: int = 0
+    ) -> _T | None:
+        if name not in self.names:
+            return None
+        path = self.run.path(self.node, name)
+        try:
+            return await self.run.call(lambda store: work(store, path), size_bytes)
+        except MissingFile:
+            return None
+        except StoreError as error:
+            raise NotAnswered(error.detail) from None
+
+
+def _put(
+    blobs: BlobDirectory, name: str, size_bytes: int, path: str, store: CheckpointStore
+) -> None:
+    with contextlib.suppress(MissingFile):
+        if store.size(path) == size_bytes:
+            return
+        store.delete(path)  # where there are no hard links, a writer that dies leaves an empty file
+    if not isinstance(store, StagingStore):
+        store.put_if_absent(path, [_mapped(blobs, name)])
+        return
+    with store.stage(path, size_bytes) as staged:
+        offset = 0
+        for chunk in blobs.chunks(name):
+            staged.write(offset, chunk)
+            offset += len(chunk)
+        staged.sync()
+        staged.publish()
+
+
+def _mapped(blobs: BlobDirectory, name: str) -> memoryview:
+    """A verified blob as one buffer, which takes only reclaimable memory."""
+    if not sum(map(len, blobs.chunks(name))):
+        return memoryview(b"")
+    with blobs.path(name).open("rb") as file:
+        return memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ))
+
+
+def _read(piece: Piece, store: CheckpointStore, path: str) -> bytes:
+    return store.read(path, piece.offset, piece.length)
+
+
+def _drop_if_damaged(name: str, store: CheckpointStore, path: str) -> None:
+    digest = blake3()
+    for offset in range(0, store.size(path), READ_BYTES):
+        digest.update(store.read(path, offset, READ_BYTES))
+    if digest.hexdigest() != name:
+        store.delete(path)
+
+
+async def _some_at_once(calls: Iterable[Callable[[], Awaitable[_T]]]) -> list[_T]:
+    """What the calls return, in their order; none is begun after one has failed."""
+    waiting = enumerate(calls)
+    results: dict[int, _T] = {}
+
+    async def work() -> None:
+        for number, call in waiting:
+            results[number] = await call()
+
+    try:
+        async with asyncio.TaskGroup() as group:
+            for _ in range(CALLS_AT_ONCE):
+                group.create_task(work())
+    except ExceptionGroup as errors:
+        raise errors.exceptions[0] from None
+    return [results[number] for number in range(len(results))]

@@ -1,0 +1,1 @@
+"""Fetches blobs from other nodes and stores, and repairs lost replicas."""

@@ -1,0 +1,156 @@
+"""Takes blobs from a source: small ones many at a time, large ones part by part, and none without verifying it."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import deque
+from collections.abc import AsyncGenerator, Iterable, Iterator, Mapping, Sequence
+from contextlib import aclosing
+from itertools import islice
+from typing import Protocol
+
+from distroml.model import trees
+from distroml.runtime.storage.blobs.local.directory import NewBlob
+from distroml.runtime.storage.blobs.local.disk import Disk
+from distroml.runtime.storage.blobs.wire import MAX_PIECES, Piece
+
+WINDOW = 4
+"""Reads that one transfer has open at a time."""
+
+_log = logging.getLogger(__name__)
+
+
+class Source(Protocol):
+    """A peer, or a directory in a shared store. Raises ``NotAnswered`` where it cannot say."""
+
+    @property
+    def title(self) -> str:
+        """Its name in messages."""
+        ...
+
+    @property
+    def read_bytes(self) -> int:
+        """Most that one read asks for."""
+        ...
+
+    async def size(self, name: str) -> int | None: ...
+    async def read(self, pieces: Sequence[Piece]) -> list[bytes | None]: ...
+    async def doubt(self, name: str) -> None: ...
+
+
+class Transfer:
+    """Blobs on their way to this node. Where one source breaks off, the next goes on; ``aclose`` must be called."""
+
+    def __init__(self, disk: Disk, sizes: Mapping[str, int]) -> None:
+        self._disk = disk
+        self.missing = dict(sizes)
+        self._begun: dict[str, NewBlob] = {}
+
+    async def aclose(self) -> None:
+        for blob in self._begun.values():
+            await asyncio.shield(self._disk.run(blob.close))
+
+    async def take_from(self, source: Source) -> bool:
+        """Take all that is missing and that ``source`` has a good copy of. Returns whether nothing
+        is missing now."""
+        small = {name: size for name, size in self.missing.items() if size <= source.read_bytes}
+        async with aclosing(_read_ahead(source, batches(small, source.read_bytes))) as answers:
+            async for pieces, parts in answers:
+                kept = await self._disk.run(self._keep_right, pieces, parts)
+                for piece, data in zip(pieces, parts, strict=True):
+                    if piece.name in kept:
+                        del self.missing[piece.name]
+                    elif data is not None:
+                        await blame(source, piece.name)
+        for name in [name for name in self.missing if name not in small]:
+            await self._take_large(source, name)
+        return not self.missing
+
+    def _keep_right(self, pieces: Sequence[Piece], parts: Sequence[bytes | None]) -> set[str]:
+        right = [
+            data
+            for piece, data in zip(pieces, parts, strict=True)
+            if data is not None and len(data) == piece.length and trees.name_of(data) == piece.name
+        ]
+        return set(self._disk.blobs.put_many(right))
+
+    async def _take_large(self, source: Source, name: str) -> None:
+        disk, size_bytes = self._disk, self.missing[name]
+        if not await offers(source, name, size_bytes):
+            return
+        if name not in self._begun:
+            self._begun[name] = await disk.run(disk.blobs.new)
+        blob = self._begun[name]
+        offset = blob.size_bytes
+        async with aclosing(parts_of(source, name, offset, size_bytes)) as parts:
+            async for data in parts:
+                await disk.run(blob.write, data)
+        if blob.name == name:
+            await disk.run(disk.blobs.publish, blob)
+            del self.missing[name]
+        await disk.run(self._begun.pop(name).close)
+        if name in self.missing and offset:  # the wrong bytes may be those of the source before
+            await self._take_large(source, name)
+        elif name in self.missing:
+            await blame(source, name)
+
+
+async def offers(source: Source, name: str, size_bytes: int) -> bool:
+    """Whether a source has a blob with its right size."""
+    told = await source.size(name)
+    if told not in (None, size_bytes):
+        await blame(source, name)
+    return told == size_bytes
+
+
+async def blame(source: Source, name: str) -> None:
+    _log.error("blobs: %s has a damaged copy of %s", source.title, name)
+    await source.doubt(name)
+
+
+async def parts_of(
+    source: Source, name: str, offset: int, size_bytes: int
+) -> AsyncGenerator[bytes]:
+    """A blob from ``offset`` on, not verified; ends early where the source's copy does."""
+    reads = (
+        [Piece(name, at, min(source.read_bytes, size_bytes - at))]
+        for at in range(offset, size_bytes, source.read_bytes)
+    )
+    async with aclosing(_read_ahead(source, reads)) as answers:
+        async for (piece,), (data,) in answers:
+            if data is None or len(data) != piece.length:
+                return
+            yield data
+
+
+def batches(sizes: Mapping[str, int], most_bytes: int) -> Iterator[list[Piece]]:
+    """Whole blobs, as many at a time as fit into one read."""
+    batch: list[Piece] = []
+    total = 0
+    for name, size in sizes.items():
+        if batch and (len(batch) == MAX_PIECES or total + size > most_bytes):
+            yield batch
+            batch, total = [], 0
+        batch.append(Piece(name, 0, size))
+        total += size
+    if batch:
+        yield batch
+
+
+async def _read_ahead(
+    source: Source, reads: Iterable[list[Piece]]
+) -> AsyncGenerator[tuple[list[Piece], list[bytes | None]]]:
+    """Each read with its answer, in order; the next ones come while the caller writes."""
+    starting = ((pieces, asyncio.create_task(source.read(pieces))) for pieces in reads)
+    asked = deque(islice(starting, WINDOW))
+    try:
+        while asked:
+            pieces, task = asked.popleft()
+            parts = await task
+            asked.extend(islice(starting, 1))
+            yield pieces, parts
+    finally:
+        for _, task in asked:
+            task.cancel()
+        await asyncio.gather(*(task for _, task in asked), return_exceptions=True)

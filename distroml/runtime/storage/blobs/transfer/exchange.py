@@ -1,0 +1,101 @@
+"""Requests and replies about blobs; timeouts and limits are those of checkpoints."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from typing import Protocol
+from weakref import WeakValueDictionary
+
+from msgspec import Struct
+
+from distroml.consensus.transport.frames import Channel
+from distroml.runtime.storage.blobs import wire
+from distroml.runtime.storage.blobs.wire import (
+    Doubt,
+    Have,
+    Holds,
+    Keep,
+    Parts,
+    Piece,
+    Question,
+    Read,
+)
+from distroml.runtime.storage.peers.messages import Kept
+from distroml.runtime.storage.peers.rpc import UNANSWERED, Links, NotAnswered, Questions
+
+READS_PER_PEER = 8
+"""Concurrent reads per peer; this bounds the blob data queued before a report on its lane."""
+
+
+class Answers(Protocol):
+    """Serves the requests of peers. Exceptions are sent back to them."""
+
+    async def holds(self, name: str, *, whole: bool) -> int | None: ...
+    async def parts(self, pieces: Sequence[Piece]) -> list[bytes | None]: ...
+    async def keep(self, tree: str, source: str | None) -> None: ...
+    async def doubt(self, name: str) -> None: ...
+
+
+class BlobExchange(Questions[Question, Answers]):
+    """One node's end. Requests may raise ``NotAnswered``."""
+
+    _channel, _fetching = Channel.BLOBS, Keep
+
+    def __init__(self, links: Links) -> None:
+        super().__init__(links)
+        self._reads: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
+
+    async def holds(self, peer: str, name: str, *, whole: bool = False) -> int | None:
+        """The size of a blob at a peer, None where it is not there; see ``Have``."""
+        return (await self._ask(peer, lambda number: Have(number, name, whole), Holds)).size_bytes
+
+    async def has(self, peer: str, name: str, *, whole: bool = False) -> bool:
+        """Whether a peer says that it has a blob; never raises."""
+        try:
+            return await self.holds(peer, name, whole=whole) is not None
+        except NotAnswered:
+            return False
+
+    async def read(self, peer: str, pieces: Sequence[Piece]) -> list[bytes | None]:
+        async with self._reads.setdefault(peer, asyncio.Semaphore(READS_PER_PEER)):
+            parts = await self._ask(peer, lambda number: Read(number, tuple(pieces)), Parts)
+        if len(parts.data) != len(pieces):
+            raise NotAnswered(f"Node '{peer}' sent {len(parts.data)} parts, not {len(pieces)}.")
+        self.counts["received_bytes"] += _size_of(parts)
+        return parts.data
+
+    async def keep(self, peer: str, tree: str, source: str | None) -> None:
+        """Have a peer fetch a tree with its blobs; returns when they are durable there."""
+        await self._ask(peer, lambda number: Keep(number, tree, source), Kept)
+
+    def doubt(self, peer: str, name: str) -> None:
+        self._send(peer, Doubt(name))
+
+    def _take(self, peer: str, body: bytes) -> None:
+        match message := wire.decode(body):
+            case Doubt():
+                self._take_question(peer, UNANSWERED, message)
+            case Have() | Read() | Keep():
+                self._take_question(peer, message.number, message)
+            case _:
+                self._take_answer(peer, message.number, message)
+
+    async def _answer(self, question: Question, answers: Answers) -> Struct | None:
+        match question:
+            case Have(number, name, whole):
+                return Holds(number, await answers.holds(name, whole=whole))
+            case Read(number, pieces):
+                parts = Parts(number, await answers.parts(pieces))
+                self.counts["sent_bytes"] += _size_of(parts)
+                return parts
+            case Keep(number, tree, source):
+                await answers.keep(tree, source)
+                return Kept(number)
+            case Doubt(name):
+                await answers.doubt(name)
+                return None
+
+
+def _size_of(parts: Parts) -> int:
+    return sum(len(data) for data in parts.data if data)

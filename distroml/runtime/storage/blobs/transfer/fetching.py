@@ -1,0 +1,96 @@
+"""Fetches trees and their blobs from whichever source has them."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping
+from contextlib import aclosing
+from weakref import WeakValueDictionary
+
+from distroml.model import Job, trees
+from distroml.model.trees import Tree
+from distroml.runtime.storage.blobs import roots
+from distroml.runtime.storage.blobs.local.disk import Disk
+from distroml.runtime.storage.blobs.shared_store import RunStores
+from distroml.runtime.storage.blobs.transfer.download import Source, Transfer
+from distroml.runtime.storage.blobs.transfer.exchange import BlobExchange
+from distroml.runtime.storage.blobs.transfer.sources import Search
+from distroml.runtime.storage.peers.replication import Neighbours
+
+
+class Fetcher:
+    """Methods raise ``FilesLost`` and ``FilesAway`` as ``Search.ask`` does, and ``StoreError`` where this disk fails."""
+
+    def __init__(
+        self,
+        disk: Disk,
+        exchange: BlobExchange,
+        stores: RunStores,
+        neighbours: Callable[[], Neighbours],
+    ) -> None:
+        self._disk, self._exchange = disk, exchange
+        self._stores, self._neighbours = stores, neighbours
+        self._turns: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+
+    def search(self, tree: str, job: Job | None = None, first: str | None = None) -> Search:
+        """Where to look for a tree of this job, and what to say if that is in vain."""
+        what, remedy, store = f"the tree {tree[:12]}", "send it again", None
+        if job is not None and tree == job.spec.code:
+            what, remedy = "the job's code", "submit the job again, which sends the code again"
+        elif job is not None:
+            what = "the files that the script wrote"
+            remedy = "run the job again, with more checkpointing.replicas or a shared checkpointing.store"
+            if roots.is_shared(job):
+                remedy, store = "run the job again", self._stores.of(job)
+        return Search(
+            node=self._disk.node,
+            exchange=self._exchange,
+            neighbours=self._neighbours(),
+            what=what,
+            remedy=remedy,
+            first=first,
+            store=store,
+        )
+
+    async def whole(self, name: str, search: Search, only: str | None = None) -> Tree:
+        """Fetch a tree with all of its blobs, or ``only`` that of one path, and claim them. What is here already is not
+        read again."""
+        # A second caller finds it already here.
+        async with self._turns.setdefault(name, asyncio.Lock()):
+            tree = await self.tree(name, search)
+            own = {name: await self._disk.run(self._disk.blobs.size, name) or 0}
+            wanted = (
+                trees.tree_of(one for one in tree.entries if one.path == only) if only else tree
+            )
+            if missing := await self._disk.claim(own | wanted.blobs):
+                await self.blobs(tree, missing, search)
+            return tree
+
+    async def tree(self, name: str, search: Search) -> Tree:
+        """A tree, whether or not its blobs are here."""
+
+        async def take(source: Source) -> bool:
+            size_bytes = await source.size(name)
+            if size_bytes is None or size_bytes > trees.MAX_TREE_BYTES:
+                return False
+            async with aclosing(Transfer(self._disk, {name: size_bytes})) as transfer:
+                return await transfer.take_from(source)
+
+        if (tree := await self._disk.tree(name)) is not None:
+            return tree
+        await search.ask(name, take, lambda: "the list of files")
+        return await self._disk.run(self._disk.blobs.read_tree, name)
+
+    async def blobs(self, tree: Tree, sizes: Mapping[str, int], search: Search) -> None:
+        """Fetch these blobs of a tree."""
+        async with aclosing(Transfer(self._disk, sizes)) as transfer:
+            await search.ask(
+                next(iter(sizes)), transfer.take_from, lambda: _paths(tree, transfer.missing)
+            )
+
+
+def _paths(tree: Tree, missing: Mapping[str, int]) -> str:
+    paths = [entry.path for entry in tree.entries if entry.blob in missing]
+    if not paths:
+        return "the list of files"
+    return repr(paths[0]) + (f" and {len(paths) - 1:,} more" if len(paths) > 1 else "")

@@ -1,0 +1,88 @@
+"""The leader's repair of code, folders and indexes: lost copies are made again, as for checkpoints."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+from collections.abc import Callable, Mapping, Set
+
+from distroml.consensus.state import ClusterState
+from distroml.errors import DistroMLError
+from distroml.model import Node, NodeStatus
+from distroml.runtime.storage.blobs import roots
+from distroml.runtime.storage.blobs.roots import Root
+from distroml.runtime.storage.blobs.transfer.exchange import Answers, BlobExchange
+from distroml.runtime.storage.peers import placement
+from distroml.runtime.storage.peers.repair import RECHECK_S, RETRY_S, Look, Rounds
+
+_log = logging.getLogger(__name__)
+
+
+class TreeUpkeep(Rounds[Root]):
+    """A copy is a tree with all of its blobs.
+
+    Args:
+        own: answers for this node what ``exchange`` asks the others.
+    """
+
+    def __init__(
+        self,
+        node: str,
+        voters: Set[str],
+        *,
+        own: Answers,
+        exchange: BlobExchange,
+        state: Callable[[], ClusterState],
+        leads: Callable[[], bool],
+        monotonic: Callable[[], float],
+    ) -> None:
+        super().__init__(lambda: {node, *exchange.connected()}, state, leads, monotonic)
+        self._node, self._voters = node, voters
+        self._own, self._exchange = own, exchange
+        self._backwards = False
+
+    def _items(self, state: ClusterState) -> dict[str, Root]:
+        found = roots.replicated(job for job in state.jobs.values() if job.spec.code or job.folder)
+        found |= {tree: roots.index_root(tree) for tree in roots.indexes_of(state)}
+        # Running scripts have new trees in every round, and would never leave a turn to jobs that have ended.
+        self._backwards = not self._backwards
+        return dict(reversed(found.items())) if self._backwards else found
+
+    async def _look_after(self, item: Root, nodes: Mapping[str, Node]) -> Look:
+        answers = await asyncio.gather(*(self._has(node, item.tree) for node in nodes))
+        holders = {node for node, has in zip(nodes, answers, strict=True) if has}
+        # Where no node has all of it, they may still have it together.
+        if not holders and await self._make(self._node, item.tree, None):
+            holders.add(self._node)
+        staying = {name for name, node in nodes.items() if node.status is NodeStatus.ALIVE}
+        copies = placement.wanted(item.replicas, len(staying))
+        for repair in placement.repairs(item.key, holders, staying, copies, self._voters):
+            if await self._make(repair.target, item.tree, repair.sources[0]):
+                holders.add(repair.target)
+        lacking = placement.lacking(holders, staying, copies, self._voters) if holders else 0
+        pause_s = RETRY_S if lacking else RECHECK_S * random.SystemRandom().uniform(0.75, 1.25)
+        return Look(nodes, lacking, int(not holders), self._monotonic() + pause_s)
+
+    async def _has(self, node: str, tree: str) -> bool:
+        if node != self._node:
+            return await self._exchange.has(node, tree, whole=True)
+        try:
+            return await self._own.holds(tree, whole=True) is not None
+        except DistroMLError:
+            return False
+
+    async def _make(self, node: str, tree: str, source: str | None) -> bool:
+        """Request one copy, and return whether it was made."""
+        try:
+            if node == self._node:
+                await self._own.keep(tree, source)
+            else:
+                await self._exchange.keep(node, tree, source)
+        except DistroMLError as error:
+            self.counts["failed"] += 1
+            _log.warning("blobs: %s", error)
+            return False
+        self.counts["restored"] += 1
+        _log.info("blobs: node %s has a copy of the tree %s now", node, tree)
+        return True

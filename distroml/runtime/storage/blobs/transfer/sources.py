@@ -1,0 +1,144 @@
+"""Whom to ask for a blob that is not on this node, in which order, and what it means when nobody has it."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from contextlib import aclosing
+from dataclasses import dataclass
+
+from distroml.errors import FilesAway, FilesLost, StoreError
+from distroml.runtime.storage.blobs.shared_store import RunStore
+from distroml.runtime.storage.blobs.transfer.download import Source
+from distroml.runtime.storage.blobs.transfer.exchange import BlobExchange
+from distroml.runtime.storage.blobs.wire import Piece
+from distroml.runtime.storage.peers.messages import CHUNK_BYTES
+from distroml.runtime.storage.peers.replication import Neighbours
+from distroml.runtime.storage.peers.rpc import NotAnswered
+
+ENOUGH_S = 0.5
+"""After this long, peers that have not said whether they have something come last: their disks may
+hang."""
+MAX_TOLD = 4
+"""Most problems that an error lists."""
+
+
+@dataclass(frozen=True)
+class Peer:
+    """Another node as a ``Source``."""
+
+    node: str
+    exchange: BlobExchange
+    read_bytes: int = CHUNK_BYTES
+
+    @property
+    def title(self) -> str:
+        return _title_of(self.node)
+
+    async def size(self, name: str) -> int | None:
+        return await self.exchange.holds(self.node, name)
+
+    async def read(self, pieces: Sequence[Piece]) -> list[bytes | None]:
+        return await self.exchange.read(self.node, pieces)
+
+    async def doubt(self, name: str) -> None:
+        self.exchange.doubt(self.node, name)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Search:
+    """Where the blobs of one tree may be."""
+
+    node: str
+    exchange: BlobExchange
+    neighbours: Neighbours
+    what: str
+    """The tree's name in messages."""
+    remedy: str
+    """What the user can do if it is gone for good, as a clause."""
+    first: str | None = None
+    """A peer that is known to have it."""
+    store: RunStore | None = None
+
+    async def ask(
+        self, name: str, take: Callable[[Source], Awaitable[bool]], lacking: Callable[[], str]
+    ) -> Source:
+        """Call ``take`` with one source after the other, those with the blob ``name`` first, until
+        it returns True.
+
+        Args:
+            lacking: describes what ``take`` still needs, for messages.
+
+        Raises:
+            FilesLost: all who could have it have answered.
+            FilesAway: some have not.
+        """
+        expected = () if self.store else sorted(self.neighbours.may_have)
+        silent = {_title_of(node): f"Node '{node}' cannot be reached." for node in expected}
+        async with aclosing(self._sources(name, silent)) as sources:
+            async for source in sources:
+                try:
+                    if await take(source):
+                        return source
+                    silent.pop(source.title, None)
+                except NotAnswered as error:
+                    silent[source.title] = error.detail
+        raise self._failure(lacking(), list(silent.values()))
+
+    async def _sources(self, name: str, silent: dict[str, str]) -> AsyncGenerator[Source]:
+        """Each source once; a store that fails is noted in ``silent``."""
+        others = [node for node in self.exchange.connected() if node != self.first]
+        if self.first is not None:
+            yield Peer(self.first, self.exchange)
+        async with aclosing(holders(self.exchange, tuple(others), name)) as found:
+            async for node in found:
+                others.remove(node)
+                yield Peer(node, self.exchange)
+        if self.store is not None:
+            try:
+                for source in await self.store.sources():
+                    yield source
+            except StoreError as error:
+                silent[self.store.title] = error.detail
+        for node in others:
+            yield Peer(node, self.exchange)
+
+    def _failure(self, lacking: str, problems: list[str]) -> FilesAway | FilesLost:
+        start = f"Node '{self.node}' cannot fetch {self.what}"
+        if not self.neighbours.complete:
+            return FilesAway(f"{start}: it has just started. Try again shortly.")
+        if problems:
+            return FilesAway(
+                f"{start}: nobody who answers has a good copy of {lacking}. {' '.join(problems[:MAX_TOLD])} Bring back "
+                f"what does not answer, or {self.remedy}."
+            )
+        where = f"on any node or in {self.store.title}" if self.store else "on any node"
+        return FilesLost(f"{start}: no good copy of {lacking} is left {where}; {self.remedy}.")
+
+
+async def holders(
+    exchange: BlobExchange, peers: Sequence[str], name: str, *, whole: bool = False
+) -> AsyncGenerator[str]:
+    """Those of ``peers`` that say within ``ENOUGH_S`` that they have a blob, the quickest first."""
+
+    async def ask(peer: str) -> str | None:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(ENOUGH_S):
+                return peer if await exchange.has(peer, name, whole=whole) else None
+        return None
+
+    asked = {asyncio.create_task(ask(peer)) for peer in peers}
+    try:
+        while asked:
+            done, asked = await asyncio.wait(asked, return_when=asyncio.FIRST_COMPLETED)
+            for peer in filter(None, (task.result() for task in done)):
+                yield peer
+    finally:
+        for task in asked:
+            task.cancel()
+        await asyncio.gather(*asked, return_exceptions=True)
+
+
+def _title_of(node: str) -> str:
+    return f"node '{node}'"

@@ -1,0 +1,1 @@
+"""What checkpoints and blobs share when they are replicated between nodes."""

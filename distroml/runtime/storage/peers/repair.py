@@ -1,0 +1,172 @@
+"""The leader's repair loop, which replaces lost replicas of checkpoints and blobs alike.
+
+Level-triggered, with no state that a new leader would need: each round takes the items not checked
+since the nodes last changed, asks all nodes what they have, and copies what is under-replicated. Work
+that a crash interrupts is found again. A node that is only briefly unavailable is waited for, and
+nothing is copied meanwhile.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Mapping
+from typing import Generic, TypeVar
+
+from msgspec import Struct
+
+from distroml.consensus.state import ClusterState
+from distroml.model import Node, NodeStatus
+
+LOOK_S = 2.0
+"""Pause between two rounds, give or take a quarter."""
+PATIENCE_S = 10.0
+"""How long a node may be away before what it has counts as lost."""
+ITEMS_PER_ROUND = 32
+RETRY_S = 5.0
+"""How long until a checkpoint that lacks copies is looked at again."""
+RECHECK_S = 120.0
+"""The same for one that lacks none, while no node comes or goes: disks lose files too."""
+_log = logging.getLogger(__name__)
+_Item = TypeVar("_Item")
+
+
+class Look(Struct, frozen=True):
+    """What was seen when an item was last looked at."""
+
+    nodes: Mapping[str, Node]
+    """Nodes that could be asked then, as the log knew them."""
+    lacking: int
+    lost: int
+    """Files that no node had."""
+    again_s: float
+
+
+class Rounds(ABC, Generic[_Item]):
+    """Schedules the checks of copies. Runs as long as the node does, but acts only while it leads.
+
+    Args:
+        reachable: this node, and those that it can ask now.
+        monotonic: seconds of a clock that only goes forward.
+    """
+
+    def __init__(
+        self,
+        reachable: Callable[[], set[str]],
+        state: Callable[[], ClusterState],
+        leads: Callable[[], bool],
+        monotonic: Callable[[], float],
+    ) -> None:
+        self._reachable = reachable
+        self._state, self._leads, self._monotonic = state, leads, monotonic
+        self._looks: dict[str, Look] = {}
+        self._absences = _Absences()
+        self.task: asyncio.Task[None] | None = None
+        self.counts = {"restored": 0, "failed": 0}
+
+    @property
+    def lacking(self) -> int:
+        """Copies that are lacking, as this leader saw last; 0 elsewhere.
+
+        What it has not looked at since a drain began counts as one: operators stop the node once this is 0.
+        """
+        state = self._state()
+        draining = {
+            name for name, node in state.nodes.items() if node.status is NodeStatus.DRAINING
+        }
+        listed = self._items(state) if draining and self._leads() else ()
+        unseen = sum(
+            (look := self._looks.get(item)) is None
+            or any(
+                look.nodes[one].status is NodeStatus.ALIVE for one in draining & look.nodes.keys()
+            )
+            for item in listed
+        )
+        return unseen + sum(look.lacking for look in self._looks.values())
+
+    @property
+    def lost(self) -> int:
+        """Files that no node had, as this leader saw last; 0 elsewhere."""
+        return sum(look.lost for look in self._looks.values())
+
+    def start(self) -> None:
+        """Begin the rounds."""
+        self.task = asyncio.create_task(self._run(), name="upkeep")
+
+    async def stop(self) -> None:
+        """End them."""
+        if self.task is not None:
+            self.task.cancel()
+            await asyncio.gather(self.task, return_exceptions=True)
+
+    async def _run(self) -> None:
+        while True:
+            await asyncio.sleep(LOOK_S * random.SystemRandom().uniform(0.75, 1.25))
+            try:
+                await self.round()
+            except Exception:  # one bad look must not end upkeep
+                _log.exception("copies could not be looked after")
+
+    async def round(self) -> None:
+        """Look at the items that are due, as many as fit."""
+        if not self._leads():
+            self._looks.clear()
+            self._absences.clear()
+            return
+        now_s, state = self._monotonic(), self._state()
+        listed = self._items(state)
+        self._looks = {name: look for name, look in self._looks.items() if name in listed}
+        reachable = self._reachable()
+        if self._absences.wait(state.nodes, reachable, now_s):
+            return
+        nodes = {name: node for name, node in state.nodes.items() if name in reachable}
+        due = [name for name in listed if self._is_due(name, nodes, now_s)]
+        for name in due[:ITEMS_PER_ROUND]:
+            if self._leads():
+                self._looks[name] = await self._look_after(listed[name], nodes)
+
+    def _is_due(self, name: str, nodes: Mapping[str, Node], now_s: float) -> bool:
+        look = self._looks.get(name)
+        return look is None or look.nodes != nodes or now_s >= look.again_s
+
+    @abstractmethod
+    def _items(self, state: ClusterState) -> Mapping[str, _Item]:
+        """The items to replicate, by unique name."""
+
+    @abstractmethod
+    async def _look_after(self, item: _Item, nodes: Mapping[str, Node]) -> Look:
+        """Find what too few nodes have, and have it copied."""
+
+
+class _Absences:
+    """Who is away, and whether it is worth waiting for."""
+
+    def __init__(self) -> None:
+        self._since_s: dict[str, float] = {}
+        """When each absence was first seen; kept until the node has been back for as long as it may
+        be away."""
+        self._back_s: dict[str, float] = {}
+
+    def clear(self) -> None:
+        self._since_s.clear()
+        self._back_s.clear()
+
+    def wait(self, nodes: Mapping[str, Node], reachable: set[str], now_s: float) -> bool:
+        """Whether a node is away and may soon be back."""
+        for name in [name for name in self._since_s if name not in nodes]:
+            del self._since_s[name]
+            self._back_s.pop(name, None)
+        away = []
+        for name, node in nodes.items():
+            if name in reachable:
+                if (
+                    name in self._since_s
+                    and now_s - self._back_s.setdefault(name, now_s) >= PATIENCE_S
+                ):
+                    del self._since_s[name], self._back_s[name]
+            elif node.status is not NodeStatus.LEFT:
+                self._back_s.pop(name, None)
+                away.append(self._since_s.setdefault(name, now_s))
+        return any(now_s - since_s < PATIENCE_S for since_s in away)

@@ -1,0 +1,184 @@
+"""One event loop in a thread of its own, for the libraries of object stores; the rest of a process calls it and waits.
+
+It starts with the first call, belongs to the process that made it (a fork begins with none), and ends with the process.
+What is kept in ``clients`` lives as long as the loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import atexit
+import contextlib
+import os
+import threading
+import time
+from collections.abc import Awaitable, Callable, Coroutine
+from concurrent.futures import Future
+from contextlib import AsyncExitStack
+from functools import partial
+from typing import Any, NamedTuple, TypeVar
+
+from distroml.runtime.storage.thread_priority import give_way
+
+MAX_IN_FLIGHT = 8
+"""Limit on parts or ranges in flight per direction, across all stores of a process."""
+MAX_CLIENTS = 16
+CLOSE_TIMEOUT_S = 2.0
+RETIRE_S = 120.0
+"""Time that requests in flight get to finish after their client is discarded."""
+
+_T = TypeVar("_T")
+
+
+class LoopThread:
+    """The loop, its thread, and the connections that live in it.
+
+    Args:
+        gives_way: it has a lower priority than training.
+    """
+
+    def __init__(self, *, gives_way: bool = True) -> None:
+        self._gives_way = gives_way
+        self._lock = threading.Lock()
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._thread: threading.Thread | None = None
+        self._clients: dict[Any, _Client] = {}
+        self._retired: set[asyncio.Task[None]] = set()
+        self._making: dict[Any, asyncio.Task[Any]] = {}
+        """Lets concurrent first requests share one new client. One task per key, so a hung one
+        blocks no others."""
+        self.upload_slots = threading.BoundedSemaphore(MAX_IN_FLIGHT)
+        """One for each part whose bytes are held for sending."""
+        self.download_slots = asyncio.Semaphore(MAX_IN_FLIGHT)
+        """One for each range that is being received."""
+
+    def submit(self, work: Coroutine[Any, Any, _T]) -> Future[_T]:
+        """Begin ``work``."""
+        return asyncio.run_coroutine_threadsafe(work, self._running())
+
+    def run(self, work: Coroutine[Any, Any, _T]) -> _T:
+        """Run ``work`` and return its result; interrupting the wait cancels it."""
+        future = self.submit(work)
+        try:
+            return future.result()
+        except BaseException:
+            future.cancel()
+            raise
+
+    async def client(self, key: Any, make: Callable[[AsyncExitStack], Awaitable[_T]]) -> _T:
+        """Get or create the client for ``key``. Call it in the loop.
+
+        Cancelling the wait does not cancel the creation, since others may be waiting too.
+
+        Args:
+            make: creates the client and registers its cleanup on the exit stack.
+        """
+        found: _T
+        if (known := self._clients.get(key)) is not None:
+            found = known.made
+            return found
+        if (making := self._making.get(key)) is None:
+            making = asyncio.get_running_loop().create_task(self._make(key, make))
+            self._making[key] = making
+            making.add_done_callback(partial(self._on_made, key))
+        found = await asyncio.shield(making)
+        return found
+
+    async def _make(self, key: Any, make: Callable[[AsyncExitStack], Awaitable[_T]]) -> _T:
+        async with AsyncExitStack() as stack:
+            made = await make(stack)
+            while len(self._clients) >= MAX_CLIENTS:
+                self.forget(next(iter(self._clients)))
+            self._clients[key] = _Client(made, stack.pop_all(), time.monotonic())
+            return made
+
+    def _on_made(self, key: Any, making: asyncio.Task[Any]) -> None:
+        del self._making[key]
+        if not making.cancelled():
+            making.exception()  # mark it as retrieved: there may be no waiter left
+
+    def forget(self, key: Any, min_age_s: float = 0.0) -> None:
+        """Discard the client if it is old enough, so the next call makes a new one. Requests in
+        flight may finish. Call it in the loop."""
+        known = self._clients.get(key)
+        if known is not None and time.monotonic() - known.made_s >= min_age_s:
+            del self._clients[key]
+            task = asyncio.get_running_loop().create_task(_close_later(known.stack))
+            self._retired.add(task)
+            task.add_done_callback(self._retired.discard)
+
+    def close(self) -> None:
+        """Close all clients, end the thread; waits a bounded time."""
+        with self._lock:
+            loop, thread = self._loop, self._thread
+            self._loop = self._thread = None
+        if loop is None or thread is None:
+            return
+        with contextlib.suppress(Exception):
+            asyncio.run_coroutine_threadsafe(self._close_clients(), loop).result(CLOSE_TIMEOUT_S)
+        loop.call_soon_threadsafe(loop.stop)
+        thread.join(CLOSE_TIMEOUT_S)
+
+    async def _close_clients(self) -> None:
+        for key in list(self._clients):
+            self.forget(key)
+        await asyncio.sleep(0)  # let each task start, so that it cleans up when cancelled
+        ending = [*self._retired, *self._making.values()]
+        for task in ending:
+            task.cancel()
+        await asyncio.gather(*ending, return_exceptions=True)
+
+    def _running(self) -> asyncio.AbstractEventLoop:
+        with self._lock:
+            if self._loop is None:
+                self._loop = asyncio.new_event_loop()
+                self._thread = threading.Thread(
+                    target=_main, args=(self._loop, self._gives_way), name="store-loop", daemon=True
+                )
+                self._thread.start()
+            return self._loop
+
+
+class _Client(NamedTuple):
+    made: Any
+    stack: AsyncExitStack
+    made_s: float
+
+
+async def _close_later(stack: AsyncExitStack) -> None:
+    try:
+        await asyncio.sleep(RETIRE_S)
+    finally:
+        await stack.aclose()
+
+
+_current, _urgent = LoopThread(), LoopThread(gives_way=False)
+
+
+def loop_thread() -> LoopThread:
+    """This process's loop thread."""
+    return _current
+
+
+def urgent_loop_thread() -> LoopThread:
+    """Another one for datasets: training waits for them, so they queue behind no checkpoint."""
+    return _urgent
+
+
+def _main(loop: asyncio.AbstractEventLoop, gives_way: bool) -> None:
+    if gives_way:
+        give_way()
+    asyncio.set_event_loop(loop)
+    loop.run_forever()
+    loop.close()
+
+
+def _begin_anew() -> None:
+    """Reset after a fork: the child has no threads and must not use its parent's connections."""
+    global _current, _urgent
+    _current, _urgent = LoopThread(), LoopThread(gives_way=False)
+
+
+os.register_at_fork(after_in_child=_begin_anew)
+atexit.register(lambda: _current.close())
+atexit.register(lambda: _urgent.close())

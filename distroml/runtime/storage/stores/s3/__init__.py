@@ -1,0 +1,1 @@
+"""S3 and compatible servers: client, credentials, uploads and conditional writes."""

@@ -1,0 +1,271 @@
+"""Connections to an S3 endpoint, and retries of requests; the only importer of aiobotocore.
+
+The library is loaded with the first request, or by whoever forks processes that will make some.
+Retrying, timeouts and errors are ours (``retrying``, ``s3_errors``), so its own are off.
+Credentials come from where ``s3_credentials`` says; if they are rejected, the next request reloads
+them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import random
+import time
+from collections.abc import Awaitable, Callable, Collection, Mapping
+from contextlib import AsyncExitStack
+from typing import Any, TypeVar
+from weakref import WeakKeyDictionary
+
+from msgspec import Struct
+
+from distroml.errors import StoreError
+from distroml.runtime.storage.stores.interface import MissingFile
+from distroml.runtime.storage.stores.loop_thread import LoopThread, loop_thread
+from distroml.runtime.storage.stores.redaction import redacted
+from distroml.runtime.storage.stores.retrying import (
+    ATTEMPT_S,
+    COMPLETION_S,
+    COMPLETION_SILENCE_S,
+    attempt_timeout_s,
+    pause_s,
+)
+from distroml.runtime.storage.stores.s3.credentials import from_file_only
+from distroml.runtime.storage.stores.s3.errors import Failure, Kind, understand
+from distroml.spec.store_urls import ANONYMOUS, StoreSettings, StoreUrl
+
+CONNECT_TIMEOUT_S = 5.0
+READ_TIMEOUT_S = 20.0
+"""Silence of the server after which an attempt is over."""
+MAX_CONNECTIONS = 32
+RENEW_S = 5.0
+"""Minimum time between reloads of rejected credentials."""
+DEFAULT_REGION = "us-east-1"
+"""Accepted by servers other than AWS; AWS itself reports the bucket's real region."""
+
+_ENDPOINT_VARIABLES = ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL")
+_REGION_VARIABLES = ("AWS_REGION", "AWS_DEFAULT_REGION")
+"""aiobotocore reads only the second; other AWS tools and AWS-managed hosts use the first."""
+_AGAIN = (Kind.AGAIN, Kind.CONFLICT)
+
+_log = logging.getLogger(__name__)
+_T = TypeVar("_T")
+_sessions: WeakKeyDictionary[Any, Any] = WeakKeyDictionary()
+"""By client."""
+
+Request = Callable[[Any], Awaitable[_T]]
+
+
+class Place(Struct, frozen=True):
+    """An endpoint and an identity. Stores with the same place share connections."""
+
+    endpoint: str
+    region: str
+    path_style: str
+    profile: str
+    credentials_file: str
+    is_anonymous: bool = False
+    """Requests are not signed, and no credentials are looked for."""
+
+    @property
+    def told(self) -> str:
+        """A description for messages."""
+        return redacted(self.endpoint) or "AWS"
+
+
+def place_of(
+    url: StoreUrl, settings: StoreSettings, environ: Mapping[str, str] = os.environ
+) -> Place:
+    """Resolve a store's place. The URL overrides the node's settings, which override AWS's
+    variables and files."""
+
+    def usual(names: tuple[str, ...]) -> str:
+        return next((environ[name] for name in names if environ.get(name)), "")
+
+    is_anonymous = ANONYMOUS in url.options
+    return Place(
+        endpoint=url.options.get("endpoint") or settings.s3_endpoint or usual(_ENDPOINT_VARIABLES),
+        region=url.options.get("region") or settings.s3_region or usual(_REGION_VARIABLES),
+        path_style=url.options.get("path_style", ""),
+        profile="" if is_anonymous else settings.s3_profile,
+        credentials_file="" if is_anonymous else settings.s3_credentials_file,
+        is_anonymous=is_anonymous,
+    )
+
+
+class Refused(Exception):
+    """A request failed for good, or for too long."""
+
+    def __init__(self, failure: Failure, attempts: int) -> None:
+        super().__init__(failure.detail)
+        self.failure, self.attempts = failure, attempts
+
+
+class Requests:
+    """Sends requests for one store.
+
+    Args:
+        name: of the store, for errors.
+        thread: gives the loop thread in which it is used.
+    """
+
+    def __init__(
+        self, name: str, place: Place, thread: Callable[[], LoopThread] = loop_thread
+    ) -> None:
+        self.name, self.place, self._thread = name, place, thread
+
+    async def do(self, operation: str, *, size_bytes: int = 0, **request: Any) -> dict[str, Any]:
+        """Call a client operation through ``send``."""
+        return await self.send(
+            lambda client: getattr(client, operation)(**request), size_bytes=size_bytes
+        )
+
+    async def complete(self, **request: Any) -> dict[str, Any]:
+        """Call ``complete_multipart_upload``, which may take the server a long time.
+
+        After a conflict with another writer S3 needs all parts again, so that failure is not
+        retried here.
+        """
+        return await self.send(
+            lambda client: client.complete_multipart_upload(**request),
+            work_s=COMPLETION_S,
+            again=(Kind.AGAIN,),
+        )
+
+    async def send(
+        self,
+        request: Request[_T],
+        *,
+        size_bytes: int = 0,
+        work_s: float = 0.0,
+        again: Collection[Kind] = _AGAIN,
+    ) -> _T:
+        """Send a request, with retries, and return the response. Call it in the loop.
+
+        Args:
+            size_bytes: bytes that it transfers.
+            work_s: how long the server may work on it.
+            again: failures after which it is tried again.
+
+        Raises:
+            Refused: no attempt succeeded.
+        """
+        thread = self._thread()
+        began, attempt = time.monotonic(), 0
+        while True:
+            attempt += 1
+            try:
+                async with asyncio.timeout(attempt_timeout_s(size_bytes) + work_s):
+                    client = await thread.client(self.place, self._connect)
+                    return await request(client)
+            except Exception as error:
+                if isinstance(error, StoreError):
+                    raise
+                failure = understand(error)
+            if failure.kind is Kind.CREDENTIALS:
+                thread.forget(self.place, RENEW_S)
+            wait_s = None
+            if failure.kind in again:
+                elapsed_s = time.monotonic() - began
+                wait_s = pause_s(
+                    attempt, elapsed_s, failure.asked_wait_s, random.SystemRandom().random(), work_s
+                )
+            if wait_s is None:
+                raise Refused(failure, attempt)
+            _log.info("%s at %s: %s; trying again", self.name, self.place.told, failure.detail)
+            await asyncio.sleep(wait_s)
+
+    def error(self, action: str, path: str, refused: Refused) -> StoreError:
+        """The error to raise to the store's caller."""
+        if refused.failure.kind is Kind.MISSING:
+            return MissingFile(f"The checkpoint store {self.name} has no file {path!r}.", path=path)
+        tried = f" Tried {refused.attempts} times." if refused.attempts > 1 else ""
+        return StoreError(
+            f"The checkpoint store {self.name} at {self.place.told} cannot {action} {path!r}: "
+            f"{refused.failure.detail}.{tried}",
+            path=path,
+        )
+
+    async def _connect(self, stack: AsyncExitStack) -> Any:
+        # in another thread: it takes a second, and other stores' requests go on meanwhile
+        session, config = await asyncio.to_thread(_session, self.place)
+        if self.place.credentials_file:  # first: any lookup makes the session read its files
+            from_file_only(session, self.place.credentials_file)
+        region = self.place.region or session.get_config_variable("region") or DEFAULT_REGION
+        session.set_config_variable("region", region)  # also for the services that give credentials
+        endpoint = self.place.endpoint or None
+        connecting = session.create_client(
+            "s3", region_name=region, endpoint_url=endpoint, config=config
+        )
+        # credentials may come from a program or another host
+        async with asyncio.timeout(ATTEMPT_S):
+            client = await stack.enter_async_context(connecting)
+        client.meta.events.register("before-call.s3.CompleteMultipartUpload", _allow_silence)
+        # '*' as the service runs this before the library's own check, which would consider such a
+        # response truncated.
+        client.meta.events.register("before-parse.*.CompleteMultipartUpload", _trim)
+        _sessions[client] = session
+        return client
+
+
+async def keys_of(client: Any) -> Any:
+    """The credentials with which a client of ``Requests`` would sign now; None if it has none."""
+    credentials = await _sessions[client].get_credentials()
+    return credentials and await credentials.get_frozen_credentials()
+
+
+def library() -> tuple[Any, Any]:
+    """Import the aiobotocore classes that we need, which takes most of a second.
+
+    Raises:
+        StoreError: it is not installed.
+    """
+    try:
+        from aiobotocore.config import AioConfig
+        from aiobotocore.session import AioSession
+    except ImportError:
+        raise StoreError(
+            "s3:// needs the package aiobotocore on every node: pip install 'distroml[s3]'."
+        ) from None
+    return AioConfig, AioSession
+
+
+def quieten() -> None:
+    """At DEBUG the libraries log requests with their tokens."""
+    for name in ("botocore", "aiobotocore"):
+        if logging.getLogger(name).level == logging.NOTSET:
+            logging.getLogger(name).setLevel(logging.WARNING)
+
+
+def _session(place: Place) -> tuple[Any, Any]:
+    AioConfig, AioSession = library()  # noqa: N806
+    from botocore import UNSIGNED
+
+    quieten()
+    session = AioSession(profile=place.profile or None)
+    style = {"true": "path", "false": "virtual"}.get(place.path_style)
+    # AWS wants the bucket in the host's name; other servers rarely have such names
+    style = style or ("path" if place.endpoint else "auto")
+    return session, AioConfig(
+        signature_version=UNSIGNED if place.is_anonymous else None,
+        connect_timeout=CONNECT_TIMEOUT_S,
+        read_timeout=READ_TIMEOUT_S,
+        max_pool_connections=MAX_CONNECTIONS,
+        retries={"total_max_attempts": 1, "mode": "standard"},
+        # each upload carries a checksum that is signed; signing the bytes too would be to hash them twice
+        s3={"addressing_style": style, "payload_signing_enabled": False},
+        request_checksum_calculation="when_required",
+        response_checksum_validation="when_required",
+    )
+
+
+def _allow_silence(params: dict[str, Any], **_: Any) -> None:
+    """Wait longer for the first byte than with other requests: some servers send nothing while they
+    work."""
+    params["context"]["read_timeout"] = COMPLETION_SILENCE_S
+
+
+def _trim(response_dict: dict[str, Any], **_: Any) -> None:
+    """Leave out the white space that some servers send first, which XML does not allow before its declaration."""
+    response_dict["body"] = response_dict["body"].lstrip()

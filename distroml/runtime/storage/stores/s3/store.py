@@ -1,0 +1,360 @@
+"""An S3 bucket as a checkpoint store: AWS, MinIO, Ceph and whatever else honors ``If-None-Match``.
+
+Immutable files are written with ``If-None-Match: *``, so only one of two writers wins, and a file
+appears whole or not at all. A direct put is one request. Large staged files use a multipart upload
+(``s3_upload``), several parts at a time, and are read in parallel ranges. Each upload carries its
+SHA-256, which the server verifies. Once per process, the fixed object ``PROBE`` tests how the
+server treats ``If-None-Match`` (``s3_proof``). A server that ignores it would let writers overwrite
+each other and is refused. One that ignores it only for multipart uploads is accepted, but does not
+guard the names of large files.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import hashlib
+from collections.abc import AsyncIterator, Coroutine, Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
+from typing import Any, TypeVar
+
+from msgspec import Struct
+
+from distroml.errors import StoreError
+from distroml.runtime.storage.stores.interface import (
+    PROBE,
+    PROBE_CONTENT,
+    Buffer,
+    Staged,
+    Stored,
+    check_path,
+    read_stored,
+)
+from distroml.runtime.storage.stores.loop_thread import loop_thread
+from distroml.runtime.storage.stores.s3.client import Place, Refused, Requests, place_of
+from distroml.runtime.storage.stores.s3.conditional_writes import Condition, condition_of_parts
+from distroml.runtime.storage.stores.s3.deletion import Removal
+from distroml.runtime.storage.stores.s3.errors import Incomplete, Kind
+from distroml.runtime.storage.stores.s3.parts import PART_BYTES
+from distroml.runtime.storage.stores.s3.upload import Upload
+from distroml.spec.store_urls import StoreSettings, StoreUrl
+
+RANGE_BYTES = PART_BYTES
+MAX_PUT_BYTES = 5 * 1024**3
+"""S3's limit per request."""
+READ_CHUNK_BYTES = 256 * 1024
+UPLOAD_AGE_S = 24 * 3600.0
+"""Age at which an upload counts as orphaned. A large shard may take hours, and nothing shows if its
+writer is alive."""
+MAX_LISTED = 1_000_000
+SHA256_KEY = "sha256"
+"""Metadata of an object: the hash of its content."""
+
+
+_T = TypeVar("_T")
+Keys = list[str]
+
+
+class _Range(Struct, frozen=True):
+    """The result of a range request."""
+
+    count: int
+    size_bytes: int
+    """Size of the file; at least ``count`` if the range was past its end."""
+
+
+class S3Store:
+    """A prefix in a bucket. Opening it sends no request."""
+
+    def __init__(self, url: StoreUrl, settings: StoreSettings) -> None:
+        self._bucket, self._prefix = url.place, f"{url.prefix}/" if url.prefix else ""
+        self.place: Place = place_of(url, settings)
+        self._requests = Requests(f"s3://{self._bucket}/{url.prefix}".rstrip("/"), self.place)
+        self._removal = Removal(self._do, f"{self._requests.name} at {self.place.told}")
+        self._proven = False
+        self._parts: Condition | None = None
+        """The probe's result for multipart uploads."""
+
+    # --- writing -----------------------------------------------------------------------------------------------
+
+    def put_if_absent(self, path: str, parts: Sequence[Buffer]) -> Stored:
+        size_bytes = sum(memoryview(part).nbytes for part in parts)
+        if size_bytes > MAX_PUT_BYTES:
+            raise StoreError(
+                f"{path!r} has {size_bytes} bytes; S3 takes {MAX_PUT_BYTES} at once.", path=path
+            )
+        self._prove()
+        data = b"".join(parts)
+        sha256 = hashlib.sha256(data).hexdigest()
+        created = self._run("write", path, self._create(path, data, sha256))
+        return Stored(size_bytes, sha256, created=True) if created else self._stored(path)
+
+    def guards_names(self, size_bytes: int) -> bool:
+        return self._condition(size_bytes) is Condition.KEPT
+
+    @contextmanager
+    def stage(self, path: str, size_bytes: int) -> Iterator[Staged]:
+        key = self._key(path)
+        self._prove()
+        upload = Upload(
+            self._requests,
+            bucket=self._bucket,
+            key=key,
+            path=path,
+            size_bytes=size_bytes,
+            create=partial(self._create, path),
+            condition=self._condition(size_bytes),
+        )
+        try:
+            yield upload
+        finally:
+            upload.close()
+
+    def put_latest(self, path: str, data: bytes) -> None:
+        self._run("write", path, self._put(self._key(path), data))
+
+    def delete(self, path: str) -> None:
+        self._run("delete", path, self._delete(self._key(path)))
+
+    def health(self) -> None:
+        self.put_latest(PROBE, PROBE_CONTENT)
+        self._proven, self._parts = False, None
+        self._prove()
+        self._condition(PART_BYTES + 1)
+
+    def remove_orphans(self, directory: str, now: float, min_age_s: float = UPLOAD_AGE_S) -> int:
+        prefix = self._key(directory) + "/"
+        return self._run("clean", directory, self._abort_older(prefix, now - min_age_s))
+
+    # --- reading -----------------------------------------------------------------------------------------------
+
+    def read(self, path: str, offset: int = 0, length: int | None = None) -> bytes:
+        if length == 0:
+            self.size(path)
+            return b""
+        return self._run("read", path, self._read(self._key(path), offset, length))
+
+    def read_into(self, path: str, target: memoryview, offset: int = 0) -> int:
+        if not target:
+            return 0
+        return self._run("read", path, self._fill(self._key(path), target.cast("B"), offset))
+
+    def size(self, path: str) -> int:
+        head = self._run("read", path, self._head(self._key(path)))
+        return int(head["ContentLength"])
+
+    def list(self, directory: str) -> list[str]:
+        prefix = f"{self._key(directory)}/" if directory else self._prefix
+        keys = self._run("list", directory, self._list(prefix))
+        paths = (key.removeprefix(self._prefix) for key in keys)
+        return sorted(path for path in paths if path != PROBE and not path.endswith("/"))
+
+    # --- in the loop -------------------------------------------------------------------------------------------
+
+    async def _create(self, path: str, data: bytes, sha256: str = "") -> bool:
+        """One request; False where the name is taken."""
+        try:
+            await self._put(self._key(path), data, sha256, IfNoneMatch="*")
+        except Refused as refused:
+            if refused.failure.kind is Kind.TAKEN:
+                return False
+            raise
+        return True
+
+    async def _put(self, key: str, data: bytes, sha256: str = "", **condition: str) -> None:
+        sha256 = sha256 or hashlib.sha256(data).hexdigest()
+        await self._do(
+            "put_object",
+            Key=key,
+            Body=data,
+            ChecksumSHA256=base64.b64encode(bytes.fromhex(sha256)).decode(),
+            Metadata={SHA256_KEY: sha256},
+            size_bytes=len(data),
+            **condition,
+        )
+
+    async def _head(self, key: str) -> dict[str, Any]:
+        try:
+            return await self._do("head_object", Key=key)
+        except Refused as refused:
+            if refused.failure.kind is Kind.MISSING:
+                # HEAD has no body, so it does not tell a missing object from a missing bucket.
+                await self._do("list_objects_v2", Prefix=key, MaxKeys=1)
+            raise
+
+    async def _read(self, key: str, offset: int, length: int | None) -> bytes:
+        first = bytearray(min(RANGE_BYTES, RANGE_BYTES if length is None else length))
+        found = await self._range(key, memoryview(first), offset)
+        end = found.size_bytes if length is None else min(found.size_bytes, offset + length)
+        if offset + found.count >= end:
+            return bytes(memoryview(first)[: found.count])
+        whole = bytearray(end - offset)
+        whole[: found.count] = first
+        rest = memoryview(whole)[found.count :]
+        count = found.count + await self._fill(key, rest, offset + found.count)
+        return bytes(memoryview(whole)[:count])
+
+    async def _fill(self, key: str, target: memoryview, offset: int) -> int:
+        """Read ranges in parallel and return the number of bytes read."""
+        begins = range(0, len(target), RANGE_BYTES)
+        async with asyncio.TaskGroup() as group:
+            tasks = [
+                group.create_task(
+                    self._range(key, target[begin : begin + RANGE_BYTES], offset + begin)
+                )
+                for begin in begins
+            ]
+        return sum(task.result().count for task in tasks)
+
+    async def _range(self, key: str, target: memoryview, offset: int) -> _Range:
+        """Fill ``target`` as far as the file goes."""
+        damaged = 0
+
+        async def get(client: Any) -> _Range:
+            nonlocal damaged
+            asked = f"bytes={offset}-{offset + len(target) - 1}"
+            response = await client.get_object(Bucket=self._bucket, Key=key, Range=asked)
+            found = await _receive(response, target, offset)
+            expected = response.get("Metadata", {}).get(SHA256_KEY)
+            if expected and offset == 0 and found.count == found.size_bytes and not damaged:
+                actual = await asyncio.to_thread(hashlib.sha256, target[: found.count])
+                if actual.hexdigest() != expected:
+                    # Retry only once: it may be stored that way, which the caller judges.
+                    damaged = 1
+                    raise Incomplete("other bytes arrived than were stored")
+            return found
+
+        async with loop_thread().download_slots:
+            try:
+                return await self._requests.send(get, size_bytes=len(target))
+            except Refused as refused:
+                if refused.failure.kind is Kind.UNSATISFIABLE:
+                    return _Range(0, 0)
+                raise
+
+    async def _pages(self, operation: str, **request: Any) -> AsyncIterator[dict[str, Any]]:
+        """The answers to a listing, one page after the other."""
+        marks = _MARKS[operation]
+        while True:
+            page = await self._do(operation, **request)
+            yield page
+            if not page.get("IsTruncated"):
+                return
+            request |= {asked: page[told] for asked, told in marks.items() if told in page}
+
+    async def _list(self, prefix: str) -> Keys:
+        keys: Keys = []
+        async for page in self._pages("list_objects_v2", Prefix=prefix):
+            keys += [one["Key"] for one in page.get("Contents", ())]
+            if len(keys) > MAX_LISTED:
+                raise StoreError(
+                    f"{self._requests.name} has more than {MAX_LISTED} files; name a part of it in the URL."
+                )
+        return keys
+
+    async def _delete(self, key: str) -> None:
+        await self._removal.delete(await self._list(f"{key}/") or [key])
+
+    async def _abort_older(self, prefix: str, before: float) -> int:
+        aborted = 0
+        async for page in self._pages("list_multipart_uploads", Prefix=prefix):
+            for one in page.get("Uploads", ()):
+                if one["Initiated"].timestamp() > before:
+                    continue
+                upload = {"Key": one["Key"], "UploadId": one["UploadId"]}
+                try:
+                    await self._do("abort_multipart_upload", **upload)
+                    aborted += 1
+                except Refused as refused:
+                    if refused.failure.kind not in (Kind.NO_UPLOAD, Kind.MISSING):
+                        raise
+        return aborted
+
+    async def _do(self, operation: str, **request: Any) -> dict[str, Any]:
+        return await self._requests.do(operation, Bucket=self._bucket, **request)
+
+    # --- between threads and the loop --------------------------------------------------------------------------
+
+    def _stored(self, path: str) -> Stored:
+        """Size and hash of the existing object."""
+        head = self._run("read", path, self._head(self._key(path)))
+        sha256 = head.get("Metadata", {}).get(SHA256_KEY)
+        if sha256 is None:  # a shard that was staged, or another tool's
+            return read_stored(self, path)
+        return Stored(int(head["ContentLength"]), sha256, created=False)
+
+    def _prove(self) -> None:
+        """Verify, once per process, that the server honors ``If-None-Match``."""
+        if not self._proven:
+            self._run("write", PROBE, self._probe())
+            self._proven = True
+
+    def _condition(self, size_bytes: int) -> Condition:
+        """How the server treats conditional writes of this size; probed once per process."""
+        if size_bytes <= PART_BYTES:
+            return Condition.KEPT
+        if self._parts is None:
+            self._prove()
+            complete = partial(self._requests.complete, Bucket=self._bucket)
+            asked = condition_of_parts(self._do, complete, self._key(PROBE))
+            self._parts = self._run("write", PROBE, asked)
+        return self._parts
+
+    async def _probe(self) -> None:
+        created = [await self._create(PROBE, PROBE_CONTENT) for _ in range(2)]
+        if created[1]:
+            raise StoreError(
+                f"{self._requests.name} at {self.place.told} ignores If-None-Match, so two writers could "
+                "overwrite each other's checkpoints. Use a server that keeps it, such as AWS or a current MinIO or Ceph.",
+                path=PROBE,
+            )
+
+    def _run(self, action: str, path: str, work: Coroutine[Any, Any, _T]) -> _T:
+        try:
+            return loop_thread().run(work)
+        except Refused as refused:
+            raise self._requests.error(action, path, refused) from None
+        except BaseExceptionGroup as group:
+            for error in group.exceptions:
+                if isinstance(error, Refused):
+                    raise self._requests.error(action, path, error) from None
+            raise group.exceptions[0] from None
+
+    def _key(self, path: str) -> str:
+        return self._prefix + check_path(path)
+
+
+_MARKS = {
+    "list_objects_v2": {"ContinuationToken": "NextContinuationToken"},
+    "list_multipart_uploads": {
+        "KeyMarker": "NextKeyMarker",
+        "UploadIdMarker": "NextUploadIdMarker",
+    },
+}
+"""Pagination markers: the request parameters, and the response fields that supply them."""
+
+
+async def _receive(response: dict[str, Any], target: memoryview, offset: int) -> _Range:
+    """Read the body of a range response.
+
+    Raises:
+        Incomplete: fewer came than were announced.
+    """
+    told = str(response.get("ContentRange", ""))
+    size = int(told.rpartition("/")[2]) if told else int(response["ContentLength"])
+    if not told and (offset or size > len(target)):
+        raise StoreError("The server of the checkpoint store does not know ranges of files.")
+    expected, count = min(len(target), max(0, size - offset)), 0
+    async with response["Body"] as body:
+        while count < expected:
+            chunk = await body.read(min(READ_CHUNK_BYTES, expected - count))
+            if not chunk:
+                break
+            target[count : count + len(chunk)] = chunk
+            count += len(chunk)
+        if count == expected:
+            await body.read(1)  # read to EOF so that the connection can be reused
+    if count < expected:
+        raise Incomplete(f"its answer ended after {count} of {expected} bytes")
+    return _Range(count, size)

@@ -1,0 +1,1 @@
+"""The adapter and the models behind ``spec.model`` and ``spec.dataset``."""

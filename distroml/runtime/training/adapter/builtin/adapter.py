@@ -1,0 +1,199 @@
+"""The adapter behind ``spec.model`` and ``spec.dataset``, and the import of a user's own adapter."""
+
+from __future__ import annotations
+
+import importlib
+import math
+import sys
+from collections.abc import Callable, Sequence
+from itertools import cycle
+from typing import Any
+
+from torch import nn
+
+from distroml.errors import InvalidSpec
+from distroml.runtime.control.messages import WorkerPlan
+from distroml.runtime.control.worker_side.user_code import note_loaded
+from distroml.runtime.training.adapter.base import FrameworkAdapter, overrides
+from distroml.runtime.training.adapter.builtin.models import CNN, MLP, Transformer
+from distroml.runtime.training.adapter.builtin.registered import read_by_built_in
+from distroml.runtime.training.adapter.job_data import pinned_dataset, transformed
+from distroml.runtime.training.batches import builtin
+from distroml.runtime.training.batches.indexed import Dataset
+from distroml.runtime.training.state.train_state import TrainState
+from distroml.runtime.training.step.dist import Dist
+from distroml.spec import DATASET_OPTIONS, MODEL_OPTIONS, JobSpec, option_value
+from distroml.spec.datasets import is_built_in
+
+_MODELS: dict[str, Callable[..., nn.Module]] = {
+    "mlp": MLP,
+    "cnn": CNN,
+    "transformer": Transformer,
+}
+_DATASETS: dict[str, Callable[..., tuple[Dataset, Dataset]]] = {
+    "synthetic": builtin.synthetic,
+    "digits": builtin.digits,
+    "text": builtin.text,
+}
+_TRANSFORMER_PLAN = {
+    "tokens": "embedding",
+    "blocks.*.qkv": "colwise",
+    "blocks.*.project": "rowwise",
+    "blocks.*.mlp.0": "colwise",
+    "blocks.*.mlp.2": "rowwise",
+    "head": "colwise",
+}
+
+
+class BuiltinAdapter(FrameworkAdapter):
+    """Trains ``spec.model`` on ``spec.dataset``."""
+
+    _parts: tuple[Dataset, Dataset] | None = None
+
+    def build_model(self, spec: JobSpec) -> nn.Module:
+        options = _options(spec, "model")
+        if spec.dataset == "text":
+            options["vocabulary"] = builtin.BYTE_VALUES
+        else:
+            options["inputs"], options["classes"] = _shape(spec)
+        return _MODELS[spec.model](**options)
+
+    def build_dataset(self, spec: JobSpec) -> Dataset:
+        return self._split(spec)[0]
+
+    def build_holdout(self, spec: JobSpec) -> Dataset | None:
+        return self._split(spec)[1]
+
+    def pipeline_layers(self, model: nn.Module) -> Sequence[nn.Module] | None:
+        if isinstance(model, MLP | CNN | Transformer):
+            return model.layers()
+        return super().pipeline_layers(model)
+
+    def tensor_plan(self, model: nn.Module) -> dict[str, str]:
+        if isinstance(model, Transformer):
+            return dict(_TRANSFORMER_PLAN)
+        # Pairs of layers need one sum each. The last layer has too few outputs to cut those.
+        names = [name for name, one in model.named_modules() if isinstance(one, nn.Linear)]
+        return dict(zip(names, cycle(("colwise", "rowwise")))) | {names[-1]: "rowwise"}
+
+    def evaluate(self, state: TrainState, dist: Dist) -> dict[str, float]:
+        metrics = super().evaluate(state, dist)
+        if metrics and self._predicts_tokens():
+            metrics.pop("accuracy", None)
+            metrics["perplexity"] = math.exp(min(metrics["eval_loss"], 700.0))
+        return metrics
+
+    def _predicts_tokens(self) -> bool:
+        return self.spec.dataset == "text"
+
+    def _split(self, spec: JobSpec) -> tuple[Dataset, Dataset]:
+        if self._parts is None:
+            options = _options(spec, "dataset")
+            if spec.dataset == "text":
+                options["context"] = option_value(spec, "model", "context")
+            self._parts = _DATASETS[str(spec.dataset)](**options)
+        return self._parts
+
+
+class RegisteredAdapter(BuiltinAdapter):
+    """Trains ``spec.model`` on registered datasets, which decide its shape."""
+
+    def init_distributed(self, plan: WorkerPlan) -> None:
+        dataset = transformed(pinned_dataset(plan), plan.spec)
+        self._data, self._arguments = read_by_built_in(dataset, plan.spec)
+
+    def build_model(self, spec: JobSpec) -> nn.Module:
+        return _MODELS[spec.model](**_options(spec, "model") | self._arguments)
+
+    def build_dataset(self, spec: JobSpec) -> Dataset:
+        return self._data
+
+    def build_holdout(self, spec: JobSpec) -> None:
+        """``dataset_options.evaluate_on`` names one."""
+
+    def _predicts_tokens(self) -> bool:
+        return self.spec.model == "transformer"
+
+
+def load_adapter(spec: JobSpec, *, has_datasets: bool = False) -> FrameworkAdapter:
+    """The adapter of a job: ``spec.entrypoint`` imported from ``sys.path``, else a built-in one.
+
+    Args:
+        has_datasets: whether the job has pinned registered datasets.
+
+    Raises:
+        InvalidSpec: the module, the class or a method of it is missing; the message names which.
+    """
+    before = frozenset(sys.modules if spec.entrypoint else ())  # copies many pages after a fork
+    kind: type[FrameworkAdapter] = RegisteredAdapter if has_datasets else BuiltinAdapter
+    if spec.entrypoint is not None:
+        kind = _user_class(spec.entrypoint, spec.code)
+        _check_methods(kind, spec, has_datasets=has_datasets)
+    note_loaded(spec.entrypoint and spec.entrypoint.partition(":")[0], before)
+    adapter = kind()
+    adapter.spec = spec
+    return adapter
+
+
+def _user_class(entrypoint: str, code: str | None) -> type[FrameworkAdapter]:
+    module_name, _, class_name = entrypoint.partition(":")
+    where = f"entrypoint '{entrypoint}'"
+    try:
+        module = importlib.import_module(module_name)
+    except ModuleNotFoundError as error:
+        advice = (
+            "Nor is it in the job's code: submit the directory that has it"
+            if code
+            else "Install it on every node, or send it along: distroml submit --code . JOB_FILE"
+        )
+        whose = (
+            f"is not on this node's Python path. {advice}"
+            if _within(module_name, error.name)
+            else (f"imports '{error.name}', which is not installed on this node")
+        )
+        raise InvalidSpec(
+            f"{where}: module '{module_name}' {whose}.", field="entrypoint"
+        ) from error
+    kind = getattr(module, class_name, None)
+    if kind is None:
+        raise InvalidSpec(
+            f"{where}: module '{module_name}' has no '{class_name}'.", field="entrypoint"
+        )
+    if not (isinstance(kind, type) and issubclass(kind, FrameworkAdapter)):
+        raise InvalidSpec(
+            f"{where}: '{class_name}' is not a class derived from distroml.FrameworkAdapter.",
+            field="entrypoint",
+        )
+    return kind
+
+
+def _check_methods(kind: type[FrameworkAdapter], spec: JobSpec, *, has_datasets: bool) -> None:
+    must = f"entrypoint '{spec.entrypoint}': class '{str(spec.entrypoint).partition(':')[2]}' must define"
+    if not overrides(kind, "build_model"):
+        raise InvalidSpec(f"{must} build_model.", field="entrypoint")
+    if has_datasets or overrides(kind, "build_dataset", "build_dataloader"):
+        return
+    instead = "Or name a registered dataset in 'dataset'."
+    if not is_built_in(spec.dataset):
+        instead = f"No dataset '{spec.dataset}' was registered in the project '{spec.project}' when the job was submitted; see 'distroml dataset ls'."
+    raise InvalidSpec(f"{must} build_dataset or build_dataloader. {instead}", field="entrypoint")
+
+
+def _within(module_name: str, missing: str | None) -> bool:
+    """True where ``missing`` is the module itself or one of its packages."""
+    return missing is not None and f"{module_name}.".startswith(f"{missing}.")
+
+
+def _options(spec: JobSpec, part: str) -> dict[str, Any]:
+    table = MODEL_OPTIONS[spec.model] if part == "model" else DATASET_OPTIONS[str(spec.dataset)]
+    return {
+        name: type(option.default)(option_value(spec, part, name)) for name, option in table.items()
+    }
+
+
+def _shape(spec: JobSpec) -> tuple[int, int]:
+    """Input values per sample and classes of the dataset."""
+    if spec.dataset == "digits":
+        return 64, builtin.DIGITS_CLASSES
+    options = _options(spec, "dataset")
+    return options["features"], options["classes"]

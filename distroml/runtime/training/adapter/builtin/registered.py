@@ -1,0 +1,210 @@
+"""The built-in models on registered datasets: the transformer on tokens or text, the others on tables and images."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from distroml.errors import InvalidDataset
+from distroml.runtime.datasets.formats import packed
+from distroml.runtime.datasets.reading.dataset import Dataset
+from distroml.runtime.datasets.schema.labels import classes_of
+from distroml.runtime.training.batches.builtin import BYTE_VALUES
+from distroml.runtime.training.batches.pairs import (
+    LABEL,
+    TOKENS,
+    Pair,
+    Pairing,
+    is_tokens,
+    value_of,
+)
+from distroml.runtime.training.batches.registered import Registered
+from distroml.runtime.training.step.weighting.shares import IGNORED
+from distroml.spec import JobSpec, option_value
+
+TEXT_FIELDS = ("text", "txt")
+_BORDER = b"\n"
+_MIXED = (
+    "Some samples are packed documents, with input_ids, labels and position_ids, and others are not; the transformer reads "
+    "one kind. Prepare all datasets of a mix with --chat or --isolate."
+)
+
+
+def read_by_built_in(dataset: Dataset, spec: JobSpec) -> tuple[Registered, dict[str, int]]:
+    """The dataset as ``spec.model`` reads it, and the model's arguments that follow from it. Reads the first sample.
+
+    Raises:
+        InvalidDataset: the model cannot read it; says what to do.
+    """
+    first = _fields(dataset[0])
+    if spec.model == "transformer":
+        return _for_transformer(dataset, spec, Pairing.of(spec.dataset_options), first)
+    pairing = Pairing.of(spec.dataset_options, side=int(option_value(spec, "dataset", "side")))
+    return _for_classifier(dataset, spec, pairing.settled_by(dataset), first)
+
+
+def _fields(sample: object) -> Mapping[str, Any]:
+    if not isinstance(sample, Mapping):
+        raise InvalidDataset(
+            f"For a built-in model, dataset_options.transform must return a dict of fields, not a {type(sample).__name__}."
+        )
+    return sample
+
+
+# --- mlp and cnn ---------------------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True)
+class _Classified:
+    pairing: Pairing
+    classes: int
+
+    def __call__(self, sample: Mapping[str, Any]) -> Pair:
+        inputs, target = self.pairing(sample)
+        if target.ndim or not 0 <= target < self.classes or target % 1:
+            raise InvalidDataset(
+                f"A sample has the target {target!s:.60}, which is not one of {self.classes} classes, numbered from 0. "
+                "Set dataset_options.classes, or name another field in dataset_options.targets."
+            )
+        return inputs.astype(np.float32, copy=False), target.astype(np.int64, copy=False)
+
+
+def _for_classifier(
+    dataset: Dataset, spec: JobSpec, pairing: Pairing, first: Mapping[str, Any]
+) -> tuple[Registered, dict[str, int]]:
+    if (TOKENS in first or packed.is_packed(first)) and not pairing.targets:
+        raise InvalidDataset(
+            f"The model '{spec.model}' tells classes apart, and {dataset!r} has tokens. Use model: transformer."
+        )
+    inputs, _ = pairing(first)
+    # A transform may have given the labels of image folders another name.
+    field = pairing.targets if pairing.targets in {one.name for one in dataset.fields} else LABEL
+    classes = int(option_value(spec, "dataset", "classes")) or _classes_of(dataset, field)
+    arguments = {"inputs": inputs.size, "classes": classes}
+    if spec.model == "cnn" and inputs.ndim == 3 and inputs.shape[1] == inputs.shape[2]:
+        arguments["colours"] = inputs.shape[0]
+    return Registered(dataset, _Classified(pairing, classes)), arguments
+
+
+def _classes_of(dataset: Dataset, field: str) -> int:
+    if not all(field in classes_of(one.index.summary) for one in dataset.members):
+        raise InvalidDataset(
+            f"{dataset!r} does not say how many classes there are; set dataset_options.classes."
+        )
+    return len(dataset.classes[field])
+
+
+# --- transformer ---------------------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True)
+class _Tokens:
+    """Rows of any length: a window at random of a longer one, and a shorter one padded with what is not predicted."""
+
+    field: str
+    context: int
+    vocabulary: int
+
+    def __call__(self, sample: Mapping[str, Any]) -> Pair:
+        if self.field == packed.INPUT_IDS and packed.is_packed(sample):
+            raise InvalidDataset(_MIXED)
+        tokens = _tokens_of(sample, self.field)
+        if len(tokens) > self.context + 1:
+            begin = random.randrange(len(tokens) - self.context)
+            tokens = tokens[begin : begin + self.context + 1]
+        _check_vocabulary(tokens, self.vocabulary)
+        inputs = np.zeros(self.context, np.int64)
+        targets = np.full(self.context, IGNORED, np.int64)
+        inputs[: len(tokens) - 1], targets[: len(tokens) - 1] = tokens[:-1], tokens[1:]
+        return inputs, targets
+
+
+@dataclass(frozen=True)
+class _Documents:
+    """Packed documents: each token with its position, and the label of the next token of the same document."""
+
+    context: int
+    vocabulary: int
+
+    def __call__(self, sample: Mapping[str, Any]) -> Pair:
+        if not packed.is_packed(sample):
+            raise InvalidDataset(_MIXED)
+        tokens, labels, places = (_tokens_of(sample, name) for name in packed.FIELDS)
+        if not len(tokens) == len(labels) == len(places):
+            raise InvalidDataset(
+                f"The fields {', '.join(packed.FIELDS)} of a sample differ in length."
+            )
+        if places[0] or ((places[1:] != 0) & (np.diff(places) != 1)).any():
+            raise InvalidDataset("The position_ids of a sample must count from 0 in each document.")
+        if len(tokens) > self.context:
+            raise InvalidDataset(
+                f"A sample has {len(tokens):,} tokens of packed documents, which are not cut, and the model a context of "
+                f"{self.context:,}. Raise model_options.context, or prepare the dataset with a smaller --context."
+            )
+        _check_vocabulary(np.concatenate([tokens, labels[labels != IGNORED]]), self.vocabulary)
+        inputs = np.zeros((self.context, 2), np.int64)
+        targets = np.full(self.context, IGNORED, np.int64)
+        inputs[: len(tokens), 0], inputs[: len(tokens), 1] = tokens, places
+        targets[: len(tokens) - 1] = np.where(places[1:] == 0, IGNORED, labels[1:])
+        return inputs, targets
+
+
+def _check_vocabulary(tokens: NDArray[Any], vocabulary: int) -> None:
+    if tokens.min() < 0 or tokens.max() >= vocabulary:
+        raise InvalidDataset(
+            f"A sample has tokens from {tokens.min()} to {tokens.max()}, and the vocabulary has {vocabulary}; "
+            "set dataset_options.vocabulary."
+        )
+
+
+def _tokens_of(sample: Mapping[str, Any], field: str) -> NDArray[Any]:
+    value = value_of(sample, field, "inputs")
+    if isinstance(value, str | bytes):
+        text = value.encode(errors="replace") if isinstance(value, str) else value
+        # Between borders, even an empty text has something to predict.
+        return np.frombuffer(_BORDER + text + _BORDER, np.uint8)
+    tokens = np.asarray(value)
+    if not is_tokens(tokens):
+        raise InvalidDataset(
+            f"The transformer reads a text or a row of at least two tokens, and the field {field!r} has {value!r:.60}. "
+            "Name another in dataset_options.inputs."
+        )
+    return tokens
+
+
+def _for_transformer(
+    dataset: Dataset, spec: JobSpec, pairing: Pairing, first: Mapping[str, Any]
+) -> tuple[Registered, dict[str, int]]:
+    usual = tuple(name for name in (TOKENS, *TEXT_FIELDS) if name in first)[:1]
+    fields = pairing.inputs or usual or ((packed.INPUT_IDS,) if packed.is_packed(first) else ())
+    if len(fields) != 1 or pairing.targets:
+        raise InvalidDataset(
+            "The transformer predicts the next token of one field with text or tokens: name that in "
+            f"dataset_options.inputs, and leave dataset_options.targets out. {dataset!r} has: {', '.join(first)}."
+        )
+    _tokens_of(first, fields[0])
+    is_text = isinstance(first[fields[0]], str | bytes)
+    vocabulary = int(option_value(spec, "dataset", "vocabulary"))
+    vocabulary = vocabulary or (BYTE_VALUES if is_text else _setting(dataset, "vocabulary"))
+    if not vocabulary:
+        raise InvalidDataset(
+            f"{dataset!r} does not say how many different tokens there are; set dataset_options.vocabulary."
+        )
+    context = int(option_value(spec, "model", "context"))
+    if "context" not in spec.model_options:
+        context = _setting(dataset, "context") or context
+    if fields[0] == packed.INPUT_IDS and packed.is_packed(first):
+        data = Registered(dataset, _Documents(context, vocabulary))
+    else:
+        data = Registered(dataset, _Tokens(fields[0], context, vocabulary), draws=True)
+    return data, {"vocabulary": vocabulary, "context": context}
+
+
+def _setting(dataset: Dataset, name: str) -> int:
+    """The largest that the parts of a mix have; 0: none has it."""
+    return max(int(one.index.summary.settings.get(name) or 0) for one in dataset.members)

@@ -1,0 +1,29 @@
+"""Code from a DDP script that is left in an adapter. Torch advises to set up a process group, which is wrong here."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from distroml.errors import DistroMLError
+from distroml.runtime.control.worker_side.error_text import summary_of
+
+_SIGNS = (
+    "Default process group has not been initialized",
+    "Error initializing torch.distributed using env://",
+)
+
+
+@contextmanager
+def explaining_ddp_leftovers() -> Iterator[None]:
+    """Give errors about torch's default process group the advice that holds for adapters."""
+    try:
+        yield
+    except (ValueError, RuntimeError) as error:
+        if not any(sign in summary_of(error) for sign in _SIGNS):
+            raise
+        raise DistroMLError(
+            "An adapter has no process group of torch's: DistroML connects the workers, shares out the samples and averages "
+            "the gradients. Leave out init_process_group, DistributedDataParallel and DistributedSampler, and use the argument "
+            "'dist' in place of torch.distributed. Or run the DDP script as it is: distroml submit -- python train.py"
+        ) from error

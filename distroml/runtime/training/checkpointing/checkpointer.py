@@ -1,0 +1,392 @@
+"""Checkpoints as the step loop sees them: take one now, or come back from one."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+import msgspec
+import torch
+from torch import Tensor
+
+from distroml.common.host.capacity import capacity, meminfo
+from distroml.common.host.memory import own_memory
+from distroml.common.host.usage import memory_in_use
+from distroml.errors import DistroMLError, StoreError
+from distroml.model import Checkpoint
+from distroml.model.reports import DataCursor, ShardFact
+from distroml.runtime.checkpoint.assembly import Base
+from distroml.runtime.checkpoint.format.manifest import (
+    MODEL_PREFIX,
+    VALUES_PREFIX,
+    Manifest,
+    base_for,
+    checkpoints_directory,
+    partition,
+)
+from distroml.runtime.checkpoint.format.regions import Region
+from distroml.runtime.checkpoint.format.shard_file import TensorBytes, TensorRecord, size_of
+from distroml.runtime.checkpoint.format.whole_tensors import WholeTensor
+from distroml.runtime.checkpoint.host_memory import allocate
+from distroml.runtime.checkpoint.reader import read_into, read_manifest, read_tensor
+from distroml.runtime.checkpoint.writer import ShardIdentity, ShardWriter
+from distroml.runtime.control.messages import Join, ShardAbandoned, ShardDurable, WorkerPlan
+from distroml.runtime.control.worker_side.console import say
+from distroml.runtime.control.worker_side.link import ControlLink
+from distroml.runtime.storage.stores.interface import CheckpointStore
+from distroml.runtime.storage.stores.opening import LOCAL
+from distroml.runtime.training.checkpointing.stored_pieces import stored_pieces
+from distroml.runtime.training.state.initialization.spilled import (
+    IN_MEMORY_BYTES,
+    spilled,
+    split_at,
+)
+from distroml.runtime.training.state.modules.module_names import fitted
+from distroml.runtime.training.state.serialization import from_store, to_store, with_model
+from distroml.runtime.training.state.train_state import StateBlob
+from distroml.runtime.training.state.values.tensor_bytes import (
+    as_tensor,
+    buffer_bytes,
+    copy_into,
+    dtype_of,
+    tensor_view,
+)
+
+MAX_TOLD = 5
+"""Differing tensors that an error names."""
+BUFFER_SHARE = 1 / 6
+"""Of a worker's memory: so much the copy for a checkpoint may add. The rest of it waits on the local disk."""
+SPARE_SHARE = 1 / 8
+"""Of the free memory: if the copies of all ranks need no more, a state that is not sharded stays off the disk, which is slower."""
+
+
+class Checkpointer:
+    """Saves this rank's share of the state in the background.
+
+    ``blob`` is what all ranks have, and is divided among them by bytes. ``pieces`` are those that this rank owns; only their
+    tensors are saved.
+
+    It lives as long as the process, as its memory does; ``join`` gives it its rank in each generation.
+    """
+
+    def __init__(
+        self,
+        plan: WorkerPlan,
+        store: CheckpointStore,
+        link: ControlLink,
+        committed: Callable[[], Checkpoint | None],
+    ) -> None:
+        saving = plan.spec.checkpointing
+        self._plan, self._store, self._link = plan, store, link
+        self._known = committed
+        self._writer = ShardWriter(
+            store,
+            self._durable,
+            self._abandoned,
+            codec="zstd" if saving.compression == "zstd" else "none",
+            base=self._base if saving.delta else None,
+            scattered=plan.store_for(saving.store) == LOCAL,
+        )
+        self._identity: ShardIdentity | None = None
+        self._newest: int | None = None
+        self._committed: int | None = None
+        self._told_late = False
+        """Whether the slowness of the latest shard has been reported."""
+        self._begun_step = self._save_request = 0
+        """The step and save request of the latest shard."""
+        self._room_bytes: int | None = None
+        """What the buffer may take; found out once it is needed."""
+
+    def join(self, join: Join) -> None:
+        """Save for this rank of this generation from now on; what is under way is finished as it was begun."""
+        spec = self._plan.spec
+        if self._identity is not None and self._identity.world_size != join.world_size:
+            self._writer.drop_buffer()  # its share and its memory are others now
+            self._room_bytes = None
+        self._identity = ShardIdentity(
+            job_id=self._plan.job_id,
+            run_id=self._plan.run_id,
+            generation=join.generation,
+            rank=join.rank,
+            world_size=join.world_size,
+            strategy=spec.distributed.strategy,
+            backend=spec.backend,
+        )
+        own = join.checkpoint
+        if own is not None and not own.directory.startswith(
+            checkpoints_directory(self._plan.job_id, self._plan.run_id) + "/"
+        ):
+            own = None  # another job's: this run has yet to save that step
+        self._newest = self._committed = own.step if own else None
+
+    @property
+    def busy(self) -> bool:
+        """Whether a shard is being written."""
+        return self._writer.busy
+
+    def make_room(self, blob: StateBlob, pieces: Sequence[StateBlob] = ()) -> None:
+        """Preallocate the buffer for this rank's share before the first checkpoint is due.
+
+        Raises:
+            DistroMLError: something in the state cannot be saved: better known now than then.
+        """
+        me = self._identity
+        assert me is not None
+        to_store(blob)
+        in_memory, _ = self._split(me, _shard_of(me, blob, pieces).tensors, is_sharded=bool(pieces))
+        self._writer.make_room(buffer_bytes(in_memory))
+
+    def _split(
+        self, me: ShardIdentity, tensors: dict[str, Tensor], *, is_sharded: bool
+    ) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
+        """Those that are copied into the buffer, and those that it has no room for."""
+        size_bytes = buffer_bytes(tensors)
+        if size_bytes <= IN_MEMORY_BYTES:
+            return tensors, {}
+        if self._room_bytes is None:
+            self._room_bytes = max(IN_MEMORY_BYTES, int(BUFFER_SHARE * own_memory.private_bytes()))
+        may_grow = size_bytes > self._room_bytes and not is_sharded
+        if may_grow and size_bytes * me.world_size <= SPARE_SHARE * _free_bytes():
+            self._room_bytes = size_bytes
+        return split_at(tensors, self._room_bytes)
+
+    def save(
+        self,
+        blob: StateBlob,
+        step: int,
+        cursor: DataCursor,
+        save_request: int = 0,
+        pieces: Sequence[StateBlob] = (),
+        is_finite: Callable[[TensorBytes], bool] | None = None,
+    ) -> None:
+        """Copy this rank's share and write it in the background.
+
+        ``save_request`` is the newest request for a checkpoint that the ranks have agreed on.
+
+        While an earlier shard is in flight the new checkpoint is abandoned, with a note to the agent.
+        """
+        me = self._identity
+        assert me is not None
+        if step == self._newest:
+            return
+        if self._writer.busy:
+            self._give_up(me, step)
+            return
+        self._newest = self._begun_step = step
+        self._told_late, self._save_request = False, save_request
+        shard = _shard_of(me, blob, pieces)
+        in_memory, others = self._split(me, shard.tensors, is_sharded=bool(pieces))
+        on_disk = spilled(others)
+        buffered = copy_into(self._writer.buffer(buffer_bytes(in_memory)), in_memory)
+        by_name = {one.name: one for one in (*buffered, *on_disk.tensors)}
+        copies = [by_name[name] for name in shard.tensors]
+        values = _frozen(blob) if me.rank == 0 else None
+        regions = shard.regions if pieces else None
+        self._writer.write(me, step, cursor, copies, values, regions, is_finite, on_disk.page_out)
+
+    def leave_out(self, step: int) -> None:
+        """Report that this step is not saved because this rank is still writing; once per slow
+        shard."""
+        me = self._identity
+        assert me is not None
+        if not self._told_late:
+            self._told_late = True
+            self._give_up(me, step)
+
+    def _give_up(self, me: ShardIdentity, step: int) -> None:
+        busy = f"rank {me.rank}: the checkpoint of step {self._begun_step} is still being written"
+        self._abandoned(me, step, busy)
+
+    def save_last(
+        self,
+        blob: StateBlob,
+        step: int,
+        cursor: DataCursor,
+        save_request: int = 0,
+        pieces: Sequence[StateBlob] = (),
+        is_finite: Callable[[TensorBytes], bool] | None = None,
+    ) -> int | None:
+        """Save like ``save`` and wait. Returns the step if this rank's shard of it is durable, else
+        None."""
+        self._writer.wait()
+        self.save(blob, step, cursor, save_request, pieces, is_finite)
+        self._writer.wait()
+        assert self._identity is not None
+        durable = self._writer.durable == (self._identity.generation, step)
+        return step if durable or step == self._committed else None
+
+    def _base(self, me: ShardIdentity, step: int) -> Base:
+        """What a shard may refer to: the tensors of the newest checkpoint known to be committed."""
+        checkpoint = self._known()
+        if checkpoint is None:
+            return {}
+        try:
+            if self._plan.store_for(checkpoint.store) == LOCAL:
+                self._link.supply.need(checkpoint, manifest_only=True)
+            return base_for(
+                me.job_id, me.run_id, step, checkpoint, read_manifest(self._store, checkpoint)
+            )
+        except StoreError as error:
+            say(f"checkpoint of step {step} refers to no earlier one: {error}")
+            return {}
+
+    def _durable(self, identity: ShardIdentity, shard: ShardFact) -> None:
+        # The next shard is begun only when this one's writer has ended, so the request is still that of this one.
+        told = msgspec.structs.replace(shard, save_request=self._save_request)
+        self._link.send(ShardDurable(generation=identity.generation, shard=told))
+
+    def _abandoned(self, identity: ShardIdentity, step: int, reason: str) -> None:
+        self._link.send(ShardAbandoned(generation=identity.generation, step=step, reason=reason))
+
+
+def _free_bytes() -> int:
+    """Of the host, or below this process's limit if that leaves less; 0 where the system does not say."""
+    allowed = capacity()
+    return min(allowed.memory_bytes - memory_in_use(allowed), meminfo().get("MemAvailable", 0))
+
+
+def share_of(blob: StateBlob, rank: int, world_size: int) -> dict[str, Tensor]:
+    """The tensors that ``rank`` saves of those that all ranks have, in the order of its file.
+
+    Tensors that are inside of values are rank 0's, as the values are: other ranks may have others.
+    """
+    inside = [name for name in blob.tensors if name.startswith(VALUES_PREFIX)]
+    sizes = {name: tensor.nbytes for name, tensor in blob.tensors.items()}
+    for name in inside:
+        del sizes[name]
+    share = partition(sizes, world_size)[rank] + inside * (rank == 0)
+    return _in_file_order({name: blob.tensors[name] for name in share})
+
+
+def _shard_of(me: ShardIdentity, common: StateBlob, pieces: Sequence[StateBlob]) -> StateBlob:
+    share = StateBlob(share_of(common, me.rank, me.world_size), {})
+    if not pieces:
+        return share
+    stored = stored_pieces([share, *pieces])
+    return StateBlob(_in_file_order(stored.tensors), {}, stored.regions)
+
+
+def _in_file_order(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """Those with the largest elements first: so each is aligned in its file."""
+    return dict(sorted(tensors.items(), key=lambda item: (-item[1].element_size(), item[0])))
+
+
+def _frozen(blob: StateBlob) -> dict[str, Any]:
+    """A copy of the blob's values, which training goes on changing."""
+    values: dict[str, Any] = msgspec.json.decode(msgspec.json.encode(to_store(blob)))
+    return values
+
+
+def read_checkpoint(store: CheckpointStore, checkpoint: Checkpoint) -> tuple[Manifest, StateBlob]:
+    """The manifest and the whole verified state of a committed checkpoint.
+
+    Raises:
+        CorruptCheckpoint: bytes are missing or differ from what was committed.
+        StoreError: the store cannot be read.
+    """
+    manifest = read_manifest(store, checkpoint)
+    return manifest, read_regions(store, checkpoint, manifest, lambda _, shape: Region.whole(shape))
+
+
+def read_regions(
+    store: CheckpointStore,
+    checkpoint: Checkpoint,
+    manifest: Manifest,
+    region_of: Callable[[str, tuple[int, ...]], Region | None],
+) -> StateBlob:
+    """Some regions of a checkpoint and all its values, however it was cut when it was saved.
+
+    At most one stored tensor is in memory beside them. Whole tensors are not listed in the blob's ``regions``.
+
+    Args:
+        region_of: what is wanted of the tensor of this name and shape; None: nothing.
+
+    Raises:
+        CorruptCheckpoint, StoreError: as ``read_checkpoint``.
+        DistroMLError: a region is not of the tensor that the checkpoint has.
+    """
+    blob = StateBlob({}, from_store(manifest.values))
+    direct: dict[str, memoryview] = {}
+    copied: list[tuple[Tensor, TensorRecord, Region]] = []
+    for whole in manifest.whole_tensors():
+        if (wanted := region_of(whole.name, whole.shape)) is None:
+            continue
+        tensor = blob.tensors[whole.name] = _allocate(whole, wanted)
+        if not wanted.is_whole:
+            blob.regions[whole.name] = wanted
+        for record, stored in whole.parts:
+            shared = stored.intersection(wanted)
+            if not shared.numel:
+                continue
+            target = tensor[shared.within(wanted).index]
+            if shared == stored and target.is_contiguous():
+                direct[record.name] = tensor_view(target)
+            else:
+                copied.append((target, record, shared.within(stored)))
+    read_into(store, checkpoint, manifest, direct)
+    for target, record, source in copied:
+        target.copy_(as_tensor(read_tensor(store, checkpoint, record))[source.index])
+    return blob
+
+
+def _allocate(whole: WholeTensor, region: Region) -> Tensor:
+    if region.shape != whole.shape or not region.is_inside:
+        raise DistroMLError(
+            f"'{whole.name}' has shape {list(whole.shape)} in the checkpoint, and this job needs {region}."
+        )
+    memory = allocate(size_of(whole.dtype, region.sizes))
+    return as_tensor(TensorBytes(whole.name, whole.dtype, region.sizes, memory))
+
+
+def shapes_of(manifest: Manifest) -> dict[str, Tensor]:
+    """All tensors of a checkpoint, whole, on the device ``meta``: shapes and types without bytes."""
+    return {
+        whole.name: torch.empty(whole.shape, dtype=dtype_of(whole.dtype), device="meta")
+        for whole in manifest.whole_tensors()
+    }
+
+
+def read_weights(store: CheckpointStore, checkpoint: Checkpoint, fresh: StateBlob) -> StateBlob:
+    """``fresh``, a state that has completed no step, with the model of another job's checkpoint.
+
+    Raises:
+        CorruptCheckpoint, StoreError: as ``read_checkpoint``.
+        DistroMLError: the models differ; names the tensors.
+    """
+    _, blob = read_checkpoint(store, checkpoint)
+    check_same_model(model_of(blob), model_of(fresh), checkpoint)
+    return with_model(fresh, blob)
+
+
+def model_of(blob: StateBlob) -> dict[str, Tensor]:
+    """The tensors of the model, without those of the optimizer."""
+    return {name: t for name, t in blob.tensors.items() if name.startswith(MODEL_PREFIX)}
+
+
+def check_same_model(
+    theirs: Mapping[str, Tensor], own: Mapping[str, Tensor], checkpoint: Checkpoint
+) -> None:
+    """Check that the tensors of another job's checkpoint fit this job's model.
+
+    Raises:
+        DistroMLError: names the first tensors that are missing, too many, or of another shape or type.
+    """
+    bare = {name.removeprefix(MODEL_PREFIX): tensor for name, tensor in theirs.items()}
+    known = {name.removeprefix(MODEL_PREFIX) for name in own}
+    theirs = {MODEL_PREFIX + name: tensor for name, tensor in fitted(bare, known).items()}
+    told = [f"{name} is only in the checkpoint" for name in sorted(set(theirs) - set(own))]
+    told += [f"{name} is only in this job's model" for name in sorted(set(own) - set(theirs))]
+    for name in sorted(set(own) & set(theirs)):
+        a, b = theirs[name], own[name]
+        if (a.shape, a.dtype) != (b.shape, b.dtype):
+            told.append(f"{name} is {_kind(a)} in the checkpoint and {_kind(b)} here")
+    if told:
+        more = f"; and {len(told) - MAX_TOLD} more" if len(told) > MAX_TOLD else ""
+        raise DistroMLError(
+            f"init_from: {checkpoint.directory} does not fit this job's model: "
+            f"{'; '.join(told[:MAX_TOLD])}{more}."
+        )
+
+
+def _kind(tensor: Tensor) -> str:
+    return f"{str(tensor.dtype).removeprefix('torch.')}{list(tensor.shape)}"

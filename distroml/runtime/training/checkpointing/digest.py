@@ -1,0 +1,34 @@
+"""One hash for a whole state: equal digests mean equal bits."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable, Iterable
+
+from torch import Tensor
+
+from distroml.runtime.checkpoint.format.manifest import VALUES_PREFIX
+from distroml.runtime.training.state.train_state import StateBlob
+from distroml.runtime.training.state.values.tensor_bytes import dtype_name, tensor_view
+
+
+def state_digest(blob: StateBlob) -> str:
+    """SHA-256, as hex, over the tensors in name order: name, dtype, shape and bytes of each.
+
+    Values do not count, and neither do the tensors in them: ranks may have counters and sums of their own there.
+    """
+    return digest_of(blob.tensors, blob.tensors.__getitem__)
+
+
+def digest_of(names: Iterable[str], tensor_of: Callable[[str], Tensor]) -> str:
+    """``state_digest`` of tensors that are asked for one at a time."""
+    digest = hashlib.sha256()
+    for name in sorted(names):
+        if name.startswith(VALUES_PREFIX):
+            continue
+        tensor = tensor_of(name)
+        shape = ",".join(map(str, tensor.shape))
+        digest.update(f"{name}\n{dtype_name(tensor.dtype)}\n{shape}\n".encode())
+        digest.update(tensor_view(tensor))
+        del tensor  # before the next one is made
+    return digest.hexdigest()

@@ -1,0 +1,1 @@
+"""Transports between ranks: Gloo, NCCL and shared memory."""

@@ -1,0 +1,373 @@
+"""Connects the ranks of one generation: a Gloo group without any global state.
+
+Each generation has its own ``RankGroup``; nothing of c10d's globals is used, so nothing has to be cleaned up
+before the next one can exist in the same process.
+
+``abort``, from any thread, ends a generation for this rank: whoever waits for addresses, for the constructor or
+for a collective gets ``CollectiveBroken`` at once, and so do the ranks at the other ends, whatever Gloo is doing
+at the moment. Three things are needed for that. The store's waits end; the future of each running collective, on
+which callers wait, is set by hand; and the group's sockets are shut down, which makes Gloo's threads give up.
+"""
+
+from __future__ import annotations
+
+import queue
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from datetime import timedelta
+
+import torch
+import torch.distributed as c10d
+from torch import Tensor
+
+from distroml.runtime.control.host_clock import host_time
+from distroml.runtime.training import torch_compat
+from distroml.runtime.training.communication.backends.pending import (
+    Operation,
+    Pending,
+    PendingMessages,
+    Waiters,
+)
+from distroml.runtime.training.communication.backends.sockets import open_sockets, shut_down
+from distroml.runtime.training.communication.collectives import Group, Messages, Request, Route
+from distroml.runtime.training.communication.rendezvous import CollectiveBroken, RendezvousStore
+from distroml.runtime.training.communication.traffic import Traffic
+
+COLLECTIVE_TIMEOUT_S = 600.0
+"""A backstop only: agents end a generation much earlier when a rank is gone or makes no progress."""
+SLOWEST_TIMEOUT_S = 7 * 24 * 3600.0
+"""The same for ranks that take many steps between two meetings."""
+GLOO_THREADS = 2
+GROUP_NAME = "distroml"
+
+
+class RankGroup(Group):
+    """The ranks of one generation and the collectives among them.
+
+    A world of one rank has no sockets and no threads; all collectives are then local.
+    """
+
+    def __init__(
+        self,
+        generation: int,
+        rank: int,
+        world_size: int,
+        host: str,
+        publish: Callable[[str, bytes], None],
+    ) -> None:
+        self.generation, self.rank, self.world_size = generation, rank, world_size
+        self.store = RendezvousStore(generation, publish)
+        self.broken: str | None = None
+        """What ended it: the first collective that failed, or the reason of the abort."""
+        self.broken_at: float | None = None
+        """Unix seconds."""
+        self.is_closed = False
+        self.traffic = Traffic()
+        self.sent_to = [0] * world_size
+        """Bytes that this rank has handed to each other one, in whichever way; without the headers of protocols."""
+        self.device_group: Group | None = None
+        """The same ranks' GPUs, once they are connected."""
+        self.on_abort: Callable[[str], None] = lambda reason: None
+        """Called once, with what ended the generation, in whichever thread did; see ``abort``."""
+        self.host = host
+        self.patience_s = 0.0
+        """Added to its timeouts, for ranks that may wait for data, and by a job's own hang limit. To be set before ``open``."""
+        self._handle: c10d.ProcessGroup | None = None
+        self._lock = threading.RLock()
+        self._pending: set[Operation] = set()
+        self._waiters = Waiters()
+        self._waits_s: list[float] = []
+        """When each wait began that is going on, in any thread."""
+        self._companions: list[Callable[[], None]] = []
+        """What is aborted with it."""
+        self._before: frozenset[str] | None = None
+        self._sockets: frozenset[str] | None = None
+        self._built = threading.Event()
+        self._build_error: BaseException | None = None
+
+    @property
+    def timeout_s(self) -> float:
+        """For how long a collective waits for the other ranks."""
+        return COLLECTIVE_TIMEOUT_S + self.patience_s
+
+    # --- life --------------------------------------------------------------------------------------------------
+
+    def open(self) -> None:
+        """Meet the other ranks and connect to each of them.
+
+        Raises:
+            CollectiveBroken: some rank did not come in time, left again, or the group was aborted.
+        """
+        self.check()
+        if self.world_size == 1:
+            return
+        self.store.patience_s = self.patience_s
+        with self._lock:
+            self._before = frozenset(open_sockets())
+        # In a thread of its own: the constructor cannot be interrupted, only abandoned.
+        threading.Thread(target=self._build, name="group-build", daemon=True).start()
+        with self.waiting():
+            self._built.wait()
+        with self._lock:
+            self.check()
+            if self._build_error is not None:
+                raise self.break_off("rendezvous", str(self._build_error))
+            self._sockets = frozenset(open_sockets()) - self._before
+
+    def _build(self) -> None:
+        try:
+            options = torch_compat.gloo_options(self.host, self.timeout_s, GLOO_THREADS)
+            backend = c10d.ProcessGroupGloo(self.store, self.rank, self.world_size, options)
+            handle = c10d.ProcessGroup(self.store, self.rank, self.world_size)
+            torch_compat.set_backend(
+                handle, torch.device("cpu"), c10d.ProcessGroup.BackendType.GLOO, backend
+            )
+            torch_compat.set_group_name(handle, GROUP_NAME)
+            with self._lock:
+                abandoned = self.broken is not None
+                if not abandoned:
+                    self._handle = handle
+            if abandoned:
+                _bury(handle)
+        except BaseException as error:
+            self._build_error = error
+        finally:
+            self._built.set()
+
+    def check(self) -> None:
+        """Raise ``CollectiveBroken`` if the generation is over for this rank. Call it before
+        anything irreversible."""
+        if self.broken is not None:
+            raise CollectiveBroken(self.broken)
+
+    def accompany(self, abort: Callable[[], None]) -> None:
+        """Have ``abort`` called, in a thread, when this group is aborted; at once if it already
+        was."""
+        with self._lock:
+            if self.broken is None:
+                self._companions.append(abort)
+                return
+        abort()
+
+    def abort(self, reason: str) -> None:
+        """End the generation for this rank; may be called from any thread, any number of times."""
+        with self._lock:
+            if self.broken is not None:
+                return
+            self.broken, self.broken_at = reason, host_time()
+            self.store.abort()
+            self._waiters.close()
+            self._built.set()
+            pending, self._pending = self._pending, set()
+            companions, self._companions = self._companions, []
+            if self._before is not None:
+                shut_down(self._sockets, but_for=self._before)
+        for one in pending:
+            one.release(reason)
+        for also in companions:  # they may take a while
+            threading.Thread(target=also, name="group-abort", daemon=True).start()
+        self.on_abort(reason)
+
+    @contextmanager
+    def waiting(self) -> Iterator[None]:
+        """Mark this rank as waiting for others, so that it is not blamed for a hang."""
+        since_s = time.monotonic()
+        self._waits_s.append(since_s)
+        try:
+            yield
+        finally:
+            self._waits_s.remove(since_s)
+
+    @property
+    def blocked_since_s(self) -> float | None:
+        """Since when (monotonic) this rank waits for others, if it does."""
+        return min(self._waits_s, default=None)
+
+    def on(self, device: torch.device) -> Group:
+        if device.type == "cpu" or self.world_size == 1:
+            return self
+        if self.device_group is None:
+            self.check()
+            raise RuntimeError(f"the ranks are not connected for tensors on {device}")
+        return self.device_group
+
+    @property
+    def duplex(self) -> Group:
+        """Gloo's all_to_all sends before it says that it is ready to receive. That notice queues behind the data, and so the two
+        directions take turns. A subgroup's collectives go through ``post``, which receives first."""
+        return self.sub(self.ranks, "duplex")
+
+    def close(self) -> None:
+        """Give the group up. Its destructor may block for long, so it is left to a thread."""
+        self.abort(f"generation {self.generation} was left")
+        self.is_closed, self.device_group = True, None
+        handle, self._handle = self._handle, None
+        if handle is not None:
+            _bury(handle)
+
+    def break_off(self, operation: str, error: str) -> CollectiveBroken:
+        """The exception to raise for a collective that failed; ends the generation for this rank."""
+        self.abort(f"{operation} of generation {self.generation} failed: {error}")
+        return CollectiveBroken(self.broken)
+
+    # --- bytes sent --------------------------------------------------------------------------------------------
+
+    @property
+    def bytes_sent(self) -> int:
+        """By this rank in this generation."""
+        return self.traffic.sent_bytes
+
+    def count_sent(self, rank: int, size_bytes: int) -> None:
+        if rank != self.rank:
+            self.traffic.add(size_bytes)
+            with self._lock:
+                self.sent_to[rank] += size_bytes
+
+    def count_parts(self, values: Tensor, sizes: Sequence[int] | None = None) -> None:
+        """Count that each rank gets a part of ``values``: so many elements, or equal parts."""
+        element_bytes = values.element_size()
+        sizes = sizes or [values.numel() // self.world_size] * self.world_size
+        for rank, size in enumerate(sizes):
+            self.count_sent(rank, size * element_bytes)
+
+    def count_ring(self, values: Tensor) -> None:
+        """Count a backend's own all-reduce, as what a ring sends."""
+        size = self.world_size
+        self.count_sent((self.rank + 1) % size, 2 * values.nbytes * (size - 1) // size)
+
+    # --- collectives under way (see Pending) -------------------------------------------------------------------
+
+    def enter(self, pending: Operation) -> None:
+        """A collective begins; on an aborted group it is over at once."""
+        with self._lock:
+            if self.broken is None:
+                self._pending.add(pending)
+                return
+        pending.release(self.broken)
+
+    def leave(self, pending: Operation, error: str | None) -> None:
+        """A collective ended by itself; called in Gloo's thread."""
+        with self._lock:
+            if pending not in self._pending:
+                return
+            self._pending.discard(pending)
+        pending.release(error)
+
+    def _start(self, operation: str, output: Tensor, begin: Callable[[], c10d.Work]) -> Pending:
+        self.check()
+        try:
+            work = begin()
+        except RuntimeError as error:
+            raise self.break_off(operation, str(error)) from error
+        return Pending(self, operation, output).begin(work)
+
+    @property
+    def _group(self) -> c10d.ProcessGroup:
+        handle = self._handle
+        if handle is None:
+            self.check()
+            raise RuntimeError("the process group is not open (or the world has one rank)")
+        return handle
+
+    # --- collectives -------------------------------------------------------------------------------------------
+
+    def post(self, sends: Messages, receives: Messages, route: Route) -> Request:
+        self.check()
+        works: list[c10d.Work] = []
+        try:
+            for values, rank in receives:  # first: see ``duplex``
+                works.append(self._group.recv([values], rank, route.number))
+            for values, rank in sends:
+                works.append(self._group.send([values], rank, route.number))
+                self.count_sent(rank, values.nbytes)
+        except RuntimeError as error:
+            raise self.break_off("a message", str(error)) from error
+        return PendingMessages(self, works, self._waiters)
+
+    def all_gather_async(self, values: Tensor) -> Pending:
+        """Start gathering ``values`` (contiguous, same shape and dtype on each rank) into [world_size, *shape]."""
+        if self.world_size == 1:
+            self.check()
+            return Pending(self, "all_gather", values.unsqueeze(0))
+        copies = values.expand(self.world_size, *values.shape).contiguous()
+        output = torch.empty_like(copies)
+        return self._exchange("all_gather", output, copies)
+
+    def all_gather(self, values: Tensor) -> Tensor:
+        """Tensor of shape [world_size, *values.shape], in rank order."""
+        return self.all_gather_async(values).wait()
+
+    def all_gather_into(self, output: Tensor, copies: Tensor) -> None:
+        """Gloo's own all_gather goes round a ring, one hop after the other, through memory that is new each time; sending
+        each rank a copy needs one hop."""
+        self._exchange("all_gather", output, copies).wait()
+
+    def broadcast(self, values: Tensor, source: int) -> None:
+        """Overwrite ``values`` (contiguous) on each rank with those of rank ``source``."""
+        if self.world_size > 1:
+            if source == self.rank:
+                self.count_parts(values, [values.numel()] * self.world_size)
+            self._start("broadcast", values, lambda: self._group.broadcast(values, source)).wait()
+
+    def all_reduce(self, values: Tensor) -> None:
+        """Sum ``values`` in place, in Gloo's own order."""
+        if self.world_size > 1:
+            self.count_ring(values)
+            self._start("all_reduce", values, lambda: self._group.allreduce([values])).wait()
+
+    def wait_for_slowest(self) -> None:
+        """A barrier for ranks that may come hours apart."""
+        if self.world_size > 1:
+            options = c10d.AllToAllOptions()
+            options.timeout = timedelta(seconds=SLOWEST_TIMEOUT_S)
+            came, sent = torch.zeros(2, self.world_size, device="cpu")
+            self._start(
+                "barrier", came, lambda: self._group.all_to_all_single(came, sent, [], [], options)
+            ).wait()
+
+    def all_to_all(
+        self, output: Tensor, values: Tensor, received: list[int], sent: list[int]
+    ) -> None:
+        self._exchange("all_to_all", output, values, received, sent).wait()
+
+    def _exchange(
+        self,
+        operation: str,
+        output: Tensor,
+        values: Tensor,
+        received: list[int] | None = None,
+        sent: list[int] | None = None,
+    ) -> Pending:
+        """Start sending a part of ``values`` to each rank; without sizes all parts are equal."""
+        into, out = output.view(-1), values.view(-1)
+        if self.world_size == 1:
+            self.check()
+            into.copy_(out)
+            return Pending(self, operation, output)
+        self.count_parts(values, sent)
+        return self._start(
+            operation,
+            output,
+            lambda: self._group.all_to_all_single(into, out, received or [], sent or []),
+        )
+
+
+_graves: queue.SimpleQueue[object] = queue.SimpleQueue()
+_grave_digger: list[threading.Thread] = []
+
+
+def _bury(handle: object) -> None:
+    """Drop the last reference in a thread: the destructor joins Gloo's threads, which may take their timeout."""
+    if not _grave_digger:
+        _grave_digger.append(threading.Thread(target=_dig, name="group-reaper", daemon=True))
+        _grave_digger[0].start()
+    _graves.put(handle)
+
+
+def _dig() -> None:
+    while True:
+        handle: object | None = _graves.get()
+        with suppress(Exception):
+            del handle

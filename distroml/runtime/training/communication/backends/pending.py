@@ -1,0 +1,129 @@
+"""Waiting for Gloo in a way that an abort can end."""
+
+from __future__ import annotations
+
+import queue
+import threading
+from typing import TYPE_CHECKING
+
+import torch.distributed as c10d
+from torch import Tensor
+from torch.futures import Future
+
+if TYPE_CHECKING:
+    from distroml.runtime.training.communication.backends.gloo import RankGroup
+
+
+class Operation:
+    """Something under way in a group: whichever comes first, its end or an abort, releases whoever waits."""
+
+    def __init__(self, group: RankGroup, name: str) -> None:
+        self._group, self._name = group, name
+        self._done: Future[None] | None = None
+        self.error: str | None = None
+
+    def release(self, error: str | None) -> None:
+        """Let ``wait`` go on; only for the group, which sees to it that it is called once."""
+        self.error = error
+        assert self._done is not None
+        self._done.set_result(None)
+
+    def _enter(self) -> None:
+        self._done = Future()
+        self._group.enter(self)
+
+    def _wait(self) -> None:
+        if self._done is not None:
+            with self._group.waiting():
+                self._done.wait()
+            if self.error is not None:
+                raise self._group.break_off(self._name, self.error)
+            self._group.check()
+
+
+class Pending(Operation):
+    """A collective under way; ``wait`` returns its output."""
+
+    def __init__(self, group: RankGroup, name: str, output: Tensor) -> None:
+        super().__init__(group, name)
+        self._output = output
+
+    def begin(self, work: c10d.Work) -> Pending:
+        self._enter()
+        work.get_future().add_done_callback(self._on_end)
+        return self
+
+    def wait(self) -> Tensor:
+        """Raises ``CollectiveBroken`` where it failed or the group was aborted."""
+        self._wait()
+        return self._output
+
+    def _on_end(self, ended: Future[object]) -> None:
+        try:
+            ended.value()
+        except Exception as error:
+            self._group.leave(self, str(error))
+        else:
+            self._group.leave(self, None)
+
+
+class PendingMessages(Operation):
+    """Messages under way.
+
+    Gloo has no future for them, and does not wake whoever waits for one that was cut off halfway. So another thread waits
+    for Gloo, and is left to its timeout if need be.
+    """
+
+    def __init__(self, group: RankGroup, works: list[c10d.Work], waiters: Waiters) -> None:
+        super().__init__(group, "a message")
+        self._works, self._waiters = works, waiters
+        self._is_watched = not works
+        if works:
+            self._enter()
+
+    def wait(self) -> None:
+        """Raises ``CollectiveBroken`` where one failed or the group was aborted."""
+        if not self._is_watched:
+            self._is_watched = True
+            self._waiters.watch(self)
+        self._wait()
+
+    def release(self, error: str | None) -> None:
+        self._works.clear()  # an abandoned thread must not keep all their tensors
+        super().release(error)
+
+    def block(self) -> str | None:
+        """Wait for Gloo itself, and return what went wrong."""
+        try:
+            for work in self._works:
+                work.wait()
+        except RuntimeError as error:
+            return str(error)
+        return None
+
+    def end(self, error: str | None) -> None:
+        self._group.leave(self, error)
+
+
+class Waiters:
+    """The threads that wait for the messages of one group: as many as have ever waited at the same time."""
+
+    def __init__(self) -> None:
+        self._jobs: queue.SimpleQueue[PendingMessages | None] = queue.SimpleQueue()
+        self._idle = threading.Semaphore(0)
+
+    def watch(self, messages: PendingMessages) -> None:
+        if not self._idle.acquire(blocking=False):
+            threading.Thread(target=self._serve, name="group-waiter", daemon=True).start()
+        self._jobs.put(messages)
+
+    def close(self) -> None:
+        self._jobs.put(None)
+
+    def _serve(self) -> None:
+        while (messages := self._jobs.get()) is not None:
+            error = messages.block()
+            self._idle.release()
+            messages.end(error)
+            del messages
+        self._jobs.put(None)  # for the next thread

@@ -1,0 +1,92 @@
+"""Memory that the ranks of one host share, so that their gradients need not go through the network stack.
+
+Each rank makes a piece of anonymous memory and tells the others its process and descriptor; they
+find it under ``/proc``. It has no name in any file system, so nothing is left behind, however a
+rank ends. Ranks that cannot see each other's, since they are on other hosts or in other containers,
+go through the network as usual.
+"""
+
+from __future__ import annotations
+
+import os
+import secrets
+import threading
+from contextlib import suppress
+
+import torch
+from torch import Tensor
+
+from distroml.common.host.memory import huge_pages
+from distroml.runtime.training.communication.backends.gloo import RankGroup
+
+NAME = "distroml-gradients"
+TOKEN_BYTES = 16
+HEADER_BYTES = 4096
+"""Before the memory itself: the token by which a piece is known. A whole page, so that the rest is aligned."""
+
+_has_shared = threading.Event()
+
+
+def share(group: RankGroup, size_bytes: int) -> list[Tensor] | None:
+    """``size_bytes`` of memory of each rank, as uint8 in rank order; None where they cannot share any.
+
+    All ranks call it at the same time. Its pages are allocated at once.
+
+    Raises:
+        CollectiveBroken: a rank is gone.
+    """
+    token = secrets.token_bytes(TOKEN_BYTES)
+    descriptor = _make(token, size_bytes)
+    # A rank that has shared before most likely will again, and has the time: it waits for a new one below.
+    is_early = _has_shared.is_set()
+    try:
+        if is_early and descriptor is not None:
+            huge_pages.collapse_file(descriptor)
+        told = torch.zeros(2 + TOKEN_BYTES, dtype=torch.int64)
+        told[0], told[1] = os.getpid(), -1 if descriptor is None else descriptor
+        told[2:] = torch.tensor(list(token))
+        pieces = [_open(row.tolist(), size_bytes) for row in group.all_gather(told)]
+        found = [piece for piece in pieces if piece is not None]
+        # The descriptor stays open until all have looked.
+        is_shared = bool(group.all_gather(torch.tensor([len(found) == len(pieces)])).all())
+        if is_shared and descriptor is not None:
+            _has_shared.set()
+            if not is_early:
+                huge_pages.collapse_file(descriptor)
+            huge_pages.populate(found[group.rank].data_ptr(), size_bytes)
+    finally:
+        if descriptor is not None:
+            os.close(descriptor)
+    group.traffic.shares_memory = is_shared
+    return found if is_shared else None
+
+
+def _make(token: bytes, size_bytes: int) -> int | None:
+    try:
+        descriptor = os.memfd_create(NAME)
+    except (AttributeError, OSError):  # not on this system
+        return None
+    try:
+        os.ftruncate(descriptor, HEADER_BYTES + size_bytes)
+        os.write(descriptor, token)
+    except OSError:
+        os.close(descriptor)
+        return None
+    return descriptor
+
+
+def _open(told: list[int], size_bytes: int) -> Tensor | None:
+    """Map the memory that a rank announced; None if this process cannot see it, or finds something
+    else in its place."""
+    pid, number, *token = told
+    path = f"/proc/{pid}/fd/{number}"
+    with suppress(OSError, RuntimeError):
+        if number < 0 or not os.readlink(path).startswith(f"/memfd:{NAME}"):
+            return None
+        # Not Python's mmap: it would keep a descriptor open for as long as the memory is used.
+        memory = torch.from_file(
+            path, shared=True, size=HEADER_BYTES + size_bytes, dtype=torch.uint8
+        )
+        if memory[:TOKEN_BYTES].tolist() == token:
+            return memory[HEADER_BYTES:]
+    return None

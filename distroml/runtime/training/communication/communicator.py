@@ -1,0 +1,215 @@
+"""``Communicator``: collectives and messages as users call them, the same on each backend.
+
+Backends answer calls that do not match with wrong numbers, a hang or the end of the process. So the ranks first tell each
+other what they were called with, which costs one small message.
+"""
+
+from __future__ import annotations
+
+import operator
+import zlib
+from collections.abc import Iterable, Sequence
+
+import torch
+from torch import Tensor
+
+from distroml.errors import DistroMLError
+from distroml.runtime.training.communication.collectives import REDUCTIONS, TAGS, Group
+from distroml.runtime.training.communication.device import CPU
+
+CALL_BYTES = 256
+"""Size of the text that describes a call: a checksum, then as much as fits."""
+
+
+class Communicator:
+    """Some ranks and what they can exchange. Each call returns when this rank's part is done.
+
+    Reductions go from the first rank to the last, so each rank gets the same bits, on each backend. A call raises
+    ``CollectiveBroken`` if a rank is gone and ``DistroMLError`` if it is wrong; its tensor is then as it was.
+    """
+
+    def __init__(self, group: Group, device: torch.device, backend: str) -> None:
+        self._group = self._world = group
+        self.rank, self.world_size = group.rank, group.world_size
+        self.device, self.backend = device, backend
+
+    def subgroup(self, ranks: Iterable[int]) -> Communicator | None:
+        """The same calls among ``ranks``, which are numbered from 0 in that order; None on all other ranks.
+
+        It waits for nobody, and other ranks need not call it.
+        """
+        members = [self._rank("subgroup", rank) for rank in ranks]
+        if not members or len(set(members)) < len(members):
+            raise DistroMLError(f"subgroup needs one rank or more, each once, not {members}.")
+        return _Subgroup(self, members) if self.rank in members else None
+
+    # --- collectives -------------------------------------------------------------------------------------------
+
+    def all_reduce(self, values: Tensor, op: str = "sum") -> Tensor:
+        """Overwrite ``values`` with their sum, mean, product, min or max over all ranks, and return them."""
+        own = self._copy("all_reduce", values)
+        _check_op("all_reduce", op, own)
+        self._meet(f"all_reduce({_describe(own)}, op={op})", own).all_reduce_in_order(own, op)
+        return _overwrite(values, own)
+
+    def all_gather(self, values: Sequence[float]) -> list[list[float]]:
+        """The numbers (as many on each rank) of all ranks, in rank order, as float64."""
+        return self._gather_numbers(torch.as_tensor(values, dtype=torch.float64).detach()).tolist()
+
+    def all_gather_tensor(self, values: Tensor) -> Tensor:
+        """The ``values`` of all ranks, in one tensor of shape [world_size, *values.shape]."""
+        own = self._copy("all_gather_tensor", values)
+        group = self._meet(f"all_gather_tensor({_describe(own)})", own)
+        return group.all_gather(own).to(values.device)
+
+    def reduce_scatter(self, values: Tensor, op: str = "sum") -> Tensor:
+        """This rank's rows of what ``all_reduce`` would give, cut as by ``tensor_split(world_size)``."""
+        own = self._copy("reduce_scatter", values)
+        _check_op("reduce_scatter", op, own)
+        if own.dim() == 0:
+            raise DistroMLError("reduce_scatter cannot cut one number into rows; use all_reduce.")
+        group = self._meet(f"reduce_scatter({_describe(own)}, op={op})", own)
+        return group.reduce_scatter(own.tensor_split(self.world_size), op).to(values.device)
+
+    def broadcast(self, values: Tensor, source: int = 0) -> Tensor:
+        """Overwrite ``values`` with those of rank ``source``, and return them."""
+        own, source = self._copy("broadcast", values), self._rank("broadcast", source)
+        self._meet(f"broadcast({_describe(own)}, source={source})", own).broadcast(own, source)
+        return _overwrite(values, own)
+
+    # --- messages ----------------------------------------------------------------------------------------------
+
+    def send(self, values: Tensor, to: int, tag: int = 0) -> None:
+        """Hand ``values`` to rank ``to``. Waits for its ``recv``, which must have the same shape, type and tag."""
+        own, to = self._copy("send", values), self._other_rank("send", to)
+        self._pass([(self.rank, to)], own, own, tag)
+
+    def recv(self, values: Tensor, source: int, tag: int = 0) -> Tensor:
+        """Overwrite ``values`` with what rank ``source`` sends next, and return them."""
+        own, source = self._copy("recv", values), self._other_rank("recv", source)
+        self._pass([(source, self.rank)], own, own, tag)
+        return _overwrite(values, own)
+
+    def send_recv(self, values: Tensor, to: int, source: int, tag: int = 0) -> Tensor:
+        """Send ``values`` and return as many from ``source``. In a ring, ``send`` would have all wait for each other."""
+        own = self._copy("send_recv", values)
+        if to == source == self.rank:
+            return own.to(values.device)
+        to, source = self._other_rank("send_recv", to), self._other_rank("send_recv", source)
+        came = torch.empty_like(own)
+        self._pass(sorted([(self.rank, to), (source, self.rank)]), own, came, tag)
+        return came.to(values.device)
+
+    def _pass(self, pairs: list[tuple[int, int]], sent: Tensor, came: Tensor, tag: int) -> None:
+        calls: dict[int, str] = {}
+        for source, to in pairs:
+            other = to if source == self.rank else source
+            message = f"a message from {source} to {to} ({_describe(sent)}, tag={tag})"
+            calls[other] = f"{calls[other]} and {message}" if other in calls else message
+        self._compare(calls)
+        self._group.on(sent.device).transfer(
+            [(sent, to) for source, to in pairs if source == self.rank],
+            [(came, source) for source, to in pairs if to == self.rank],
+            TAGS,
+        )
+
+    # --- checks ------------------------------------------------------------------------------------------------
+
+    def _begin(self, call: str) -> None:
+        """Raise if this is no time to wait for other ranks."""
+
+    def _gather_numbers(self, numbers: Tensor) -> Tensor:
+        return self.all_gather_tensor(numbers)
+
+    def _copy(self, call: str, values: object) -> Tensor:
+        """Begin a call. Returns its tensor in contiguous memory of its own that the backend can reach."""
+        self._begin(call)
+        if not isinstance(values, Tensor):
+            raise DistroMLError(
+                f"{call} needs a tensor, not {type(values).__name__}; use torch.tensor(...)."
+            )
+        if values.layout != torch.strided or values.is_meta or values.is_quantized:
+            raise DistroMLError(
+                f"{call} needs a dense tensor, not a sparse, quantized or meta one."
+            )
+        if values.grad_fn is not None and torch.is_grad_enabled():
+            raise DistroMLError(
+                f"No gradient flows through {call}. If none has to, give it tensor.detach().clone()."
+            )
+        device = self.device if values.device.type == self.device.type else CPU
+        return torch.empty(values.shape, dtype=values.dtype, device=device).copy_(values.detach())
+
+    def _rank(self, call: str, rank: int) -> int:
+        if not hasattr(rank, "__index__") or not 0 <= rank < self.world_size:
+            raise DistroMLError(
+                f"{call} was given rank {rank!r}; the ranks are 0 to {self.world_size - 1}."
+            )
+        return operator.index(rank)
+
+    def _other_rank(self, call: str, rank: int) -> int:
+        if rank == self.rank:
+            raise DistroMLError(f"{call} needs another rank; rank {rank} would wait for itself.")
+        return self._rank(call, rank)
+
+    def _meet(self, call: str, values: Tensor) -> Group:
+        """The group for ``values``, once all ranks are known to be in the same collective."""
+        self._compare({rank: call for rank in range(self.world_size) if rank != self.rank})
+        return self._group.on(values.device)
+
+    def _compare(self, calls: dict[int, str]) -> None:
+        """Check that each of these ranks describes its call as this one does."""
+        ranks, world = self._group.ranks, self._world
+        among = "" if self._group is world else f" in subgroup {list(ranks)}"
+        told = [(_encode(call + among), ranks[rank]) for rank, call in calls.items()]
+        heard = [(torch.empty_like(text), rank) for text, rank in told]
+        world.sub(world.ranks, "calls").transfer(told, heard)
+        for (own, rank), (theirs, _) in zip(told, heard, strict=True):
+            if not torch.equal(own, theirs):
+                # In rank order: the error is then the same whichever of the two reports it.
+                both = sorted([(world.rank, _decode(own)), (rank, _decode(theirs))])
+                raise DistroMLError(
+                    f"The calls do not match: {', but '.join(f'rank {r} is at {at}' for r, at in both)}. Make "
+                    "the same collectives in the same order, and answer send with recv, or use send_recv."
+                )
+
+
+class _Subgroup(Communicator):
+    def __init__(self, parent: Communicator, members: list[int]) -> None:
+        super().__init__(parent._group.sub(members), parent.device, parent.backend)
+        self._parent, self._world = parent, parent._world
+
+    def _begin(self, call: str) -> None:
+        self._parent._begin(f"subgroup(...).{call}")
+
+
+def _check_op(call: str, op: object, values: Tensor) -> None:
+    if not isinstance(op, str) or op not in REDUCTIONS:
+        raise DistroMLError(f"{call} has no op {op!r}; use {', '.join(map(repr, REDUCTIONS))}.")
+    if values.is_complex():
+        fits = op not in ("min", "max")
+    elif values.dtype == torch.bool:
+        fits = op not in ("sum", "mean")
+    else:
+        fits = op != "mean" or values.is_floating_point()
+    if not fits:
+        raise DistroMLError(
+            f"{call} cannot keep the {op} in a tensor of {values.dtype}; convert it first, as with .float()."
+        )
+
+
+def _overwrite(values: Tensor, result: Tensor) -> Tensor:
+    values.detach().copy_(result)
+    return values
+
+
+def _describe(values: Tensor) -> str:
+    return f"{str(values.dtype).removeprefix('torch.')}{list(values.shape)} on {values.device.type}"
+
+
+def _encode(call: str) -> Tensor:
+    data = f"{zlib.crc32(call.encode()):08x} {call}".encode()
+    return torch.frombuffer(bytearray(data[:CALL_BYTES].ljust(CALL_BYTES)), dtype=torch.uint8)
+
+
+def _decode(text: Tensor) -> str:
+    return bytes(text.tolist()).decode(errors="replace").partition(" ")[2].rstrip()

@@ -1,0 +1,151 @@
+"""What adapters may exchange among the ranks of a generation beside gradients."""
+
+from __future__ import annotations
+
+import operator
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING
+
+import torch
+
+from distroml.errors import DistroMLError
+from distroml.runtime.control.worker_side.barriers import NotMet
+from distroml.runtime.training.communication.backends.gloo import COLLECTIVE_TIMEOUT_S, RankGroup
+from distroml.runtime.training.communication.communicator import Communicator
+from distroml.runtime.training.communication.device import CPU
+from distroml.runtime.training.communication.logical_shards import LogicalShards
+
+if TYPE_CHECKING:
+    from distroml.runtime.control.worker_side.barriers import Meetings
+
+MAX_BARRIER_NAME_CHARS = 100
+
+
+class Exchanges(Communicator):
+    """The part of ``Dist`` that waits for other ranks.
+
+    Args:
+        meetings: the way through the control plane; None: there is no agent.
+    """
+
+    _group: RankGroup
+
+    def __init__(
+        self,
+        group: RankGroup,
+        shards: LogicalShards,
+        meetings: Meetings | None = None,
+        device: torch.device = CPU,
+    ) -> None:
+        super().__init__(group, device, "gloo" if device == CPU else "nccl")
+        self.shards = shards
+        self._meetings = meetings
+        self.before_exchange: Callable[[], None] | None = None
+        """For a strategy that owes other ranks something before this one may wait for them. All must call it."""
+        self._met = 0
+        """Barriers that this rank has passed in this generation."""
+
+    @property
+    def _in_step(self) -> bool:
+        """Whether ``train_step`` is running."""
+        return False
+
+    @property
+    def is_concluded(self) -> bool:
+        """Whether the present step needs no other rank any more, and its parameters may have moved."""
+        return False
+
+    @property
+    def group(self) -> RankGroup:
+        """For collectives of the adapter's own."""
+        self._may_exchange("group")
+        return self._group
+
+    def weighted_mean(self, means: Sequence[float], weight: float) -> list[float]:
+        """Means over all ranks of per-rank ``means``, each weighing ``weight``; summed in rank order."""
+        self._may_exchange("weighted_mean")
+        rows = self.all_gather([weight, *(0.0 if weight == 0 else m * weight for m in means)])
+        total = sum(row[0] for row in rows)
+        return [
+            sum(row[i] for row in rows) / total if total else 0.0 for i in range(1, len(rows[0]))
+        ]
+
+    def barrier(self, name: str, timeout_s: float = COLLECTIVE_TIMEOUT_S) -> None:
+        """Return once each rank has called this; ``agree`` without a value."""
+        self._may_exchange("barrier")
+        self.agree(name, 0, timeout_s)
+
+    def agree(self, name: str, value: int, timeout_s: float = COLLECTIVE_TIMEOUT_S) -> int:
+        """The largest ``value`` of all ranks, once each of them has called this.
+
+        It goes through the control plane and needs no collective, so it costs milliseconds and may last for minutes.
+        All ranks call the same ones in the same order. After a timeout it may be called again: the first value then
+        counts.
+
+        Args:
+            name: says in errors what is waited for, 1 to ``MAX_BARRIER_NAME_CHARS``.
+            value: of 64 bits, with sign.
+
+        Raises:
+            CollectiveBroken: another rank is gone, or the agent ended the generation.
+            BarrierTimeout: some rank did not come in ``timeout_s``; says which, where that is
+                known.
+            ValueError, TypeError: the name or the value is invalid.
+            DistroMLError: called in ``train_step`` at a point where it is not allowed.
+        """
+        self._may_exchange("agree")
+        value = operator.index(value)
+        if not 1 <= len(name) <= MAX_BARRIER_NAME_CHARS:
+            raise ValueError(
+                f"a barrier's name has 1 to {MAX_BARRIER_NAME_CHARS} characters, not {len(name)}: {name[:32]!r}"
+            )
+        self._group.check()
+        if self.world_size == 1:
+            return value
+        if self._meetings is None:
+            raise RuntimeError("this process has no agent, and so no control plane to meet in")
+        place = f"{name}#{self._met + 1}"
+        try:
+            with self._group.waiting():
+                agreed = self._meetings.meet(place, timeout_s, value)
+        except NotMet:
+            self._group.check()
+            raise
+        self._met += 1
+        return agreed
+
+    def _gather_numbers(self, numbers: torch.Tensor) -> torch.Tensor:
+        """In one exchange: the step loop gathers numbers too."""
+        self._may_exchange("all_gather")
+        return self._group.all_gather(numbers)
+
+    def _begin(self, call: str) -> None:
+        if self._group.is_closed:
+            raise DistroMLError(
+                f"{call} was called on a dist or subgroup from before the ranks changed. Make subgroups anew each time "
+                "that set_up is called."
+            )
+        self._may_exchange(call)
+
+    def _may_exchange(self, call: str) -> None:
+        """Reject exchanges that would be correct only as long as no rank fails."""
+        if self.before_exchange is not None:
+            if call.startswith(("send", "recv", "subgroup")):
+                raise DistroMLError(
+                    f"dist.{call} cannot be used here: under this strategy evaluate can use only collectives of all ranks, since "
+                    "each call of the model needs the others. Use dist.all_gather or dist.broadcast."
+                )
+            self.before_exchange()
+        if not self._in_step:
+            return
+        if self.is_concluded:
+            raise DistroMLError(
+                f"dist.{call} cannot be used in train_step after dist.backward: parameters may have moved, and a rank "
+                "that is lost now would leave states between two steps. Use it in set_up or evaluate; give means to "
+                "dist.backward(loss, name=value), or return them from train_step."
+            )
+        if self.shards.most > 1:
+            raise DistroMLError(
+                f"dist.{call} cannot be used in train_step on ranks that have several logical shards: train_step runs "
+                "once for each of them, and not equally often on all ranks."
+            )

@@ -1,0 +1,148 @@
+"""``communicator()``: the calls of ``dist`` for a program that mpirun, torchrun or a script's job has started.
+
+This is the only way to MPI. Its ranks are fixed when its own launcher starts them, and all end when one dies; so it cannot
+connect workers that agents fork and replace.
+"""
+
+from __future__ import annotations
+
+import atexit
+import os
+import threading
+from collections.abc import Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from dataclasses import dataclass
+
+import torch
+import torch.distributed as c10d
+
+from distroml.errors import DistroMLError
+from distroml.runtime.training.communication.collectives import Group, Messages, Request, Route
+from distroml.runtime.training.communication.communicator import Communicator
+from distroml.runtime.training.communication.device import CPU
+from distroml.runtime.training.communication.rendezvous import CollectiveBroken
+
+BACKENDS = ("auto", "gloo", "nccl", "mpi")
+MPI_VARIABLES = ("OMPI_COMM_WORLD_SIZE", "PMI_SIZE", "PMIX_RANK")
+"""Set by the launchers of Open MPI, of MPICH and its kin, and by srun."""
+MPI_TAGS = 2**15
+"""As many as each MPI must have."""
+
+is_adapter = threading.Event()
+"""Set in the process of an adapter's worker, which no launcher has told of the others."""
+
+
+def communicator(backend: str = "auto") -> Communicator:
+    """Connect the processes of this program. Each of them calls it; adapters have ``dist`` instead.
+
+    Args:
+        backend: ``gloo``, ``nccl`` or ``mpi``. ``auto`` is MPI under mpirun, else NCCL where each process has a GPU, else Gloo.
+
+    Raises:
+        DistroMLError: that backend cannot be had here.
+    """
+    if is_adapter.is_set():
+        raise DistroMLError(
+            "distroml.communicator() is for scripts. An adapter finds the same calls on dist, in set_up, train_step and evaluate."
+        )
+    gpus = torch.cuda.device_count() if c10d.is_nccl_available() else 0
+    backend = choose_backend(backend, os.environ, gpus=gpus, has_mpi=c10d.is_mpi_available())
+    device = CPU
+    if backend == "nccl":
+        device = torch.device("cuda", int(os.environ.get("LOCAL_RANK", "0")))
+        torch.cuda.set_device(device)
+    if not c10d.is_initialized():
+        _initialize(backend)
+    # A group of its own, whose messages cannot mix with those that the program sends through torch.
+    handle = c10d.new_group(backend=_torch_name(backend))
+    if device != CPU:
+        c10d.all_reduce(torch.zeros(1, device=device), group=handle)  # NCCL's first call needs all
+    return Communicator(_LaunchedGroup(handle), device, backend)
+
+
+def choose_backend(wanted: str, environ: Mapping[str, str], *, gpus: int, has_mpi: bool) -> str:
+    """The backend for a process with this environment.
+
+    Raises:
+        DistroMLError: there is none, or not the wanted one.
+    """
+    if wanted not in BACKENDS:
+        raise DistroMLError(f"There is no backend {wanted!r}; use one of: {', '.join(BACKENDS)}.")
+    # torchrun may itself have been started by mpirun or srun, whose variables its processes inherit.
+    by_torchrun = environ.get("WORLD_SIZE", "1") != "1"
+    by_mpirun = not by_torchrun and any(name in environ for name in MPI_VARIABLES)
+    needed = int(environ.get("LOCAL_WORLD_SIZE", "1"))
+    if wanted == "auto":
+        wanted = "mpi" if by_mpirun else "nccl" if gpus >= needed else "gloo"
+    if wanted == "mpi" and not has_mpi:
+        raise DistroMLError(
+            f"torch {torch.__version__} was built without MPI. Install one that was built with USE_MPI=1, or use Gloo "
+            "or NCCL in a program that torchrun or 'distroml submit' starts."
+        )
+    if wanted == "mpi" and by_torchrun:
+        raise DistroMLError("MPI connects only processes that mpirun started; use gloo or nccl.")
+    if wanted != "mpi" and by_mpirun:
+        raise DistroMLError(
+            f"mpirun does not tell {wanted} where the ranks meet; use mpi, or start the program with torchrun."
+        )
+    if wanted == "nccl" and gpus < needed:
+        raise DistroMLError(
+            f"NCCL needs a GPU for each process of this host, {needed} in all, and finds {gpus}; use gloo."
+        )
+    return wanted
+
+
+def _torch_name(backend: str) -> str:
+    return "cpu:gloo,cuda:nccl" if backend == "nccl" else backend
+
+
+def _initialize(backend: str) -> None:
+    if backend == "mpi" or "WORLD_SIZE" in os.environ:
+        c10d.init_process_group(_torch_name(backend))
+    else:
+        c10d.init_process_group(_torch_name(backend), store=c10d.HashStore(), rank=0, world_size=1)
+    atexit.register(lambda: c10d.destroy_process_group() if c10d.is_initialized() else None)
+
+
+class _LaunchedGroup(Group):
+    """A group of torch's own. Nothing aborts it: the launcher ends all processes when one fails."""
+
+    def __init__(self, handle: c10d.ProcessGroup) -> None:
+        self._handle = handle
+        self.rank, self.world_size = handle.rank(), handle.size()
+
+    def check(self) -> None:
+        """It has no generations."""
+
+    def waiting(self) -> AbstractContextManager[None]:
+        return nullcontext()
+
+    def on(self, device: torch.device) -> Group:
+        return self
+
+    def post(self, sends: Messages, receives: Messages, route: Route) -> Request:
+        operations = [
+            c10d.P2POp(start, values, rank, self._handle, route.number % MPI_TAGS)
+            for start, messages in ((c10d.irecv, receives), (c10d.isend, sends))
+            for values, rank in messages
+        ]
+        with _as_broken():
+            return _Works(c10d.batch_isend_irecv(operations) if operations else [])
+
+
+@dataclass
+class _Works:
+    works: list[c10d.Work]
+
+    def wait(self) -> None:
+        with _as_broken():
+            while self.works:
+                self.works.pop().wait()
+
+
+@contextmanager
+def _as_broken() -> Iterator[None]:
+    try:
+        yield
+    except RuntimeError as error:
+        raise CollectiveBroken(f"a message to or from another rank failed: {error}") from error

@@ -1,0 +1,89 @@
+"""Which parts of each global batch this rank computes, whatever the size of the world.
+
+Each batch is cut into a fixed number of **logical shards**, by default as many as the job asked for workers. A shard
+is computed as a unit: its samples, its randomness, its gradient. With as many ranks as shards each rank has one;
+with fewer, some have several, one after the other. What is added up over the shards is added in their order. So the
+result does not depend on how many ranks there are, nor on which of them computed what.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import cached_property
+
+from distroml.model.jobs.owners import owners_in_order, owners_problem, shards_by_rank
+
+
+@dataclass(frozen=True)
+class LogicalShards:
+    """``count`` shards, and the ranks that compute them. A rank's shards need not be consecutive."""
+
+    count: int
+    rank: int
+    world_size: int
+    owners: tuple[int, ...] = ()
+    """The rank of each shard; empty: rank r has a contiguous range of them, the first ranks one more."""
+
+    def __post_init__(self) -> None:
+        if not 1 <= self.world_size <= self.count:
+            raise ValueError(
+                f"{self.world_size} ranks cannot share {self.count} logical shards; each needs one"
+            )
+        if problem := owners_problem(self.owners, self.count, self.world_size):
+            raise ValueError(problem)
+
+    def of_rank(self, rank: int) -> tuple[int, ...]:
+        """The shards of a rank, in ascending order; never empty."""
+        return self._by_rank[rank]
+
+    def owner_of(self, shard: int) -> int:
+        """The rank that computes a shard."""
+        return self._owners[shard]
+
+    @property
+    def mine(self) -> tuple[int, ...]:
+        return self.of_rank(self.rank)
+
+    @property
+    def most(self) -> int:
+        """Shards of the ranks that have most."""
+        return -(-self.count // self.world_size)
+
+    @property
+    def sizes(self) -> list[int]:
+        """Shards of each rank."""
+        return [len(shards) for shards in self._by_rank]
+
+    @cached_property
+    def is_one_to_one(self) -> bool:
+        """Whether rank r has shard r and no other, so that what is in the order of ranks is in that of shards."""
+        return self._owners == tuple(range(self.count))
+
+    @cached_property
+    def ranks_in_order(self) -> list[int]:
+        """The ranks by their first shards."""
+        return list(dict.fromkeys(self._owners))
+
+    @cached_property
+    def packed_rows(self) -> list[int]:
+        """Where, in rows gathered from all ranks with one for each of their shards, the shards are; in shard order."""
+        arrived = [shard for shards in self._by_rank for shard in shards]
+        return sorted(range(self.count), key=arrived.__getitem__)
+
+    @cached_property
+    def padded_rows(self) -> list[int]:
+        """Where, in rows gathered from all ranks with ``most`` from each, the shards are; in shard order."""
+        rows = {
+            shard: rank * self.most + place
+            for rank, shards in enumerate(self._by_rank)
+            for place, shard in enumerate(shards)
+        }
+        return [rows[shard] for shard in range(self.count)]
+
+    @cached_property
+    def _owners(self) -> tuple[int, ...]:
+        return self.owners or owners_in_order(self.count, self.world_size)
+
+    @cached_property
+    def _by_rank(self) -> list[tuple[int, ...]]:
+        return shards_by_rank(self._owners, self.world_size)

@@ -1,0 +1,98 @@
+"""``ErrorFeedback``: what a codec has left out of each shard's gradients is added to the next ones.
+
+An exchange or a step that does not count leaves no trace in it. Its tensors are replaced and never changed in place, so an older
+version costs no copy.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+
+import torch
+from torch import Tensor
+
+from distroml.runtime.training.gradients.compression.codec import Summand
+from distroml.runtime.training.state.train_state import StateBlob
+
+BASIS_PREFIX = "strategy.basis."
+
+
+def error_prefix(shard: int) -> str:
+    """What the names of a logical shard's errors begin with."""
+    return f"strategy.error.{shard}."
+
+
+class ErrorFeedback:
+    """That of the logical shards of one rank."""
+
+    def __init__(self) -> None:
+        self._tensors: dict[str, Tensor] = {}
+        self._proposed: dict[str, dict[str, Tensor]] = {}
+        """What the present exchange makes of them, by parameter."""
+        self.loss_scale = 1.0
+        """The factor in the gradients of the present exchange. Errors are kept without it, since it changes."""
+
+    # --- within a step -----------------------------------------------------------------------------------------
+
+    @contextmanager
+    def step(self) -> Iterator[None]:
+        """Undo all changes if the block raises."""
+        before = dict(self._tensors)
+        try:
+            yield
+        except BaseException:
+            self._tensors = before
+            raise
+
+    def corrected(self, name: str, gradients: Mapping[int, Tensor]) -> Summand:
+        """The gradients of a parameter, given by shard, with their errors added."""
+        rows = []
+        for shard, gradient in gradients.items():
+            row = gradient.to(torch.float32, memory_format=torch.contiguous_format, copy=True)
+            error = self._tensors.get(error_prefix(shard) + name)
+            if error is not None and error.shape == row.shape:  # the layer may have been replaced
+                row.add_(error.to(row.device), alpha=self.loss_scale)
+            rows.append(row)
+        return Summand(rows, self._tensors.get(BASIS_PREFIX + name))
+
+    def propose(self, name: str, shards: Sequence[int], rest: Summand) -> None:
+        """Note what the codec has left of a summand."""
+        self._proposed[name] = {
+            error_prefix(shard) + name: row if self.loss_scale == 1 else row.div_(self.loss_scale)
+            for shard, row in zip(shards, rest.rows, strict=True)
+        }
+        if rest.basis is not None:
+            self._proposed[name][BASIS_PREFIX + name] = rest.basis
+
+    def accept(self, sums: Mapping[str, Tensor | None]) -> None:
+        """End an exchange, given the gradient that each parameter got from it.
+
+        If one is not finite, the update is presumably skipped, and all errors stay as they were. All ranks have the same sums,
+        so they decide alike.
+        """
+        proposed, self._proposed = self._proposed, {}
+        used = {name: total for name, total in sums.items() if total is not None}
+        if proposed and all(map(_is_finite, used.values())):
+            for name in used:
+                self._tensors |= proposed.get(name, {})
+
+    # --- between steps -----------------------------------------------------------------------------------------
+
+    def piece(self, shard: int) -> StateBlob:
+        """All that a rank needs to take over a logical shard."""
+        prefixes = (error_prefix(shard), BASIS_PREFIX)
+        tensors = {name: one for name, one in self._tensors.items() if name.startswith(prefixes)}
+        return StateBlob(tensors, {})
+
+    def load(self, pieces: Iterable[StateBlob]) -> None:
+        """Have these pieces, and no others."""
+        self._tensors = {name: one for piece in pieces for name, one in piece.tensors.items()}
+        self._proposed = {}
+
+
+def _is_finite(gradient: Tensor) -> bool:
+    values = gradient.coalesce().values() if gradient.is_sparse else gradient
+    if values.is_floating_point() and values.numel():
+        values = torch.stack(tuple(values.aminmax()))  # one pass, and no tensor of flags
+    return bool(values.isfinite().all())

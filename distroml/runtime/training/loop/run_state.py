@@ -1,0 +1,191 @@
+"""``Run``: what a process carries from generation to generation, and what a checkpoint holds of a run."""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Sequence
+from dataclasses import astuple, dataclass, field
+from typing import Any, Protocol
+
+import msgspec
+from torch import Tensor
+
+from distroml.model import PlatformUse
+from distroml.runtime.checkpoint.format.data_position import POSITION_VALUE, DataPosition
+from distroml.runtime.checkpoint.format.manifest import (
+    LEDGER_VALUE,
+    METRICS_VALUE,
+    NOT_FINITE_VALUE,
+    VALUES_PREFIX,
+)
+from distroml.runtime.control.messages import MAX_METRIC_NAMES, MetricRecord
+from distroml.runtime.control.worker_side.user_code import run_values
+from distroml.runtime.training.batches.ledger import EMPTY_LEDGER
+from distroml.runtime.training.loop.early_stopping import Progress
+from distroml.runtime.training.loop.finiteness import LossRecord
+from distroml.runtime.training.state.modules import modes
+from distroml.runtime.training.state.precision import LossScale
+from distroml.runtime.training.state.train_state import StateBlob, TrainState
+from distroml.runtime.training.step.metrics import first_of
+
+EVALUATED_VALUE = "evaluated"
+"""Key, among a blob's values, of when the model was last evaluated. Like the ledger it belongs to the run, not to the
+user.
+"""
+RUN_VALUE = "distroml"
+"""Key of everything else that belongs to the run: ``course``, ``data`` and the loss scale."""
+GRADIENT_PREFIX = f"{VALUES_PREFIX}gradients/"
+"""Prefix of the names of gradients that no optimizer has used yet."""
+MAX_KEPT_METRICS = 4 * MAX_METRIC_NAMES
+"""Names of which the newest value is kept; it is part of each checkpoint, and user code may make new ones in each step."""
+MAX_KEPT_RECORDS = 2048
+"""Records that each rank keeps, since those that rank 0 reported last may have died with its node."""
+
+
+class Serializer(Protocol):
+    """Puts a state to rest and back: an adapter all of it, a strategy its common part."""
+
+    def serialize_state(self, state: TrainState) -> StateBlob: ...
+
+    def restore_state(self, state: TrainState, blob: StateBlob) -> TrainState: ...
+
+
+class Course(msgspec.Struct, omit_defaults=True):
+    """What decides how a run goes on and when it is over, beside its step."""
+
+    ended: str = ""
+    """Why it is over before its last step; all ranks with this state know it."""
+    asked_to_end: bool = False
+    """Whether ``train_step`` asked for that, here or on another rank. It takes effect once all
+    ranks have heard of it."""
+    stopping: Progress = Progress()
+    """Progress of the metric that ``early_stopping`` watches."""
+    epochs: int = 0
+    """Passes over the data that are complete."""
+    epoch_step: int = 0
+    """The step that completed the last of them."""
+    schedules_itself: bool = False
+    """Whether the user's code steps the learning-rate scheduler."""
+    own_loss: bool | None = None
+    """Whether ``train_step`` returns another loss than it gives to ``dist.backward``; None: not known yet."""
+    count_units: list[tuple[float, float]] = []
+    """For each call of ``dist.backward`` in a step: so many samples usually count so much (``weighting.units``)."""
+    losses: LossRecord = LossRecord()
+    platforms: tuple[PlatformUse, ...] = ()
+    """What its steps were computed with."""
+    may_have_drifted: bool = False
+    """Whether ranks that round differently have taken a step together."""
+
+
+@dataclass
+class Run:
+    """What a process carries from generation to generation."""
+
+    state: TrainState
+    metrics: dict[str, float] = field(default_factory=dict)
+    """The newest value of each; ``note`` adds to it."""
+    ledger: str = EMPTY_LEDGER
+    evaluated: int = -1
+    """The newest step after which the model was evaluated."""
+    records: deque[MetricRecord] = field(default_factory=lambda: deque(maxlen=MAX_KEPT_RECORDS))
+    """The newest records, without gaps up to the state's step: history treats what one rank reports
+    for a generation as complete."""
+    course: Course = field(default_factory=Course)
+    data: dict[str, Any] = field(default_factory=dict)
+    """What the source of batches needs to go on from the state's step; plain values."""
+
+    def __post_init__(self) -> None:
+        modes.begin_to_train(self.state.model)
+
+    @property
+    def position(self) -> int:
+        """Orders states: two per step, the second one after its evaluation."""
+        return 2 * self.state.step + (self.evaluated == self.state.step)
+
+    def note(self, values: dict[str, float]) -> None:
+        """Record new values. Beyond the limit, older metrics are kept in name order, so all ranks
+        keep the same."""
+        older = {name: value for name, value in self.metrics.items() if name not in values}
+        kept = first_of(older, MAX_KEPT_METRICS - len(values))
+        newest = {**self.metrics, **values}
+        self.metrics = {name: newest[name] for name in newest if name in values or name in kept}
+
+    def take(
+        self,
+        serializer: Serializer,
+        blob: StateBlob,
+        step: int,
+        records: Sequence[MetricRecord] = (),
+    ) -> None:
+        """Take over the run that ``blob`` holds, in place. ``records`` are the newest ones of the rank that had it."""
+        theirs, gradients = _without_gradients(blob)
+        self.state = serializer.restore_state(self.state, theirs)
+        self.state.gradients = gradients
+        self.state.step = step
+        # JSON has no NaN: a checkpoint holds null in its place
+        saved = blob.values.get(METRICS_VALUE, {})
+        self.metrics = {n: math.nan if value is None else value for n, value in saved.items()}
+        self.ledger = blob.values.get(LEDGER_VALUE, EMPTY_LEDGER)
+        self.evaluated = blob.values.get(EVALUATED_VALUE, -1)
+        more = blob.values.get(RUN_VALUE, {})
+        self.course = msgspec.convert(more.get("course", {}), Course)
+        self.data = dict(more.get("data", {}))
+        if self.state.loss_scale is not None and "loss_scale" in more:
+            self.state.loss_scale = LossScale(*more["loss_scale"])
+        if not more:  # saved by a version that put all layers into training mode
+            modes.begin_to_train(self.state.model)
+        self._go_on_from(step, records)
+
+    def begin_anew(self) -> None:
+        """Go on in another job: what ended the one before does not end this one."""
+        course = self.course
+        course.ended, course.asked_to_end, course.stopping = "", False, Progress()
+        course.losses, course.platforms, course.may_have_drifted = LossRecord(), (), False
+
+    def records_since(self, step: int) -> list[MetricRecord]:
+        """Records that a rank with the state of ``step`` does not have yet. A step may have two."""
+        return [record for record in self.records if record.step >= step]
+
+    def _go_on_from(self, step: int, records: Sequence[MetricRecord]) -> None:
+        """Keep those of the own records that continue without a gap into the others', or up to ``step``."""
+        first = records[0].step if records else step + 1
+        own = [record for record in self.records if record.step < first]
+        self.records.clear()
+        if own and own[-1].step == first - 1:
+            self.records.extend(own)
+        self.records.extend(records)
+
+    def blob(self, serializer: Serializer, position: DataPosition | None = None) -> StateBlob:
+        """The state at rest, with what belongs to the run; a checkpoint also has its ``position``."""
+        blob = serializer.serialize_state(self.state)
+        more: dict[str, Any] = {"course": msgspec.to_builtins(self.course)}
+        if self.data:
+            more["data"] = self.data
+        if self.state.loss_scale is not None:
+            more["loss_scale"] = list(astuple(self.state.loss_scale))
+        waiting = {
+            GRADIENT_PREFIX + name: gradient for name, gradient in self.state.gradients.items()
+        }
+        own = {
+            METRICS_VALUE: self.metrics,
+            LEDGER_VALUE: self.ledger,
+            EVALUATED_VALUE: self.evaluated,
+            RUN_VALUE: more,
+            **run_values(),
+        }
+        if self.course.losses.first_step is not None:
+            own[NOT_FINITE_VALUE] = self.course.losses.first_step
+        if position is not None:
+            own[POSITION_VALUE] = msgspec.to_builtins(position)
+        return StateBlob(blob.tensors | waiting, {**blob.values, **own})
+
+
+def _without_gradients(blob: StateBlob) -> tuple[StateBlob, dict[str, Tensor]]:
+    """What an adapter made of ``blob``, and the gradients that no optimizer has used yet."""
+    gradients = {
+        name: one for name, one in blob.tensors.items() if name.startswith(GRADIENT_PREFIX)
+    }
+    others = {name: one for name, one in blob.tensors.items() if name not in gradients}
+    named = {name.removeprefix(GRADIENT_PREFIX): one for name, one in gradients.items()}
+    return StateBlob(others, blob.values), named

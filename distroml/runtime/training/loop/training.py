@@ -1,0 +1,445 @@
+"""The step loop of one generation: from the state at some step boundary to the last step, or to an earlier boundary.
+
+Each step consumes exactly one batch of the order, and ends for all ranks at the same boundary. Only rank 0
+reports metrics: they are already means over the global batch.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+from distroml.model.reports import WorkerPhase
+from distroml.runtime.control.messages import MAX_METRIC_NAMES, MetricRecord
+from distroml.runtime.control.worker_side.data_waits import DATA_WAIT, WaitMeter
+from distroml.runtime.control.worker_side.link import ControlLink, Position
+from distroml.runtime.training.adapter.base import FrameworkAdapter
+from distroml.runtime.training.batches.indexed import BatchSource, LocalBatch, Ranks
+from distroml.runtime.training.batches.ledger import advance
+from distroml.runtime.training.checkpointing.checkpointer import Checkpointer
+from distroml.runtime.training.communication.device import gpu_uuid
+from distroml.runtime.training.loop import lr_scheduling
+from distroml.runtime.training.loop.eval_isolation import measuring
+from distroml.runtime.training.loop.eval_outcome import (
+    judge,
+    warn_of_loss,
+    warn_without_best_metric,
+)
+from distroml.runtime.training.loop.eval_outcome import said_in as said_in
+from distroml.runtime.training.loop.finiteness import finite_check, scales_loss
+from distroml.runtime.training.loop.learning_rate import lr_metric
+from distroml.runtime.training.loop.run_state import Run
+from distroml.runtime.training.loop.step_metrics import StepMetrics
+from distroml.runtime.training.loop.strategy import Strategy
+from distroml.runtime.training.loop.timing import StepClock
+from distroml.runtime.training.loop.traffic_meter import TrafficMeter
+from distroml.runtime.training.recovery.replicas import ALIGN_EVERY_N_STEPS, Replicas
+from distroml.runtime.training.state import lr_schedule
+from distroml.runtime.training.state.precision import computing_in
+from distroml.runtime.training.state.seeding import seed_all
+from distroml.runtime.training.state.train_state import StateBlob, TrainState
+from distroml.runtime.training.step.dist import Dist
+from distroml.runtime.training.step.metrics import as_metrics, first_of
+from distroml.runtime.training.step.notes import StepTotals
+from distroml.runtime.training.step.stop_request import ENOUGH, StepWithdrawn, take_stop
+
+
+@dataclass
+class Training:
+    """One generation's step loop and all it works with."""
+
+    strategy: Strategy
+    run: Run
+    source: BatchSource
+    dist: Dist
+    link: ControlLink
+    checkpointer: Checkpointer | None
+    total_steps: int | None
+    """None: the data has no length, and ``hyperparameters.epochs`` passes over it decide."""
+    flags: Callable[[], int]
+    """What this rank requests for the next boundary (``dist.STOP``, ``dist.MOVE``)."""
+    wishes: int = 0
+    """What the ranks together requested for the boundary at which they resume."""
+    busy: bool = False
+    """Whether this rank was still writing a shard when the ranks met."""
+    any_busy: bool = False
+    """Whether one of them was."""
+    save_request: Callable[[], int] = lambda: 0
+    """The newest request for a checkpoint that this rank has heard of."""
+    answered: int = 0
+    """The newest one that the ranks have agreed to answer."""
+    on_first_step: Callable[[], None] = lambda: None
+    clock: StepClock = field(default_factory=StepClock)
+    data_waits: WaitMeter = field(default_factory=WaitMeter)
+    replicas: Replicas = field(default_factory=Replicas)
+    _withdrew: str = ""
+    """Why the run was over before the last step that was tried. Another rank may have left that
+    step without knowing, so this is not part of the run's state; the request is, and ranks work it
+    out again when they next meet."""
+    _places: lr_scheduling.Places = ()
+    """Where the learning-rate scheduler stood when the present step began."""
+    _own_loss: bool | None = None
+    """What the step before showed of ``Course.own_loss``. Another rank may have been cut off before it saw the same, so it counts
+    once the next step has all ranks' gradients."""
+    _has_evaluated: bool = False
+    _reads_registered: bool = False
+    _has_stepped: bool = False
+
+    def __post_init__(self) -> None:
+        self._meter = TrafficMeter(self.dist.group, self.adapter.spec)
+
+    @property
+    def adapter(self) -> FrameworkAdapter:
+        return self.strategy.adapter
+
+    @property
+    def state(self) -> TrainState:
+        return self.run.state
+
+    @property
+    def ended_early(self) -> str:
+        """Why the run is over before its last step; empty: it is not."""
+        return "" if self._at_last_step else self._withdrew or self.run.course.ended
+
+    def train(self) -> int:
+        """Train until the run ends and return 0, or return the flags that stopped it earlier."""
+        if lr_scheduling.calls_step(self.adapter, self.state.scheduler):
+            self.run.course.schedules_itself = True
+        self.dist.count_units = self.run.course.count_units
+        self._begin()
+        self._catch_up()
+        flags = self.wishes
+        while not flags and not self._is_over:
+            flags = self._step()
+            self._note_first_step()
+        return 0 if self._is_over else flags
+
+    def save_last(self) -> int | None:
+        """Bring the ranks to one final state, save it and return its step; None if checkpoints are off or it was
+        abandoned."""
+        if self.replicas.differ_at_the_end:
+            self.replicas.align(self.strategy, self.run)
+        losses = self.run.course.losses
+        if self.dist.rank == 0 and losses.at_the_end != losses.first_step:
+            warn_of_loss(losses.at_the_end)
+        if self.checkpointer is None:
+            return None
+        self.strategy.before_saving(self.state)
+        return self.checkpointer.save_last(
+            self._to_save(),
+            self.state.step,
+            self.source.cursor(self.state.step),
+            self.answered,
+            pieces=self.strategy.owned(self.state),
+            is_finite=finite_check(self.state, self.run.course.losses),
+        )
+
+    def position(self, *, evaluating: bool = False) -> Position:
+        """Where the loop is."""
+        return Position(
+            self.dist.group.generation,
+            WorkerPhase.TRAINING,
+            self.state.step,
+            self.state.epoch,
+            self.total_steps,
+            self._meter.added_to(self.clock.timing()),
+            evaluating,
+            gpu=gpu_uuid(self.dist.device),
+            not_finite_step=self.run.course.losses.first_step,
+        )
+
+    # --- one step ----------------------------------------------------------------------------------------------
+
+    def _step(self) -> int:
+        """Train on one global batch, and return the combined flags of all ranks."""
+        began_s = time.perf_counter()
+        dist, run = self.dist, self.run
+        parts = self._batches(dist)
+        data_s = time.perf_counter() - began_s
+        lr = lr_metric(self.state)
+        self._places = lr_scheduling.places(self.state.scheduler)
+        flags = self.flags() | ENOUGH * run.course.asked_to_end
+        self.strategy.refresh(run.state)
+        try:
+            run.state, totals, returned = self.strategy.take_step(
+                run.state, dist, parts, flags, self._ready
+            )
+        except StepWithdrawn:
+            self._withdraw()
+            return 0
+        # From here on the step is done, whatever becomes of the others.
+        if self._own_loss is not None:
+            run.course.own_loss = self._own_loss
+        if not self._scheduler_moved():
+            lr = lr_metric(self.state)
+        self._complete(parts[0], totals)
+        returned, stop = take_stop(returned)
+        self._take_word(stop=stop, flags=totals.flags)
+        step_time = time.perf_counter() - began_s
+        data_wait_s = self._if_registered(parts[0].data_wait_s)
+        self.clock.add(step_time, data_s, dist.waited_s, totals.least_waited_s, data_wait_s)
+        throughput = parts[0].batch_samples / step_time
+        speed = {**lr, "step_time": step_time, "throughput": throughput}
+        speed |= self._wait_metric(totals.data_wait_s)
+        self._tell_of_step(totals, returned, parts[-1].samples, speed)
+        self._follow_up(totals.flags, totals.save_request, busy=dist.busy, any_busy=totals.any_busy)
+        return totals.flags
+
+    def _batches(self, ranks: Ranks) -> list[LocalBatch]:
+        """This rank's shards of the next step, with how long it waited for them."""
+        parts = self.source.at(self.state.step, ranks)
+        waited_s = self.data_waits.lap_s()
+        self._reads_registered = waited_s is not None
+        return [replace(part, data_wait_s=waited_s) for part in parts] if waited_s else parts
+
+    def _if_registered(self, waited_s: float) -> float | None:
+        return waited_s if self._reads_registered else None
+
+    def _wait_metric(self, waited_s: float) -> dict[str, float]:
+        return {DATA_WAIT: waited_s} if self._reads_registered or waited_s else {}
+
+    def _complete(self, part: LocalBatch, totals: StepTotals) -> None:
+        """Bring the run to the end of a step of which ``part`` was one; needs no other rank."""
+        run, state = self.run, self.state
+        state.step, state.epoch = state.step + 1, part.epoch
+        self.replicas.note_step(run, state.step)
+        self._move_scheduler(totals.loss, state.step - 1)
+        if self.source.has_ids:
+            run.ledger = advance(run.ledger, state.step, totals.ids)
+        run.data = dict(self.source.values())
+        if part.ends_epoch:
+            run.course.epochs, run.course.epoch_step = part.epoch + 1, state.step
+
+    def _tell_of_step(
+        self, totals: StepTotals, returned: Any, samples: int, speed: dict[str, float]
+    ) -> None:
+        """Report the step's metrics, with the means of what all ranks ``returned``, if that can
+        still be known."""
+        state, knobs = self.state, self.adapter.spec.hyperparameters
+        whole = self.dist.shards.most == knobs.accumulate == 1
+        metrics = StepMetrics(totals, state.step, returned, whole=whole)
+        try:
+            self._own_loss = metrics.add_returned(self.dist, samples, self.run.course.own_loss)
+        finally:
+            self.run.note(metrics.values)
+            self._note_loss(state.step, totals.loss + metrics.values.get("loss", 0.0))
+            values = self._with_bytes(metrics.values | speed)
+            self._tell(MetricRecord(state.step, state.epoch, time.time(), values))
+
+    def _note_loss(self, step: int, loss: float) -> None:
+        course, before = self.run.course, self.run.course.losses
+        if math.isfinite(loss) and before.since_step is None:
+            return
+        course.losses = before.after(step, loss, is_scaled=scales_loss(self.adapter, self.state))
+        if self.dist.rank == 0 and course.losses.first_step != before.first_step:
+            warn_of_loss(course.losses.first_step)
+
+    def _with_bytes(self, values: dict[str, float]) -> dict[str, float]:
+        if len(values) > MAX_METRIC_NAMES:
+            values.pop(DATA_WAIT, None)
+        for name, size_bytes in self._meter.step().items():
+            if len(values) < MAX_METRIC_NAMES:  # the user's own come first
+                values.setdefault(name, size_bytes)
+        return values
+
+    def _ready(self) -> int | None:
+        """The newest request that this rank could answer after the present step; None while its last shard is written."""
+        if self.dist.shards.count > 1 and self._scheduler_moved() and not self.dist.has_mixed:
+            raise lr_scheduling.moved_too_early()
+        if self.checkpointer is None:
+            return 0
+        return None if self.checkpointer.busy else self.save_request()
+
+    # --- the learning rate -------------------------------------------------------------------------------------
+
+    def _scheduler_moved(self) -> bool:
+        """Whether the user's code has stepped the scheduler since the step began."""
+        return lr_scheduling.places(self.state.scheduler) != self._places
+
+    def _move_scheduler(self, loss: float, steps_before: int) -> None:
+        """Step the scheduler, unless the user's code does."""
+        state, course = self.state, self.run.course
+        if self._scheduler_moved():
+            self._leave_scheduler(steps_before)
+            lr_scheduling.check_knows_enough(state.scheduler, self.dist.shards.count)
+        elif not course.schedules_itself:
+            lr_schedule.advance(state.scheduler, loss)
+
+    def _leave_scheduler(self, steps_moved: int) -> None:
+        """The user's code has stepped the scheduler, so the runtime stops doing so."""
+        if not self.run.course.schedules_itself:
+            lr_scheduling.check_first_call(steps_moved)
+        self.run.course.schedules_itself = True
+
+    # --- the end -----------------------------------------------------------------------------------------------
+
+    @property
+    def _at_last_step(self) -> bool:
+        if self.total_steps is not None:
+            return self.state.step >= self.total_steps
+        return self.run.course.epochs >= self.adapter.spec.hyperparameters.epochs
+
+    @property
+    def _is_over(self) -> bool:
+        return self._at_last_step or bool(self.ended_early)
+
+    def _take_word(self, *, stop: bool, flags: int) -> None:
+        """Handle a request of ``train_step`` on this rank to ``stop`` the run. ``flags`` tell whether a rank had asked
+        before.
+        """
+        course, step = self.run.course, self.state.step
+        course.asked_to_end |= stop
+        if stop and self.dist.world_size == 1:
+            course.ended = said_in("train_step", step)
+        elif flags & ENOUGH:  # a train_step without dist.backward, which nobody could withdraw
+            course.ended = said_in("train_step", step - 1)
+
+    def _withdraw(self) -> None:
+        """Abandon the current step, which has changed no parameter: the run was over before it."""
+        self.dist.roll_back(self.state)
+        self.answered = max(self.answered, self.dist.end_step(self.state).save_request)
+        self.run.course.asked_to_end = True
+        self._withdrew = said_in("train_step", self.state.step)
+        self._evaluate()
+
+    # --- between steps -----------------------------------------------------------------------------------------
+
+    @property
+    def _met_before(self) -> int:
+        """The step boundary before this one at which the ranks could evaluate and save."""
+        return self.state.step - 1
+
+    def _has_reached(self, every_n_steps: int) -> bool:
+        return self.state.step // every_n_steps > self._met_before // every_n_steps
+
+    def _follow_up(self, flags: int, save_request: int, *, busy: bool, any_busy: bool) -> None:
+        """Do what is due after a step that all ranks have completed."""
+        began_s = time.perf_counter()
+        asked = save_request > self.answered
+        ends = bool(flags) or self._is_over
+        if self._alignment_is_due():
+            self._align()
+        with (
+            self._taking_long() if self.strategy.kept else nullcontext()
+        ):  # it may renew its copies
+            self.strategy.after_step(self.run, lasting=ends or self._save_is_due(asked=asked))
+        if self._evaluation_is_due():
+            self._evaluate()
+        self.answered = max(self.answered, save_request)
+        if not flags and not self._is_over:
+            self._save_if_due(busy=busy, any_busy=any_busy, asked=asked)
+        self.clock.saw_pause(time.perf_counter() - began_s - (self.data_waits.lap_s() or 0.0))
+
+    @contextmanager
+    def _taking_long(self) -> Iterator[None]:
+        """Get an evaluation's time limit for a transfer that may take far longer than any step before it."""
+        self.link.progress(self.position(evaluating=True))
+        yield
+        self.link.progress(self.position())
+
+    def _alignment_is_due(self) -> bool:
+        return self.replicas.drift and self._has_reached(ALIGN_EVERY_N_STEPS)
+
+    def _align(self) -> None:
+        with self._taking_long():
+            self.replicas.align(self.strategy, self.run)
+
+    def _begin(self) -> None:
+        """Take up what earlier generations have left: copies that differ, and a loss that was not finite."""
+        self.dist.rounds_alike = not self.replicas.drift
+        with self._taking_long() if self.replicas.have_drifted else nullcontext():
+            self.replicas.begin(self.strategy, self.run)
+        if (step := self.run.course.losses.first_step) is not None:
+            self.link.progress(self.position())
+            if self.dist.rank == 0:  # the one before may have been lost before it said so
+                warn_of_loss(step)
+
+    def _note_first_step(self) -> None:
+        if not self._has_stepped:
+            self._has_stepped = True
+            self.on_first_step()
+
+    def _catch_up(self) -> None:
+        """Redo the follow-up work of the step that the generation starts from, which may have been
+        interrupted."""
+        if self.state.step > 0 and self._evaluation_is_due():
+            self._evaluate()
+        # Ranks that are about to end save at the end; those that move on save in the next
+        # generation.
+        if not self.wishes and self.state.step > 0 and not self._is_over:
+            self._save_if_due(busy=self.busy, any_busy=self.any_busy)
+
+    def _evaluation_is_due(self) -> bool:
+        step, every = self.state.step, self.adapter.spec.evaluate_every_n_steps
+        if self._is_over:
+            return True
+        if every is not None:
+            return self._has_reached(every)
+        if self.source.batches_per_epoch:
+            return self.source.cursor(step).batch < step - self._met_before
+        return self.run.course.epoch_step > self._met_before
+
+    def _evaluate(self) -> None:
+        """Evaluate once after a step, however often it was interrupted."""
+        run, step = self.run, self.state.step
+        if run.evaluated >= step:
+            return
+        self.link.progress(self.position(evaluating=True))
+        self.strategy.refresh(self.state)
+        seed_all(self.adapter.spec.seed, "evaluate", step)
+        before = lr_scheduling.places(self.state.scheduler)
+        spec = self.adapter.spec
+        with measuring(self.state), computing_in(spec.precision, self.dist.device.type):
+            returned, stop = take_stop(self.strategy.evaluate(self.state, self.dist))
+            found = as_metrics(returned, "evaluate")
+            stopping, ended = judge(spec, run, self.dist, found, stop=stop)
+        if lr_scheduling.places(self.state.scheduler) != before:
+            self._leave_scheduler(step)
+        run.evaluated, run.course.stopping = step, stopping
+        run.course.ended = run.course.ended or ended
+        values = first_of(found, MAX_METRIC_NAMES)
+        if self.dist.rank == 0 and (self._is_over or not self._has_evaluated):
+            warn_without_best_metric(spec, run.metrics | values, step)
+        self._has_evaluated = True
+        if not values:
+            self.link.progress(self.position())
+            return
+        run.note(values)
+        self._tell(MetricRecord(step, self.state.epoch, time.time(), values))
+
+    def _save_is_due(self, *, asked: bool) -> bool:
+        every = self.adapter.spec.checkpointing.every_n_steps
+        return self.checkpointer is not None and (asked or self._has_reached(every))
+
+    def _save_if_due(self, *, busy: bool, any_busy: bool, asked: bool = False) -> None:
+        """Save this step if due. If a rank is still busy, the checkpoint could not be completed, so
+        none saves and that rank reports it."""
+        step = self.state.step
+        if self.checkpointer is None or not self._save_is_due(asked=asked):
+            return
+        if self.replicas.drift:  # also if none is saved: the speed of a disk must not change bits
+            self._align()
+        if not any_busy:
+            self.strategy.before_saving(self.state)
+            blob, cursor = self._to_save(), self.source.cursor(step)
+            pieces = self.strategy.owned(self.state)
+            is_finite = finite_check(self.state, self.run.course.losses)
+            self.checkpointer.save(blob, step, cursor, self.answered, pieces, is_finite)
+        elif busy:
+            self.checkpointer.leave_out(step)
+
+    def _to_save(self) -> StateBlob:
+        """A checkpoint has the values of rank 0."""
+        step, shards = self.state.step, self.dist.shards.count
+        position = self.source.position(step, shards) if self.dist.rank == 0 else None
+        return self.run.blob(self.strategy, position)
+
+    def _tell(self, record: MetricRecord) -> None:
+        """Keep a record, in case that rank 0, which reports it, is lost."""
+        self.run.records.append(record)
+        records = (record,) if self.dist.rank == 0 else ()
+        self.link.progress(self.position(), records)

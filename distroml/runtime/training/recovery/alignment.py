@@ -1,0 +1,225 @@
+"""Gives all holders of a tensor the same bits again, where ranks round differently.
+
+Replicas and buddies get the same sums and repeat the same update, so on unlike platforms their copies drift apart by rounding.
+Each copy is as good as any other. The ranks compare hashes, and where these differ the copy of the owner, or of rank 0, replaces
+the others. An alignment that is cut short therefore leaves a valid state.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import torch
+from blake3 import blake3
+from msgspec import Struct
+from torch import Tensor
+
+from distroml.errors import DistroMLError
+from distroml.model.layout.pieces import COMMON
+from distroml.model.layout.versions import Move
+from distroml.runtime.checkpoint.format.manifest import OPTIMIZER_PREFIX, VALUES_PREFIX
+from distroml.runtime.checkpoint.format.regions import Region
+from distroml.runtime.checkpoint.format.whole_tensors import stored_name
+from distroml.runtime.training.loop.finiteness import trained_names
+from distroml.runtime.training.loop.strategy import Strategy
+from distroml.runtime.training.recovery.state_transfer import ROUND_BYTES
+from distroml.runtime.training.recovery.transfer import gather_values, send_pieces
+from distroml.runtime.training.state.train_state import StateBlob, TrainState, param_groups_of
+from distroml.runtime.training.state.values.tensor_bytes import tensor_view
+
+HASH_BYTES = 8
+USER_PREFIX = f"{VALUES_PREFIX}values"
+"""Of the tensors in ``state.values``. They stay as they are: ranks may have sums of their own there."""
+PLAIN_STATE = ("optimizer", "optimizers", "scheduler", "schedulers")
+"""The values of a blob that may be computed from weights."""
+MAX_ROUNDING = 0.05
+"""Copies that differ by a larger share of their size do not differ by rounding alone."""
+
+
+class Copy(Struct, frozen=True, array_like=True):
+    """What a rank tells of a tensor that it holds."""
+
+    digest: bytes
+    size_bytes: int
+    is_owner: bool
+    is_trained: bool
+    """It follows from the summed gradients alone, so it is equal on holders that round alike."""
+
+
+class Inventory(Struct, frozen=True, array_like=True):
+    """What a rank tells of its state."""
+
+    copies: dict[str, Copy]
+    """By stored name, type and shape."""
+    plain: dict[str, Any]
+    """Rank 0's ``PLAIN_STATE``."""
+    rates: list[float]
+
+
+class Shipment(NamedTuple):
+    """A tensor, and the ranks whose copies it replaces."""
+
+    key: str
+    size_bytes: int
+    source: int
+    targets: list[int]
+
+
+class Aligned(NamedTuple):
+    """How an alignment went on one rank."""
+
+    state: TrainState
+    warning: str = ""
+
+
+def align(strategy: Strategy, state: TrainState, roundings: Sequence[str] = ()) -> Aligned:
+    """Make all copies equal. All ranks call it together, between steps.
+
+    Args:
+        roundings: of each rank, if the copies were equal earlier in this generation. If ranks that round alike differ now,
+            something else is wrong, and nothing is changed: the final digests must show it.
+
+    Raises:
+        CollectiveBroken: a rank is gone.
+        DistroMLError: the ranks have different learning rates.
+    """
+    group = strategy.seat.group
+    strategy.before_saving(state)
+    common = strategy.serialize_state(state)
+    tensors, copies = _holdings(strategy, state, common)
+    plain = {name: common.values[name] for name in PLAIN_STATE if name in common.values}
+    mine = Inventory(copies, plain if group.rank == 0 else {}, _rates(state))
+    told = gather_values(group, mine, Inventory)
+    _check_rates([one.rates for one in told])
+    held = [one.copies for one in told]
+    if difference := unexplained(held, roundings):
+        return Aligned(state, difference if group.rank == 0 else "")
+    warning = ""
+    for batch in _batches(shipments(held)):
+        moves = [Move(at, one.source, to) for at, one in enumerate(batch) for to in one.targets]
+        own = {
+            at: StateBlob({"": tensors[one.key][0]}, {})
+            for at, one in enumerate(batch)
+            if one.source == group.rank
+        }
+        for at, came in send_pieces(group, moves, own).items():
+            key, theirs = batch[at].key, came.tensors[""]
+            if copies[key].is_trained and not warning:
+                warning = _beyond_rounding(batch[at], tensors[key][0], theirs)
+            for tensor in tensors[key]:
+                tensor.detach().copy_(theirs)
+    if plain != told[0].plain or not _is_live(common, strategy.serialize_state(state)):
+        values = state.values
+        state = strategy.restore_state(
+            state, StateBlob(common.tensors, common.values | told[0].plain)
+        )
+        state.values = values
+    return Aligned(state, warning)
+
+
+def shipments(held: Sequence[Mapping[str, Copy]]) -> list[Shipment]:
+    """What must travel if rank r has ``held[r]``."""
+    holders: dict[str, list[int]] = defaultdict(list)
+    for rank, copies in enumerate(held):
+        for key in copies:
+            holders[key].append(rank)
+    found = []
+    for key, ranks in holders.items():
+        source = next((rank for rank in ranks if held[rank][key].is_owner), ranks[0])
+        right = held[source][key]
+        if targets := [rank for rank in ranks if held[rank][key].digest != right.digest]:
+            found.append(Shipment(key, right.size_bytes, source, targets))
+    return found
+
+
+def unexplained(held: Sequence[Mapping[str, Copy]], roundings: Sequence[str]) -> str:
+    """The first difference between ranks that round alike, for people; empty if there is none."""
+    first: dict[tuple[str, str], int] = {}
+    for rank, rounding in enumerate(roundings):
+        for key, copy in held[rank].items():
+            other = first.setdefault((rounding, key), rank)
+            if copy.is_trained and held[other][key].digest != copy.digest:
+                return (
+                    f"Ranks {other} and {rank} round alike and yet differ in {key}. The job will fail after its last step: "
+                    "train_step must make the same update on all workers, or one of their hosts is faulty."
+                )
+    return ""
+
+
+def _holdings(
+    strategy: Strategy, state: TrainState, common: StateBlob
+) -> tuple[dict[str, list[Tensor]], dict[str, Copy]]:
+    """This rank's tensors by key, and what it tells of them. Its pieces may share a key."""
+    seat, trained = strategy.seat, trained_names(state)
+    owned = seat.layout.owned_by(seat.group.rank)
+    tensors: dict[str, list[Tensor]] = defaultdict(list)
+    copies: dict[str, Copy] = {}
+    blobs = {COMMON: common, **strategy.give(state)}
+    for piece in sorted(blobs, key=lambda piece: piece not in owned):
+        for name, tensor in blobs[piece].tensors.items():
+            if name.startswith(USER_PREFIX) or not tensor.numel():
+                continue
+            region = blobs[piece].regions.get(name) or Region.whole(tensor.shape)
+            key = f"'{stored_name(name, region)}' ({tensor.dtype}{list(tensor.shape)})"
+            digest = blake3(tensor_view(tensor)).digest(HASH_BYTES)
+            is_trained = name in trained or name.startswith(OPTIMIZER_PREFIX)
+            first = copies.setdefault(key, Copy(digest, tensor.nbytes, piece in owned, is_trained))
+            if first.digest != digest:  # the pieces came from unlike ranks
+                tensor.detach().copy_(tensors[key][0])
+            tensors[key].append(tensor)
+    return tensors, copies
+
+
+def _batches(due: Sequence[Shipment]) -> Iterator[list[Shipment]]:
+    """So that a rank needs ``ROUND_BYTES`` beside its state, or the size of one tensor."""
+    batch: list[Shipment] = []
+    size_bytes = 0
+    for one in due:
+        if batch and size_bytes + one.size_bytes > ROUND_BYTES:
+            yield batch
+            batch, size_bytes = [], 0
+        batch.append(one)
+        size_bytes += one.size_bytes
+    if batch:
+        yield batch
+
+
+def _is_live(blob: StateBlob, again: StateBlob) -> bool:
+    """Whether a blob has the state's own tensors; an adapter's ``serialize_state`` may make copies."""
+    return all(
+        name in again.tensors and again.tensors[name].data_ptr() == tensor.data_ptr()
+        for name, tensor in blob.tensors.items()
+        if not name.startswith(USER_PREFIX)
+    )
+
+
+def _beyond_rounding(shipment: Shipment, own: Tensor, theirs: Tensor) -> str:
+    """A warning if the two are too far apart."""
+    if shipment.key.startswith(f"'{OPTIMIZER_PREFIX}") or not own.is_floating_point():
+        return ""
+    theirs = theirs.float()
+    share = float(torch.dist(own.detach().cpu().float(), theirs) / theirs.norm())
+    if not share > MAX_ROUNDING:
+        return ""
+    return (
+        f"This rank's {shipment.key} differed from that of rank {shipment.source} by {share:.0%}, which is much for rounding. "
+        "Check that train_step makes the same update on all workers."
+    )
+
+
+def _rates(state: TrainState) -> list[float]:
+    rates = (group.get("lr") for group in param_groups_of(state))
+    return [float(one) for one in rates if isinstance(one, int | float | Tensor)]
+
+
+def _check_rates(by_rank: Sequence[Sequence[float]]) -> None:
+    """Ranks that round alike compare their optimizers' options exactly, in each step."""
+    for rank, rates in enumerate(by_rank):
+        for own, first in zip(rates, by_rank[0], strict=False):
+            if abs(own - first) > MAX_ROUNDING * abs(first):
+                raise DistroMLError(
+                    f"The learning rate is {own:g} on rank {rank} and {first:g} on rank 0. Set it by what all workers know, "
+                    "such as dist.step or a metric of evaluate, not by a worker's own loss."
+                )

@@ -1,0 +1,71 @@
+"""``Replicas``: when the ranks of a generation align their copies of the state. Ranks that round alike never do."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+
+from distroml.model.nodes.platforms import Platform, round_alike, with_step
+from distroml.runtime.control.worker_side.console import say
+from distroml.runtime.training import arithmetic
+from distroml.runtime.training.loop.run_state import Run
+from distroml.runtime.training.loop.strategy import Strategy
+from distroml.runtime.training.recovery.alignment import align
+from distroml.runtime.training.state.train_state import optimizers_of
+
+ALIGN_EVERY_N_STEPS = 100
+
+
+@dataclass
+class Replicas:
+    """One rank's part, for one generation."""
+
+    platforms: Sequence[Platform] = ()
+    """Of each rank."""
+    have_drifted: bool = False
+    """Whether the copies that the ranks have brought may differ, even if these ranks round alike."""
+    attach: Callable[[], None] = lambda: None
+    """Trains the run's model from now on, after the adapter has made a new one."""
+    _has_noted: bool = False
+    _has_warned: bool = False
+
+    def __post_init__(self) -> None:
+        self.round_alike = round_alike(self.platforms)
+        self.drift = not self.round_alike and not arithmetic.is_first()
+        """Whether they are aligned while they train. A job of the first arithmetic keeps its bits up to its end."""
+
+    def begin(self, strategy: Strategy, run: Run) -> None:
+        """The ranks have agreed on a step to go on from."""
+        if not self.round_alike and strategy.seat.group.rank == 0:
+            kinds = "; ".join(dict.fromkeys(map(str, self.platforms)))
+            say(
+                f"the ranks round differently, so the bits of the result depend on which computes what: {kinds}"
+            )
+        if self.have_drifted:
+            run.course.may_have_drifted = True
+            if not arithmetic.is_first():
+                self.align(strategy, run, compares=False)
+
+    def note_step(self, run: Run, step: int) -> None:
+        """These ranks have completed ``step``."""
+        if not self._has_noted:
+            self._has_noted, course = True, run.course
+            course.platforms = with_step(course.platforms, self.platforms, step)
+            course.may_have_drifted |= not self.round_alike
+
+    @property
+    def differ_at_the_end(self) -> bool:
+        return not self.round_alike or (self.have_drifted and arithmetic.is_first())
+
+    def align(self, strategy: Strategy, run: Run, *, compares: bool = True) -> None:
+        """See ``alignment.align``; ``compares``: whether a difference between ranks that round alike is a fault."""
+        compares &= self.drift
+        before = (run.state.model, *optimizers_of(run.state).values())
+        roundings = [one.rounding for one in self.platforms] if compares else []
+        state, warning = align(strategy, run.state, roundings)
+        run.state.become(state)
+        if before != (state.model, *optimizers_of(state).values()):
+            self.attach()
+        if warning and not self._has_warned:
+            self._has_warned = True
+            say(f"step {run.state.step}: {warning}")

@@ -1,0 +1,223 @@
+"""``Place``: one buffer or attribute that steps change, and what follows from the code that changes it."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import Any, NamedTuple
+
+from torch import Tensor, nn
+
+from distroml.errors import DistroMLError
+from distroml.runtime.training.state.changes import rules, source
+from distroml.runtime.training.state.changes.reading import Findings, sources, updated
+from distroml.runtime.training.state.changes.rules import Rule
+from distroml.runtime.training.state.changes.terms import Key, Needs, Over, Use
+from distroml.runtime.training.torch_compat import buffer_table, non_persistent_buffers
+
+READ_TOO_EARLY = "is used after a worker has put its own samples into it, and before it has those of the others. Use it before you update it."
+ADDED_TOO_LATE = "gets a sum over one worker's samples after dist.backward. Add to it before, or use dist.batch_samples."
+
+
+@dataclass(frozen=True, eq=False)
+class Place:
+    """An attribute of a layer, of the adapter, or of an object that one of them keeps."""
+
+    owner: Any
+    name: str
+    path: str
+    rule: Rule = Rule.ONCE
+    is_used: bool = True
+    """Whether training depends on it."""
+    is_shared: bool = False
+    """Whether it is a tensor or a number that shards merge in each step."""
+    is_checked: bool = False
+    """Whether shards only make sure that they agree on it."""
+    in_forward: bool = False
+    """Whether a layer changes it when it is called."""
+    changes_early: bool = False
+    """Whether a step changes it before ``dist.backward``."""
+    changes_late: bool = False
+    """Whether a step changes it after ``dist.backward``."""
+    steers: bool = False
+    """Whether further state is derived from it after ``dist.backward``."""
+    changes_in_evaluation: bool = False
+    """Whether the code of ``evaluate`` changes it, and not only the layers that it calls."""
+    is_reset_late: bool = False
+    """Whether it is local and reset after ``dist.backward``, which only the last part of a batch reaches."""
+    holds_number: bool = False
+    """Whether it began as a number of Python."""
+    problem: str = ""
+    """Why a batch that is cut would give another result, whatever the rule."""
+    guards: tuple[tuple[Any, str] | None, ...] = ()
+    """What is set up under a condition on it; None stands for a hook."""
+
+    @property
+    def table(self) -> dict[str, Any]:
+        return source.table_of(self.owner, self.name)
+
+    @property
+    def value(self) -> Any:
+        """A class may give the first value of a number."""
+        first = getattr(type(self.owner), self.name, None)
+        table = self.table  # that of TorchScript has no ``get``
+        return table[self.name] if self.name in table else first if is_number(first) else None
+
+    @property
+    def is_buffer(self) -> bool:
+        return isinstance(self.owner, nn.Module) and self.name in buffer_table(self.owner)
+
+    @property
+    def is_saved_buffer(self) -> bool:
+        return self.is_buffer and self.name not in non_persistent_buffers(self.owner)
+
+
+class Change(NamedTuple):
+    """One function's change of a place."""
+
+    found: Findings
+    key: Key
+    is_constant: bool
+    """Whether it makes the value of nothing that training changes."""
+
+
+def is_number(value: object) -> bool:
+    return type(value) in (int, float, bool)
+
+
+def judged(place: Place, changes: Sequence[Change], *, exchanges: bool, steers: bool) -> Place:
+    """``place`` with the rule that follows from ``changes``.
+
+    Args:
+        exchanges: the adapter exchanges values itself, so it may add up the workers' figures for the log.
+        steers: further state is derived from it after ``dist.backward``.
+    """
+    early = [one for one in changes if one.key in one.found.early]
+    late = [found.late[key] for found, key, _ in changes if key in found.late]
+    found_rules = {_rule_of(place, one) for one in early}
+    rule = rules.joined(found_rules or {Rule.ONCE})
+    if found_rules == {Rule.ONCE, Rule.SUM} and all(map(_resets_or_adds, early)):
+        rule = Rule.TOTAL
+    keeps_old = any(key in found.early[key].uses for found, key, _ in early)
+    place = replace(
+        place,
+        rule=rule,
+        in_forward=any(one.found.layer is not None for one in early),
+        changes_early=bool(early),
+        changes_late=bool(late),
+        steers=steers,
+        holds_number=is_number(place.value),
+    )
+    if not steers and _lives_in_one_step(place, changes):
+        place = replace(place, rule=Rule.LOCAL, is_reset_late=bool(late) and place.is_used)
+        return _as_buffer(place) if place.is_buffer else place
+    if keeps_old and any(updated(key) in found.used for found, key, _ in early):
+        # Running means may be used at once, as BatchNorm's samples are.
+        is_excused = rule.goes_on or rule is Rule.ONCE or (rule is Rule.MEAN and place.is_buffer)
+        place = place if is_excused else replace(place, problem=READ_TOO_EARLY)
+    if any(one.needs and one.over is Over.SUM for one in late):
+        place = replace(place, problem=ADDED_TOO_LATE)
+    if place.is_buffer:
+        return _as_buffer(place)
+    is_tensor = isinstance(place.value, Tensor)
+    if rule is Rule.LOCAL:
+        return place
+    if rule is Rule.ONCE and not any(one.needs for one in late):
+        fits = (place.holds_number and bool(early)) or (is_tensor and keeps_old)
+        return replace(place, is_shared=fits and (place.in_forward or not place.guards))
+    fits = place.holds_number or (is_tensor and (keeps_old or not rule.goes_on))
+    is_wanted = place.is_used or ((place.in_forward or not exchanges) and not rule.goes_on)
+    if fits and is_wanted and not any(one.needs for one in late):
+        return replace(place, is_shared=True)
+    problem = "" if place.problem == READ_TOO_EARLY else place.problem
+    rule = Rule.UNKNOWN if place.is_used else Rule.LOCAL
+    return replace(place, rule=rule, is_checked=place.is_used, problem=problem)
+
+
+def declared(place: Place, rule: Rule) -> Place:
+    """``place`` with the rule that the adapter names.
+
+    Raises:
+        DistroMLError: it cannot have that one.
+    """
+    fits = is_number(place.value) or isinstance(place.value, Tensor)
+    if rule is Rule.LOCAL and place.is_saved_buffer:
+        raise DistroMLError(
+            f"state_rules makes the buffer '{place.path}' local, but checkpoints have one value of it. Register it with "
+            "persistent=False."
+        )
+    if not fits and rule not in (Rule.ONCE, Rule.LOCAL):
+        raise DistroMLError(
+            f"state_rules gives '{place.path}' the rule '{rule}', which needs a tensor or a number from the beginning; it is "
+            f"a {type(place.value).__name__}."
+        )
+    return Place(
+        place.owner,
+        place.name,
+        place.path,
+        rule,
+        is_shared=fits and rule is not Rule.LOCAL,
+        in_forward=place.in_forward,
+        changes_early=place.changes_early,
+        changes_late=place.changes_late,
+        changes_in_evaluation=place.changes_in_evaluation,
+        holds_number=is_number(place.value),
+    )
+
+
+def _as_buffer(place: Place) -> Place:
+    """Buffers are saved, so even those that do no harm must be the same on all ranks."""
+    is_of_torch = type(place.owner).__module__.startswith("torch.ao.")
+    if place.rule is Rule.LOCAL or (is_of_torch and place.rule not in (Rule.MAX, Rule.MIN)):
+        return replace(place, rule=Rule.RUNNING, is_used=True, problem="")
+    rule = place.rule if place.changes_early else Rule.UNKNOWN
+    is_shared = place.changes_early and place.value is not None
+    problem = "" if is_of_torch else place.problem
+    return replace(place, rule=rule, is_used=True, is_shared=is_shared, problem=problem)
+
+
+def _rule_of(place: Place, change: Change) -> Rule:
+    """``LOCAL`` for a cache, and for what is only overwritten for later use in the same step."""
+    (found, key, is_constant), value = change, place.value
+    new, is_tensor = found.early[key], isinstance(value, Tensor)
+    is_whole = is_tensor and not (value.is_floating_point() or value.is_complex())
+    rule = rules.rule_of(key, new, is_whole=is_whole)
+    if rule is Rule.ONCE:
+        is_lazy = is_constant and key in found.guarded.get(key, ()) and value is None
+        is_lazy &= key not in new.uses
+        is_derived = key not in {*new.uses, *found.used, *found.conditional}
+        is_remade = is_lazy or (is_derived and not is_number(value) and not place.is_buffer)
+        return Rule.LOCAL if is_remade and found.layer is not None else rule
+    if place.is_buffer and not rule.goes_on:
+        return rule
+    is_remade = key in found.conditional and place.is_buffer and not place.is_saved_buffer
+    is_scratch = key not in new.uses and (key not in found.used or is_remade)
+    is_cache = rules.is_cache(
+        key, new, is_conditional=key in found.conditional, is_tensor=is_tensor
+    )
+    return Rule.LOCAL if is_scratch or is_cache else rule
+
+
+def _lives_in_one_step(place: Place, changes: Sequence[Change]) -> bool:
+    """Whether each step resets it, and no rule merges what it holds meanwhile: a hidden state, the outputs that hooks collect."""
+    others = [one for one in changes if not _resets(one)]
+    if not 0 < len(others) < len(changes) or any(key in found.late for found, key, _ in others):
+        return False
+    kinds = [(_rule_of(place, one), one.found.early[one.key].over) for one in others]
+    return any(kind[0] is Rule.UNKNOWN or kind == (Rule.MEAN, Over.EACH) for kind in kinds)
+
+
+def _resets(change: Change) -> bool:
+    found, key, _ = change
+    new = (found.early | found.late)[key]
+    is_drawn = new.over is Over.OTHER and key not in {*found.late, *found.used}
+    is_new = (new.needs is not Needs.VALUES or is_drawn) and key not in sources(new.uses)
+    return is_new and key not in found.conditional | found.after_return
+
+
+def _resets_or_adds(change: Change) -> bool:
+    found, key, _ = change
+    new = found.early[key]
+    if new.needs is Needs.NOTHING:
+        return not new.uses and key not in found.conditional
+    return new.uses.get(key) is Use.ADDED

@@ -1,0 +1,102 @@
+"""``Places``: all buffers and attributes that a job's steps change, each with its rule."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from fnmatch import fnmatchcase
+from typing import Any, Protocol
+from weakref import WeakKeyDictionary, ref
+
+from torch import nn
+from torch.amp import GradScaler
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
+
+from distroml.errors import DistroMLError
+from distroml.runtime.training.state.changes.contents import keeps_own_sums, mark_of
+from distroml.runtime.training.state.changes.place import Place, declared
+from distroml.runtime.training.state.changes.rules import DECLARED, Rule
+from distroml.runtime.training.state.changes.survey import Survey
+from distroml.runtime.training.state.changes.terms import Key
+
+_OF_NORMS = ("running_mean", "running_var", "num_batches_tracked")
+"""By name, since a scripted layer has lost its class."""
+
+
+class Beside(Protocol):
+    """The attributes of an adapter that have a ``state_dict``."""
+
+    things: Callable[[], Mapping[str, Any]]
+
+    def remember(self) -> Callable[[], None]: ...
+
+
+_by_model: WeakKeyDictionary[nn.Module, ref[Places]] = WeakKeyDictionary()
+
+
+def places_of(model: nn.Module) -> Places | None:
+    """Those of the job that trains ``model``; None if nothing follows what its steps change."""
+    known = _by_model.get(model)
+    return None if known is None else known()
+
+
+class Places:
+    """Made of a new state, so that all workers find the same.
+
+    Raises:
+        DistroMLError: the adapter's ``state_rules`` name no rule, or nothing that is there.
+    """
+
+    def __init__(
+        self, adapter: Any, model: nn.Module, optimizers: Mapping[str, Optimizer], beside: Beside
+    ) -> None:
+        _by_model[model] = ref(self)
+        self.adapter, self.model, self.beside = adapter, model, beside
+        survey = Survey(adapter, model, optimizers, beside.things())
+        self.all: dict[Key, Place] = {(id(one.owner), one.name): one for one in survey.places()}
+        self.reads_model_late = survey.reads_model_late
+        """Whether code after ``dist.backward`` names the model."""
+        for pattern, word in adapter.state_rules.items():
+            self._declare(pattern, word, survey)
+        marks = ((one, mark_of(one.value)) for one in survey.in_the_loss())
+        self.constants = [
+            (one, mark) for one, mark in marks if mark and not self.get(one.owner, one.name)
+        ]
+        """Numbers and tensors that no code is known to change, with marks of their first values. They are saved if some does."""
+
+    @property
+    def has_copies(self) -> bool:
+        """Whether the adapter keeps something that may follow the weights."""
+        things = self.beside.things().values()
+        others = (Optimizer, LRScheduler, GradScaler)
+        return any(not isinstance(one, others) and not keeps_own_sums(one) for one in things)
+
+    def carried_ids(self) -> set[int]:
+        return {id(one) for one in self.beside.things().values()}
+
+    def get(self, owner: object, name: str) -> Place | None:
+        return self.all.get((id(owner), name))
+
+    def rule_of_buffer(self, module: nn.Module, name: str) -> Rule:
+        """Also for one that no code is known to change."""
+        if place := self.get(module, name):
+            return place.rule
+        package = type(module).__module__
+        if name in _OF_NORMS or package.startswith("torch.ao."):
+            return Rule.RUNNING
+        # Parametrizations are given weights, not data.
+        return Rule.ONCE if package.startswith("torch.nn.utils.") else Rule.UNKNOWN
+
+    def _declare(self, pattern: str, word: str, survey: Survey) -> None:
+        if word not in DECLARED:
+            raise DistroMLError(
+                f"state_rules gives '{pattern}' the rule {word!r}; choose one of {', '.join(DECLARED)}."
+            )
+        known = {(id(one.owner), one.name): one for one in survey.attributes()} | self.all
+        meant = {key: one for key, one in known.items() if fnmatchcase(one.path, pattern)}
+        if not meant:
+            raise DistroMLError(
+                f"state_rules names '{pattern}', which is no buffer or attribute of a new model or adapter. Write names such "
+                "as 'blocks.*.router.load' or 'self.tokens'."
+            )
+        self.all |= {key: declared(one, Rule(word)) for key, one in meant.items()}

@@ -1,0 +1,575 @@
+"""Reads a function, and those that it calls, for the attributes that it changes.
+
+Both branches of an ``if`` are read, and the body of a loop once. Calls of layers are not followed: each layer is read by itself.
+"""
+
+from __future__ import annotations
+
+import ast
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, field, replace
+from functools import partial
+from inspect import signature
+from itertools import chain, repeat
+from types import FunctionType, MethodType, ModuleType
+from typing import Any, NamedTuple
+
+from torch import Tensor, nn
+
+from distroml.runtime.control.worker_side.console import say
+from distroml.runtime.training.state.changes import source, terms
+from distroml.runtime.training.state.changes.source import UNKNOWN
+from distroml.runtime.training.state.changes.terms import ANYBODY, DATA, Key, Needs, Over, Term, Use
+
+MAX_DEPTH = 6
+"""Calls within calls that are followed."""
+MAX_CALLS = 200
+"""Calls that are followed from one function."""
+DIST = Term(thing=object())
+"""The argument ``dist``."""
+_OF_DIST = {
+    "rank": DATA, "shard": DATA, "local_rank": DATA, "samples": terms.COUNT, "world_size": Term(Needs.SHAPE, Over.OTHER),
+}  # fmt: skip
+_OPERATORS: dict[type, str] = {
+    ast.Add: "add", ast.Sub: "sub", ast.Mult: "mul", ast.Div: "div", ast.BitOr: "bitwise_or", ast.BitAnd: "bitwise_and",
+    ast.MatMult: "matmul",
+}  # fmt: skip
+_GROWING = ("append", "appendleft", "extend", "insert")
+_OF_COLLECTIONS = (*_GROWING, "pop", "popleft", "clear", "update")
+_CALLING = ("checkpoint", "step", "apply")
+"""These call their first argument with the others."""
+_UNREPEATABLE = ("time", "posix", "os", "datetime", "uuid")
+_RANDOM = ("rand", "normal", "uniform", "bernoulli", "multinomial")
+_COLLECTIONS = (list, tuple, dict, nn.ModuleList, nn.Sequential)
+
+
+class Call(NamedTuple):
+    """Of a method of an object that is not known."""
+
+    name: str
+    arguments: Sequence[Term]
+    is_late: bool
+    is_conditional: bool
+
+
+@dataclass(eq=False)
+class _Inner:
+    """A function that is defined within another one."""
+
+    definition: source.Definition
+    within: FunctionType
+    names: dict[str, Term]
+
+
+@dataclass(eq=False)
+class Findings:
+    """What a function does to attributes."""
+
+    early: dict[Key, Term] = field(default_factory=dict)
+    """Their values at ``dist.backward``, or at the end of a function without it."""
+    late: dict[Key, Term] = field(default_factory=dict)
+    """Those that change afterwards."""
+    used: set[Key] = field(default_factory=set)
+    """Those whose earlier value enters the outputs or the loss."""
+    conditional: set[Key] = field(default_factory=set)
+    """Those that only some calls assign."""
+    after_return: set[Key] = field(default_factory=set)
+    """Those that are assigned below a ``return``, which may have been taken."""
+    guarded: dict[Key, set[Key | None]] = field(default_factory=dict)
+    """What is assigned under a condition on each; None stands for a hook that is registered."""
+    owners: dict[int, object] = field(default_factory=dict)
+    late_objects: list[object] = field(default_factory=list)
+    """The modules that the code after ``dist.backward`` names."""
+    calls: list[Call] = field(default_factory=list)
+    exchanges: bool = False
+    """Whether it exchanges anything beside gradients with other ranks."""
+    layer: nn.Module | None = None
+    """The layer in whose call the function runs."""
+
+
+def updated(key: Key) -> Key:
+    """Stands for an attribute after it has been given something of the batch."""
+    return key[0], f"{key[1]}'"
+
+
+def _asked(key: Key) -> Key:
+    """Stands for an attribute that only decides which branch is taken."""
+    return key[0], f"{key[1].removesuffix('?')}?"
+
+
+def sources(keys: Iterable[Key]) -> set[Key]:
+    """The attributes among the ``uses`` of a term, however it depends on them."""
+    return {(owner, name.removesuffix("?")) for owner, name in keys}
+
+
+def read(
+    function: Callable[..., Any], arguments: Sequence[Term], *, is_late: bool = False
+) -> Findings:
+    """What a call does, if any further argument is data.
+
+    Args:
+        is_late: it is called after ``dist.backward``.
+    """
+    reader = _Reader(is_late)
+    try:
+        returned = reader.follow(function, arguments, {}, rest=DATA)
+    except Exception as error:  # the user's objects may answer a look at them in any way
+        say(f"Could not read what {function!r} changes: {type(error).__name__}: {error}")
+        return Findings()
+    if not reader.is_late:
+        reader.found.used |= (returned or DATA).uses.keys()
+    (reader.found.late if reader.is_late else reader.found.early).update(reader.stored)
+    reader.found.used = sources(reader.found.used)
+    return reader.found
+
+
+class _Reader:
+    def __init__(self, is_late: bool) -> None:
+        self.found, self.is_late = Findings(), is_late
+        self.stored: dict[Key, Term] = {}
+        self._names: dict[str, Term] = {}
+        self._stack: list[FunctionType] = []
+        self._returned: list[Term] = []
+        self._conditions: list[Term] = []
+        self._is_for_each_sample = False
+        self._caller_may_have_returned = False
+        self._calls_left = MAX_CALLS
+
+    def follow(
+        self, called: object, arguments: Sequence[Term], named: dict[str, Term], rest: Term
+    ) -> Term | None:
+        """What a call returns; None if it cannot be read."""
+        if isinstance(called, partial):
+            first = [Term(thing=one) for one in called.args]
+            more = {name: Term(thing=one) for name, one in called.keywords.items()}
+            return self.follow(called.func, [*first, *arguments], more | named, rest)
+        function, bound = source.function_of(called)
+        definition, closure = None, {}
+        if isinstance(called, _Inner):
+            function, definition, closure = called.within, called.definition, called.names
+        elif function is not None and function not in self._stack:
+            definition = source.definition_of(function)
+        if not (function and definition and self._calls_left) or len(self._stack) >= MAX_DEPTH:
+            return None
+        self._calls_left -= 1
+        given = [*([] if bound is UNKNOWN else [Term(thing=bound)]), *arguments]
+        named = named if isinstance(called, _Inner) else _objects_by_default(function) | named
+        outer = self._names, self._returned, self._caller_may_have_returned
+        self._caller_may_have_returned = self._may_have_returned
+        self._names, self._returned = closure | _bind(definition.args, given, named, rest), []
+        self._stack.append(function)
+        if isinstance(definition, ast.Lambda):
+            self._returned.append(self._term(definition.body))
+        else:
+            self._block(definition.body)
+        result, *others = self._returned or [Term()]
+        for other in others:
+            result = terms.either(result, other)
+        self._stack.pop()
+        self._names, self._returned, self._caller_may_have_returned = outer
+        return result
+
+    @property
+    def _may_have_returned(self) -> bool:
+        return self._caller_may_have_returned or bool(self._returned)
+
+    # --- statements --------------------------------------------------------------------------------------------
+
+    def _block(self, statements: Iterable[ast.stmt]) -> None:
+        for statement in statements:
+            self._statement(statement)
+
+    def _statement(self, node: ast.stmt) -> None:
+        match node:
+            case ast.Assign(targets, value):
+                term = self._term(value)
+                for target in targets:
+                    self._assign(target, term)
+            case ast.AnnAssign(target=target, value=ast.expr() as value):
+                self._assign(target, self._term(value))
+            case ast.AugAssign(target, operator, value):
+                self._augment(target, _OPERATORS.get(type(operator), ""), self._term(value))
+            case ast.Return(ast.expr() as value):
+                self._returned.append(self._under_conditions(self._term(value)))
+            case ast.Return():
+                self._returned.append(Term())
+            case ast.Expr(value):
+                self._term(value)
+            case ast.FunctionDef(name):
+                self._names[name] = Term(thing=_Inner(node, self._stack[-1], self._names))
+            case ast.If(test, body, orelse):
+                self._branch(test, body, orelse)
+            case ast.For(target, over, body):
+                self._loop(target, over, lambda: self._block(body))
+            case ast.With(body=body) | ast.While(body=body):
+                self._block(body)
+            case ast.Try(body=body, orelse=orelse, finalbody=last):
+                self._block([*body, *orelse, *last])
+
+    def _augment(self, target: ast.expr, operation: str, operand: Term) -> None:
+        old = self._term(target)
+        if isinstance(target, ast.Subscript) and operation == "add":
+            whole, index = self._term(target.value), self._term(target.slice)
+            if index.needs is Needs.VALUES and (operand.needs or self._is_for_each_sample):
+                new = terms.call("index_add", [whole, index, operand], {})
+                self._change(target.value, whole, new)
+                return
+        if old.place and operation == "add" and self._is_for_each_sample and not operand.needs:
+            operand = Term(
+                Needs.SHAPE, Over.OTHER
+            )  # the loop may be over samples, or over anything else
+        new = terms.call(operation, [old, operand], {})
+        if isinstance(target, ast.Name) and (old.place and not isinstance(old.thing, (int, float))):
+            self._change(target, old, new)
+        else:
+            self._assign(target, new)
+
+    def _branch(self, test: ast.expr, body: list[ast.stmt], orelse: list[ast.stmt]) -> None:
+        condition = self._term(test)
+        is_training = isinstance(test, ast.Attribute) and test.attr == "training"
+        if is_training or (not orelse and self._picks_layers(test)):
+            self._block(body)
+            return
+        names, stored, was_late = dict(self._names), dict(self.stored), self.is_late
+        self._conditions.append(condition)
+        self._block(body)
+        first_names, first_stored, self._names = self._names, self.stored, names
+        self.stored = stored if self.is_late == was_late else {}
+        self._block(orelse)
+        self._conditions.pop()
+        for name, term in first_names.items():
+            self._names[name] = terms.either(term, self._names.get(name, term))
+        self.found.conditional |= first_stored.keys() ^ self.stored.keys()
+        for key, term in first_stored.items():
+            self.stored[key] = terms.either(term, self.stored.get(key, term))
+
+    def _picks_layers(self, test: ast.expr) -> bool:
+        """As ``isinstance(layer, Cell)`` in a loop: each step gives the same answers."""
+        match test:
+            case ast.Call(ast.Name("isinstance" | "hasattr"), [ast.Name() as asked, _]):
+                term = self._term(asked)
+                return term.thing is UNKNOWN and not (term.needs or term.place)
+        return False
+
+    def _loop(self, target: ast.expr, over: ast.expr, body: Callable[[], object]) -> None:
+        whole, before = self._term(over), self._is_for_each_sample
+        self._assign(target, _element(whole, None))
+        is_data = whole.needs is Needs.VALUES and whole.over is Over.EACH
+        self._is_for_each_sample |= is_data or whole.over is Over.SUM
+        body()
+        self._is_for_each_sample = before
+
+    def _assign(self, target: ast.expr, term: Term) -> None:
+        match target:
+            case ast.Name(name):
+                self._names[name] = self._under_conditions(term)
+            case ast.Tuple(targets) | ast.List(targets):
+                for one, item in zip(targets, chain(term.items, repeat(term)), strict=False):
+                    self._assign(one, item)
+            case ast.Attribute(inner, "data"):
+                self._change(inner, self._term(inner), term)
+            case ast.Attribute(inner, name):
+                self._store(self._key(self._term(inner), name), term)
+            case ast.Subscript(inner, index):
+                old, at = self._term(inner), self._term(index)
+                is_all = ast.unparse(index) in (":", "...")
+                self._change(inner, old, term if is_all else terms.indexed(old, at, term))
+                if isinstance(at.thing, str) and at.thing == "lr":
+                    self.found.used |= self._under_conditions(term).uses.keys()
+
+    def _change(self, node: ast.expr, old: Term, new: Term) -> Term:
+        """``node`` is changed in place."""
+        changed = replace(new, place=old.place, thing=old.thing)
+        self._store(old.place, new)
+        if isinstance(node, ast.Name):
+            self._names[node.id] = changed
+        return changed
+
+    def _store(self, key: Key | None, term: Term) -> None:
+        if key is None or (term.uses == {key: Use.SAME} and not term.needs):
+            return
+        self._note_guarded(key)
+        if self._may_have_returned:
+            self.found.after_return.add(key)
+        if not self._conditions:
+            self.found.conditional.discard(key)
+        if any(one.needs is Needs.VALUES and one.over is not Over.EACH for one in self._conditions):
+            over = term.over if term.needs else Over.OTHER  # a number of the batch has decided
+            term = replace(term, needs=Needs.VALUES, over=over)
+        self.stored[key] = replace(term.copy, place=key)
+
+    def _note_guarded(self, key: Key | None) -> None:
+        for condition in self._conditions:
+            for guard in sources(condition.uses):
+                self.found.guarded.setdefault(guard, set()).add(key)
+
+    def _under_conditions(self, term: Term) -> Term:
+        uses = {_asked(key): Use.OTHER for one in self._conditions for key in one.uses}
+        return replace(term, uses={**uses, **term.uses}) if uses else term
+
+    def _key(self, owner: Term, name: str) -> Key | None:
+        if owner.needs or isinstance(owner.thing, (type, ModuleType, Tensor)):
+            return None
+        if owner.thing is UNKNOWN or owner.thing is None:
+            return ANYBODY, name
+        self.found.owners[id(owner.thing)] = owner.thing
+        return id(owner.thing), name
+
+    # --- expressions -------------------------------------------------------------------------------------------
+
+    def _term(self, node: ast.expr) -> Term:
+        term = self._evaluate(node)
+        if self.is_late and isinstance(term.thing, nn.Module):
+            self.found.late_objects.append(term.thing)
+        return term
+
+    def _evaluate(self, node: ast.expr) -> Term:
+        match node:
+            case ast.Constant(value):
+                return Term(thing=value)
+            case ast.UnaryOp(ast.USub(), ast.Constant(int() as value)):
+                return Term(thing=-value)
+            case ast.Name(name):
+                return self._names.get(name) or Term(thing=source.outer_name(self._stack[-1], name))
+            case ast.Attribute(inner, name):
+                return self._attribute(self._term(inner), name)
+            case ast.Subscript(inner, index):
+                return _element(self._term(inner), self._term(index))
+            case ast.BinOp(left, operator, right):
+                both = [self._term(left), self._term(right)]
+                return self._operate(_OPERATORS.get(type(operator), ""), both, {})
+            case ast.IfExp(test, body, orelse):
+                uses = dict.fromkeys(map(_asked, self._term(test).uses), Use.OTHER)
+                term = terms.either(self._term(body), self._term(orelse))
+                return replace(term, uses={**uses, **term.uses})
+            case ast.Compare(left, [ast.Is() | ast.IsNot()]):
+                return Term(uses=terms.opaque([self._term(left)]).uses)
+            case ast.Tuple(elements) | ast.List(elements):
+                items = tuple(map(self._term, elements))
+                numbers = tuple(one.thing for one in items if isinstance(one.thing, int))
+                thing = numbers if len(numbers) == len(items) else UNKNOWN
+                return replace(terms.opaque(items), items=items, thing=thing)
+            case ast.Call():
+                return self._call(node)
+            case ast.ListComp() | ast.GeneratorExp() | ast.SetComp() | ast.DictComp():
+                for one in node.generators:
+                    self._loop(one.target, one.iter, lambda: None)
+                return self._term(node.value if isinstance(node, ast.DictComp) else node.elt)
+            case ast.Lambda():
+                return Term(thing=_Inner(node, self._stack[-1], self._names))
+        inner_nodes = (one for one in ast.iter_child_nodes(node) if isinstance(one, ast.expr))
+        return terms.opaque(map(self._term, inner_nodes))
+
+    def _attribute(self, owner: Term, name: str) -> Term:
+        if owner.thing is DIST.thing:
+            self.found.exchanges |= name == "group"
+            return _OF_DIST.get(name, Term())
+        thing = (
+            UNKNOWN if isinstance(owner.thing, Tensor) else source.attribute_of(owner.thing, name)
+        )
+        if thing is UNKNOWN and name in (
+            "data",
+            "values",
+            "T",
+            "mT",
+            "shape",
+            "dtype",
+            "device",
+            "ndim",
+        ):
+            return terms.call(name, [owner], {})
+        if isinstance(thing, property) and thing.fget and not source.is_library(type(owner.thing)):
+            return self.follow(thing.fget, [owner], {}, Term()) or Term()
+        key = self._key(owner, name)
+        if key is None or isinstance(thing, (nn.Module, type, FunctionType, MethodType)):
+            return replace(terms.opaque([owner]), thing=thing)
+        if key in self.stored:
+            old = {key: Use.SCALED} if key in self.found.conditional else {}  # by 0 or by 1
+            new = self.stored[key]
+            mark = {updated(key): Use.OTHER} if new.needs else {}
+            return replace(new, thing=thing, uses={**old, **new.uses, **mark})
+        return Term(uses={key: Use.SAME}, place=key, thing=thing)
+
+    def _operate(self, name: str, arguments: list[Term], named: dict[str, Term]) -> Term:
+        if name.startswith(_RANDOM) and not self.is_late and "generator" not in named:
+            return replace(DATA, over=Over.OTHER)  # each shard draws its own
+        return terms.call(name, arguments, named)
+
+    def _call(self, node: ast.Call) -> Term:
+        if "grad" in getattr(node.func, "attr", getattr(node.func, "id", "")).split("_"):
+            named_before = list(self.found.late_objects)
+            term = self._any_call(node)
+            self.found.late_objects = named_before  # clipping and clearing read no weights
+            return term
+        return self._any_call(node)
+
+    def _arguments(self, node: ast.expr) -> Sequence[Term]:
+        """A wrapper of ``train_step`` hands on its ``*arguments``."""
+        if not isinstance(node, ast.Starred):
+            return [self._term(node)]
+        term = self._term(node.value)
+        return term.items if any(one is DIST for one in term.items) else [terms.opaque([term])]
+
+    def _any_call(self, node: ast.Call) -> Term:
+        arguments = [term for one in node.args for term in self._arguments(one)]
+        named = {one.arg or "**": self._term(one.value) for one in node.keywords}
+        if isinstance(node.func, ast.Attribute):
+            name, owner = node.func.attr, self._term(node.func.value)
+            is_unknown = owner.thing is UNKNOWN or owner.thing is None  # as self.dist is
+            if owner.thing is DIST.thing or (name == "backward" and is_unknown and arguments):
+                return self._exchange(name, node, [*arguments, *named.values()])
+            called = self._method(node.func.value, owner, name)
+            if owner.thing is UNKNOWN and not owner.needs and not hasattr(Tensor, name):
+                may_be_left = bool(self._conditions) or (self.is_late and self._may_have_returned)
+                self.found.calls.append(Call(name, arguments, self.is_late, may_be_left))
+        else:
+            name, owner = getattr(node.func, "id", ""), None
+            called = self._term(node.func).thing
+        everything = [*arguments, *named.values()]
+        if self._is_worth_following(called, everything):
+            returned = self.follow(called, arguments, named, terms.opaque(everything))
+            if returned is not None:
+                return returned
+        if name in _CALLING and arguments and self._is_worth_following(arguments[0].thing, []):
+            rest = terms.opaque(arguments[1:])
+            return self.follow(arguments[0].thing, arguments[1:], {}, rest) or rest
+        if isinstance(called, nn.Module):
+            self.found.late_objects += [called] * self.is_late
+            return terms.call(type(called).__name__.lower(), [terms.opaque(everything)], {})
+        if getattr(called, "__module__", None) in _UNREPEATABLE:
+            return replace(DATA, over=Over.OTHER)
+        nodes = list(node.args)
+        if owner is not None and not isinstance(owner.thing, ModuleType):
+            assert isinstance(node.func, ast.Attribute)
+            arguments, nodes = [owner, *arguments], [node.func.value, *nodes]
+        if (called is max or called is min) and len(arguments) > 1:
+            name += "imum"
+        return self._builtin(name, nodes, arguments, named)
+
+    def _builtin(
+        self, name: str, nodes: list[ast.expr], arguments: list[Term], named: dict[str, Term]
+    ) -> Term:
+        """A call that is known by its name alone."""
+        if name.startswith("register_") and name.endswith("hook"):
+            self._note_guarded(None)
+        if name in ("zip", "enumerate"):
+            items = [Term()] * (name == "enumerate") + [_element(one, None) for one in arguments]
+            return Term(items=tuple(items))
+        if name in ("batch_norm", "instance_norm"):
+            for one in [*arguments[1:3], *(named[at] for at in named if at.startswith("running"))]:
+                self._store(
+                    one.place, Term(Needs.VALUES, Over.MEAN, dict.fromkeys(one.uses, Use.SCALED))
+                )
+        is_named = len(arguments) > 1 and isinstance(arguments[1].thing, str)
+        if is_named and name in ("getattr", "hasattr"):
+            return self._attribute(arguments[0], arguments[1].thing)
+        if is_named and name in ("setattr", "register_buffer") and len(arguments) > 2:
+            self._store(self._key(arguments[0], arguments[1].thing), arguments[2])
+            return Term()
+        plain = name.strip("_").removeprefix("foreach_")
+        if "out" in named:
+            target = named.pop("out")
+            self._store(target.place, self._operate(plain, arguments, named))
+            return target
+        if arguments and (name.endswith("_") or name in _OF_COLLECTIONS or name == "add"):
+            old = arguments[0]
+            if (new := _collection_after(plain, nodes, arguments, named)) is not None:
+                self._change(nodes[0], old, new)
+                return Term()  # so a lambda that does this as a hook leaves the outputs alone
+            if plain in ("copy", "fill", "zero"):
+                return self._change(nodes[0], old, arguments[1] if arguments[1:] else Term())
+            if name != "add" and (name.endswith("_") or old.thing is not UNKNOWN):
+                return self._change(nodes[0], old, self._operate(plain, arguments, named))
+        return self._operate(plain, arguments, named)
+
+    def _exchange(self, name: str, node: ast.Call, arguments: list[Term]) -> Term:
+        """A method of ``dist``. What they give is the same on all ranks."""
+        self.found.exchanges |= name not in ("backward", "clip", "barrier")
+        if name == "backward":
+            self.found.used |= self._under_conditions(terms.opaque(arguments[:1])).uses.keys()
+            self.found.early |= self.stored
+            self.stored, self.is_late = {}, True
+        elif name in ("all_reduce", "broadcast") and node.args:
+            self._change(node.args[0], arguments[0], Term(uses=terms.opaque(arguments).uses))
+        return Term()
+
+    def _method(self, node: ast.expr, owner: Term, name: str) -> object:
+        if isinstance(node, ast.Call) and getattr(node.func, "id", "") == "super":
+            within = source.outer_name(self._stack[-1], "__class__")
+            this = next(iter(self._names.values()), DATA).thing
+            if isinstance(within, type) and isinstance(this, within):
+                return getattr(super(within, this), name, UNKNOWN)
+        return source.attribute_of(owner.thing, name)
+
+    def _is_worth_following(self, called: object, arguments: list[Term]) -> bool:
+        if isinstance(called, _Inner):
+            return True
+        function, bound = source.function_of(called.func if isinstance(called, partial) else called)
+        if function is None or source.is_torch(function):
+            return False
+        if function.__module__.startswith("distroml."):
+            return function.__qualname__.startswith("FrameworkAdapter.")
+        is_own = isinstance(called, MethodType) and hasattr(bound, "state_dict")
+        has_state = any(isinstance(one.thing, Tensor) and one.place for one in arguments)
+        return is_own or has_state or not source.is_library(function)
+
+
+def _collection_after(
+    name: str, nodes: list[ast.expr], arguments: list[Term], named: dict[str, Term]
+) -> Term | None:
+    """What a method that returns nothing makes of the collection in the first argument; None for any other call."""
+    old, *given = [*arguments, *named.values()]
+    if name == "clear":
+        return Term()
+    if name == "setitem" and len(given) == 2:
+        return terms.indexed(old, *given)
+    if name == "update" and type(old.thing) is dict:
+        has_fixed_keys = all(
+            isinstance(one, ast.Dict) and all(isinstance(key, ast.Constant) for key in one.keys)
+            for one in nodes[1:]
+        )
+        new = terms.opaque(given)
+        return terms.indexed(old, Term(), new) if has_fixed_keys else terms.opaque([old, new])
+    is_added = name == "add" and isinstance(old.thing, set)
+    return terms.opaque([old, *given]) if is_added or name in _GROWING else None
+
+
+def _bind(
+    parameters: ast.arguments, given: Sequence[Term], named: dict[str, Term], rest: Term
+) -> dict[str, Term]:
+    """The local names at the beginning of a call."""
+    positional = [one.arg for one in (*parameters.posonlyargs, *parameters.args)]
+    others = (*parameters.kwonlyargs, parameters.vararg, parameters.kwarg)
+    names = dict.fromkeys([*positional, *(one.arg for one in others if one)], rest)
+    if rest is not DATA and "**" not in named:
+        names |= dict.fromkeys(positional[len(positional) - len(parameters.defaults) :], Term())
+    if parameters.vararg and (extra := tuple(given[len(positional) :])):
+        names[parameters.vararg.arg] = replace(terms.opaque([rest, *extra]), items=extra)
+    return names | named | dict(zip(positional, given, strict=False))
+
+
+def _objects_by_default(function: FunctionType) -> dict[str, Term]:
+    """As in ``lambda *_, layer=layer: ...``, which is how hooks are made in a loop."""
+    defaults = ((one.name, one.default) for one in signature(function).parameters.values())
+    return {
+        name: Term(thing=one)
+        for name, one in defaults
+        if isinstance(one, nn.Module) or not source.is_library(type(one))
+    }
+
+
+def _element(whole: Term, index: Term | None) -> Term:
+    """One of its elements; without ``index`` any."""
+    at = index.thing if index is not None and isinstance(index.thing, (int, str)) else None
+    if index is None and whole.items and not whole.needs:
+        return whole
+    if isinstance(at, int) and whole.items:
+        return whole.items[at] if -len(whole.items) <= at < len(whole.items) else whole
+    thing: Any = UNKNOWN
+    if isinstance(whole.thing, _COLLECTIONS) and not isinstance(whole.thing, dict):
+        is_there = isinstance(at, int) and -len(whole.thing) <= at < len(whole.thing)
+        thing = whole.thing[at] if isinstance(at, int) and is_there else UNKNOWN
+    if index is None or not index.needs:
+        return replace(whole, thing=thing, items=())
+    uses = {**terms.opaque([index]).uses, **whole.uses}
+    return Term(max(whole.needs, index.needs), Over.EACH, uses, whole.place)

@@ -1,0 +1,168 @@
+"""``Rule``: how what the parts of a batch did to a value becomes what the whole batch would have done."""
+
+from __future__ import annotations
+
+from enum import StrEnum
+
+import torch
+from torch import Tensor
+
+from distroml.runtime.training.state.changes.terms import Key, Needs, Over, Term, Use
+
+
+class Rule(StrEnum):
+    """Each part begins with the value that the step began with, unless its rule ``goes_on``."""
+
+    ONCE = "once"
+    """It does not depend on the batch, so all parts agree."""
+    SUM = "sum"
+    """What the parts have added is added up."""
+    MEAN = "mean"
+    MAX = "max"
+    MIN = "min"
+    LOCAL = "local"
+    """Each worker has its own: a cache, or a figure for the log."""
+    TOTAL = "total"
+    """Each part has put its own sum there."""
+    ELEMENTS = "elements"
+    """Each part has set the elements of its samples."""
+    RUNNING = "running"
+    """As torch's BatchNorm: the mean over the shards, and the first shard's integers."""
+    UNKNOWN = "unknown"
+    """Right as long as all shards agree."""
+    UNFIT = "unfit"
+    """It depends on the batch in a way that no rule covers, even where all shards agree."""
+
+    @property
+    def goes_on(self) -> bool:
+        """Whether a part begins with what the one before it has left in the same shard."""
+        return self in (Rule.RUNNING, Rule.UNKNOWN, Rule.UNFIT, Rule.LOCAL)
+
+    @property
+    def accumulates(self) -> bool:
+        """Whether the value keeps what earlier steps have put into it."""
+        return self in (Rule.SUM, Rule.MAX, Rule.MIN, Rule.ELEMENTS)
+
+    @property
+    def needs_start(self) -> bool:
+        """Whether merging looks at what the parts began with."""
+        return self in (Rule.SUM, Rule.TOTAL, Rule.ELEMENTS, Rule.UNFIT)
+
+
+DECLARED = (Rule.ONCE, Rule.SUM, Rule.MEAN, Rule.MAX, Rule.MIN, Rule.LOCAL)
+"""Those that an adapter may name."""
+_OF_OVERWRITTEN = {
+    Over.MEAN: Rule.MEAN,
+    Over.SUM: Rule.TOTAL,
+    Over.MAX: Rule.MAX,
+    Over.MIN: Rule.MIN,
+}
+
+
+def rule_of(key: Key, new: Term, *, is_whole: bool) -> Rule:
+    """The rule for an attribute that is given this value.
+
+    Args:
+        is_whole: it holds integers or booleans.
+    """
+    use, over = new.uses.get(key), new.over
+    if not new.needs:
+        return Rule.ONCE
+    if use is None:
+        return _OF_OVERWRITTEN.get(over, Rule.UNKNOWN)
+    if use is Use.INDEXED:
+        return Rule.ELEMENTS
+    if use is Use.ADDED and (over is Over.SUM or (over is Over.EACH and is_whole)):
+        return Rule.SUM
+    is_average = over is Over.MEAN or (over is Over.EACH and use is Use.SCALED)
+    if use in (Use.ADDED, Use.SCALED) and is_average:
+        return Rule.ONCE if is_whole else Rule.MEAN
+    if use in (Use.MAX, Use.MIN):
+        fits = over.name in (use.name, Over.EACH.name, Over.OTHER.name if is_whole else "")
+        if fits or (new.needs is Needs.SHAPE and over is Over.MEAN):
+            return Rule[use.name]
+    grows = over is Over.SUM or (new.needs is Needs.SHAPE and over is Over.OTHER)
+    return Rule.UNFIT if grows else Rule.UNKNOWN
+
+
+def is_cache(key: Key, new: Term, *, is_conditional: bool, is_tensor: bool) -> bool:
+    """Whether a value that depends on the batch could be made anew by any worker, like a table of positions."""
+    use = new.uses.get(key)
+    if use is None:
+        return new.needs is Needs.SHAPE or (is_conditional and new.over is Over.EACH)
+    if use is Use.INDEXED:
+        return not is_tensor or new.needs is Needs.SHAPE
+    return new.needs is Needs.SHAPE and use is not Use.ADDED and new.over in (Over.EACH, Over.MEAN)
+
+
+def joined(rules: set[Rule]) -> Rule:
+    """The rule for a value that several functions change."""
+    if len(rules) > 1 and Rule.SUM in rules:  # what was added cannot be told from the rest
+        return Rule.UNFIT
+    others = rules - {Rule.ONCE} or rules
+    return next(iter(others)) if len(others) == 1 else Rule.UNKNOWN
+
+
+def merged(rule: Rule, start: Tensor, rows: Tensor, shares: Tensor) -> Tensor | None:
+    """One flat value for all ``rows``, which began with ``start``; None if the rule does not cover them.
+
+    Args:
+        shares: of each row in the samples, in float64.
+    """
+    if len(rows) == 1:
+        return rows[0]
+    if rule in (Rule.MEAN, Rule.RUNNING):
+        return _mean(rows, shares)
+    if rule in (Rule.MAX, Rule.MIN):
+        return rows.amax(0) if rule is Rule.MAX else rows.amin(0)
+    if rule in (Rule.SUM, Rule.TOTAL):
+        adds = rule is Rule.SUM or is_unchanged(rows, start)  # a layer may not have been called
+        return _sum(rows, start if adds else torch.zeros_like(start))
+    if rule is Rule.ELEMENTS:
+        result = last_set(rows, start)
+        return result if (_equal(rows, start) | _equal(rows, result)).all() else None
+    return rows[0] if is_unchanged(rows, start if rule is Rule.UNFIT else rows[0]) else None
+
+
+def is_unchanged(rows: Tensor, start: Tensor) -> bool:
+    has_same_bits = rows.view(torch.uint8).equal(start.view(torch.uint8).expand(len(rows), -1))
+    return has_same_bits or bool(_equal(rows, start).all())
+
+
+def _mean(rows: Tensor, shares: Tensor) -> Tensor:
+    """The weighted mean, for dtypes that can be averaged; otherwise the first row. Constants keep their bits."""
+    if not (rows.is_floating_point() or rows.is_complex()):
+        return rows[0]
+    wide = _wide(rows)
+    mean = wide[0] * shares[0]
+    for row, share in zip(wide[1:], shares[1:], strict=True):
+        mean += row * share
+    same = (wide == wide[0]).all(dim=0)
+    return torch.where(same, wide[0], mean).to(rows.dtype)
+
+
+def _sum(rows: Tensor, start: Tensor) -> Tensor:
+    wide, base = _wide(rows), _wide(start)
+    total = wide[0].clone()
+    for row in wide[1:]:
+        total += torch.where(row == base, 0, row - base)  # an infinity stays one
+    return total.to(rows.dtype)
+
+
+def last_set(rows: Tensor, start: Tensor) -> Tensor:
+    """Each element from the last row that has changed it."""
+    result = start
+    for row in rows:
+        result = torch.where(_equal(row, start), result, row)
+    return result
+
+
+def _wide(values: Tensor) -> Tensor:
+    if values.is_complex():
+        return values.to(torch.complex128)
+    return values.to(torch.float64 if values.is_floating_point() else torch.int64)
+
+
+def _equal(one: Tensor, other: Tensor) -> Tensor:
+    one, other = _wide(one), _wide(other)
+    return (one == other) | (one.isnan() & other.isnan())

@@ -1,0 +1,91 @@
+"""The attributes that steps change, at rest."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from distroml.runtime.training.state.changes import contents
+from distroml.runtime.training.state.changes.place import Place
+from distroml.runtime.training.state.changes.places import Places
+from distroml.runtime.training.state.changes.rules import Rule
+from distroml.runtime.training.state.values.plain_values import Aside, from_plain
+from distroml.runtime.training.torch_compat import buffer_table
+
+VALUE, ABSENT = "value", "absent"
+
+
+def dump(places: Places, aside: Aside) -> dict[str, Any]:
+    """Their values by path. Caches are left out, and so is what each process sets up for itself."""
+    saved: dict[str, Any] = {}
+    candidates = [one for one in places.all.values() if _is_state(one)]
+    candidates += [
+        one
+        for one, mark in places.constants
+        if contents.mark_of(one.value) != mark and _is_state(one)
+    ]
+    carried = places.carried_ids() if candidates else set()
+    weights = {one.data_ptr() for one in places.model.parameters()} if candidates else set()
+    for place in candidates:
+        if place.name not in place.table:
+            saved[place.path] = {ABSENT: True}
+        elif contents.is_data(place.value) and not contents.marks_set_up(place, carried):
+            plain, own = contents.plain_form(place, aside)
+            tensors = own.tensors.values()
+            if not own.problems and not any(one.data_ptr() in weights for one in tensors):
+                saved[place.path] = {VALUE: plain}
+                aside.tensors |= {name: one.detach() for name, one in own.tensors.items()}
+    return dict(sorted(saved.items()))
+
+
+def load(
+    places: Places, saved: Mapping[str, Any], aside: dict[str, Tensor], device: torch.device | None
+) -> None:
+    """Undo ``dump``. What this job's code does not change is passed over."""
+    for place in (*places.all.values(), *(one for one, _ in places.constants)):
+        told = saved.get(place.path)
+        if told is None or not _is_state(place) or not contents.is_data(place.value):
+            continue
+        if ABSENT in told:
+            place.table.pop(place.name, None)
+        else:
+            place.table[place.name] = _into(place.value, from_plain(told[VALUE], aside, device))
+
+
+def caches_of(places: Places, module: nn.Module) -> set[str]:
+    """The attributes of a layer that describe a cache which is not saved, such as its length."""
+    local = (places.get(module, name) for name in vars(module))
+    names = {one.name for one in local if one and one.rule is Rule.LOCAL}
+    has_saved_cache = any(places.get(module, name) for name, _ in buffer_table(module).items())
+    return set() if has_saved_cache else names
+
+
+def _is_state(place: Place) -> bool:
+    saves_itself = contents.has_state_dict(place.owner) and not isinstance(place.owner, nn.Module)
+    return place.rule is not Rule.LOCAL and not place.is_buffer and not saves_itself
+
+
+def _into(old: Any, new: Any) -> Any:
+    """``new``, in the objects of ``old`` where they fit: other code may refer to them."""
+    if isinstance(new, Tensor):
+        fits = isinstance(old, Tensor) and (old.shape, old.dtype) == (new.shape, new.dtype)
+        if fits and old.is_leaf and old.is_contiguous():
+            old.data.copy_(new.detach())
+            return old
+        return new.detach().clone().requires_grad_(new.requires_grad)
+    if isinstance(new, dict):
+        before = dict(old) if isinstance(old, dict) else {}
+        items = {key: _into(before.get(key), one) for key, one in new.items()}
+        target = old if isinstance(old, dict) else new
+        target.clear()
+        for key, one in items.items():
+            target[key] = one
+        return target
+    if isinstance(new, list):
+        kept = old if isinstance(old, list) else []
+        kept[:] = map(_into, [*kept, *[None] * len(new)], new)
+        return kept
+    return tuple(_into(None, one) for one in new) if isinstance(new, tuple) else new

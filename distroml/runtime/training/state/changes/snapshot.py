@@ -1,0 +1,189 @@
+"""``Snapshot``: the attributes of layers and of the adapter as a step found them, with what they hold.
+
+Tensors are copied on write. So a teacher that stays as it is costs no memory, and an average costs a copy only while it changes.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from functools import partial
+from operator import is_
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from distroml.runtime.training.state.changes import contents
+from distroml.runtime.training.state.changes.contents import MODULE_OWN, keeps_own_sums
+from distroml.runtime.training.state.changes.place import Place
+from distroml.runtime.training.state.changes.places import Places
+from distroml.runtime.training.state.changes.source import is_library
+from distroml.runtime.training.state.values.tensor_bytes import oddity
+from distroml.runtime.training.torch_compat import (
+    buffer_table,
+    is_lazy_copy,
+    lazy_clone,
+    parameter_table,
+)
+
+_ABSENT = object()
+
+
+class Snapshot:
+    """What each worker keeps for itself is left out, and so is what goes on from part to part.
+
+    Args:
+        trained: the modules whose parameters and buffers others take care of.
+    """
+
+    def __init__(self, places: Places, trained: Iterable[nn.Module]) -> None:
+        self._places = places
+        self._tables: list[tuple[object, dict[str, Any]]] = []
+        self._undo: list[Callable[[], object]] = [places.beside.remember()]
+        self._tensors: list[tuple[Tensor, Tensor, Tensor]] = []
+        self._trained = list(trained)
+        self._seen = {id(one) for one in (*self._trained, places.adapter)}
+        self._knows_weights = False
+        for owner in (*self._trained, places.adapter):
+            self._tables.append((owner, dict(vars(owner))))
+        for thing in places.beside.things().values():
+            self._add(thing)
+        for place in places.all.values():
+            if id(place.owner) not in self._seen:
+                self._seen.add(id(place.owner))
+                self._tables.append((place.owner, dict(vars(place.owner))))
+            if _is_kept(place) and not place.is_buffer and contents.is_data(place.value):
+                self._add(place.value)
+
+    @property
+    def has_tensors(self) -> bool:
+        return bool(self._tensors)
+
+    def put_back(self) -> None:
+        """May be called any number of times."""
+        for owner, before in self._tables:
+            now = vars(owner)
+            if len(now) != len(before) or not all(map(is_, now.values(), before.values())):
+                self._put_attributes(owner, before)
+        for undo in self._undo:
+            undo()
+        for tensor, memory, values in self._tensors:
+            tensor.data = memory
+            if not is_lazy_copy(memory) and not memory.equal(values):
+                memory.copy_(values)
+
+    def release_tensors(self) -> None:
+        """From now on they change without a copy, and ``put_back`` leaves them as they are."""
+        self._tensors = []
+
+    def _put_attributes(self, owner: object, before: dict[str, Any]) -> None:
+        now, carried, back = vars(owner), self._places.carried_ids(), []
+        for name in {*now, *before} - MODULE_OWN:
+            value, place = now.get(name, _ABSENT), self._places.get(owner, name)
+            if value is before.get(name, _ABSENT):
+                continue
+            if place is None:
+                is_due = name in before and isinstance(value, contents.SCALARS)
+                is_due |= name in before and isinstance(value, Tensor) and not value.requires_grad
+            else:
+                is_state = value is _ABSENT or contents.is_data(value) or id(value) in carried
+                is_due = is_state and _is_kept(place) and not contents.marks_set_up(place, carried)
+            back += [name] * is_due
+        for name in back:
+            if name in before:
+                now[name] = before[name]
+            else:
+                del now[name]
+
+    def _add(self, value: Any, depth: int = contents.MAX_NESTING) -> None:
+        if isinstance(value, contents.SCALARS) or id(value) in self._seen or not depth:
+            return
+        if isinstance(value, Tensor):
+            self._add_tensor(value)
+            return
+        self._seen.add(id(value))
+        if isinstance(value, np.ndarray):
+            self._undo += [partial(np.copyto, value, value.copy())] * value.flags.writeable
+        elif isinstance(value, contents.COLLECTIONS):
+            self._add_collection(value, depth)
+        elif isinstance(value, Optimizer) or keeps_own_sums(value):
+            return
+        elif isinstance(value, nn.Module):
+            self._add_object(value, depth)
+            for table in (parameter_table(value), buffer_table(value)):
+                own = {n: one for n, one in table.items() if _is_kept(self._places.get(value, n))}
+                self._undo.append(partial(_put_into, table, own))
+                for one in own.values():
+                    self._add(one)
+            for child in value.children():
+                self._add(child, depth)
+        elif contents.has_state_dict(value) or not is_library(type(value)):
+            self._add_object(value, depth)
+
+    def _add_object(self, owner: object, depth: int) -> None:
+        if not hasattr(owner, "__dict__"):
+            return
+        self._tables.append((owner, dict(vars(owner))))
+        for name, value in vars(owner).items():
+            place = self._places.get(owner, name)
+            is_table = isinstance(value, np.ndarray) and value.nbytes > contents.MAX_MARKED_BYTES
+            if name not in MODULE_OWN and _is_kept(place) and (place or not is_table):
+                self._add(value, depth - 1)
+
+    def _add_collection(self, collection: Any, depth: int) -> None:
+        if collection or not isinstance(collection, tuple):
+            self._undo.append(partial(_refill, collection, _copy(collection)))
+        for one in contents.members(collection):
+            self._add(one, depth - 1 or isinstance(one, Tensor))
+
+    def _add_tensor(self, tensor: Tensor) -> None:
+        if not self._knows_weights:
+            self._knows_weights = True
+            tables = (
+                table(one) for one in self._trained for table in (parameter_table, buffer_table)
+            )
+            self._seen |= {id(one) for table in tables for one in table.values()}
+        if id(tensor) in self._seen or nn.parameter.is_lazy(tensor) or oddity(tensor):
+            return
+        self._seen.add(id(tensor))
+        if tensor.is_leaf and tensor.numel() and not tensor.is_meta and not tensor.is_inference():
+            memory = tensor.data
+            self._tensors.append((tensor, memory, _copied_on_write(memory)))
+
+
+def _is_kept(place: Place | None) -> bool:
+    """The tensors that shards merge are put back with the running statistics."""
+    if place is None or place.is_reset_late:
+        return True
+    return not (place.rule.goes_on or (place.is_shared and not place.holds_number))
+
+
+def _copied_on_write(tensor: Tensor) -> Tensor:
+    # Memory that numpy or a mapped file refers to must stay where it is.
+    if tensor.untyped_storage().resizable():
+        with suppress(RuntimeError):
+            return lazy_clone(tensor)
+    return tensor.clone(memory_format=torch.preserve_format)
+
+
+def _put_into(table: dict[str, Any], own: dict[str, Any]) -> None:
+    for name, tensor in own.items():  # the tables of TorchScript have no ``update``
+        table[name] = tensor
+
+
+def _copy(collection: Any) -> Any:
+    return dict(collection) if isinstance(collection, dict) else list(collection)
+
+
+def _refill(collection: Any, before: Any) -> None:
+    if isinstance(collection, tuple):
+        return
+    collection.clear()
+    if isinstance(collection, (list, deque)):
+        collection.extend(before)
+    else:
+        collection.update(before)

@@ -1,0 +1,248 @@
+"""``Survey``: reads all code that runs in a step, and relates what it changes to the objects of a job."""
+
+from __future__ import annotations
+
+from collections import defaultdict, deque
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+from functools import partial
+from types import SimpleNamespace
+from typing import Any
+
+from torch import nn
+from torch.optim import Optimizer
+
+from distroml.runtime.training.state.changes import source
+from distroml.runtime.training.state.changes.contents import MODULE_OWN, keeps_own_sums
+from distroml.runtime.training.state.changes.place import Change, Place, is_number, judged
+from distroml.runtime.training.state.changes.reading import DIST, Findings, read, sources
+from distroml.runtime.training.state.changes.rules import Rule
+from distroml.runtime.training.state.changes.terms import ANYBODY, DATA, Key, Term
+from distroml.runtime.training.state.modules.module_names import plain_names
+from distroml.runtime.training.torch_compat import (
+    HOOKS_SUFFIX,
+    NormBase,
+    buffer_table,
+    parameter_table,
+)
+
+OF_ADAPTER = "self"
+"""What the paths of the adapter's attributes begin with."""
+MAX_HELPER_DEPTH = 3
+"""Objects within objects that are searched for the owner of an attribute."""
+
+
+class Survey:
+    """Of ``train_step``, the layers' ``forward``, the hooks of layers and optimizers, and ``evaluate``.
+
+    Args:
+        beside: the adapter's attributes that have a ``state_dict``.
+    """
+
+    def __init__(
+        self,
+        adapter: Any,
+        model: nn.Module,
+        optimizers: Mapping[str, Optimizer],
+        beside: Mapping[str, Any],
+    ) -> None:
+        plain = plain_names(model)
+        self._model = model
+        self._layers = {id(one): (plain(name), one) for name, one in model.named_modules()}
+        self._others = {
+            id(one): (f"{OF_ADAPTER}.{name}.{path}".rstrip("."), one)
+            for name, thing in beside.items()
+            if isinstance(thing, nn.Module) and not keeps_own_sums(thing)
+            for path, one in thing.named_modules()
+            if id(one) not in self._layers
+        }
+        modules = self._others | self._layers
+        self._owners: dict[int, tuple[str, Any]] = {**modules, id(adapter): (OF_ADAPTER, adapter)}
+        state = Term(thing=SimpleNamespace(model=model, module=model))
+        hooks = (hook for one in optimizers.values() for hook in _hooks(one, "step"))
+        of_step = [read(adapter.train_step, [state, DATA, DIST])]
+        of_step += [read(hook, [Term()] * 3, is_late=True) for hook in hooks]
+        self.reads_model_late = any(
+            id(one) in self._layers for found in of_step for one in found.late_objects
+        )
+        self._findings = [*of_step, *_read_layers([one for _, one in modules.values()])]
+        self._findings += [more for one in self._findings for more in self._read_calls(one)]
+        self._of_evaluation = read(adapter.evaluate, [state, DIST], is_late=True)
+        for function in (
+            adapter.forward,
+            adapter.loss,
+        ):  # how often it calls them depends on the rank
+            for key in read(function, [Term(thing=model)] * (function == adapter.forward)).early:
+                self._of_evaluation.late.pop(key, None)
+        self._of_set_up = read(adapter.set_up, [DIST])
+        self._find_helpers()
+
+    def attributes(self) -> Iterator[Place]:
+        """All buffers and attributes that there are."""
+        for key, (_, owner) in self._owners.items():
+            buffers = buffer_table(owner).keys() if isinstance(owner, nn.Module) else ()
+            yield from (self._place((key, name)) for name in {*vars(owner), *buffers} - MODULE_OWN)
+
+    def places(self) -> list[Place]:
+        """Those that change, in an order that is the same on all workers."""
+        changes: dict[Key, list[tuple[Findings, Key]]] = defaultdict(list)
+        for found in self._findings:
+            for key in {**found.early, **found.late}:
+                for meant in self._meant_by(key, found):
+                    changes[meant].append((found, key))
+        used = _used(self._findings)
+        exchanges = any(one.exchanges for one in (*self._findings, self._of_evaluation))
+        # Of a class that changes nothing only one layer was read.
+        kinds = {(type(self._owners[at][1]), name) for at, name in used if at in self._owners}
+        steering = self._steering(used)
+        places = {key: self._place(key) for key in self._changed_by_evaluation(used)}
+        for key, by in changes.items():
+            place, kind = self._place(key), type(self._owners[key[0]][1])
+            # Torch's layers are not read. They use no list that a hook keeps on them.
+            is_log = isinstance(place.value, (list, dict, deque))
+            is_used = (kind, key[1]) in kinds or (source.is_torch(kind) and not is_log)
+            place = replace(place, is_used=is_used, guards=self._guards(by))
+            known = [Change(*one, self._is_constant(*one, changes)) for one in by]
+            places[key] = judged(place, known, exchanges=exchanges, steers=key[1] in steering)
+        places |= dict(self._of_copies(places))
+        for found in (self._of_evaluation, *self._read_calls(self._of_evaluation)):
+            on_purpose = {one for key in found.late for one in self._meant_by(key, found)}
+            for key in places.keys() & on_purpose:
+                places[key] = replace(places[key], changes_in_evaluation=True)
+        return sorted(places.values(), key=lambda one: one.path)
+
+    def in_the_loss(self) -> Iterator[Place]:
+        """The attributes that enter the loss, but for what each process sets up for itself."""
+        for key in _used(self._findings) - self._of_set_up.early.keys():
+            if key[0] in self._owners and not self._place(key).is_buffer:
+                yield self._place(key)
+
+    def _place(self, key: Key) -> Place:
+        path, owner = self._owners[key[0]]
+        return Place(owner, key[1], f"{path}.{key[1]}".lstrip("."))
+
+    def _within(self, found: Findings) -> Iterator[nn.Module]:
+        """The layers that its code may reach."""
+        return (self._model if found.layer is None else found.layer).modules()
+
+    def _read_calls(self, found: Findings) -> Iterator[Findings]:
+        """The methods that it calls on layers in a loop: those of that name in any layer."""
+        for call in found.calls:
+            for layer in self._within(found):
+                function, _ = source.function_of(source.attribute_of(layer, call.name))
+                if function and call.name != "forward" and not source.is_torch(function):
+                    more = read(getattr(layer, call.name), call.arguments, is_late=call.is_late)
+                    more.conditional |= {*more.early, *more.late} if call.is_conditional else set()
+                    more.layer, more.used = found.layer, set()
+                    yield more
+
+    def _find_helpers(self) -> None:
+        """Add the objects of the user's whose attributes a step changes."""
+        changed = {owner for one in self._findings for owner, _ in (*one.early, *one.late)}
+        seen = {key for one in self._findings for key in one.owners}
+        level = list(self._owners.values())
+        for _ in range(MAX_HELPER_DEPTH):
+            level = [
+                (f"{path}.{name}".lstrip("."), one)
+                for path, owner in level
+                for name, one in vars(owner).items()
+                if id(one) in seen and id(one) not in self._owners and _may_help(one)
+            ]
+            self._owners |= {id(one): (path, one) for path, one in level if id(one) in changed}
+
+    def _meant_by(self, key: Key, found: Findings) -> list[Key]:
+        at, name = key
+        if at == ANYBODY:
+            layers = self._within(found)
+            # In a layer's code it may as well be an object that was made for this call.
+            table = buffer_table if found.layer is not None else partial(source.table_of, name=name)
+            keys = [(id(one), name) for one in layers if name in table(one)]
+        else:
+            keys = [key] if at in self._owners else []
+        return [one for one in keys if name not in MODULE_OWN and not self._is_weight(one)]
+
+    def _is_weight(self, key: Key) -> bool:
+        _, owner = self._owners.get(key[0], ("", None))
+        return isinstance(owner, nn.Module) and key[1] in parameter_table(owner)
+
+    def _is_constant(self, found: Findings, key: Key, changed: Mapping[Key, Any]) -> bool:
+        uses = sources(found.early.get(key, DATA).uses) - {key}
+        return not any(one in changed or self._is_weight(one) for one in uses)
+
+    def _guards(self, by: list[tuple[Findings, Key]]) -> tuple[tuple[Any, str] | None, ...]:
+        return tuple(
+            None if one is None else (self._owners[one[0]][1], one[1])
+            for found, key in by
+            for one in found.guarded.get(key, ())
+            if one is None or (one != key and one[0] in self._owners)
+        )
+
+    def _steering(self, used: set[Key]) -> set[str]:
+        """The names of the attributes from which code after ``dist.backward`` derives more than the adapter's log."""
+        return {
+            name
+            for found in self._findings
+            for key, new in found.late.items()
+            if key in used or self._owners.get(key[0], ("",))[0] != OF_ADAPTER
+            for _, name in sources(new.uses) - {key}
+        }
+
+    def _changed_by_evaluation(self, used: set[Key]) -> Iterator[Key]:
+        """Numbers such as the best loss so far."""
+        for key, new in self._of_evaluation.late.items():
+            is_read = key in used or key in new.uses or key in self._of_evaluation.guarded
+            if key[0] in self._owners and is_read and is_number(self._place(key).value):
+                yield key
+
+    def _of_copies(self, places: Mapping[Key, Place]) -> Iterator[tuple[Key, Place]]:
+        """The buffers of a teacher or an average. Whatever follows the model may overwrite them, so nothing is added up."""
+        kinds = {type(one) for _, one in self._layers.values()}
+        for at, (_, owner) in self._others.items():
+            for name, tensor in buffer_table(owner).items():
+                place = places.get((at, name)) or self._place((at, name))
+                adds = type(owner) in kinds and place.rule in (Rule.SUM, Rule.TOTAL)
+                if tensor is not None and (adds or isinstance(owner, NormBase)):
+                    yield (at, name), replace(place, rule=Rule.MEAN, is_shared=True)
+
+
+def _used(findings: list[Findings]) -> set[Key]:
+    """The attributes that enter the loss, also by way of others."""
+    used = {key for one in findings for key in one.used}
+    stored = [item for one in findings for item in (*one.early.items(), *one.late.items())]
+    guarded = [item for one in findings for item in one.guarded.items()]
+    count = -1
+    while count != len(used):
+        count = len(used)
+        used |= {
+            source_key for key, new in stored if key in used for source_key in sources(new.uses)
+        }
+        used |= {guard for guard, keys in guarded if not used.isdisjoint(keys)}
+    return used
+
+
+def _read_layers(layers: list[nn.Module]) -> Iterator[Findings]:
+    without_changes: set[type] = set()
+    for layer in layers:
+        found = [read(hook, [Term(thing=layer)]) for hook in _hooks(layer, "forward")]
+        function, _ = source.function_of(source.attribute_of(layer, "forward"))
+        is_own = function and (not source.is_torch(function) or ".ao." in function.__module__)
+        if is_own and type(layer) not in without_changes:
+            found.append(read(layer.forward, []))
+            if not found[-1].early:
+                without_changes.add(type(layer))
+        for one in found:
+            one.layer = layer
+            yield one
+
+
+def _hooks(owner: object, around: str) -> list[Any]:
+    """The user's hooks of a module or an optimizer."""
+    tables = (
+        one for name, one in vars(owner).items() if name.endswith(HOOKS_SUFFIX) and around in name
+    )
+    return [hook for table in tables if isinstance(table, dict) for hook in table.values()]
+
+
+def _may_help(thing: object) -> bool:
+    has_own_class = not source.is_library(type(thing)) or isinstance(thing, SimpleNamespace)
+    return has_own_class and hasattr(thing, "__dict__") and not isinstance(thing, (type, Optimizer))

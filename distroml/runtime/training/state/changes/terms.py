@@ -1,0 +1,273 @@
+"""``Term``: what is known of an expression without running it, and what torch's operations make of that."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from enum import Enum, IntEnum, auto
+from typing import Any
+
+from distroml.runtime.training.state.changes.source import UNKNOWN
+
+Key = tuple[int, str]
+"""An attribute: the id of its owner, or ``ANYBODY``, and its name."""
+ANYBODY = 0
+
+
+class Needs(IntEnum):
+    """How much of a batch an expression depends on."""
+
+    NOTHING = 0
+    SHAPE = 1
+    VALUES = 2
+
+
+class Over(Enum):
+    """What it is over the samples of that batch."""
+
+    EACH = auto()
+    """Not reduced, as far as is known."""
+    MEAN = auto()
+    SUM = auto()
+    MAX = auto()
+    MIN = auto()
+    OTHER = auto()
+
+
+class Use(Enum):
+    """How the value that an attribute had before enters an expression."""
+
+    SAME = auto()
+    ADDED = auto()
+    SCALED = auto()
+    MAX = auto()
+    MIN = auto()
+    INDEXED = auto()
+    """With the elements replaced that the batch selects."""
+    OTHER = auto()
+
+
+@dataclass(frozen=True)
+class Term:
+    """One expression."""
+
+    needs: Needs = Needs.NOTHING
+    over: Over = Over.EACH
+    uses: Mapping[Key, Use] = field(default_factory=dict)
+    place: Key | None = None
+    """The attribute that changes if this is changed in place."""
+    thing: Any = UNKNOWN
+    """The object itself, where it is known."""
+    items: tuple[Term, ...] = ()
+    """What unpacking gives."""
+    is_transposed: bool = False
+
+    @property
+    def copy(self) -> Term:
+        """The same values in other memory."""
+        return Term(self.needs, self.over, self.uses, is_transposed=self.is_transposed)
+
+
+DATA = Term(Needs.VALUES)
+COUNT = Term(Needs.SHAPE, Over.SUM)
+WIDTH = Term(Needs.SHAPE, Over.MEAN)
+_LINEAR = (Use.SAME, Use.ADDED, Use.SCALED)
+
+
+def _names(text: str) -> frozenset[str]:
+    return frozenset(text.split())
+
+
+VIEWS = _names(
+    "data detach view view_as reshape flatten squeeze unsqueeze contiguous expand expand_as narrow values items get to cpu "
+    "list tuple iter reversed setdefault requires_grad"
+)
+_COPIES = _names(
+    "clone copy deepcopy float double half bfloat16 long int bool type type_as cuda item tolist numpy tensor as_tensor"
+)
+_SHAPED = _names(
+    "arange zeros ones empty full eye linspace zeros_like ones_like empty_like full_like new_zeros new_ones new_full new_empty"
+)
+_REDUCTIONS = {
+    Over.MEAN: _names("mean nanmean var std var_mean std_mean cov"),
+    Over.SUM: _names("sum nansum count_nonzero bincount histc"),
+    Over.MAX: _names("max amax any"),
+    Over.MIN: _names("min amin all"),
+    Over.OTHER: _names("norm median quantile prod logsumexp unique"),
+}
+_MAXIMA = _names("max maximum fmax clamp_min logical_or bitwise_or")
+_MINIMA = _names("min minimum fmin clamp_max logical_and bitwise_and")
+_SCATTERED_SUMS = _names("index_add scatter_add")
+_SCATTERS = _names("index_put index_copy index_fill scatter masked_fill masked_scatter put")
+_SCATTERED = {"sum": "index_add", "add": "index_add", "amax": "maximum", "amin": "minimum"}
+
+
+def opaque(terms: Iterable[Term]) -> Term:
+    """Any function of them."""
+    terms = list(terms)
+    over = _common(terms)
+    return Term(
+        max((one.needs for one in terms), default=Needs.NOTHING),
+        over if over in (Over.EACH, Over.MEAN) else Over.OTHER,
+        {key: Use.OTHER for one in terms for key in one.uses},
+    )
+
+
+def added(left: Term, right: Term) -> Term:
+    """Their sum."""
+    uses = {}
+    for key in {*left.uses, *right.uses}:
+        found = [one.uses[key] for one in (left, right) if key in one.uses]
+        if any(use not in _LINEAR for use in found):
+            uses[key] = Use.OTHER
+        else:
+            uses[key] = Use.SCALED if len(found) > 1 or Use.SCALED in found else Use.ADDED
+    return Term(max(left.needs, right.needs), _common([left, right]), uses)
+
+
+def multiplied(left: Term, right: Term, *, divides: bool = False) -> Term:
+    """Their product, or their quotient."""
+    uses = {}
+    for one, other in ((left, right), (right, left)):
+        for key, use in one.uses.items():
+            is_factor = not other.needs and key not in other.uses and not (divides and one is right)
+            uses[key] = Use.SCALED if use in _LINEAR and is_factor else Use.OTHER
+    overs = [one.over for one in (left, right) if one.needs]
+    if Over.EACH in overs or not overs:
+        over = Over.EACH
+    elif divides and right.needs and right.over is not Over.MEAN:
+        over = Over.MEAN if overs == [Over.SUM, Over.SUM] else Over.OTHER
+    elif len(overs) == 1 or set(overs) == {Over.MEAN}:
+        over = overs[0]
+    else:
+        over = Over.SUM if set(overs) == {Over.MEAN, Over.SUM} else Over.OTHER
+    return Term(max(left.needs, right.needs), over, uses)
+
+
+def extreme(use: Use, terms: Sequence[Term]) -> Term:
+    """The larger or the smaller of them, element by element."""
+    uses = {
+        key: use if found in (Use.SAME, Use.SCALED, use) else Use.OTHER
+        for one in terms
+        for key, found in one.uses.items()
+    }
+    return Term(max(one.needs for one in terms), _common(terms), uses)
+
+
+def indexed(old: Term, index: Term, new: Term) -> Term:
+    """``old`` with the elements at ``index`` replaced."""
+    if not index.needs:  # what is said of the new elements holds, and the others stay
+        over = _common([old, new])
+        rest = dict.fromkeys(old.uses, Use.OTHER) if over is Over.SUM else {}
+        return Term(max(old.needs, new.needs), over, {**rest, **new.uses})
+    kept = {key: Use.INDEXED for key, use in old.uses.items() if use in (Use.SAME, Use.INDEXED)}
+    mixed = opaque([old, index, new])
+    return Term(mixed.needs, Over.EACH, {**mixed.uses, **kept})
+
+
+def either(one: Term, other: Term) -> Term:
+    """What two branches give."""
+    if one is other:
+        return one
+    uses = dict(one.uses)
+    for key, use in other.uses.items():
+        both = {use, uses.get(key, use)} - {Use.SAME} or {Use.SAME}
+        uses[key] = both.pop() if len(both) == 1 else Use.OTHER
+    return Term(max(one.needs, other.needs), _common([one, other]), uses, one.place or other.place)
+
+
+def call(name: str, arguments: Sequence[Term], named: Mapping[str, Term]) -> Term:
+    """What a function or method of torch or Python gives; a method's object is the first argument."""
+    everything = [*arguments, *named.values()]
+    if not everything:
+        return Term()
+    first, rest = everything[0], everything[1:]
+    if name in ("tuple", "list") and isinstance(first.thing, range):
+        return first
+    if name in VIEWS:
+        return replace(first, thing=UNKNOWN)
+    if name in _COPIES:
+        return first.copy
+    if name in ("t", "T", "mT", "transpose"):
+        return replace(first, thing=UNKNOWN, is_transposed=True)
+    if name == "range":
+        if rest and isinstance(first.thing, int) and first.thing > 0 and len(rest) == 1:
+            return Term(thing=range(1, 2))  # as dimensions: not the samples'
+        return COUNT if first.over is Over.SUM else Term(min(first.needs, Needs.SHAPE))
+    if name in _SHAPED:
+        return Term(min(opaque(everything).needs, Needs.SHAPE))
+    if name in ("len", "numel", "nelement"):
+        return COUNT if first.needs else Term()
+    if name in ("shape", "size") and first.needs:
+        sizes = replace(COUNT, items=(COUNT, *[WIDTH] * 7))
+        return sizes if not rest else COUNT if _has_batch(rest[0].thing) else WIDTH
+    if name in ("shape", "size", "dim", "ndim", "dtype", "device", "isinstance"):
+        return Term()
+    if name.endswith(("loss", "entropy")):
+        is_sum = named.get("reduction", DATA).thing == "sum"
+        return replace(opaque(everything), over=Over.SUM if is_sum else Over.MEAN)
+    return (
+        _arithmetic(name, first, rest, named)
+        or _reduction(name, arguments, named)
+        or opaque(everything)
+    )
+
+
+def _arithmetic(
+    name: str, first: Term, rest: Sequence[Term], named: Mapping[str, Term]
+) -> Term | None:
+    if not rest:
+        return None
+    name = _SCATTERED.get(_text(named.get("reduce", rest[-1])), name) if "reduce" in name else name
+    if name == "index_put" and named.get("accumulate", rest[-1]).thing is True:
+        name = "index_add"
+    term = rest[0] if len(rest) == 1 else multiplied(rest[0], opaque(rest[1:]))
+    is_dimension = isinstance(rest[0].thing, (int, tuple)) and rest[0].place is None
+    if name in ("max", "min") and (is_dimension or "dim" in named):
+        return None
+    if name in ("add", "sub", "addcmul"):
+        return added(first, term)
+    if name in ("mul", "div"):
+        return multiplied(first, rest[0], divides=name == "div")
+    if name == "lerp":
+        weight = opaque(rest[1:])
+        return added(multiplied(first, weight), multiplied(rest[0], weight))
+    if name in _MAXIMA | _MINIMA:
+        return extreme(Use.MAX if name in _MAXIMA else Use.MIN, [first, *rest])
+    if name in _SCATTERED_SUMS:
+        return added(first, replace(opaque(rest), over=Over.SUM))
+    if name in _SCATTERS:
+        return indexed(first, opaque(rest), opaque(rest))
+    if name in ("matmul", "mm") and first.is_transposed and first.needs and rest[0].needs:
+        return replace(opaque([first, rest[0]]), over=Over.SUM)
+    return None
+
+
+def _reduction(name: str, arguments: Sequence[Term], named: Mapping[str, Term]) -> Term | None:
+    over = next((over for over, names in _REDUCTIONS.items() if name in names), None)
+    if over is None or not arguments:
+        return None
+    first, result = arguments[0], opaque([*arguments, *named.values()])
+    dimension = named.get("dim", arguments[1] if len(arguments) > 1 else DATA).thing
+    if first.over is not Over.EACH:  # the samples are gone already
+        is_linear = {first.over, over} <= {Over.MEAN, Over.SUM}
+        return replace(result, over=first.over if is_linear or first.over is over else Over.OTHER)
+    return replace(result, over=over) if _has_batch(dimension) or name == "histc" else result
+
+
+def _has_batch(dimension: object) -> bool:
+    """Whether the first dimension may be among these."""
+    if isinstance(dimension, (tuple, range)):
+        return 0 in dimension
+    return not isinstance(dimension, int) or dimension == 0
+
+
+def _text(term: Term) -> str:
+    return term.thing if isinstance(term.thing, str) else ""
+
+
+def _common(terms: Iterable[Term]) -> Over:
+    overs = {one.over for one in terms if one.needs}
+    if Over.EACH in overs or not overs:
+        return Over.EACH
+    return overs.pop() if len(overs) == 1 else Over.OTHER

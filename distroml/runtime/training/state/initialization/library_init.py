@@ -1,0 +1,55 @@
+"""How ``transformers`` and ``peft`` initialize a module: not by a method of its own, but by one of the model around it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from typing import Any
+
+from torch import nn
+
+from distroml.runtime.training.arithmetic import is_first
+from distroml.runtime.training.state.initialization.pretrained import hugging_face, lora
+from distroml.runtime.training.state.initialization.pretrained.libraries import is_instance
+
+_around: ContextVar[tuple[nn.Module, ...]] = ContextVar("around", default=())
+"""The modules from the model down to the one that gets values; ``init_module`` is only given one of them at a time."""
+
+
+@contextmanager
+def towards(model: nn.Module, path: str) -> Iterator[None]:
+    """Meanwhile ``initialize`` knows where the module at ``path`` and those around it are."""
+    modules = [model]
+    for leaf in filter(None, path.split(".")):
+        modules.append(modules[-1].get_submodule(leaf))
+    token = _around.set(tuple(modules))
+    try:
+        yield
+    finally:
+        _around.reset(token)
+
+
+def initialize(module: Any) -> None:
+    """Do to a module what these libraries do to it when they build it; nothing if it is not theirs."""
+    around = _around.get()
+    if module not in around or is_first():
+        return
+    owner: Any = None
+    configs: dict[str, Any] = {}
+    outer: Any = None
+    for one in around[: around.index(module) + 1]:
+        if is_instance(one, hugging_face.MODEL):
+            owner = one
+        elif is_instance(outer, lora.LAYER) and one is not outer.base_layer:
+            owner = None  # it was added when the model had been initialized
+        configs, outer = vars(one).get("peft_config", configs), one
+    if is_instance(module, lora.LORA_LAYER):
+        for name in module.r.keys() & configs.keys():
+            how = getattr(configs[name], "init_lora_weights", False)
+            if how in (True, "gaussian"):
+                module.reset_lora_parameters(name, how)
+    elif owner is not None:
+        # It may look for the weight of an inner layer that has been wrapped since. That layer has had its turn.
+        with suppress(AttributeError):
+            owner._init_weights(module)

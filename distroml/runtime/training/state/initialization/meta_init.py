@@ -1,0 +1,259 @@
+"""First values for a model on the meta device, which no rank may have room for.
+
+Such a model is initialized one module at a time, on the CPU, with random numbers that are keyed by the module's name. So its
+first weights depend neither on the strategy nor on which rank makes which of them.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import contextmanager
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import torch
+from torch import Tensor, nn
+from torch.nn.utils import parametrize
+from torch.optim.swa_utils import AveragedModel
+
+from distroml.errors import DistroMLError
+from distroml.runtime.training.state.initialization import library_init
+from distroml.runtime.training.state.modules.as_built import tensors_of
+from distroml.runtime.training.state.modules.module_names import plain_names
+from distroml.runtime.training.state.seeding import seed_all
+from distroml.runtime.training.torch_compat import (
+    RESET_PARAMETERS,
+    buffer_table,
+    parameter_table,
+    version_of,
+)
+
+if TYPE_CHECKING:
+    from distroml.runtime.training.adapter.base import FrameworkAdapter
+
+_CONSTANT = "_distroml_constant"
+"""Attribute of a tensor that is being initialized: what a constructor had filled it with."""
+
+
+def reset(module: nn.Module) -> None:
+    """Initialize a module by its own method, under either of the names that torch's layers have for it, and then as
+    ``transformers`` or ``peft`` would.
+
+    What a constructor has filled with one number afterwards, such as the second matrix of LoRA, gets that number again.
+    """
+    method = getattr(module, "reset_parameters", None) or getattr(module, RESET_PARAMETERS, None)
+    if method is not None:
+        method()
+    library_init.initialize(module)
+    for tensor in _own(module).values():
+        if _CONSTANT in vars(tensor):
+            tensor.fill_(vars(tensor)[_CONSTANT])
+
+
+class Initializer:
+    """Runs the adapter's ``init_module`` for one model.
+
+    Args:
+        constants: see ``reset``.
+    """
+
+    def __init__(
+        self, adapter: FrameworkAdapter, model: nn.Module, constants: Mapping[Tensor, Any]
+    ) -> None:
+        self._adapter, self._model, self._constants = adapter, model, constants
+        self._on_meta: dict[Tensor, Tensor] = {}
+
+    def values(
+        self, wanted: Collection[Tensor], may_stay_unset: Callable[[Tensor], bool]
+    ) -> Iterator[tuple[Tensor, Tensor]]:
+        """Values for tensors that have none. One that is tied belongs to the first module that has it.
+
+        Raises:
+            DistroMLError: nothing sets one of them; names it.
+        """
+        if not wanted:
+            return
+        adapter, model = self._adapter, self._model
+        left, plain = set(wanted), plain_names(model)
+        for _, tensor in tensors_of(model):
+            if tensor not in self._on_meta:
+                self._on_meta[tensor] = _blank(tensor, "meta")
+        stand_ins = _StandIns(model, self._on_meta)
+        for path, module in model.named_modules():
+            own = {tensor: leaf for leaf, tensor in _own(module).items() if tensor in left}
+            if not own:
+                continue
+            left -= own.keys()
+            blanks = {tensor: _blank(tensor, "cpu") for tensor in _own(module).values()}
+            for tensor in blanks.keys() & self._constants.keys():
+                vars(blanks[tensor])[_CONSTANT] = self._constants[tensor]
+            around: dict[str, nn.Module] = {}
+            for at in _outwards(path):  # a wrapper has the name of its content, and is left out
+                around.setdefault(plain(at), model.get_submodule(at))
+            with stand_ins.but_for(blanks), torch.no_grad():
+                seed_all(adapter.spec.seed, "weights", plain(path))
+                try:
+                    with _through_parametrization(model, path), library_init.towards(model, path):
+                        for name, one in around.items():
+                            adapter.init_module(name, one)
+                except RuntimeError as error:
+                    if "meta" not in str(error):
+                        raise
+                    raise DistroMLError(
+                        f"The initialization of '{plain(path)}' needs the values of another module, but on the meta device "
+                        f"one module at a time has memory. Build this part on the CPU. Torch says: {error}"
+                    ) from error
+                made = _own(module)
+            for tensor, leaf in own.items():
+                if _is_set(made[leaf], blanks[tensor]):
+                    yield tensor, made[leaf].detach().to(tensor.dtype)
+                elif may_stay_unset(tensor):
+                    yield tensor, torch.zeros(tensor.shape, dtype=tensor.dtype)
+                else:
+                    raise DistroMLError(
+                        f"build_model made '{plain(f'{path}.{leaf}'.lstrip('.'))}' on the meta device, and nothing gives it "
+                        "values. Set it in a method reset_parameters of its module, or in the adapter's "
+                        "init_module(self, name, module)."
+                    )
+            del blanks, made
+
+
+@contextmanager
+def _through_parametrization(model: nn.Module, path: str) -> Iterator[None]:
+    """A layer initializes the weight that ``weight_norm`` and its like compute. If the module at ``path`` has the tensors
+    that it is computed from, these get the values that give that weight."""
+    originals = model.get_submodule(path)
+    if not isinstance(originals, parametrize.ParametrizationList):
+        yield
+        return
+    *owner, _, leaf = path.split(".")
+    with parametrize.cached():
+        yield
+        if not all(one.isnan().all() for one in _own(originals).values()):
+            return
+        weight = getattr(model.get_submodule(".".join(owner)), leaf)
+    if weight.is_meta or weight.isnan().any():
+        return
+    if all(hasattr(one, "right_inverse") for one in originals):
+        originals.right_inverse(weight)
+    elif originals.is_tensor and not any(hasattr(one, "right_inverse") for one in originals):
+        _own(originals)["original"].copy_(weight)
+
+
+def _outwards(path: str) -> list[str]:
+    """A module and those around it: as in constructors, an outer one has the last word."""
+    parts = path.split(".") if path else []
+    return [".".join(parts[:length]) for length in range(len(parts), -1, -1)]
+
+
+def _own(module: nn.Module) -> dict[str, Tensor]:
+    both = {**parameter_table(module), **buffer_table(module)}
+    return {leaf: tensor for leaf, tensor in both.items() if tensor is not None}
+
+
+def _blank(like: Tensor, device: str) -> Tensor:
+    value = math.nan if like.is_floating_point() else 0
+    blank = torch.full(like.shape, value, dtype=like.dtype, device=device)
+    if isinstance(like, nn.Parameter):
+        blank = nn.Parameter(blank, like.requires_grad)
+    # The user's marks; libraries have private ones that say "initialized already".
+    vars(blank).update({name: one for name, one in vars(like).items() if not name.startswith("_")})
+    return blank
+
+
+class _StandIns:
+    """Meta tensors for all those of a model, so that an outer module's method can change only the module in hand."""
+
+    def __init__(self, model: nn.Module, on_meta: Mapping[Tensor, Tensor]) -> None:
+        self._tables: list[dict[str, Any]] = [
+            table
+            for one in model.modules()
+            for table in (parameter_table(one), buffer_table(one))
+            if table
+        ]
+        self._real = [dict(table) for table in self._tables]
+        self._on_meta = [
+            {leaf: on_meta.get(one, one) for leaf, one in table.items()} for table in self._tables
+        ]
+        self._places: dict[Tensor, list[tuple[dict[str, Any], str]]] = defaultdict(list)
+        for table in self._tables:
+            for leaf, tensor in table.items():
+                self._places[tensor].append((table, leaf))
+
+    @contextmanager
+    def but_for(self, blanks: dict[Tensor, Tensor]) -> Iterator[None]:
+        """Meanwhile the model has ``blanks`` in the place of some tensors, and stand-ins for the others."""
+        self._put(self._on_meta)
+        for tensor, blank in blanks.items():
+            for table, leaf in self._places[tensor]:
+                table[leaf] = blank
+        try:
+            yield
+        finally:
+            self._put(self._real)
+
+    def _put(self, contents: list[dict[str, Any]]) -> None:
+        for table, entries in zip(self._tables, contents, strict=True):
+            table.update(entries)
+
+
+def _is_set(made: Tensor, blank: Tensor) -> bool:
+    if made.is_meta or made.shape != blank.shape:
+        return False
+    if made.is_floating_point():
+        return not made.isnan().any()
+    return made is not blank or version_of(made) > 0 or bool(made.any())
+
+
+def refuse_loose_tensors(model: nn.Module, known: Collection[Tensor]) -> None:
+    """Check that the model has no tensors on the meta device but parameters, buffers and ``known`` ones.
+
+    Raises:
+        DistroMLError: names one.
+    """
+    plain, own = plain_names(model), {tensor for _, tensor in tensors_of(model)}
+    for path, module in model.named_modules():
+        if isinstance(module, torch.jit.ScriptModule) and any(
+            t.is_meta for t in module.parameters()
+        ):
+            raise DistroMLError(
+                f"'{plain(path) or 'The model'}' is TorchScript on the meta device, which cannot be given values. Build it on "
+                "the CPU."
+            )
+        tables = [parameter_table(module), buffer_table(module)]
+        for leaf, value in vars(module).items():
+            if is_recomputed(module, leaf) or any(value is table for table in tables):
+                continue
+            inner = value.values() if isinstance(value, dict) else value
+            for one in inner if isinstance(value, (dict, list, tuple)) else [value]:
+                if isinstance(one, Tensor) and one.is_meta and one not in own and one not in known:
+                    raise DistroMLError(
+                        f"build_model made '{plain(f'{path}.{leaf}'.lstrip('.'))}' on the meta device, but it is neither a "
+                        "parameter nor a buffer, so it would never get values. Use register_buffer, or make it with "
+                        "device='cpu'."
+                    )
+
+
+def is_recomputed(module: nn.Module, leaf: str) -> bool:
+    """Whether the attribute is one that the hooks of ``weight_norm``, ``spectral_norm`` or pruning set before each call."""
+    return any(f"{leaf}_{end}" in parameter_table(module) for end in ("v", "orig"))
+
+
+def secure_others(modules: Mapping[str, nn.Module]) -> None:
+    """Make modules beside the model fail if they are called without values: some of torch's functions would return garbage."""
+    for name, module in modules.items():
+        if isinstance(module, AveragedModel) and module.n_averaged.is_meta:
+            module.n_averaged = torch.zeros_like(module.n_averaged, device="cpu")
+        if any(one.is_meta for one in _own(module).values()):
+            module.register_forward_pre_hook(partial(_check_has_values, name))
+
+
+def _check_has_values(name: str, module: nn.Module, args: tuple[Any, ...]) -> None:
+    is_tracing = any(isinstance(one, Tensor) and one.is_meta for one in args)
+    if not is_tracing and any(one.is_meta for one in _own(module).values()):
+        raise DistroMLError(
+            f"{name} is called, but it is on the meta device and has no values. Only the model that build_model returns, and "
+            "copies of it, are given some: build other models on the CPU."
+        )

@@ -1,0 +1,211 @@
+"""Notes which tensors are copies of others, or were computed from them, while the user's code builds something.
+
+Values are followed by their storages, so views and ``Parameter(...)`` need no note. It works on the meta device too.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterator
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary
+
+import torch
+from torch import Tensor, UntypedStorage, nn
+from torch.overrides import TorchFunctionMode
+
+from distroml.runtime.control.worker_side.console import say
+from distroml.runtime.training.state.guards import uses_values
+
+MAX_ORIGINS = 1_000_000
+"""Values that are noted. A model has some thousand; code that makes more is training one."""
+
+_COPIES = frozenset(("__deepcopy__", "clone"))
+_CONVERSIONS = frozenset(
+    ("bfloat16", "contiguous", "cpu", "cuda", "double", "float", "half", "to", "type", "type_as")
+)
+_CONSTANTS = frozenset(("constant_", "fill_", "zero_"))
+_DRAWS = frozenset(("bernoulli_", "kaiming_uniform_", "normal_", "random_", "uniform_"))
+_NUMBERS = frozenset(("__array__", "__bool__", "__float__", "__int__", "item", "numpy", "tolist"))
+_WITHOUT_VALUES = frozenset(
+    ("detach_", "get_device", "grad_fn", "is_contiguous", "is_meta", "is_quantized", "ndimension", "nelement", "retains_grad",
+     "set_", "share_memory_")
+)  # fmt: skip
+"""Beside those that ``uses_values`` knows."""
+
+
+class Part(NamedTuple):
+    """The elements of a value that one tensor has."""
+
+    origin: Origin
+    offset: int
+    shape: tuple[int, ...]
+    strides: tuple[int, ...]
+
+
+@dataclass(eq=False, slots=True)
+class Origin:
+    """How a storage came by the value that it has, or once had."""
+
+    number: int
+    inputs: tuple[Origin, ...] = ()
+    copy_of: Part | None = None
+    is_conversion: bool = False
+    """Whether it is a copy that may have taken the place of its source, as after ``model.half()``."""
+    is_written: bool = False
+    """Whether it was made in place."""
+    constant: Any = None
+    """The number that it was filled with, over an earlier initialization."""
+
+
+class Origins(TorchFunctionMode):
+    """Takes its notes in the thread that has entered it."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.before_use: Callable[[str, list[Tensor]], None] | None = None
+        """Called before the function of this name reads or changes the elements of these tensors."""
+        self.as_numbers: set[Origin] = set()
+        """The values that have left torch, as by ``item``."""
+        self._now: WeakKeyDictionary[UntypedStorage, Origin] = WeakKeyDictionary()
+        self._count = 0
+
+    def of(self, tensor: Tensor) -> Origin:
+        """Of a tensor that ``is_followed``."""
+        storage = tensor.untyped_storage()
+        if storage not in self._now:
+            self._now[storage] = self._new()
+        return self._now[storage]
+
+    def part_of(self, tensor: Tensor) -> Part:
+        offset = int(tensor.storage_offset())
+        return Part(self.of(tensor), offset, tuple(tensor.shape), tensor.stride())
+
+    def sources_of(self, tensor: Tensor) -> Iterator[tuple[Part, bool]]:
+        """Its own elements, those that they are a copy of, and so on; with whether only conversions lie between."""
+        part, is_converted = self.part_of(tensor), True
+        yield part, True
+        while (source := part.origin.copy_of) and (source.shape, 0) == (part.shape, part.offset):
+            is_converted &= part.origin.is_conversion
+            part = source
+            yield part, is_converted
+
+    def alive(self) -> dict[UntypedStorage, Origin]:
+        """The storages that still exist."""
+        return dict(self._now)
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        kwargs = kwargs or {}
+        if torch.compiler.is_compiling() or not _uses_values(func):
+            return func(*args, **kwargs)
+        name, inputs = getattr(func, "__name__", ""), _followed(*args, *kwargs.values())
+        if self.before_use is not None:
+            self.before_use(name, inputs)
+        result = func(*args, **kwargs)
+        if inputs and self._count < MAX_ORIGINS:
+            self._note(name, inputs, args, kwargs, result)
+        return result
+
+    def _note(self, name: str, inputs: list[Tensor], args: Any, kwargs: Any, result: Any) -> None:
+        if name in _NUMBERS:
+            self.as_numbers.add(self.of(inputs[0]))
+        elif name == "__setitem__" or (name.endswith("_") and not name.endswith("__")):
+            given = [*args, *kwargs.values()]
+            for target in _followed(given[0]):
+                self._now[target.untyped_storage()] = self._written(name, target, given[1:])
+        else:
+            outs = {id(one) for one in _followed(kwargs.get("out"))}
+            read = [one for one in inputs if id(one) not in outs]
+            viewed = {one.untyped_storage() for one in read}
+            for made in _followed(result):
+                if made.untyped_storage() not in viewed:
+                    self._now[made.untyped_storage()] = self._made(name, read)
+
+    def _made(self, name: str, read: list[Tensor]) -> Origin:
+        if not read or name not in _COPIES | _CONVERSIONS:
+            return self._new(*read)
+        origin = self._new(read[0])
+        origin.copy_of, origin.is_conversion = self.part_of(read[0]), name in _CONVERSIONS
+        return origin
+
+    def _written(self, name: str, target: Tensor, others: list[Any]) -> Origin:
+        read = _followed(*others)
+        is_whole = target.nbytes == target.untyped_storage().nbytes()
+        if not is_whole or (name != "copy_" and name not in _CONSTANTS | _DRAWS):
+            origin = self._new(target, *read)
+        elif name == "copy_" and read and read[0].shape == target.shape:
+            origin = self._made("clone", read)
+        else:
+            origin = self._new(*read)
+            if name in _CONSTANTS and not read and self.of(target).is_written:
+                origin.constant = others[0] if others else 0
+        origin.is_written = True
+        return origin
+
+    def _new(self, *inputs: Tensor) -> Origin:
+        self._count += 1
+        if self._count == MAX_ORIGINS:
+            say(
+                f"The adapter has computed {MAX_ORIGINS:,} tensors before the first step. Copies of the model that it makes "
+                "from now on are not noticed, and do not get its first weights."
+            )
+        return Origin(self._count, tuple(map(self.of, inputs)))
+
+
+def descendants(origins: Collection[Origin], roots: Collection[Origin]) -> set[Origin]:
+    """Those of ``origins`` that are among the ``roots`` or depend on one."""
+    seen, waiting = set(origins), list(origins)
+    users: dict[Origin, list[Origin]] = {}
+    while waiting:
+        origin = waiting.pop()
+        for one in origin.inputs:
+            users.setdefault(one, []).append(origin)
+            if one not in seen:
+                seen.add(one)
+                waiting.append(one)
+    found = seen.intersection(roots)
+    waiting = list(found)
+    while waiting:
+        new = set(users.get(waiting.pop(), ())) - found
+        found |= new
+        waiting += new
+    return found.intersection(origins)
+
+
+def is_followed(value: object) -> bool:
+    """Whether it is a tensor with a storage of its own. Subclasses with other ways are left alone."""
+    if not issubclass(type(value), Tensor):
+        return False
+    tensor: Any = value
+    is_plain = type(tensor) is Tensor or (
+        type(tensor).__torch_function__ is nn.Parameter.__torch_function__
+        and type(tensor).__torch_dispatch__ is Tensor.__torch_dispatch__
+    )
+    return is_plain and tensor.layout == torch.strided and not tensor.is_nested and _stored(tensor)
+
+
+def _stored(tensor: Tensor) -> bool:
+    try:
+        tensor.untyped_storage()
+    except (NotImplementedError, RuntimeError):  # within vmap, for one
+        return False
+    return True
+
+
+def _uses_values(func: Any) -> bool:
+    name = getattr(func, "__name__", "")
+    if name in ("__get__", "__set__"):
+        name = getattr(func.__self__, "__name__", "")
+    is_new = name.startswith("new_") or name.endswith("like")
+    return not is_new and name not in _WITHOUT_VALUES and uses_values(func)
+
+
+def _followed(*values: Any) -> list[Tensor]:
+    """Those among the arguments or results of one of torch's functions."""
+    flat = (one for value in values for one in _items(value))
+    return [one for one in flat if is_followed(one)]
+
+
+def _items(value: Any) -> Collection[Any]:
+    is_list = isinstance(value, (list, tuple)) and bool(value) and isinstance(value[0], Tensor)
+    return value if is_list else (value,)

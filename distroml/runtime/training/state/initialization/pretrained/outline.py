@@ -1,0 +1,119 @@
+"""A model's tensors and modules, under all names that a file may have for them.
+
+A file may be older than what was put around the model's layers: data parallel wrappers, peft, or a LoRA written by hand.
+A *prefix* is what the names of a module's tensors begin with: its path and a dot, or nothing for the model.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator
+from typing import Any
+
+from torch import Tensor, nn
+from torch.nn.parallel import DataParallel, DistributedDataParallel
+
+from distroml.runtime.training.state.initialization.pretrained import hugging_face, lora
+from distroml.runtime.training.state.initialization.pretrained.libraries import is_instance
+from distroml.runtime.training.torch_compat import CHECKPOINTED, COMPILED, module_table
+
+
+def prefixes_of(name: str) -> list[str]:
+    """Those of the modules around a tensor, from the model inwards."""
+    return ["", *(name[: at + 1] for at, letter in enumerate(name) if letter == ".")]
+
+
+def place_of(value: Any) -> object:
+    """Equal for tensors that are tied."""
+    if isinstance(value, Tensor) and not value.is_meta and value.numel() and not value.is_sparse:
+        return value.data_ptr(), tuple(value.shape)
+    return id(value)
+
+
+class Outline:
+    """Own names are those of the model's ``state_dict``; known ones are those that a file may have."""
+
+    def __init__(self, model: nn.Module) -> None:
+        self.model = model
+        entries = model.state_dict(keep_vars=True).items()
+        self.own = {name: one for name, one in entries if not nn.parameter.is_lazy(one)}
+        """Without the tensors of lazy modules, which their loader makes."""
+        self.modules: dict[str, nn.Module] = {}
+        """By their own prefixes."""
+        self.prefixes: dict[str, str] = {}
+        """From known prefixes to own ones."""
+        self.names: dict[str, list[str]] = {}
+        """From known names of tensors to own ones. peft keeps two copies of a layer that it trains."""
+        self.transformers: dict[str, Any] = {}
+        """The outermost models of Hugging Face, by their known prefixes."""
+        self.added: dict[str, str] = {}
+        """The matrices of a LoRA written by hand, each with the weight that it is added to."""
+        self._known: dict[str, tuple[str, str]] = {}
+        self._walk(model, "", "", "", is_inside=False)
+        self._name_tensors()
+
+    def holder(self, name: str) -> str:
+        """The own prefix of the innermost module that an own name lies in."""
+        return next(one for one in reversed(prefixes_of(name)) if one in self.modules)
+
+    def has_children(self, prefix: str) -> bool:
+        """Whether the module with this own prefix is more than a layer."""
+        return any(True for _ in self.modules[prefix].children())
+
+    def own_names(self, known: str) -> list[str]:
+        """What the model's loader is to be given a tensor as; it may take names that the model does not have."""
+        if known in self.names:
+            return self.names[known]
+        prefix = next(one for one in reversed(prefixes_of(known)) if one in self.prefixes)
+        return [self.prefixes[prefix] + known[len(prefix) :]]
+
+    def _walk(self, module: nn.Module, own: str, built: str, bare: str, *, is_inside: bool) -> None:
+        """``built`` is the module's prefix in a model that is not compiled, ``bare`` that without any wrappers."""
+        self.modules[own], self._known[own] = module, (built, bare)
+        self.prefixes |= {built: own, bare: own}
+        if not is_inside and is_instance(module, hugging_face.MODEL):
+            self.transformers |= {built: module, bare: module}
+            is_inside = True
+        wrapped = set(_wrapped(module))
+        for leaf, child in module_table(module).items():
+            if child is None:
+                continue
+            step = f"{leaf}."
+            in_own = "" if step == CHECKPOINTED else step
+            in_built = "" if step == COMPILED else in_own
+            if is_instance(module, lora.SAVED_COPY) and leaf == "modules_to_save":
+                self.modules[own + step], self._known[own + step] = child, (built + step,) * 2
+                for adapter, copy in child.items():
+                    path = f"{step}{adapter}."
+                    self._walk(copy, own + path, built + path, bare, is_inside=is_inside)
+                continue
+            in_bare = "" if leaf in wrapped else in_built
+            self._walk(child, own + in_own, built + in_built, bare + in_bare, is_inside=is_inside)
+
+    def _name_tensors(self) -> None:
+        bare_names: dict[str, list[str]] = defaultdict(list)
+        below: dict[str, dict[str, Any]] = defaultdict(dict)
+        for name, value in self.own.items():
+            holder = self.holder(name)
+            built, bare = self._known[holder]
+            self.names[built + name[len(holder) :]] = [name]
+            bare_names[bare + name[len(holder) :]].append(name)
+            for prefix in prefixes_of(name):
+                below[prefix][name[len(prefix) :]] = value
+        self.names |= {name: own for name, own in bare_names.items() if len(own) > 1}
+        self.names = bare_names | self.names
+        for prefix, module in self.modules.items():
+            found = None if is_instance(module, lora.LAYER) else lora.by_hand(below[prefix])
+            if found is None:
+                continue
+            for leaf, inner in found.base.items():
+                for known in self._known[prefix]:
+                    self.names.setdefault(known + leaf, [prefix + inner])
+            self.added |= {prefix + one: prefix + found.base["weight"] for one in found.added}
+
+
+def _wrapped(module: nn.Module) -> Iterator[str]:
+    """The children that stand for ``module`` itself in a model without wrappers."""
+    if isinstance(module, (DataParallel, DistributedDataParallel)):
+        yield "module"
+    yield from (leaf for kind, leaf in lora.WRAPPED.items() if is_instance(module, kind))

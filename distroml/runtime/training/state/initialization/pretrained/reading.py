@@ -1,0 +1,189 @@
+"""What is in a file of weights, a folder or an index of shards.
+
+Tensors are mapped, so only what is copied is read. Nothing is unpickled but tensors and plain values.
+"""
+
+from __future__ import annotations
+
+import pickle
+import re
+from argparse import Namespace
+from collections.abc import Iterator, Mapping
+from pathlib import Path, PosixPath
+from typing import Any, TypeVar
+
+import msgspec
+import numpy as np
+import safetensors.torch
+import torch
+from numpy._core.multiarray import scalar as np_scalar
+from torch import Tensor
+
+from distroml.errors import InvalidSpec
+from distroml.runtime.training.arithmetic import is_first
+from distroml.runtime.training.state.initialization.pretrained.refusal import first_line, refused
+
+ENVELOPES = ("state_dict", "model_state_dict", "model", "module")
+"""Where a larger dict usually keeps the ``state_dict``."""
+MAX_DEPTH = 3
+"""How deep one is looked for under other keys."""
+INDEX = ".index.json"
+IN_FOLDER = tuple(
+    name + ending for name in ("model.safetensors", "pytorch_model.bin") for ending in ("", INDEX)
+)
+"""What a folder of Hugging Face has its weights in, in the order in which ``from_pretrained`` looks."""
+LFS_POINTER = b"version https://git-lfs"
+_SCALARS = (np.bool_, np.int32, np.int64, np.float32, np.float64)
+HARMLESS: list[Any] = [
+    Namespace,
+    PosixPath,
+    np.dtype,
+    np_scalar,
+    (np_scalar, "numpy.core.multiarray.scalar"),  # its name before numpy 2
+    *(type(np.dtype(one)) for one in _SCALARS),
+]
+"""What scripts save beside their weights, such as options and the best metric."""
+
+T = TypeVar("T")
+
+
+class _Index(msgspec.Struct):
+    """Which shard has which tensor."""
+
+    weight_map: dict[str, str]
+
+
+def snapshot_of(path: Path) -> Path:
+    """The files of the main branch if ``path`` is a model's folder in the hub's cache, else ``path``."""
+    try:
+        return path / "snapshots" / (path / "refs" / "main").read_text().strip()
+    except (OSError, ValueError):
+        return path
+
+
+def weights_in(folder: Path) -> Path | None:
+    """The file or index that has a folder's weights."""
+    names = (IN_FOLDER[1], *IN_FOLDER) if is_first() else IN_FOLDER
+    for name in names:
+        if (folder / name).exists() or (folder / name).is_symlink():
+            return folder / name
+    # Such as model.fp16.safetensors, or the weights of diffusers.
+    for pattern in (f"*.safetensors{INDEX}", "*.safetensors"):
+        found = [one for one in folder.glob(pattern) if not one.name.startswith(("adapter_", "."))]
+        if found:
+            return found[0] if len(found) == 1 else None
+    return None
+
+
+def state_dicts(path: Path) -> dict[str, Mapping[str, Any]]:
+    """What may be the ``state_dict`` at ``path``, by the keys that lead to it; "" if there is no doubt where it is.
+
+    Raises:
+        InvalidSpec: there is none, it is broken, or it holds more than tensors and plain values.
+    """
+    saved = _read(path)
+    while isinstance(saved, Mapping):
+        inner = (saved[key] for key in ENVELOPES if isinstance(saved.get(key), Mapping))
+        if (found := next(inner, None)) is None:
+            break
+        saved = found
+    nested = dict(_with_tensors(saved, ()))
+    if not nested:
+        raise refused(path, f"has no state_dict: it holds a {type(saved).__name__} without tensors")
+    return nested
+
+
+def read_json(path: Path, kind: type[T]) -> T:
+    """A JSON file, which an editor may have given a byte order mark.
+
+    Raises:
+        InvalidSpec: it cannot be read, or is no ``kind``.
+    """
+    try:
+        data = path.read_bytes()
+        _refuse_pointer(path, data)
+        encoding = "utf-16" if data[:2] in (b"\xff\xfe", b"\xfe\xff") else "utf-8-sig"
+        return msgspec.json.decode(data.decode(encoding), type=kind)
+    except (OSError, ValueError, msgspec.DecodeError) as error:
+        raise _damaged(path, error) from None
+
+
+def _read(path: Path) -> Any:
+    try:
+        if path.is_dir():
+            path = weights_in(path) or path
+        if path.suffix == ".json" and path.is_file():
+            return _read_shards(path)
+        return _read_one(path)
+    except OSError as error:
+        raise _damaged(path, error) from None
+
+
+def _read_shards(index: Path) -> dict[str, Any]:
+    places = read_json(index, _Index).weight_map
+    shards = {one: _read_one(index.parent / one) for one in sorted(set(places.values()))}
+    for shard, tensors in shards.items():
+        if not isinstance(tensors, Mapping):
+            raise refused(index.parent / shard, "is no shard: it has no state_dict")
+    found = {name: one for tensors in shards.values() for name, one in tensors.items()}
+    if is_first():
+        return found
+    for name, shard in places.items():
+        if name not in found:
+            raise refused(index.parent / shard, f"lacks {name}, which {index.name} says it has")
+        found[name] = shards[shard].get(name, found[name])
+    return found
+
+
+def _read_one(path: Path) -> Any:
+    if path.is_symlink() and not path.exists():
+        raise refused(
+            path,
+            f"is a link to {path.readlink()}, which does not exist on this node. Copy a snapshot with 'cp -rL'",
+        )
+    if not path.exists():
+        raise refused(path, "does not exist on this node; each node that may run a worker needs it")
+    if not path.is_file():
+        raise refused(path, f"is neither a file nor a folder with {' or '.join(IN_FOLDER[::2])}")
+    try:
+        with path.open("rb") as file:
+            head = file.read(len(LFS_POINTER))
+        _refuse_pointer(path, head)
+        if head[8:9] == b"{":  # after the length of its header
+            return safetensors.torch.load_file(path)
+        with torch.serialization.safe_globals(HARMLESS):
+            # Only a zip file can be mapped; the legacy format is not one.
+            return torch.load(path, map_location="cpu", weights_only=True, mmap=head[:2] == b"PK")
+    except InvalidSpec:
+        raise
+    except pickle.UnpicklingError as error:
+        # torch's own text is about other ways to load it.
+        found = re.search(r"GLOBAL (\S+)", str(error))
+        if found is None:
+            raise refused(path, "is damaged, or neither safetensors nor of torch.save") from None
+        raise refused(
+            path,
+            f"holds more than tensors and plain values: it needs the class {found[1]}. Save the weights alone, by "
+            "torch.save(model.state_dict(), path) or as safetensors",
+        ) from None
+    except Exception as error:  # a damaged file can make any library raise anything
+        raise _damaged(path, error) from None
+
+
+def _refuse_pointer(path: Path, head: bytes) -> None:
+    if head.startswith(LFS_POINTER):
+        raise refused(path, "is only a pointer of Git LFS. Run 'git lfs pull' in its repository")
+
+
+def _damaged(path: Path, error: Exception) -> InvalidSpec:
+    doubt = "" if isinstance(error, PermissionError) else "; it may be damaged or cut short"
+    return refused(path, f"cannot be read{doubt} ({first_line(error)})")
+
+
+def _with_tensors(saved: Any, keys: tuple[str, ...]) -> Iterator[tuple[str, Mapping[str, Any]]]:
+    if not isinstance(saved, Mapping) or "param_groups" in saved or len(keys) > MAX_DEPTH:
+        return
+    if any(isinstance(one, Tensor) for one in saved.values()):
+        yield "".join(f"[{key!r}]" for key in keys), saved
+    for key, value in saved.items():
+        yield from _with_tensors(value, (*keys, key))

@@ -1,0 +1,101 @@
+"""Keeps short-lived copies of tensors on the local disk, where the worker has no memory to spare for them.
+
+The file has no name, so nothing is left of it however the process ends. Nothing waits for the disk: the bytes are in the page
+cache, and the kernel writes them out if it needs the room.
+"""
+
+from __future__ import annotations
+
+import errno
+import mmap
+import os
+import shutil
+import tempfile
+from collections.abc import Mapping
+from dataclasses import dataclass
+from functools import cache
+
+from torch import Tensor
+
+from distroml.runtime.checkpoint.format.shard_file import TensorBytes
+from distroml.runtime.checkpoint.host_memory import allocate
+from distroml.runtime.control.worker_side.console import say
+from distroml.runtime.training.state.values.tensor_bytes import (
+    buffer_bytes,
+    copy_into,
+    offsets_of,
+    tensor_view,
+    views_in,
+)
+
+IN_MEMORY_BYTES = 32 * 1024 * 1024
+"""So much of a copy may always be in memory: it is little beside torch itself."""
+MAX_SHARE_OF_FREE = 0.25
+"""Of the disk's free space, which other workers and the node need too."""
+
+_directory: str | None = None
+
+
+def spill_to(directory: str) -> None:
+    """Prefer this directory from now on, since the one for temporary files is often in memory itself."""
+    global _directory
+    _directory = directory if os.access(directory, os.W_OK | os.X_OK) else None
+
+
+@dataclass(frozen=True)
+class Spilled:
+    """Copies, which keep their file for as long as they live."""
+
+    tensors: list[TensorBytes]
+    mapping: mmap.mmap | None = None
+    """None: they are in memory after all."""
+
+    def page_out(self) -> None:
+        """To be called now and then while they are read, or they would all become resident. Their contents stay."""
+        if self.mapping is not None:
+            self.mapping.madvise(mmap.MADV_DONTNEED)
+
+
+def spilled(tensors: dict[str, Tensor]) -> Spilled:
+    """Copy the tensors to the disk; into memory if it has no room."""
+    size_bytes = buffer_bytes(tensors)
+    if size_bytes:
+        try:
+            mapping = _written(tensors, size_bytes)
+            return Spilled(views_in(memoryview(mapping), tensors), mapping)
+        except OSError as error:
+            _warn_once(_directory or "TMPDIR", error.strerror)
+    return Spilled(copy_into(allocate(size_bytes), tensors))
+
+
+def split_at(
+    tensors: Mapping[str, Tensor], room_bytes: int
+) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
+    """Those whose copies fit into so much memory, and the others. A copy from a GPU takes no room there, so it always fits."""
+    fitting, others = {}, {}
+    for name, tensor in tensors.items():
+        size_bytes = tensor.nbytes if tensor.device.type == "cpu" else 0
+        if size_bytes <= room_bytes:
+            fitting[name], room_bytes = tensor, room_bytes - size_bytes
+        else:
+            others[name] = tensor
+    return fitting, others
+
+
+def _written(tensors: dict[str, Tensor], size_bytes: int) -> mmap.mmap:
+    directory = _directory or tempfile.gettempdir()
+    if size_bytes > MAX_SHARE_OF_FREE * shutil.disk_usage(directory).free:
+        raise OSError(errno.ENOSPC, "too little space is left")
+    with tempfile.TemporaryFile(dir=directory) as file:
+        # Not through the mapping, where a full disk would be SIGBUS.
+        for offset_bytes, tensor in zip(offsets_of(tensors), tensors.values(), strict=True):
+            if tensor.nbytes:
+                file.seek(offset_bytes)
+                file.write(tensor_view(tensor))
+        file.truncate(size_bytes)
+        return mmap.mmap(file.fileno(), size_bytes)
+
+
+@cache
+def _warn_once(directory: str, reason: str | None) -> None:
+    say(f"A copy of the state takes memory, since it cannot be put into {directory}: {reason}.")

@@ -1,0 +1,284 @@
+"""Weights of a file that a new run begins with: what the model's own loader would take of it.
+
+The parts are in ``pretrained``. ``reading`` maps the tensors, ``placing`` gives them the model's names, ``own_loader`` shows what the
+model's loader does with them, and ``verdict`` tells a new head from a wrong file.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping
+from functools import partial
+from pathlib import Path
+from typing import Any
+from weakref import WeakKeyDictionary
+
+import torch
+from torch import Tensor, nn
+
+from distroml.errors import InvalidSpec
+from distroml.runtime.control.worker_side.console import say
+from distroml.runtime.training.arithmetic import is_first
+from distroml.runtime.training.state.initialization.pretrained import hugging_face, lora
+from distroml.runtime.training.state.initialization.pretrained.hugging_face import (
+    Computed,
+    like,
+    made,
+)
+from distroml.runtime.training.state.initialization.pretrained.libraries import is_instance
+from distroml.runtime.training.state.initialization.pretrained.outline import Outline, place_of
+from distroml.runtime.training.state.initialization.pretrained.own_loader import (
+    Loaded,
+    has_memory,
+    watched,
+)
+from distroml.runtime.training.state.initialization.pretrained.peft_adapter import (
+    SavedAdapter,
+    adapter_at,
+)
+from distroml.runtime.training.state.initialization.pretrained.placing import Placed, placed
+from distroml.runtime.training.state.initialization.pretrained.reading import snapshot_of
+from distroml.runtime.training.state.initialization.pretrained.refusal import FIELD, refused, unfit
+from distroml.runtime.training.state.initialization.pretrained.verdict import Differences, Verdict
+
+NAMES_PER_LINE = 20
+
+_told: WeakKeyDictionary[nn.Module, list[str]] = WeakKeyDictionary()
+"""What the log has about each model; a file is opened for each piece of it."""
+
+
+def load_weights(model: nn.Module, file: str) -> int:
+    """Load the weights of ``file`` into the tensors of ``model`` that have memory, and return the number of tensors.
+
+    Raises:
+        InvalidSpec: as ``weights_for``.
+    """
+    return len(_weights(model, file, writes=True))
+
+
+def weights_for(model: nn.Module, file: str) -> Mapping[str, Any]:
+    """The weights of ``file``, by their names in the model's ``state_dict``. Each is read when it is asked for.
+
+    What the file lacks, such as a new head, and what of it is not used, is named in the log.
+
+    Raises:
+        InvalidSpec: the file cannot be read, or is that of another model; names it and the tensors.
+    """
+    return _weights(model, file, writes=False)
+
+
+def untie(model: nn.Module, file: str) -> None:
+    """Part the tied weights of a model of Hugging Face that differ in ``file``, as ``from_pretrained`` does.
+
+    A worker that cannot read the file would load a checkpoint's two tensors into one. That shows if the optimizer has both. So
+    frozen ones are only parted where such a worker can tell that it needs the file.
+
+    Raises:
+        InvalidSpec: it needs the file, and cannot read it.
+    """
+    if is_first() or not any(is_instance(one, hugging_face.MODEL) for one in model.modules()):
+        return
+    path, outline = snapshot_of(Path(file).expanduser()), Outline(model)
+    scopes = {outline.prefixes[at]: one for at, one in outline.transformers.items()}
+    in_doubt = tuple(at for at, one in scopes.items() if hugging_face.leaves_ties_to_file(one))
+    try:
+        adapter_file = adapter_at(path, model)
+        base = path if adapter_file is None else SavedAdapter(outline, adapter_file).base()
+        pairs = [] if base is None else list(_not_tied(outline.own, placed(outline, base)))
+    except InvalidSpec:
+        if in_doubt:
+            raise
+        return  # it is told when the file is loaded
+    for first, name in pairs:
+        tied, holder = outline.own[name], outline.holder(name)
+        if name.startswith(tuple(scopes) if tied.requires_grad else in_doubt):
+            parted = nn.Parameter(torch.zeros_like(tied), tied.requires_grad)
+            setattr(outline.modules[holder], name[len(holder) :], parted)
+            say(f"{FIELD}: {name} differs from {first} in the file, so they are not tied")
+
+
+class _Weights(Mapping[str, Any]):
+    def __init__(self, values: dict[str, Any]) -> None:
+        self._values = values
+
+    def __getitem__(self, name: str) -> Any:
+        return made(self._values[name])
+
+    def __contains__(self, name: object) -> bool:
+        return name in self._values
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._values)
+
+    def __len__(self) -> int:
+        return len(self._values)
+
+
+def _weights(model: nn.Module, file: str, *, writes: bool) -> _Weights:
+    path, outline = snapshot_of(Path(file).expanduser()), Outline(model)
+    if (adapter_file := adapter_at(path, model)) is None:
+        values, notes = _of_model(outline, path, writes=writes)
+    else:
+        adapter = SavedAdapter(outline, adapter_file)
+        if (base := adapter.base()) is None:
+            values, notes = dict(outline.own), ["the base is the one that build_model has loaded"]
+            for name in _added_by_peft(outline):
+                del values[name]
+        else:
+            values, notes = _of_model(outline, base, writes=writes)
+            notes.insert(0, f"the base is that of {base}")
+        values |= adapter.load(writes=writes)
+    new = [name for name in _lacking(outline, values) if not name.endswith("num_batches_tracked")]
+    new += [name for name, one in model.named_parameters() if nn.parameter.is_lazy(one)]
+    notes += _listed("not from the file, so as the model initializes them", new)
+    if _told.get(model) != notes:
+        _told[model] = notes
+        for note in notes:
+            say(f"{FIELD}: {note}")
+    return _Weights(values)
+
+
+def _added_by_peft(outline: Outline) -> list[str]:
+    prefixes = tuple(lora.added_by_peft(outline.modules))
+    return [name for name in outline.own if name.startswith(prefixes)]
+
+
+def _of_model(outline: Outline, path: Path, *, writes: bool) -> tuple[dict[str, Any], list[str]]:
+    """The values in the file of a whole model or of its base, and what the log is to say."""
+    given, own = placed(outline, path), outline.own
+    mapped = given.values.copy()
+    vars(mapped).update(vars(given.values))
+    for name, value in given.values.items():
+        if isinstance(value, Computed):
+            del mapped[name]
+        elif name in own and _sort(value) != _sort(own[name]):
+            del mapped[name]  # the loader would cast it
+    load = partial(outline.model.load_state_dict, mapped, strict=False)
+    loaded = watched(outline.model, own, load, writes=writes)
+    if not loaded.has_reported:  # the model has a load_state_dict that does without torch's
+        loaded.missing, loaded.unexpected = set(own) - set(loaded.copied), set(mapped) - set(own)
+    if loaded.errors:
+        raise unfit(path, loaded.errors)
+    values, found = _compared(outline, given, loaded)
+    if wrong := Verdict(outline, given.roots, found).wrong():
+        names = dict.fromkeys([*wrong, *found.unexpected, *found.mismatched, *found.missing])
+        raise unfit(path, [_in_words(name, own, given, found) for name in names])
+    if not is_first() and (pair := next(_not_tied(own, given), None)):
+        both = " and ".join(given.origins[name] for name in pair)
+        raise unfit(path, [f"{both} differ in the file, and are one tensor here"])
+    values |= _derived(outline, values, path)
+    if writes:
+        with torch.no_grad():
+            for name, value in values.items():
+                if isinstance(value, Computed) and has_memory(own[name]):
+                    own[name].copy_(value.make())
+    notes = [f"the state_dict is {given.key} of the file"] if given.key else []
+    parts = (root for root in given.roots if not all(name.startswith(root) for name in own))
+    notes += [f"the file is for '{root[:-1]}' of the model" for root in parts]
+    notes += [_in_words(name, own, given, found) for name in found.mismatched]
+    taken = mapped.keys() - loaded.unexpected - outline.model.state_dict().keys()
+    notes += _listed("left to the model's own loader", sorted(str(given.origins[n]) for n in taken))
+    unused = {given.origins.get(name, name) for name in loaded.unexpected}
+    return values, notes + _listed("not used", sorted(map(str, unused)))
+
+
+def _compared(
+    outline: Outline, given: Placed, loaded: Loaded
+) -> tuple[dict[str, Any], Differences]:
+    """The values that the model gets, and where it differs from the file."""
+    own = outline.own
+    offered = {name: one for name, one in given.values.items() if name in own}
+    absent = loaded.missing | loaded.unseen
+    mismatched = {
+        name: like(one) for name, one in offered.items() if _kind(one) != _kind(own[name])
+    }
+    for name, shape in loaded.mismatched.items():
+        mismatched.setdefault(name, torch.empty(shape, device="meta"))
+    # A copy into a tensor is one into all that are tied to it.
+    renamed = {
+        name: one for name, one in loaded.copied.items() if name in offered or name not in absent
+    }
+    for name in renamed.keys() - loaded.mismatched.keys():
+        mismatched.pop(name, None)  # a hook has made it fit
+    # A hook may take a tensor out of what the loader is given.
+    withheld = {name for name in loaded.missing if isinstance(offered.get(name), Tensor)}
+    withheld |= mismatched.keys()
+    values = {name: one for name, one in offered.items() if name not in withheld}
+    values |= {name: one for name, one in renamed.items() if name not in mismatched}
+    missing = [
+        name
+        for name in _lacking(outline, values)
+        if name in absent and name not in mismatched and not name.endswith("num_batches_tracked")
+    ]
+    unexpected = {
+        name: like(given.values.get(name, torch.empty(1, device="meta")))
+        for name in sorted(loaded.unexpected - given.ignored)
+    }
+    return values, Differences(values.keys(), missing, mismatched, unexpected)
+
+
+def _lacking(outline: Outline, values: Collection[str]) -> list[str]:
+    """The model's tensors that get no value; a file may have only one of several that are tied."""
+    present = {place_of(outline.own[name]) for name in values}
+    return [name for name, one in outline.own.items() if place_of(one) not in present]
+
+
+def _not_tied(own: Mapping[str, Any], given: Placed) -> Iterator[tuple[str, str]]:
+    """Pairs of names of one tensor of the model, for which the file has different values."""
+    firsts: dict[object, str] = {}
+    for name in own:
+        if not isinstance(value := given.values.get(name), Tensor):
+            continue
+        first = firsts.setdefault(place_of(own[name]), name)
+        other = given.values[first]
+        if place_of(other) != place_of(value) and not torch.equal(value, other.to(value.dtype)):
+            yield first, name
+
+
+def _derived(outline: Outline, values: Mapping[str, Any], path: Path) -> dict[str, Computed]:
+    """What peft has computed from the weights that the base had before."""
+    if all(name in values for name in _added_by_peft(outline)):
+        return {}
+    if setting := lora.derived_from_base(outline.model):
+        raise refused(
+            path,
+            f"comes too late for peft, which with {setting} may compute first values from the weights of the base. "
+            "Load the base in build_model, before get_peft_model, and leave init_from out",
+        )
+
+    def norm(layer: Any, weight: str) -> Tensor:
+        base = made(values[weight]).to(outline.own[weight].dtype)
+        return layer.get_weight_norm(base, torch.zeros(1), 0.0)
+
+    return {
+        name: Computed(outline.own[name], partial(norm, layer, weight))
+        for name, weight, layer in lora.magnitudes(outline.modules)
+        if name not in values and weight in values
+    }
+
+
+def _in_words(name: str, own: Mapping[str, Any], given: Placed, found: Differences) -> str:
+    if name in found.unexpected:
+        return f"{given.origins.get(name, name)} is only in the file"
+    if name in found.mismatched:
+        return f"{name} is {_kind(found.mismatched[name])} in the file and {_kind(own[name])} here"
+    return f"{name} is only in this job's model"
+
+
+def _listed(what: str, names: list[str]) -> list[str]:
+    """Lines of the log that name all of ``names``."""
+    return [
+        f"{what}: {', '.join(names[at : at + NAMES_PER_LINE])}"
+        for at in range(0, len(names), NAMES_PER_LINE)
+    ]
+
+
+def _sort(value: Any) -> str:
+    """What sort of numbers: floats of any precision will do for each other."""
+    if not isinstance(value, Tensor):
+        return "no tensor"
+    return "float" if value.is_floating_point() else "complex" if value.is_complex() else "integer"
+
+
+def _kind(value: Any) -> str:
+    value = like(value)
+    return _sort(value) + (str(list(value.shape)) if isinstance(value, Tensor) else "")

@@ -1,0 +1,1 @@
+"""A model's state: tensors, names, training modes and meta parameters."""

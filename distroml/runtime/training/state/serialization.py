@@ -1,0 +1,266 @@
+"""A training state as named tensors and plain values, and back.
+
+Tensors are called ``model.<name>`` and ``optimizer.<parameter>.<slot>``; all else is values. Tensors inside of values are
+beside the others, under names that begin with ``values/``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from distroml.errors import DistroMLError
+from distroml.runtime.checkpoint.format.manifest import (
+    METRICS_VALUE,
+    MODEL_PREFIX,
+    OPTIMIZER_PREFIX,
+    STRATEGY_PREFIX,
+    VALUES_PREFIX,
+)
+from distroml.runtime.training.state import lr_schedule, optimizer_state
+from distroml.runtime.training.state.adapter_state import LATE, Carried
+from distroml.runtime.training.state.changes import saved as saved_attributes
+from distroml.runtime.training.state.modules import model_state
+from distroml.runtime.training.state.modules.module_names import parameters_by_name, plain_names
+from distroml.runtime.training.state.train_state import (
+    Built,
+    StateBlob,
+    TrainState,
+    optimizers_of,
+    schedulers_of,
+)
+from distroml.runtime.training.state.values.plain_values import (
+    EXACT,
+    Aside,
+    from_plain,
+    is_plain,
+    to_plain,
+    untagged,
+)
+from distroml.runtime.training.state.values.tensor_bytes import (
+    all_as_stored,
+    all_from_stored,
+    as_stored,
+)
+
+USER_EXACT = "user_exact"
+"""Key of the exact ``TrainState.values``, if ``user``, which first-version workers read, cannot
+hold them all."""
+PLAIN_VALUES = frozenset(
+    (
+        "user", USER_EXACT, "model", "optimizer", "optimizers", "scheduler", "schedulers", "carried", "dtypes", "problems",
+        "attributes", METRICS_VALUE,
+    )
+)  # fmt: skip
+"""Values of a blob that ``dump`` has made plain already, and the metrics, which others read in manifests."""
+MAX_TOLD = 5
+"""Most values that an error lists."""
+
+
+def dump(state: TrainState, carried: Carried | None = None) -> StateBlob:
+    """Serialize ``state``; the blob's tensors are the live ones.
+
+    What cannot be saved is named in it, for those who mean to keep it: see ``to_store``.
+
+    Args:
+        carried: what the adapter has beside it.
+
+    Raises:
+        DistroMLError: a tensor is of a kind that has no bytes of its own; names it.
+    """
+    aside = Aside(VALUES_PREFIX)
+    built = state.built or Built.of(state)
+    model, about = model_state.dump(state.model, built.model, aside)
+    tensors = {MODEL_PREFIX + name: tensor for name, tensor in model.items()}
+    exact = _plain_user_values(state, aside)
+    values: dict[str, Any] = {"user": untagged(exact)}
+    if values["user"] != exact:
+        values[USER_EXACT] = exact
+    if about:
+        values["model"] = about
+    named, optimizers = parameters_by_name(state.model), {}
+    for name, optimizer in optimizers_of(state).items():
+        groups = built.groups.get(name, [])
+        slots, optimizers[name] = optimizer_state.dump(optimizer, named, groups, aside)
+        tensors |= {optimizer_prefix(name) + slot: tensor for slot, tensor in slots.items()}
+    values |= _one_or_several("optimizer", optimizers)
+    schedulers = {
+        name: lr_schedule.dump(scheduler, aside) for name, scheduler in schedulers_of(state).items()
+    }
+    values |= _one_or_several("scheduler", schedulers)
+    if carried is not None and (plain := carried.dump(state, aside)):
+        values["carried"] = plain
+    if carried and carried.places and (plain := saved_attributes.dump(carried.places, aside)):
+        values["attributes"] = plain
+    tensors |= aside.tensors
+    stored, dtypes = all_as_stored(tensors)
+    if dtypes:
+        values["dtypes"] = dtypes
+    if aside.problems:
+        values["problems"] = aside.problems
+    return StateBlob(stored, values)
+
+
+def _plain_user_values(state: TrainState, aside: Aside) -> Any:
+    try:
+        return to_plain(state.values, "values", aside)
+    except RecursionError:
+        aside.problems.append("'values' has something that contains itself")
+        return {}
+
+
+def load(state: TrainState, blob: StateBlob, carried: Carried | None = None) -> TrainState:
+    """Restore ``state`` from a ``blob`` that ``dump`` made.
+
+    Raises:
+        DistroMLError: the blob is of another model or optimizer; names what differs.
+    """
+    values, built = blob.values, state.built or Built.of(state)
+    tensors = all_from_stored(blob.tensors, values.get("dtypes", {}))
+    aside = _part(tensors, VALUES_PREFIX, keep=True)
+    model_state.load(
+        state.model, built.model, _part(tensors, MODEL_PREFIX), values.get("model", {}), aside
+    )
+    saved = _several(values, "optimizer")
+    optimizers = optimizers_of(state)
+    if saved.keys() != optimizers.keys():
+        raise DistroMLError(
+            f"The checkpoint has {_listed('optimizer', saved)}, the run has {_listed('optimizer', optimizers)}."
+        )
+    named = parameters_by_name(state.model)
+    for name, optimizer in sorted(optimizers.items(), key=lambda item: -len(item[0])):
+        slots = _part(tensors, optimizer_prefix(name))
+        for slot in slots:
+            del tensors[optimizer_prefix(name) + slot]
+        groups = built.groups.get(name, [])
+        optimizer_state.load(optimizer, named, groups, slots, saved[name], aside)
+    device = next((one.device for one in state.model.parameters()), None)
+    _load_schedulers(state, _several(values, "scheduler"), aside, device)
+    state.values = from_plain(values.get(USER_EXACT, values.get("user", {})), aside, device)
+    if carried is not None:
+        carried.load(state, values.get("carried", {}), aside, device)
+        if carried.places:
+            saved_attributes.load(carried.places, values.get("attributes", {}), aside, device)
+    return state
+
+
+def contents_of(blob: StateBlob) -> set[str]:
+    """The names of its tensors, but for a strategy's own, and of the adapter's attributes that it carries."""
+    carried = {f"self.{name}" for name in blob.values.get("carried", ()) if name != LATE}
+    return carried | {name for name in blob.tensors if not name.startswith(STRATEGY_PREFIX)}
+
+
+def with_model(state: StateBlob, other: StateBlob) -> StateBlob:
+    """``state`` with the model of ``other``: its tensors and extra state; which layers are trained stays."""
+    about = model_state.contents(other.values.get("model", {}))
+    inside = VALUES_PREFIX + model_state.INSIDE
+    tensors = {
+        name: tensor
+        for name, tensor in other.tensors.items()
+        if name.startswith((MODEL_PREFIX, inside))
+    }
+    kept = {
+        name: tensor
+        for name, tensor in state.tensors.items()
+        if not name.startswith((MODEL_PREFIX, inside))
+    }
+    dtypes = {**state.values.get("dtypes", {}), **other.values.get("dtypes", {})}
+    values = {name: one for name, one in state.values.items() if name not in ("model", "dtypes")}
+    told = {"model": about, "dtypes": dtypes}
+    return StateBlob(kept | tensors, values | {what: one for what, one in told.items() if one})
+
+
+def to_store(blob: StateBlob) -> dict[str, Any]:
+    """The values of a blob as JSON and MessagePack hold them alike, also those that an adapter has added to them.
+
+    Raises:
+        DistroMLError: there is something that is not a plain value; names it.
+    """
+    aside, values = Aside(), dict(blob.values)
+    for name, value in blob.values.items():
+        if name not in PLAIN_VALUES and not is_plain(value):
+            values[name] = {EXACT: to_plain(value, name, aside)}
+    inside = [f"'{name}' is a tensor in a value" for name in aside.tensors]
+    problems = [*blob.values.get("problems", ()), *aside.problems, *inside]
+    if problems:
+        more = f" (and {len(problems) - MAX_TOLD} more)" if len(problems) > MAX_TOLD else ""
+        raise DistroMLError(
+            f"In the training state {', '.join(problems[:MAX_TOLD])}{more}, which cannot be saved or sent to another "
+            "worker: keep numbers, text, tensors, arrays, and lists, tuples, sets or dicts of them."
+        )
+    return values
+
+
+def from_store(values: dict[str, Any]) -> dict[str, Any]:
+    """Undo ``to_store``."""
+    return {
+        name: from_plain(value) if isinstance(value, dict) and value.keys() == {EXACT} else value
+        for name, value in values.items()
+    }
+
+
+def model_sha256(state: TrainState) -> bytes:
+    """SHA-256 of the names, shapes and types of the model's tensors as it was built, not of their values.
+
+    Raises:
+        DistroMLError: one of them cannot be saved; names it.
+    """
+    plain = plain_names(state.model)
+    for name, tensor in state.model.state_dict().items():
+        if isinstance(tensor, Tensor):
+            as_stored(MODEL_PREFIX + plain(name), tensor)
+    return (state.built or Built.of(state)).model.sha256
+
+
+def _load_schedulers(
+    state: TrainState,
+    saved: dict[str, Any],
+    aside: dict[str, Tensor],
+    device: torch.device | None,
+) -> None:
+    schedulers = schedulers_of(state)
+    if bool(saved) != bool(schedulers):
+        has, lacks = ("run", "checkpoint") if schedulers else ("checkpoint", "run")
+        raise DistroMLError(f"The {has} has a learning-rate scheduler and the {lacks} has none.")
+    if saved.keys() != schedulers.keys():
+        raise DistroMLError(
+            f"The checkpoint has {_listed('scheduler', saved)}, the run has {_listed('scheduler', schedulers)}."
+        )
+    for name, scheduler in schedulers.items():
+        lr_schedule.load(scheduler, saved[name], aside, device)
+
+
+def optimizer_prefix(optimizer: str) -> str:
+    """Prefix of the names of an optimizer's tensors."""
+    return f"{OPTIMIZER_PREFIX}{optimizer}/" if optimizer else OPTIMIZER_PREFIX
+
+
+def _part(tensors: Mapping[str, Tensor], prefix: str, *, keep: bool = False) -> dict[str, Tensor]:
+    """Entries whose names begin with ``prefix``. It is removed from the names unless ``keep`` is set."""
+    return {
+        name if keep else name.removeprefix(prefix): tensor
+        for name, tensor in tensors.items()
+        if name.startswith(prefix)
+    }
+
+
+def _one_or_several(what: str, plain: dict[str, Any]) -> dict[str, Any]:
+    """Store a single object as ``what``, several by their names as ``whats``."""
+    if not plain:
+        return {}
+    return {what: plain[""]} if plain.keys() == {""} else {f"{what}s": plain}
+
+
+def _several(values: Mapping[str, Any], what: str) -> dict[str, Any]:
+    """Undo ``_one_or_several``."""
+    if what in values:
+        return {"": values[what]}
+    return dict(values.get(f"{what}s", {}))
+
+
+def _listed(what: str, named: Mapping[str, Any]) -> str:
+    names = ", ".join(sorted(named))
+    return f"one {what}" if named.keys() == {""} else f"{len(named)} {what}s ({names})"

@@ -1,0 +1,1 @@
+"""Tensors and nested Python values as bytes, and back."""

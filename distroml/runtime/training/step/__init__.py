@@ -1,0 +1,1 @@
+"""Inside one training step: ``Dist``, gradient accumulation, metrics and rollback."""

@@ -1,0 +1,66 @@
+"""What ``Dist`` refuses in a model or a step, or warns of, and what it advises."""
+
+from __future__ import annotations
+
+from torch import Tensor, nn
+
+from distroml.errors import DistroMLError
+from distroml.runtime.control.worker_side.console import say
+from distroml.runtime.training.state.modules.as_built import added
+from distroml.runtime.training.state.train_state import TrainState
+from distroml.runtime.training.step.notes import StepTotals
+from distroml.runtime.training.step.open_step import CALLED, SKIPPED
+from distroml.runtime.training.step.weighting.shares import refusal
+
+
+def check_loss(loss: Tensor) -> None:
+    """Refuse a loss of several elements."""
+    if loss.numel() != 1:
+        raise DistroMLError(
+            f"dist.backward needs one number, the mean loss, and was given a tensor of shape {list(loss.shape)}."
+        )
+
+
+def warn_of_additions(state: TrainState) -> None:
+    """Tell of tensors that a new worker could not have."""
+    names = added(state.model, state.built.model) if state.built is not None else []
+    if names:
+        say(
+            f"The model has tensors since step {state.step} that build_model did not make: {', '.join(names[:5])}. If a worker is "
+            "lost, the job will fail: another one could not have them. Make them in build_model, frozen until they are needed."
+        )
+
+
+def refuse_sync_batch_norm(model: nn.Module) -> None:
+    """Reject SyncBatchNorm: without torch's default process group it silently acts as a plain
+    BatchNorm."""
+    if any(isinstance(module, nn.SyncBatchNorm) for module in model.modules()):
+        raise DistroMLError(
+            "The model has a SyncBatchNorm, which normalises over all workers' samples; here each worker normalises its own. Use "
+            "BatchNorm, or GroupNorm where the result must not depend on how batches are cut."
+        )
+
+
+def needs_one_part(does: str) -> DistroMLError:
+    """The error for what cannot be done where ``train_step`` runs several times in a step."""
+    return DistroMLError(
+        f"train_step {does} in one step. That needs one part of the batch per worker, so leave out "
+        "hyperparameters.accumulate and resources.min_workers; several losses can also be added up for one call."
+    )
+
+
+def check_ranks_agree(totals: StepTotals) -> None:
+    """Refuse a step in which ``train_step`` did different things on the ranks."""
+    if not totals.agree:
+        raise DistroMLError(
+            "train_step changed parameters before dist.backward, on each worker in another way. A forward pass may do that, such "
+            "as one of nn.Embedding(max_norm=...) or a layer that initializes itself by its first batch: change parameters after "
+            "dist.backward, or in build_model."
+        )
+    if totals.flags & CALLED and totals.flags & SKIPPED:
+        raise DistroMLError(
+            "train_step called dist.backward for some parts of the batch and not for others. Call it for each of them; where a "
+            "loss is not to count, give one that is zero, such as 0 * outputs.nan_to_num().sum()."
+        )
+    if not totals.adds_up:
+        raise refusal()

@@ -1,0 +1,481 @@
+"""``Dist``: what a training step sees of the other ranks.
+
+A step is atomic. All that a rank must hear from the others (gradients, the mean loss, running
+statistics, flags) is exchanged inside ``backward``, so a step that got as far as the optimizer
+needs nobody any more, and one that did not leaves the parameters as they were; ``roll_back`` puts
+the rest back.
+
+A rank may have several parts of a batch to compute: several logical shards (fewer ranks than the job asked for), or one in
+``accumulate`` parts. ``train_step`` runs once for each: all but the last end at ``backward``, by ``ShardDone``, and the last
+one goes on with the gradients of all.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from distroml.runtime.control.worker_side.console import say
+from distroml.runtime.training import arithmetic
+from distroml.runtime.training.communication.backends.gloo import RankGroup
+from distroml.runtime.training.communication.device import CPU
+from distroml.runtime.training.communication.exchanges import Exchanges
+from distroml.runtime.training.communication.logical_shards import LogicalShards
+from distroml.runtime.training.gradients.reduction import Line
+from distroml.runtime.training.gradients.trained_parameters import TrainedParameters
+from distroml.runtime.training.state.changes.places import places_of
+from distroml.runtime.training.state.precision import LossScale, at_full_precision
+from distroml.runtime.training.state.seeding import seed_all
+from distroml.runtime.training.state.train_state import TrainState
+from distroml.runtime.training.step import checks
+from distroml.runtime.training.step.accumulation import KeptGradients
+from distroml.runtime.training.step.metrics import as_metrics
+from distroml.runtime.training.step.notes import BUSY as BUSY
+from distroml.runtime.training.step.notes import ShardNote, StepTotals
+from distroml.runtime.training.step.open_step import CALLED, SKIPPED, NoteRows, OpenStep
+from distroml.runtime.training.step.optimizer_watch import OptimizerWatch
+from distroml.runtime.training.step.rollback import StepStart
+from distroml.runtime.training.step.rules import GradientExchange, StepRules
+from distroml.runtime.training.step.running_stats import RunningStatistics
+from distroml.runtime.training.step.scaled_loss import remember_scaling, unscaled
+from distroml.runtime.training.step.stop_request import ENOUGH, StepWithdrawn
+from distroml.runtime.training.step.weighting.shares import OF_A_SUM, Share, by_samples, share_of
+from distroml.runtime.training.step.weighting.units import Weights, has_parts, weight_of
+from distroml.spec import JobSpec
+
+if TYPE_CHECKING:
+    from distroml.runtime.control.worker_side.barriers import Meetings
+    from distroml.runtime.training.batches.indexed import LocalBatch
+
+STOP, MOVE, VACATE = 1, 2, 4
+"""Flags that reach all ranks with the next step: end after it; leave this generation after it; end after it with a
+checkpoint in any case, since the run goes on elsewhere."""
+
+
+class ShardDone(BaseException):
+    """Raised to leave ``train_step`` once a part that is not the rank's last one has its gradient."""
+
+
+class Dist(Exchanges):
+    """This rank's place in the world and in the current step.
+
+    Attributes that a train step may read: ``rank``, ``world_size``, ``local_rank`` (among the ranks of its node), ``shard`` (the logical shard that it computes now),
+    ``device`` (where model and batches are), ``step`` (steps completed before this one), ``epoch``, ``samples`` (of this call of ``train_step``; 0 for a stand-in batch
+    that must not count), and ``batch_samples`` (of the global batch).
+
+    Ranks exchange what they like in ``set_up`` and ``evaluate``. ``train_step`` may do so before ``backward``, on ranks that
+    have one logical shard, and not after it: a rank that is lost then would leave states between two steps.
+    """
+
+    _trained: TrainedParameters
+    _statistics: RunningStatistics
+    _notes: NoteRows
+    _watch: OptimizerWatch
+    _gradients: KeptGradients
+    _rules: StepRules
+    _has_parts: bool
+    _is_attached = False
+    """Whether there is a model to train, to which the fields above belong."""
+    rounds_alike = True
+    """False: the ranks' weights, and what follows from them, differ by rounding; ``recovery.alignment`` compares them instead."""
+    _may_repeat = True
+    """Whether the next step is the generation's first, which the one before may have cut short."""
+
+    def __init__(
+        self,
+        group: RankGroup,
+        logical_shards: int | None = None,
+        *,
+        owners: tuple[int, ...] = (),
+        meetings: Meetings | None = None,
+        local_rank: int = 0,
+        device: torch.device = CPU,
+    ) -> None:
+        count = logical_shards or group.world_size
+        shards = LogicalShards(count, group.rank, group.world_size, owners)
+        super().__init__(group, shards, meetings, device)
+        self.local_rank = local_rank
+        self.shard = self.shards.mine[0]
+        self.step = 0
+        self.epoch = 0
+        self.samples = 0
+        self.batch_samples = 0
+        self.waited_s = 0.0
+        """For how long this rank waited for others in the step before."""
+        self.busy = False
+        """Whether this rank still wrote an earlier shard in the step before."""
+        self.least_samples = 1
+        """The fewest samples that the model needs at a time."""
+        self._update_seed: int | None = None
+        """The job's seed, if user code may draw random numbers after ``backward``."""
+        self._may_shrink = False
+        """Whether this job's ranks may become fewer than its logical shards."""
+        self._sync: GradientExchange | None = None
+        self._scale: LossScale | None = None
+        self._versions: list[int] = []
+        """How often each trained parameter had been changed in place when its gradient was there."""
+        self._current: OpenStep | None = None
+        self._waited_before_s = 0.0
+        self.count_units: list[tuple[float, float]] = []
+        """The run's (``weighting.units``), which a complete step changes in place."""
+        self._weights = Weights(group, shards)
+        self.counted = 0.0
+        """What the loss of the last ``backward`` was a mean over."""
+        self._remarks: set[str] = set()
+
+    def attach(
+        self,
+        state: TrainState,
+        spec: JobSpec,
+        *,
+        least_samples: int = 1,
+        also: Mapping[str, nn.Module] | None = None,
+        optimizers: Sequence[Optimizer] = (),
+        line: Line | None = None,
+        strategy: StepRules | None = None,
+    ) -> None:
+        """Train ``state`` from now on; to be called before the first step.
+
+        Args:
+            least_samples: what the model needs at a time; the same for the whole run.
+            also: further modules that the job trains, by name.
+            optimizers: those that it uses beside the state's.
+            line: exchanges gradients; None: the group does.
+            strategy: None: each rank holds everything.
+        """
+        knobs = spec.hyperparameters
+        remember_scaling()
+        if self.shards.count > 1:
+            checks.refuse_sync_batch_norm(state.model)
+        self.least_samples = least_samples
+        self._has_parts = has_parts(spec, self.shards)
+        self._update_seed = spec.seed if spec.entrypoint else None
+        self._may_shrink = spec.resources.fewest < spec.resources.workers
+        self._trained = TrainedParameters({"": state.model, **(also or {})})
+        self._known = self._trained.modules
+        self._statistics = RunningStatistics(self._trained.modules, places_of(state.model))
+        self._notes = NoteRows(self.shards, self._statistics)
+        self._rules = strategy or StepRules(spec)
+        self._watch = OptimizerWatch(knobs.clip_norm, self.device.type, self._rules.clip)
+        self._gradients = KeptGradients(
+            state, self._trained, optimizers, self._watch, shared=self.shards.count > 1
+        )
+        self._sync = self._rules.exchange(self._trained, self._group, self.shards, line)
+        self._is_attached = True
+
+    def close(self) -> None:
+        """Let go of the model."""
+        if not self._is_attached:
+            return
+        self._is_attached = False
+        self._current = None  # a broken step refers to the loop: a cycle that has all buckets
+        self._watch.close()
+        self._gradients.close()
+        if self._sync is not None:
+            self._sync.close()
+            self._sync = None  # an adapter may keep this object, but not its buckets
+            # They lie in buckets, which the next generation has no use for.
+            for parameter in self._trained.all:
+                parameter.grad = None
+
+    # --- for adapters ------------------------------------------------------------------------------------------
+
+    def backward(
+        self, loss: Tensor, *, count: Tensor | float | None = None, **metrics: Tensor | float
+    ) -> None:
+        """Backward pass of ``loss``, a mean over this call's samples or targets, for the mean over the global batch.
+
+        After it, each rank holds the same gradients, and draws the same random numbers. As with ``loss.backward()``,
+        gradients are added to those that are there and that no optimizer has used yet, of this step or of earlier ones.
+
+        Args:
+            count: what ``loss`` is the mean over, such as the tokens that are no padding; a part with 0 adds nothing. None: the
+                adapter's ``loss_count``, or else what the loss was divided by.
+            metrics: further means over the samples, the same names on each rank; they become means over the global batch.
+
+        Raises:
+            CollectiveBroken: another rank is gone.
+            StepWithdrawn: the run was over before this step.
+            DistroMLError: it is called more than once in a step where that is not supported, or ``count`` is needed.
+        """
+        checks.check_loss(loss)
+        step = self._step()
+        step.calls += 1
+        step.flags |= CALLED
+        if step.calls > 1 and not self._has_one_part:
+            raise checks.needs_one_part("calls dist.backward several times")
+        if step.calls > 1:
+            shard = step.shards[step.place]
+            step.notes[step.place] = ShardNote(shard.ids_digest, shard.data_wait_s)
+        parameters = self._trained.all
+        self._follow_the_model()
+        if self.has_moved or parameters is not self._trained.all:
+            if not self._has_one_part:
+                raise checks.needs_one_part("changes parameters before dist.backward")
+            step.has_mixed = True
+            # A forward pass may have done it, by the samples of this rank.
+            if self.rounds_alike and not self._watch.used:
+                step.notes[step.place].parameters = self._trained.fingerprint()
+        if count is not None and arithmetic.is_first():
+            metrics["count"] = count
+        share = share_of(loss, step.count if count is None else count, self.samples, step.batch)
+        self._take_note(float(unscaled(loss)), as_metrics(metrics, "dist.backward"), share)
+        if step.place == 0 and not step.adding:
+            step.kept = self._gradients.set_aside()
+        self._rules.before_backward(step.state, loss)
+        with at_full_precision(self.device.type):
+            rows = self._exchange(loss, step, share)
+        if not step.last:
+            raise ShardDone
+        totals = self._read_notes(rows)
+        excess = self._weights.excess(step.calls - 1, totals.counted, totals.samples)
+        self._rules.normalize(self._trained.all, excess if self._has_parts else 1.0)
+        self._remark_on(share, excess)
+        if self._scale is not None:
+            self._rules.scale_down(self._trained.all, self._scale)
+        self._gradients.add(step.kept)
+        self._conclude(totals)
+        if self._update_seed is not None:
+            # Noise on gradients or weights must be the same on all ranks.
+            seed_all(self._update_seed, "update", self.step, step.calls)
+
+    def clip(self, norm: float) -> Tensor:
+        """Scale all gradients so that their total norm is at most ``norm``. Returns the norm before
+        clipping.
+
+        To be called between ``backward`` and the optimizer's step. ``hyperparameters.clip_norm`` clips without
+        a call, separately for each optimizer.
+        """
+        return self._rules.clip(self._trained.all, norm)
+
+    # --- for the step loop -------------------------------------------------------------------------------------
+
+    def begin_step(
+        self,
+        state: TrainState,
+        shards: Sequence[LocalBatch],
+        flags: int,
+        ready: Callable[[], int | None] = lambda: 0,
+    ) -> StepStart:
+        """Begin a step with these logical shards for this rank, and return what it starts from.
+
+        Args:
+            flags: this rank's requests; one rank's request is enough.
+            ready: the newest request for a checkpoint that this rank could answer after the step,
+                None while it still writes an earlier shard; all ranks must be ready. Evaluated at
+                the last moment at which it can still be exchanged.
+        """
+        self.step, self._scale = state.step, state.loss_scale
+        self._follow_the_model()
+        if self._trained.modules is not self._known:
+            self._known = self._trained.modules
+            checks.warn_of_additions(state)
+        start = StepStart(state, self._trained.modules.values(), may_repeat=self._may_repeat)
+        self._may_repeat = False
+        if not self.rounds_alike:
+            start.options_digest = 0
+        notes = [ShardNote(one.ids_digest, one.data_wait_s) for one in shards]
+        self._current = OpenStep(state, self.step, shards, flags, ready, start, notes)
+        self._gradients.put_back(state)
+        self._versions = self._trained.versions()
+        self._statistics.remember()
+        self._watch.begin()
+        self._weights.begin_step(self.count_units)
+        self._rules.begin_step()
+        if self._sync is not None:
+            self._sync.in_step = True
+        return start
+
+    def begin_part(
+        self, state: TrainState, place: int, samples: int, part: int = 0, parts: int = 1
+    ) -> None:
+        """``train_step`` is about to run for one of the ``parts`` of the shard at ``place``, with so many ``samples``.
+
+        Each shard starts from what the step started from; its parts follow one another.
+        """
+        step = self._step()
+        shard = step.shards[place]
+        if part == 0 and place > 0:
+            self._undo_forward(state)
+        elif part > 0:
+            self._begin_again(state)
+        self._statistics.begin_part(samples, adding=part > 0)
+        step.place, step.adding, step.calls = place, part > 0, 0
+        step.is_one = len(step.shards) * parts == 1
+        step.last = place == len(step.shards) - 1 and part == parts - 1
+        self.shard, self.epoch = self.shards.mine[place], shard.epoch
+        self.samples, self.batch_samples = samples, shard.batch_samples
+
+    def describe_part(self, batch: Any, count: object) -> None:
+        """The present part's batch, and what the adapter's ``loss_count`` says of it."""
+        step = self._step()
+        step.batch, step.count = batch, count
+
+    def end_part(self, loss: Tensor | float | None) -> None:
+        """``train_step`` has returned; ``loss`` is used if it did not call ``backward``.
+
+        Raises:
+            CollectiveBroken: another rank is gone. DistroMLError: it called ``backward`` for another part of the batch.
+        """
+        step = self._step()
+        if step.calls > 0:
+            return
+        step.flags |= SKIPPED
+        share = by_samples(self.samples)
+        self._take_note(0.0 if loss is None else float(loss), {}, share)
+        # Do the same exchange as ranks that called backward, or the collectives would be
+        # mismatched.
+        kept = self._gradients.set_aside()
+        rows = self._exchange(None, step, share)
+        for parameter in self._trained.all:
+            parameter.grad = kept.get(parameter)
+        if step.last:
+            self._conclude(self._read_notes(rows))
+
+    @property
+    def _in_step(self) -> bool:
+        return self._current is not None
+
+    @property
+    def is_concluded(self) -> bool:
+        return self._current is not None and self._current.totals is not None
+
+    @property
+    def has_mixed(self) -> bool:
+        """Whether the present step exchanged gradients after parameters had changed: its beginning is kept then."""
+        return self._current is not None and self._current.has_mixed
+
+    @property
+    def has_moved(self) -> bool:
+        """Whether parameters have changed since the present step began or had its gradients, by an optimizer or by hand."""
+        return bool(self._watch.used) or self._versions != self._trained.versions()
+
+    @property
+    def is_halfway(self) -> bool:
+        """Whether the state is between two steps, so that ``roll_back`` alone cannot restore the
+        parameters."""
+        step = self._step()
+        return step.has_mixed or self.has_moved
+
+    def end_step(self, state: TrainState) -> StepTotals:
+        """The step's totals, after its last part."""
+        step = self._step()
+        if step.totals is None:
+            raise RuntimeError("the step's last shard has not ended")
+        self._current = None
+        if self._sync is not None:
+            self._sync.in_step = False
+        state.exchanges_after_moving |= step.has_mixed
+        self._watch.end()
+        self.count_units[:] = self._weights.next_units()
+        self._rules.end_step()
+        self._gradients.check_optimizers()
+        moved_by_hand = not self._watch.used and self.has_moved
+        state.gradients = {} if moved_by_hand else self._gradients.unused(state)
+        return step.totals
+
+    def roll_back(self, state: TrainState) -> None:
+        """Undo what a step changed that ended before the optimizer ran."""
+        if self._current is not None:
+            self._undo_forward(state)
+            self._gradients.put_back(state)
+
+    def _undo_forward(self, state: TrainState) -> None:
+        self._statistics.restore()
+        self._begin_again(state)
+
+    def _begin_again(self, state: TrainState) -> None:
+        self._step().start.put_back(state)
+        self._scale = state.loss_scale
+
+    # --- gradients ---------------------------------------------------------------------------------------------
+
+    def _exchange(self, loss: Tensor | None, step: OpenStep, share: Share) -> Tensor | None:
+        """Run backward. After the rank's last part, also exchange, and return the notes of all
+        shards."""
+        if loss is not None and self._scale is not None:
+            loss = loss.float() * self._scale.scale
+        packed, call = self._notes.packed, max(0, step.calls - 1)
+        if self._weights.lacks_unit(call):
+            self._agree_on_unit(share)
+        unit = self._weights.unit(call) if self._has_parts else None
+        weight = weight_of(share, unit, self.batch_samples)
+        if self._sync is None:
+            if loss is not None and not (self.samples and share.is_void):
+                loss.backward()
+            alone = self.shards.count == 1
+            return packed if alone else self._notes.by_shard(self._group.all_gather(packed))
+        riding = step.last and self._sync.carries_notes
+        pending = self._group.all_gather_async(packed) if step.last and not riding else None
+        rows = self._sync.backward(
+            None if loss is None else loss * weight,
+            step.place,
+            silent=loss is None or share.is_void,
+            adding=step.adding,
+            last=step.last,
+            notes=packed if riding else None,
+        )
+        return rows if pending is None else self._notes.by_shard(pending.wait())
+
+    def _agree_on_unit(self, share: Share) -> None:
+        if self.before_exchange is not None:
+            self.before_exchange()
+        self._weights.agree(share)
+
+    def _remark_on(self, share: Share, excess: float) -> None:
+        """Say once what was assumed of the loss, where it makes a difference."""
+        matters = excess != 1 or share.remark == OF_A_SUM
+        is_new = share.remark and share.remark not in self._remarks
+        if is_new and matters and self.rank == 0 and self._has_parts:
+            self._remarks.add(share.remark)
+            say(share.remark)
+
+    def _follow_the_model(self) -> None:
+        """Take note of changes that the user's code has made to the model."""
+        self._trained.refresh()
+        self._statistics.follow(self._trained.modules)
+        if self._sync is not None:
+            self._sync.follow_the_model()
+
+    @property
+    def _has_one_part(self) -> bool:
+        """Whether ``train_step`` runs once per step on each rank, for as long as the job lasts."""
+        return self._step().is_one and self.shards.most == 1 and not self._may_shrink
+
+    # --- notes -------------------------------------------------------------------------------------------------
+
+    def _step(self) -> OpenStep:
+        if self._current is None:
+            raise RuntimeError("no step is under way")
+        return self._current
+
+    def _take_note(self, loss: float, metrics: dict[str, float], share: Share) -> None:
+        step = self._step()
+        step.count_part(loss, metrics, share)
+        self.counted = share.counted
+        self._notes.write(step, self.waited_s)
+        self.busy = bool(step.flags & BUSY)
+
+    def _read_notes(self, rows: Tensor | None) -> StepTotals:
+        """Compute the step's totals and the model's running statistics from the notes of all shards."""
+        step = self._step()
+        assert rows is not None  # the rank's last part brings them
+        self._group.check()
+        totals = self._notes.read(step, rows)
+        checks.check_ranks_agree(totals)
+        return totals
+
+    def _conclude(self, totals: StepTotals) -> None:
+        step = self._step()
+        step.totals = replace(totals.after(step.totals), flags=totals.flags & ~(CALLED | SKIPPED))
+        self._versions = self._trained.versions()
+        waited_s = self._sync.waited_s if self._sync else 0.0
+        self.waited_s, self._waited_before_s = waited_s - self._waited_before_s, waited_s
+        if totals.flags & ENOUGH and step.calls > 0:
+            raise StepWithdrawn
+        self._rules.commit(step.state)

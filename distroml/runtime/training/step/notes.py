@@ -1,0 +1,191 @@
+"""What the ranks tell each other in each step beside gradients: a few numbers for each logical shard.
+
+A note is packed as float64; running statistics follow it in the same row of bytes, so that all travels in one exchange.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from distroml.errors import DistroMLError
+from distroml.runtime.training.batches.ledger import NO_IDS
+from distroml.runtime.training.step.weighting.shares import DIVISORS, Share, add_up, representative
+
+BUSY = 8
+"""A flag that ends nothing: this rank's last shard of a checkpoint is still being written."""
+
+
+class Fixed(NamedTuple):
+    """The numbers that each note has, before the sums of the metrics."""
+
+    step: float
+    """The step that the note belongs to. A rank that is in another step sends something else."""
+    loss_sum: float
+    samples: float
+    flags: float
+    waited_s: float
+    ids_high: float
+    ids_low: float
+    save_request: float
+    parameters: float
+    options: float
+    """A hash of the optimizers' options when the step began."""
+    data_wait_s: float
+    counted: float
+    adds_up: float
+    """Whether the shard's parts can be weighted by what they counted."""
+    part_samples: float
+    part_counted: float
+    part_factor: float
+    """Of one of its parts, whose divisors follow the note."""
+
+
+FIXED_BYTES = 8 * (len(Fixed._fields) + DIVISORS)
+
+
+@dataclass(frozen=True)
+class StepTotals:
+    """A completed step's totals over all logical shards; equal on all ranks."""
+
+    loss: float
+    metrics: dict[str, float]
+    flags: int
+    ids: tuple[tuple[float, float], ...]
+    """Digests of the sample ids, by shard."""
+    least_waited_s: float
+    """The shortest time that any rank waited for others in the previous step."""
+    save_request: int = 0
+    """The newest request for a checkpoint that each rank is ready to answer after this step."""
+    any_busy: bool = False
+    """Whether a rank was still writing an earlier shard."""
+    agree: bool = True
+    """Whether all had the same parameters, as far as they looked."""
+    data_wait_s: float = 0.0
+    """The longest that a rank waited for a registered dataset."""
+    samples: float = 0.0
+    counted: float = 0.0
+    """What ``loss`` is the mean over."""
+    adds_up: bool = True
+    """Whether weighting the parts by what they counted gives the loss of the whole batch."""
+    part: Share = Share(0, 0.0)
+    """One of the parts."""
+
+    def after(self, earlier: StepTotals | None) -> StepTotals:
+        """Combine these totals, of a step's latest backward pass, with those of its earlier
+        passes."""
+        if earlier is None:
+            return self
+        return replace(
+            self, loss=earlier.loss + self.loss, metrics={**earlier.metrics, **self.metrics}
+        )
+
+
+@dataclass
+class ShardNote:
+    """One logical shard of a step, while its parts are computed."""
+
+    ids: tuple[float, float] = NO_IDS
+    data_wait_s: float = 0.0
+    loss_sum: float = 0.0
+    shares: list[Share] = field(default_factory=list)
+    """One for each part."""
+    sums: dict[str, float] = field(default_factory=dict)
+    """Each metric's sum over the samples."""
+    parameters: int = 0
+    """A fingerprint of the parameters, where they changed before this exchange."""
+
+    def add(self, loss: float, metrics: dict[str, float], share: Share) -> None:
+        """A part had these means: the loss over what it counted, the metrics over its samples."""
+        if self.sums and set(self.sums) != set(metrics):
+            raise DistroMLError(
+                f"dist.backward was given different metrics for the parts of a batch: {sorted(metrics)}, "
+                f"{sorted(self.sums)}"
+            )
+        samples = share.samples
+        self.shares.append(share)
+        self.loss_sum += loss * share.counted if share.counted else 0.0
+        for name, mean in metrics.items():
+            self.sums[name] = self.sums.get(name, 0.0) + (mean * samples if samples else 0.0)
+
+
+def write(
+    note: ShardNote,
+    row: Tensor,
+    *,
+    step: int,
+    flags: int,
+    waited_s: float,
+    save_request: int,
+    options: int,
+) -> None:
+    """Pack ``note`` into the bytes of ``row``."""
+    shares, part = note.shares, representative(note.shares)
+    fixed = Fixed(
+        step, note.loss_sum, sum(one.samples for one in shares), flags, waited_s, *note.ids, save_request,
+        note.parameters, options, note.data_wait_s, sum(one.counted for one in shares),
+        add_up(shares, is_first_step=step == 0), part.samples, part.counted, part.factor,
+    )  # fmt: skip
+    values = [*fixed, *part.divisors, *(note.sums[name] for name in sorted(note.sums))]
+    row.copy_(torch.tensor(values, dtype=torch.float64).view(torch.uint8))
+
+
+def size_of(note: ShardNote) -> int:
+    """Bytes that ``write`` needs."""
+    return FIXED_BYTES + 8 * len(note.sums)
+
+
+def read(rows: Tensor, names: Sequence[str], step: int) -> tuple[StepTotals, list[float]]:
+    """The totals of all shards' notes (uint8 of shape [shards, size]), and each shard's sample
+    count.
+
+    Args:
+        names: of the metrics, in name order.
+
+    Raises:
+        DistroMLError: a rank was not in this step's exchange.
+    """
+    packed = rows.contiguous().view(torch.float64).view(len(rows), -1).tolist()
+    fixed, width = len(Fixed._fields), FIXED_BYTES // 8
+    notes = [Fixed(*row[:fixed]) for row in packed]
+    if any(note.step != step for note in notes):
+        raise DistroMLError(
+            "The workers exchanged different things at the same time. train_step must return the same metrics on all of them in the "
+            "same steps, and call dist.backward, dist.all_gather and the like equally often."
+        )
+    if len({note.options for note in notes}) > 1:
+        raise DistroMLError(
+            "The optimizers' options (learning rate and the like) are not the same on all workers any more. Set them by what all "
+            "workers know, such as dist.step or a metric of evaluate, not by a worker's own loss."
+        )
+    samples, counted = sum(note.samples for note in notes), sum(note.counted for note in notes)
+    total = max(samples, 1.0)
+    parts = [
+        Share(int(note.part_samples), note.part_counted, tuple(row[fixed:width]), note.part_factor)
+        for note, row in zip(notes, packed, strict=True)
+    ]
+    flags = 0
+    for note in notes:
+        flags |= int(note.flags)
+    totals = StepTotals(
+        loss=sum(note.loss_sum for note in notes) / (counted or 1.0),
+        metrics={
+            name: sum(row[width + at] for row in packed) / total for at, name in enumerate(names)
+        },
+        flags=flags & ~BUSY,
+        any_busy=bool(flags & BUSY),
+        ids=tuple((note.ids_high, note.ids_low) for note in notes),
+        least_waited_s=min(note.waited_s for note in notes),
+        save_request=int(min(note.save_request for note in notes)),
+        agree=len({note.parameters for note in notes}) == 1,
+        data_wait_s=max(note.data_wait_s for note in notes),
+        samples=samples,
+        counted=counted,
+        adds_up=all(note.adds_up for note in notes) and add_up(parts, is_first_step=step == 0),
+        part=representative(parts),
+    )
+    return totals, [note.samples for note in notes]

@@ -1,0 +1,120 @@
+"""What a training step began with, beside its tensors: a step that is cut short is done again from there."""
+
+from __future__ import annotations
+
+import copy
+import zlib
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
+from itertools import islice
+from typing import Any
+
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from distroml.runtime.training.state.changes.places import places_of
+from distroml.runtime.training.state.changes.snapshot import Snapshot
+from distroml.runtime.training.state.train_state import TrainState, optimizers_of
+
+_ADD = "add_param_group"
+
+
+class StepStart:
+    """The user's values, the options of the optimizers, the loss scale, which modules were in training mode, and the
+    attributes of layers and of the adapter.
+
+    Args:
+        may_repeat: an earlier attempt at this step may have been cut short, on some ranks or all.
+    """
+
+    def __init__(
+        self, state: TrainState, modules: Iterable[nn.Module], *, may_repeat: bool = False
+    ) -> None:
+        self._values = copy.deepcopy(state.values)
+        self._scale = copy.copy(state.loss_scale)
+        self._options = {
+            name: [_options_of(group) for group in optimizer.param_groups]
+            for name, optimizer in optimizers_of(state).items()
+        }
+        built = state.built.groups if may_repeat and state.built else {}
+        self._settled = {name: len(built.get(name, one)) for name, one in self._options.items()}
+        """How many groups of each optimizer are certain to be older than this step."""
+        settled = [one for name, n in self._settled.items() for one in self._options[name][:n]]
+        self.options_digest = zlib.crc32(repr(list(map(numbers_of, settled))).encode())
+        """Equal on ranks with the same learning rates and other options."""
+        self._modes = [(module, module.training) for module in modules]
+        places = places_of(state.model)
+        trained = [module for module, _ in self._modes]
+        self._snapshot = None if places is None else Snapshot(places, trained)
+
+    def put_back(self, state: TrainState) -> None:
+        """Restore them. Called for each part of a batch, so that all parts begin alike."""
+        state.values = copy.deepcopy(self._values)
+        state.loss_scale = copy.copy(self._scale)
+        for name, optimizer in optimizers_of(state).items():
+            kept = self._options.get(name, [])
+            for group, options in zip(optimizer.param_groups, kept, strict=False):
+                group.update(_options_of(options))
+        for module, training in self._modes:
+            module.training = training
+        if self._snapshot:
+            self._snapshot.put_back()
+
+    @contextmanager
+    def adding_groups_once(self, state: TrainState) -> Iterator[None]:
+        """Meanwhile ``add_param_group`` accepts a group again that this step has added before.
+
+        Taking the group away in ``put_back`` would lose it where the user's code remembers having added it.
+        """
+        with ExitStack() as stack:
+            for name, optimizer in optimizers_of(state).items():
+                is_usual = isinstance(optimizer, Optimizer) and _ADD not in vars(optimizer)
+                if is_usual and name in self._options:
+                    vars(optimizer)[_ADD] = partial(self._add_once, name, optimizer)
+                    stack.callback(vars(optimizer).pop, _ADD, None)
+                if is_usual and self._snapshot and self._snapshot.has_tensors:
+                    stack.enter_context(optimizer.register_step_pre_hook(self._release))
+            yield
+
+    def _release(self, *_: object) -> None:
+        """Once parameters move, going back takes a copy of the whole state. So an average that follows them needs none here."""
+        assert self._snapshot is not None
+        self._snapshot.release_tensors()
+
+    def _add_once(self, name: str, optimizer: Optimizer, param_group: dict[str, Any]) -> None:
+        if isinstance(param_group["params"], Iterator):
+            param_group["params"] = list(param_group["params"])
+        kept = self._options[name]
+        pairs = zip(optimizer.param_groups, kept, strict=False)
+        for group, options in islice(pairs, self._settled[name], None):
+            if _parameter_ids(group) == _parameter_ids(param_group):
+                group.update(_options_of(options))
+                return
+        type(optimizer).add_param_group(optimizer, param_group)
+        kept += map(_options_of, optimizer.param_groups[len(kept) :])
+
+
+def _parameter_ids(group: dict[str, Any]) -> list[int]:
+    """Torch takes one parameter, several, or pairs of a name and a parameter."""
+    given = [group["params"]] if isinstance(group["params"], Tensor) else group["params"]
+    return [id(one[1] if isinstance(one, tuple) else one) for one in given]
+
+
+def _options_of(group: dict[str, Any]) -> dict[str, Any]:
+    return {
+        name: value.clone() if isinstance(value, Tensor) else value
+        for name, value in group.items()
+        if name != "params"
+    }
+
+
+def numbers_of(options: dict[str, Any]) -> dict[str, list[float]]:
+    """The options that are numbers, of whatever kind, or tuples of them."""
+    found = {}
+    for name, value in options.items():
+        with suppress(
+            TypeError, ValueError
+        ):  # such as a text, a flag that is None, an object of the user's
+            found[name] = [*map(float, value if isinstance(value, (tuple, list)) else (value,))]
+    return found

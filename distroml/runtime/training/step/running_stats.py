@@ -1,0 +1,227 @@
+"""What forward passes change in a model (running statistics, counts, maxima): the same on all ranks, and as if the batch had
+not been cut.
+
+Each logical shard's forward pass starts from the values that the step began with. Those of all shards are then merged in shard
+order, each by its rule (``changes``). A step that is cut short puts back what it began with.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from distroml.runtime.control.worker_side.console import say
+from distroml.runtime.training.state.changes.places import Places
+from distroml.runtime.training.state.changes.rules import Rule
+from distroml.runtime.training.state.changes.shared import Shared, shared_of
+from distroml.runtime.training.state.changes.source import is_torch
+from distroml.runtime.training.torch_compat import buffer_table
+
+
+class RunningStatistics:
+    """The buffers of some modules during a step, and what ``get_extra_state`` gives of them.
+
+    Non-persistent buffers are included only if they are small and keep their shape: others are
+    caches. A shard without samples weighs nothing. Extra state is not exchanged.
+
+    Args:
+        modules: all modules of a model by name, those inside of others too.
+        places: adds attributes, and gives the rules. None: all are merged as those of BatchNorm.
+    """
+
+    def __init__(self, modules: Mapping[str, nn.Module], places: Places | None = None) -> None:
+        self._places = places
+        self._follow(modules)
+        self._remembered = self._shared
+        self._before = torch.empty(self.size_bytes, dtype=torch.uint8)
+        self._extra_before: list[tuple[nn.Module, Any]] = []
+        self._starts: dict[str, Tensor] = {}
+        """What the parts begin with, by path."""
+        self._parts: list[tuple[dict[str, Tensor], int]] = []
+        """What the present shard's parts have made of those that do not go on, with their samples; the earlier ones as one."""
+        self._samples = 1
+        self._told: set[str] = set()
+
+    def follow(self, modules: Mapping[str, nn.Module]) -> None:
+        """Use the buffers that ``modules`` have now, if they have changed."""
+        if modules is not self._modules or _counts(modules) != self._counts:
+            self._follow(modules)
+
+    def _follow(self, modules: Mapping[str, nn.Module]) -> None:
+        self._modules, self._counts = modules, _counts(modules)
+        # widest first, so that each lies at a multiple of its own size among the packed bytes
+        found = shared_of(modules, self._places)
+        self._shared = sorted(found, key=lambda one: -one.first.element_size())
+        self._anew = [one for one in self._shared if not one.rule.goes_on]
+        unfit = (one for one in self._shared if one.rule in (Rule.UNKNOWN, Rule.UNFIT))
+        self._unmerged = [one for one in unfit if one.place.changes_early]
+        self._extra = [one for one in modules.values() if _has_extra_state(one)]
+        self.size_bytes = sum(one.nbytes for one in self._shared)
+        """Packed size of one shard's statistics."""
+
+    @property
+    def needs_start(self) -> bool:
+        """Whether ``combine`` depends on what the shards began with."""
+        return any(one.rule.needs_start or one.place.problem for one in self._shared)
+
+    def remember(self) -> None:
+        """Save the values at the start of a step."""
+        self._remembered, self._parts = self._shared, []
+        if len(self._before) != self.size_bytes:
+            self._before = torch.empty(self.size_bytes, dtype=torch.uint8)
+        self.pack(self._before)
+        self._extra_before = [(one, copy.deepcopy(one.get_extra_state())) for one in self._extra]
+        self.start_from(self._before)
+
+    def start_from(self, packed: Tensor) -> None:
+        """Take these for the values that the shards began with."""
+        self._starts, at = {}, 0
+        for one in self._shared:
+            if one.rule.needs_start or not one.rule.goes_on:
+                self._starts[one.path] = packed[at : at + one.nbytes].clone().view(one.first.dtype)
+            at += one.nbytes
+
+    def restore(self) -> None:
+        """Restore the values from the start of the step."""
+        for module, extra in self._extra_before:
+            module.set_extra_state(copy.deepcopy(extra))
+        self._put(self._remembered, self._before)
+
+    def put(self, packed: Tensor) -> None:
+        """Undo ``pack``."""
+        self._put(self._shared, packed)
+
+    def _put(self, shared: Sequence[Shared], packed: Tensor) -> None:
+        at = 0
+        for one in shared:
+            one.put(packed[at : at + one.nbytes].clone().view(one.first.dtype))
+            at += one.nbytes
+
+    def begin_part(self, samples: int, *, adding: bool) -> None:
+        """A part of a shard is about to be computed.
+
+        Args:
+            adding: it is not the shard's first one.
+        """
+        self._samples = samples
+        if not adding:
+            self._parts = []
+            return
+        for one in self._unmerged:
+            self._tell(
+                one,
+                f"'{one.path}' is updated for each part of a batch, so it may depend on hyperparameters.accumulate.",
+            )
+        if self._anew:
+            self._parts = [(self._of_parts(), sum(count for _, count in self._parts))]
+            for one in self._anew:
+                one.put(self._start_of(one))
+
+    def end_part(self) -> None:
+        """The part's forward pass is over. What a backward pass repeats of it does not count."""
+        if self._anew:
+            now = {one.path: one.flat().clone() for one in self._anew}
+            self._parts.append((now, self._samples))
+
+    def end_alone(self) -> None:
+        """Give the model what the parts have made together, in a job of one shard."""
+        parts, self._parts = self._of_parts() if len(self._parts) > 1 else {}, []
+        for one in self._anew if parts else ():
+            one.put(parts[one.path])
+
+    def pack(self, target: Tensor) -> None:
+        """Copy the present values, merged with those of the shard's earlier parts, to the bytes of ``target``."""
+        parts, at = self._of_parts() if len(self._parts) > 1 else {}, 0
+        for one in self._shared:
+            values = parts[one.path] if one.path in parts else one.flat()
+            target[at : at + one.nbytes].copy_(values.view(torch.uint8))
+            at += one.nbytes
+
+    def combine(
+        self, packed: Tensor, samples: Sequence[float], *, of_several_steps: bool = False
+    ) -> None:
+        """Merge the shards' values.
+
+        Args:
+            packed: uint8 of shape [shards, size_bytes], in shard order.
+            samples: of each shard.
+            of_several_steps: a shard without samples in the last one may have added to sums before.
+
+        Raises:
+            DistroMLError: no rule covers one of them; names it.
+        """
+        if not self._shared:
+            return
+        holders = [shard for shard, count in enumerate(samples) if count > 0]
+        shares = _shares([samples[shard] for shard in holders])
+        held, at, self._parts = packed[holders], 0, []
+        for one in self._shared:
+            rows = held
+            if of_several_steps and one.rule.accumulates:
+                rows = packed
+            elif of_several_steps and one.rule is Rule.ONCE:
+                rows = held[:1]  # a shard that has sat a step out has not counted it
+            # Fresh memory: a slice of a single row would keep the stride of the whole one.
+            part = rows[:, at : at + one.nbytes].clone(memory_format=torch.contiguous_format)
+            values = self._merged(one, part.view(one.first.dtype), shares)
+            if one.rule is Rule.UNKNOWN and len(holders) > 1 and self._shared is self._remembered:
+                self._tell_if_changed(one, part[0], self._before[at : at + one.nbytes])
+            one.put(values)
+            if one.path in self._starts:  # a step may call dist.backward again
+                self._starts[one.path] = values
+            at += one.nbytes
+
+    def _tell_if_changed(self, one: Shared, now: Tensor, before: Tensor) -> None:
+        if (
+            one.place.is_saved_buffer
+            and not is_torch(type(one.place.owner))
+            and not now.equal(before)
+        ):
+            self._tell(
+                one,
+                f"All workers have changed the buffer '{one.path}' alike, so that counts once. If it counts samples or tokens, "
+                f'say so in the adapter: state_rules = {{"{one.path}": "sum"}}.',
+            )
+
+    def _tell(self, one: Shared, text: str) -> None:
+        if one.path not in self._told:
+            self._told.add(one.path)
+            say(text)
+
+    def _of_parts(self) -> dict[str, Tensor]:
+        shares = _shares([count for _, count in self._parts])
+        merged = {}
+        for one in self._anew:
+            rows = torch.stack([part.get(one.path, one.flat()) for part, _ in self._parts])
+            merged[one.path] = self._merged(one, rows, shares)
+        return merged
+
+    def _merged(self, one: Shared, rows: Tensor, shares: Tensor) -> Tensor:
+        return one.merged(
+            self._start_of(one) if one.path in self._starts or one.rule.needs_start else rows[0],
+            rows,
+            shares,
+        )
+
+    def _start_of(self, one: Shared) -> Tensor:
+        """One that was made in this step counts as having been zero."""
+        start = self._starts.get(one.path)
+        return torch.zeros_like(one.flat()) if start is None else start
+
+
+def _shares(samples: Sequence[float]) -> Tensor:
+    shares = torch.tensor(samples, dtype=torch.float64)
+    return shares / shares.sum()
+
+
+def _has_extra_state(module: nn.Module) -> bool:
+    return type(module).get_extra_state is not nn.Module.get_extra_state
+
+
+def _counts(modules: Mapping[str, nn.Module]) -> list[int]:
+    """How many buffers each module has; new ones are noticed by that."""
+    return list(map(len, map(buffer_table, modules.values())))

@@ -1,0 +1,208 @@
+"""A part's share of the loss of its batch, and whether the parts of a batch can be added up by their shares.
+
+The loss of a batch is ``sum(count * loss) / sum(count)`` over its parts. That is the loss of the whole batch in one piece if each
+term of the loss is divided by something proportional to ``count``.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from distroml.errors import DistroMLError
+from distroml.runtime.training import arithmetic
+from distroml.runtime.training.step.metrics import as_metrics
+from distroml.runtime.training.step.weighting.terms import Kind, Term, terms_of
+
+IGNORED = -100
+"""The target that torch's cross-entropy leaves out."""
+ROUNDING = 1e-4
+"""Counts that add up the weights of classes are in single precision."""
+DIVISORS = 2 * len(Kind)
+_ABSENT = -1.0
+_NO_DIVISORS = (_ABSENT,) * DIVISORS
+OF_A_QUOTIENT = (
+    "The loss is a sum divided by a number. That number is taken for a count, such as of tokens, and the parts of a batch are "
+    "weighted by it. If it is none, give the right one: dist.backward(loss, count=n)."
+)
+OF_A_SUM = (
+    "The loss looks like a sum, and is taken for a mean: the parts of a batch are averaged, not added up. For the gradient of "
+    "one process, give dist.backward the mean over the samples, multiplied by dist.batch_samples."
+)
+
+
+class Share(NamedTuple):
+    """What is known of one part's loss."""
+
+    samples: int
+    counted: float
+    """What the loss is a mean over, or else ``samples``."""
+    divisors: tuple[float, ...] = _NO_DIVISORS
+    """The smallest and the largest count among its terms of each ``Kind``; -1 if it has no such term."""
+    factor: float = 1.0
+    """By which the user's code has multiplied the mean over ``counted``."""
+    is_void: bool = False
+    """Whether its gradients must not be used: nothing was counted, and they may be 0 / 0."""
+    remark: str = ""
+    """What the job's log is to say of it."""
+
+
+def share_of(loss: Tensor, count: object, samples: int, batch: Any) -> Share:
+    """The share of a part with this loss.
+
+    A batch that is not cut needs it too: it may have no targets, and a worker that steps by itself is weighted later.
+
+    Args:
+        count: what the user's code declared, if anything; or the share, from the stage of a pipeline that had the loss.
+
+    Raises:
+        DistroMLError: it is no count.
+    """
+    if isinstance(count, Share):
+        return count
+    if arithmetic.is_first() or not samples:
+        return by_samples(samples)
+    value = float(loss.detach())
+    return _read(loss, value, samples, batch) if count is None else _declared(count, value, samples)
+
+
+def declared_by(adapter: Any, batch: Any) -> object:
+    """What its ``loss_count`` says. Adapters that are older than that method may have a counter of this name."""
+    return adapter.loss_count(batch) if callable(adapter.loss_count) else None
+
+
+def by_samples(samples: int) -> Share:
+    return Share(samples, float(samples), is_void=samples == 0)
+
+
+def _declared(count: object, loss: float, samples: int) -> Share:
+    number = as_metrics({"count": count}, "dist.backward")["count"]
+    if not 0 <= number < math.inf:
+        raise DistroMLError(
+            f"The count of a loss is how many things it is the mean over, such as tokens, so 0 or more; it was {number:g}."
+        )
+    return Share(samples, number, is_void=number == 0 and not math.isfinite(loss))
+
+
+def _read(loss: Tensor, value: float, samples: int, batch: Any) -> Share:
+    """The share that the graph of ``loss`` shows."""
+    terms = terms_of(loss, samples)
+    if terms is None or (value == 0 and terms and all(_is_empty(one, samples) for one in terms)):
+        return Share(samples, 0.0 if value == 0 else float(samples))
+    if not terms:
+        return by_samples(samples)
+    if any(term.kind is Kind.UNKNOWN for term in terms):
+        # What such a term divides by cannot be seen, but padding in the batch can.
+        ignored = sum(_ignored_in(batch)) or 1
+        terms = [
+            one._replace(counted=one.counted * ignored) if one.kind is Kind.UNKNOWN else one
+            for one in terms
+        ]
+    main = _main_term(terms)
+    counted, factor = (float(samples), 1.0) if main is None else (main.counted, main.factor)
+    # These are NaN without targets, but their gradients are zeros, which an optimizer treats differently from none.
+    is_safe = math.isfinite(value) or all(
+        one.kind is Kind.TARGETS or (one.kind is Kind.MEAN and one.is_masked_out) for one in terms
+    )
+    is_void = counted == 0 and not is_safe
+    return Share(samples, counted, _divisors(terms), factor, is_void, _remark(terms, main))
+
+
+def _is_empty(term: Term, samples: int) -> bool:
+    """For a loss of zero. People divide by ``count.clamp(min=1)`` or ``count + 1e-8``, so as not to divide by zero."""
+    is_guarded = term.kind is Kind.DIVIDED and term.counted <= 1 and term.counted != samples
+    return term.counted == 0 or term.is_masked_out or is_guarded
+
+
+def _main_term(terms: Sequence[Term]) -> Term | None:
+    """The one whose count is the part's; None: its samples are."""
+    first = min(terms, key=lambda term: term.kind)
+    if first.kind is Kind.TARGETS:
+        return first
+    if all(term.kind is Kind.DIVIDED and term.is_of_samples for term in terms):
+        # One may be over the same tokens and all classes, as in label smoothing.
+        least = min(terms, key=lambda term: term.counted)
+        return None if any(term.counted % (least.counted or math.inf) for term in terms) else least
+    is_one_mean = all(one[:3] == (Kind.MEAN, first.counted, True) for one in terms)
+    return first if is_one_mean else None
+
+
+def _divisors(terms: Sequence[Term]) -> tuple[float, ...]:
+    divisors = list(_NO_DIVISORS)
+    for kind, count, *_ in terms:
+        least = divisors[2 * kind]
+        divisors[2 * kind] = count if least == _ABSENT else min(least, count)
+        divisors[2 * kind + 1] = max(divisors[2 * kind + 1], count)
+    return tuple(divisors)
+
+
+def _remark(terms: Sequence[Term], main: Term | None) -> str:
+    if main is not None and main.kind is Kind.DIVIDED:
+        return OF_A_QUOTIENT
+    return OF_A_SUM if all(one.kind is Kind.SUM and one.is_of_samples for one in terms) else ""
+
+
+def _ignored_in(batch: Any) -> Iterator[int]:
+    if isinstance(batch, Tensor) and batch.dtype == torch.int64 and batch.layout == torch.strided:
+        yield int((batch == IGNORED).sum())
+    elif isinstance(batch, Mapping | list | tuple):
+        for part in batch.values() if isinstance(batch, Mapping) else batch:
+            yield from _ignored_in(part)
+    elif dataclasses.is_dataclass(batch):
+        for field in dataclasses.fields(batch):
+            yield from _ignored_in(getattr(batch, field.name))
+
+
+# --- several parts -------------------------------------------------------------------------------------------------
+
+
+def representative(shares: Sequence[Share]) -> Share:
+    """One of these parts, with which those of other shards can be compared."""
+    return max(shares, key=lambda one: (one.counted > 0, max(one.divisors) > 0))
+
+
+def add_up(shares: Sequence[Share], *, is_first_step: bool) -> bool:
+    """Whether these parts of one batch, weighted by what they counted, give the loss of the whole."""
+    if shares.count(shares[0]) == len(shares):
+        return True
+    first = representative(shares)
+    others = (one for one in shares if one != first and (one.counted or max(one.divisors) > 0))
+    return not first.counted or all(_match(first, one, is_first_step) for one in others)
+
+
+def _match(one: Share, other: Share, is_first_step: bool) -> bool:
+    pairs = list(zip(one.divisors, other.divisors, strict=True))
+    m, n = one.samples, other.samples
+    if not _in_ratio(one.counted, other.counted, m, n):
+        if other.counted and not math.isclose(one.factor, other.factor, rel_tol=ROUNDING):
+            return False  # the user's code may have weighted them already
+        ratio = one.counted, other.counted
+        return all(a == b == _ABSENT or (a > 0 and _in_ratio(a, b, *ratio)) for a, b in pairs)
+    # A term over pairs of samples, say, must not end a long run at the short last batch of an epoch.
+    if m != n and not is_first_step:
+        return True
+    ratios = [(1, 1), (m, n), (m * m, n * n)]
+    if m > 1 and n > 1:
+        ratios.append((m * (m - 1), n * (n - 1)))
+    return all(
+        _ABSENT in (a, b) or any(_in_ratio(a, b, *ratio) for ratio in ratios) for a, b in pairs
+    )
+
+
+def _in_ratio(a: float, b: float, to_a: float, to_b: float) -> bool:
+    return math.isclose(a * to_b, b * to_a, rel_tol=ROUNDING)
+
+
+def refusal() -> DistroMLError:
+    """The error for parts that do not add up."""
+    return DistroMLError(
+        "The loss is not one mean over one thing, and what it counts differs between the parts of a batch, as with padded "
+        "targets and a second term, a factor of each part's own, or a loss inside torch.compile. So the runtime cannot know how to weight the parts. Declare "
+        "it, with dist.backward(loss, count=n) or loss_count(self, batch) of the adapter: n is the number of targets "
+        "for a mean over tokens, or dist.samples to weight by samples. All of the loss is then weighted by it."
+    )

@@ -1,0 +1,100 @@
+"""The weight of a part before the counts of the others are known.
+
+Gradients are added up while they are computed, so a part is weighted before the total is there: as if each sample of the batch had
+the usual count, the **unit**. The sum is then divided by how far that was off, the **excess**. Where each sample does have that
+count, the weights are exactly those by samples, and nothing is divided.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import torch
+
+from distroml.runtime.training import arithmetic
+from distroml.runtime.training.communication.backends.gloo import RankGroup
+from distroml.runtime.training.communication.logical_shards import LogicalShards
+from distroml.runtime.training.step.weighting.shares import Share
+from distroml.spec import JobSpec
+
+MAX_EXCESS = 8.0
+"""Beyond this factor the unit is changed, so that gradients keep a size that half precision can hold."""
+MAX_UNITS = 16
+"""Calls of ``dist.backward`` in a step that have units of their own; later ones share the last."""
+
+
+class Unit(NamedTuple):
+    """So many samples usually count so much. Two numbers, since their quotient would round."""
+
+    samples: float = 1.0
+    counted: float = 1.0
+
+    @classmethod
+    def of(cls, share: Share) -> Unit:
+        is_usual = share.counted in (0, share.samples)
+        return cls() if is_usual else cls(float(share.samples), float(share.counted))
+
+    def as_samples(self, counted: float) -> float:
+        return counted * self.samples / self.counted
+
+    def excess(self, counted: float, samples: float) -> float:
+        """Of a batch; 1 if it has no gradient anyway."""
+        return self.as_samples(counted) / samples if counted else 1.0
+
+    def after(self, counted: float, samples: float) -> Unit:
+        """The unit for the steps that follow such a batch."""
+        fits = 1 / MAX_EXCESS <= self.excess(counted, samples) <= MAX_EXCESS
+        return self if fits else Unit(samples, counted)
+
+
+def weight_of(share: Share, unit: Unit | None, batch_samples: int) -> float:
+    """What a part's loss is multiplied by. Without a unit, parts are weighted by their samples."""
+    return (share.samples if unit is None else unit.as_samples(share.counted)) / batch_samples
+
+
+def has_parts(spec: JobSpec, shards: LogicalShards) -> bool:
+    """Whether batches are cut. If not, there is nothing to weight, and rounding stays that of a plain loop."""
+    return shards.count > 1 or spec.hyperparameters.accumulate > 1
+
+
+def first_unit(share: Share, group: RankGroup, shards: LogicalShards) -> Unit:
+    """That of the first part of shard 0. All ranks call this, each with its own first part, once in a run."""
+    unit = Unit.of(share)
+    if group.world_size == 1 or arithmetic.is_first():
+        return unit
+    units = group.all_gather(torch.tensor(unit, dtype=torch.float64)).tolist()
+    return Unit(*units[shards.owner_of(0)])
+
+
+class Weights:
+    """The weights of one rank's parts during a generation."""
+
+    def __init__(self, group: RankGroup, shards: LogicalShards) -> None:
+        self._group, self._shards = group, shards
+        self._now: list[Unit] = []
+        self._next: dict[int, Unit] = {}
+
+    def begin_step(self, units: Sequence[tuple[float, float]]) -> None:
+        """``units`` are the run's, one for each call of ``dist.backward`` in a step; calls count from 0."""
+        self._now, self._next = [Unit(*one) for one in units], {}
+
+    def lacks_unit(self, call: int) -> bool:
+        return min(call, MAX_UNITS - 1) >= len(self._now)
+
+    def agree(self, share: Share) -> None:
+        """Give the next call a unit; see ``first_unit``."""
+        self._now.append(first_unit(share, self._group, self._shards))
+
+    def unit(self, call: int) -> Unit:
+        return self._now[min(call, MAX_UNITS - 1)]
+
+    def excess(self, call: int, counted: float, samples: float) -> float:
+        """Of a batch whose counts have all come."""
+        unit = self.unit(call)
+        self._next[min(call, MAX_UNITS - 1)] = unit.after(counted, samples)
+        return unit.excess(counted, samples)
+
+    def next_units(self) -> list[Unit]:
+        """The run's once the step is complete."""
+        return [self._next.get(call, unit) for call, unit in enumerate(self._now)]

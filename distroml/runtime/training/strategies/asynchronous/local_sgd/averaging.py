@@ -1,0 +1,185 @@
+"""The mean of what a round has changed in each worker's state, weighted by samples and added in shard order.
+
+Tensors that no worker has changed, such as frozen layers, do not travel. What has no mean (counters, plain values) is
+worker 0's, but for the sums, maxima and masks of ``counts``.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import math
+from collections.abc import Collection, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import torch
+from msgspec import Struct
+from torch import Tensor, nn
+
+from distroml.errors import DistroMLError
+from distroml.runtime.training.communication.backends.gloo import RankGroup
+from distroml.runtime.training.communication.logical_shards import LogicalShards
+from distroml.runtime.training.gradients.buckets import Bucket, make_buckets
+from distroml.runtime.training.gradients.compression.casting import wire_dtype
+from distroml.runtime.training.gradients.reduction import OrderedSum
+from distroml.runtime.training.recovery.transfer import gather_values
+from distroml.runtime.training.state.serialization import from_store, to_store
+from distroml.runtime.training.state.train_state import StateBlob
+from distroml.spec import Compression
+
+FP16_EXPONENT = 15
+"""Magnitudes below two to this power fit into fp16."""
+MIN_CHANGE = 1e-30
+"""The factor for a smaller one would overflow."""
+
+
+class Outline(Struct, frozen=True, array_like=True):
+    """What a rank says of its workers' states before their tensors travel."""
+
+    forms: set[bytes]
+    """Hashes of the names, shapes and types of each worker's tensors."""
+    changed: list[int]
+    """Places, in name order, of the tensors that one of them has changed."""
+    values: dict[str, Any] | None
+    """Those of worker 0, from the rank that has it."""
+
+
+class Change(NamedTuple):
+    """The workers' mean of one tensor is ``base + delta``. Both are in single precision at least."""
+
+    base: Tensor
+    delta: Tensor
+
+
+class Averaging:
+    """Averages over the ranks of one generation, in host memory."""
+
+    def __init__(self, group: RankGroup, shards: LogicalShards, compression: Compression) -> None:
+        self._group, self._shards = group, shards
+        self._compression = compression if shards.count > 1 else Compression()
+        self._forms: dict[str, tuple[torch.Size, torch.dtype]] = {}
+        self._buckets: list[tuple[Bucket, list[str]]] = []
+        self._sum: OrderedSum | None = None
+
+    def changes(
+        self,
+        start: StateBlob,
+        ends: Mapping[int, StateBlob],
+        samples: Sequence[int],
+        trained: Collection[str],
+    ) -> tuple[dict[str, Change], dict[str, Any]]:
+        """How the tensors have changed since ``start``, and the values to go on with; equal on all ranks.
+
+        Args:
+            ends: the state of each of this rank's workers.
+            samples: that each worker of the job has trained on since.
+            trained: the tensors whose changes may be compressed.
+
+        Raises:
+            CollectiveBroken: a rank is gone. DistroMLError: the workers' states have different tensors.
+        """
+        names, values = self._compare(start, ends)
+        like = next(iter(ends.values())).tensors
+        bases = {name: _base(start.tensors.get(name), like[name]) for name in names}
+        self._lay_out(bases, trained)
+        unit = 2 ** sum(samples).bit_length()  # dividing by a power of two rounds nothing
+        scales, changes = self._scales(bases, ends), {}
+        for bucket, inside in self._buckets:
+            for row, shard in enumerate(self._shards.mine):
+                for place, name in enumerate(inside):
+                    base, share = bases[name], samples[shard] / unit
+                    weight = share * scales[name] if _has_mean(base) else int(shard == 0)
+                    delta = ends[shard].tensors[name].to(base) - base
+                    bucket.target(row, place).copy_(delta.mul_(weight) if weight else delta.zero_())
+            assert self._sum is not None
+            ratio = bases[inside[0]].itemsize / bucket.gradient(0).itemsize
+            with self._group.traffic.compressed(ratio):
+                self._sum.reduce(bucket)
+            for place, name in enumerate(inside):
+                delta = bucket.gradient(place).to(bases[name].dtype)
+                mean = delta.div_(sum(samples) / unit * scales[name]) if _has_mean(delta) else delta
+                changes[name] = Change(bases[name], mean)
+        return changes, values
+
+    def _compare(
+        self, start: StateBlob, ends: Mapping[int, StateBlob]
+    ) -> tuple[list[str], dict[str, Any]]:
+        """The names of the tensors that any worker has changed, and worker 0's values."""
+        names = sorted(next(iter(ends.values())).tensors)
+        changed = [
+            place
+            for place, name in enumerate(names)
+            if not all(
+                _same(start.tensors.get(name), one.tensors.get(name)) for one in ends.values()
+            )
+        ]
+        values = to_store(ends[0]) if 0 in ends else None
+        mine = Outline({_forms_digest(one) for one in ends.values()}, changed, values)
+        outlines = gather_values(self._group, mine, Outline)
+        if len({form for one in outlines for form in one.forms}) > 1:
+            raise DistroMLError(
+                "The workers' states cannot be averaged: their tensors differ in name, shape or type. Keep in the model, in "
+                "state.values and in the adapter only tensors that all workers have alike."
+            )
+        anywhere = sorted({place for one in outlines for place in one.changed})
+        first = outlines[self._shards.owner_of(0)].values or {}
+        return [names[place] for place in anywhere], from_store(first)
+
+    def _scales(
+        self, bases: Mapping[str, Tensor], ends: Mapping[int, StateBlob]
+    ) -> dict[str, float]:
+        """A power of two for each tensor, by which its changes travel multiplied: fp16 would round small ones to zero."""
+        scales = dict.fromkeys(bases, 1.0)
+        if names := [name for name, (_, dtype) in self._forms.items() if dtype == torch.float16]:
+            own = [
+                max(_largest_change(bases[name], one.tensors[name]) for one in ends.values())
+                for name in names
+            ]
+            of_all = self._group.all_gather(torch.tensor(own)).amax(dim=0).clamp(min=MIN_CHANGE)
+            for name, largest in zip(names, of_all.tolist(), strict=True):
+                scales[name] = 2.0 ** (FP16_EXPONENT - math.frexp(largest)[1])
+        return scales
+
+    def _lay_out(self, bases: Mapping[str, Tensor], trained: Collection[str]) -> None:
+        """Have buckets for these tensors; mostly they are those of the round before."""
+        forms = {
+            name: (
+                one.shape,
+                wire_dtype(self._compression, one.dtype) if name in trained else one.dtype,
+            )
+            for name, one in bases.items()
+        }
+        if forms == self._forms:
+            return
+        by_type = sorted(forms.items(), key=lambda item: str(item[1][1]))  # a bucket has one type
+        names = {
+            nn.Parameter(torch.empty(shape, dtype=dtype), requires_grad=False): name
+            for name, (shape, dtype) in by_type
+        }
+        buckets = make_buckets(names, len(self._shards.mine), self._shards.count)
+        self._buckets = [(one, [names[like] for like in one.parameters]) for one in buckets]
+        self._forms, self._sum = forms, OrderedSum(self._group, self._shards)
+
+
+def _has_mean(tensor: Tensor) -> bool:
+    return tensor.is_floating_point() or tensor.is_complex()
+
+
+def _base(start: Tensor | None, end: Tensor) -> Tensor:
+    """What changes are measured from: the value at the start, where there was a finite one."""
+    dtype = torch.promote_types(end.dtype, torch.float32) if _has_mean(end) else torch.int64
+    if start is None or start.shape != end.shape:
+        return torch.zeros(end.shape, dtype=dtype)
+    return start.to(dtype).nan_to_num(0.0, 0.0, 0.0).contiguous()
+
+
+def _largest_change(base: Tensor, end: Tensor) -> float:
+    return float((end.to(base) - base).nan_to_num_(0.0, 0.0, 0.0).abs_().max())
+
+
+def _same(start: Tensor | None, end: Tensor | None) -> bool:
+    return start is not None and end is not None and torch.equal(start, end.cpu())
+
+
+def _forms_digest(blob: StateBlob) -> bytes:
+    forms = sorted((name, tuple(one.shape), str(one.dtype)) for name, one in blob.tensors.items())
+    return hashlib.blake2b(repr(forms).encode(), digest_size=16).digest()

@@ -1,0 +1,105 @@
+"""The step loop of local steps: rounds that each worker trains by itself, with a meeting after each.
+
+Meetings are at fixed steps, so that the result does not depend on checkpoints, evaluations or failures. What falls due within a
+round is done at its end.
+"""
+
+from __future__ import annotations
+
+import time
+from dataclasses import replace
+
+from msgspec import Struct
+
+from distroml.runtime.training.communication.rendezvous import CollectiveBroken
+from distroml.runtime.training.recovery.transfer import gather_values
+from distroml.runtime.training.strategies.asynchronous.local_sgd.workers import LocalWorkers
+from distroml.runtime.training.strategies.asynchronous.loop import DecoupledTraining, Tentative
+from distroml.runtime.training.strategies.asynchronous.reports import (
+    Requests,
+    ShardReport,
+    check_alike,
+    combined,
+    in_shard_order,
+)
+
+PATIENCE_S = 2.0
+"""For how long a rank that is asked to stop or move tries to finish its round. A round may take hours."""
+
+
+class RoundReport(Struct, frozen=True, array_like=True):
+    """What a rank brings to a meeting."""
+
+    steps: list[dict[int, ShardReport]]
+    """Empty: it gave the round up."""
+    requests: Requests
+
+
+class LocalTraining(DecoupledTraining):
+    """Trains round by round."""
+
+    strategy: LocalWorkers
+
+    @property
+    def _met_before(self) -> int:
+        every = self.adapter.spec.distributed.sync_every_n_steps
+        return max(0, self.state.step - 1) // every * every
+
+    def _advance(self) -> tuple[Requests, Requests]:
+        first = self.state.step
+        self.strategy.begin_round(self.state)
+        try:
+            steps = self._train_alone()
+            came_s = time.perf_counter()
+            self.dist.group.wait_for_slowest()
+            own = self._requests()
+            mine = RoundReport([one.shards for one in steps], own)
+            reports = gather_values(self.dist.group, mine, RoundReport)
+            of_all = combined([one.requests for one in reports])
+            by_step = _by_step(reports, first)
+            if not by_step:
+                self._give_up(first)
+                return own, of_all
+            samples = [sum(one.samples for one in shard) for shard in zip(*by_step, strict=True)]
+            with self._taking_long():
+                self.strategy.end_round(self.state, samples)
+        except CollectiveBroken:
+            self._give_up(first)
+            raise
+        meeting_s = time.perf_counter() - came_s
+        for tentative, shards in zip(steps, by_step, strict=True):
+            self._accept(tentative, shards, meeting_s / len(steps), of_all)
+        return own, of_all
+
+    def _train_alone(self) -> list[Tentative]:
+        """This rank's steps up to the next meeting; none if it gave up."""
+        every = self.adapter.spec.distributed.sync_every_n_steps
+        steps: list[Tentative] = []
+        unasked_s = time.monotonic()
+        while True:
+            tentative, batches = self._read()
+            for shard, batch in batches.items():
+                own = replace(batch, batch_samples=max(1, batch.samples))
+                with self.strategy.as_worker(self.state, shard):
+                    self._compute(tentative, shard, own)
+            self._end(tentative)
+            self._note_first_step()
+            steps.append(tentative)
+            if tentative.step % every == 0 or self._is_last(tentative):
+                return steps
+            if not self.flags():
+                unasked_s = time.monotonic()
+            elif time.monotonic() - unasked_s > PATIENCE_S:
+                return []
+
+    def _give_up(self, first: int) -> None:
+        self.strategy.undo_round(self.state)
+        self._go_back_to(first)
+
+
+def _by_step(reports: list[RoundReport], first: int) -> list[list[ShardReport]]:
+    """The reports of all shards for each step after step ``first``; none if a rank gave up."""
+    by_step = [in_shard_order(said) for said in zip(*(one.steps for one in reports), strict=False)]
+    for step, shards in enumerate(by_step, start=first + 1):
+        check_alike(shards, step)
+    return by_step

@@ -1,0 +1,96 @@
+"""``PrivateState``: what a worker keeps to itself when the models are averaged. At rest it is that worker's piece."""
+
+from __future__ import annotations
+
+from dataclasses import astuple, dataclass
+from itertools import chain
+from typing import Any
+
+import msgspec
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from distroml.runtime.checkpoint.format.manifest import STRATEGY_PREFIX
+from distroml.runtime.training.recovery.vote import copy_of
+from distroml.runtime.training.state.modules.module_names import parameters_by_name, unwrapped
+from distroml.runtime.training.state.optimizer_state import groups_of
+from distroml.runtime.training.state.precision import LossScale
+from distroml.runtime.training.state.serialization import to_store
+from distroml.runtime.training.state.train_state import StateBlob, TrainState, optimizers_of
+from distroml.runtime.training.state.values.plain_values import Aside, from_plain, to_plain
+from distroml.runtime.training.step.optimizer_watch import parameters_of
+
+OUTLINE = "outline"
+"""The tensor that holds all that is no tensor, as JSON: checkpoints keep no values of pieces."""
+
+
+def prefix_of(worker: int) -> str:
+    """Of the names in a worker's piece."""
+    return f"{STRATEGY_PREFIX}worker.{worker}/"
+
+
+@dataclass(frozen=True)
+class PrivateState:
+    """It is in the ``TrainState`` only while its worker computes."""
+
+    slots: dict[str, dict[Any, Any]]
+    """The ``state`` of each optimizer."""
+    gradients: dict[str, Tensor]
+    loss_scale: LossScale | None
+
+    @classmethod
+    def take_out(cls, state: TrainState) -> PrivateState:
+        """Remove it from ``state``, without a copy."""
+        optimizers = optimizers_of(state)
+        slots = {name: dict(one.state) for name, one in optimizers.items()}
+        taken = cls(slots, state.gradients, state.loss_scale)
+        for optimizer in optimizers.values():
+            optimizer.state.clear()
+        state.gradients, state.loss_scale = {}, LossScale() if state.loss_scale else None
+        return taken
+
+    def put_into(self, state: TrainState) -> None:
+        for name, optimizer in optimizers_of(state).items():
+            optimizer.state.update(self.slots[name])
+        state.gradients, state.loss_scale = self.gradients, self.loss_scale
+
+    def dump(self, state: TrainState, worker: int) -> StateBlob:
+        """As the piece of ``worker``; its tensors are the live ones.
+
+        Raises:
+            DistroMLError: an optimizer keeps something that cannot be saved; names it.
+        """
+        slots = {}
+        for name, optimizer in optimizers_of(state).items():
+            names = {id(one): known for known, one in _parameters(state, optimizer).items()}
+            slots[name] = {names.get(id(key), key): one for key, one in self.slots[name].items()}
+        scale = astuple(self.loss_scale) if self.loss_scale else None
+        aside = Aside(prefix_of(worker))
+        whole = {"gradients": self.gradients, "loss_scale": scale, "optimizer": slots}
+        outline = bytearray(msgspec.json.encode(to_plain(whole, "", aside)))
+        to_store(StateBlob({}, {"problems": aside.problems}))
+        aside.put(torch.frombuffer(outline, dtype=torch.uint8), OUTLINE)
+        return StateBlob(aside.tensors, {})
+
+    @classmethod
+    def load(
+        cls, state: TrainState, worker: int, piece: StateBlob, device: torch.device
+    ) -> PrivateState:
+        """Undo ``dump``, into new memory."""
+        outline = bytes(piece.tensors[prefix_of(worker) + OUTLINE].numpy())
+        whole = from_plain(msgspec.json.decode(outline), copy_of(piece).tensors, device)
+        slots = {}
+        for name, optimizer in optimizers_of(state).items():
+            known = _parameters(state, optimizer)
+            slots[name] = {
+                known.get(unwrapped(key) if isinstance(key, str) else key, key): one
+                for key, one in whole["optimizer"][name].items()
+            }
+        scale = LossScale(*whole["loss_scale"] or ()) if state.loss_scale else None
+        return cls(slots, whole["gradients"], scale)
+
+
+def _parameters(state: TrainState, optimizer: Optimizer) -> dict[str, nn.Parameter]:
+    names = chain.from_iterable(groups_of(optimizer, parameters_by_name(state.model)))
+    return dict(zip(names, parameters_of(optimizer), strict=True))

@@ -1,0 +1,157 @@
+"""``LocalWorkers``: the state of workers that each train a model of their own for a round.
+
+A worker is a logical shard. At a meeting all have the same model, which is the common part; a worker's piece is its
+``PrivateState``. A rank with several workers has one ``TrainState``, in which they take turns.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+
+from torch import Tensor
+
+from distroml.model.layout.pieces import COMMON
+from distroml.runtime.checkpoint.format.manifest import MODEL_PREFIX
+from distroml.runtime.checkpoint.format.regions import Region
+from distroml.runtime.training.loop.run_state import Run
+from distroml.runtime.training.recovery.copies import copy_to_buddies, keep
+from distroml.runtime.training.recovery.vote import copy_of
+from distroml.runtime.training.state.optimizer_state import OWN_SLOT
+from distroml.runtime.training.state.train_state import StateBlob, TrainState
+from distroml.runtime.training.strategies.asynchronous.base import (
+    DecoupledStrategy,
+    optimized_names,
+)
+from distroml.runtime.training.strategies.asynchronous.counts import Counts
+from distroml.runtime.training.strategies.asynchronous.local_sgd.averaging import Averaging
+from distroml.runtime.training.strategies.asynchronous.local_sgd.private_state import (
+    PrivateState,
+    prefix_of,
+)
+
+
+@dataclass
+class _Round:
+    start: StateBlob
+    pieces: dict[int, StateBlob]
+    """As they were at the start."""
+    counts: Counts
+    active: int
+    """The worker whose model is in the ``TrainState``."""
+    resting: dict[int, StateBlob] = field(default_factory=dict)
+    """The models of this rank's other workers, once they differ from ``start``."""
+
+
+class LocalWorkers(DecoupledStrategy):
+    """A subclass says in ``outer_step`` what becomes of the workers' mean."""
+
+    _untrained: PrivateState
+    _workers: dict[int, PrivateState]
+    _for_others: dict[int, StateBlob]
+    """The pieces that this rank was given as a buddy, until ``begin``."""
+    _averaging: Averaging
+    _round: _Round
+
+    def outer_step(self, name: str, delta: Tensor) -> Tensor:
+        """How far a parameter of the shared model moves if the workers' have moved by ``delta`` on average."""
+        raise NotImplementedError
+
+    # --- pieces ------------------------------------------------------------------------------------------------
+
+    def new_state(self) -> TrainState:
+        state = super().new_state()
+        self._untrained, self._workers = PrivateState.take_out(state), {}
+        return state
+
+    def region_of(self, piece: int, name: str, shape: tuple[int, ...]) -> Region | None:
+        if piece == COMMON:
+            return super().region_of(piece, name, shape)
+        return Region.whole(shape) if name.startswith(prefix_of(piece)) else None
+
+    def give(self, state: TrainState) -> dict[int, StateBlob]:
+        return {worker: one.dump(state, worker) for worker, one in self._workers.items()}
+
+    def take(self, state: TrainState, pieces: Mapping[int, StateBlob]) -> None:
+        # A checkpoint of another strategy has one optimizer state, with which all workers begin.
+        restored = PrivateState.take_out(state)
+        first = restored if any(restored.slots.values()) else self._untrained
+        whole = {at: one if one.tensors else first.dump(state, at) for at, one in pieces.items()}
+        self._load(state, {worker: whole.pop(worker) for worker in self.seat.shards.mine})
+        self._for_others = whole
+
+    def _load(self, state: TrainState, pieces: Mapping[int, StateBlob]) -> None:
+        self._workers = {
+            worker: PrivateState.load(state, worker, piece, self.adapter.device)
+            for worker, piece in pieces.items()
+        }
+
+    def begin(self, run: Run) -> None:
+        keep(self.kept, run.state.step, run.blob(self), self.give(run.state) | self._for_others)
+        self._for_others = {}
+        self._averaging = Averaging(self.seat.group, self.seat.shards, self.spec.compression)
+
+    def after_step(self, run: Run, *, lasting: bool) -> None:
+        knobs, step, seat = self.spec.distributed, run.state.step, self.seat
+        is_due = step % (knobs.sync_every_n_steps * knobs.copy_every_n_syncs) == 0
+        if (lasting or is_due) and step not in self.kept:
+            owned = self.give(run.state)
+            copy_to_buddies(self.kept, step, run.blob(self), owned, seat.group, seat.layout)
+
+    # --- rounds ------------------------------------------------------------------------------------------------
+
+    def begin_round(self, state: TrainState) -> None:
+        kept = self.kept.get(state.step, {})
+        pieces = {at: kept.get(at) or copy_of(one) for at, one in self.give(state).items()}
+        start = copy_of(self.adapter.serialize_state(state))
+        self._round = _Round(start, pieces, Counts(state.model), active=self.seat.shards.mine[0])
+
+    @contextmanager
+    def as_worker(self, state: TrainState, worker: int) -> Iterator[None]:
+        """Make ``state`` that of one of this rank's workers."""
+        now = self._round
+        if worker != now.active:
+            now.resting[now.active] = copy_of(self.adapter.serialize_state(state))
+            model = now.resting.pop(worker) if worker in now.resting else copy_of(now.start)
+            self.adapter.restore_state(state, model)
+            now.active = worker
+        self._workers[worker].put_into(state)
+        try:
+            yield
+            now.counts.note(worker)
+        finally:
+            self._workers[worker] = PrivateState.take_out(state)
+
+    def end_round(self, state: TrainState, samples: Sequence[int]) -> None:
+        """Make the next shared model from those of all workers, which have trained on so many ``samples``.
+
+        Raises:
+            CollectiveBroken: a rank is gone; the round must be undone.
+        """
+        now, live = self._round, self.adapter.serialize_state(state)
+        first_names = {
+            MODEL_PREFIX + name: MODEL_PREFIX + first
+            for name, first in optimized_names(state).items()
+        }
+        tied = {name for name, first in first_names.items() if name != first}
+        ends = {
+            worker: StateBlob({n: t for n, t in one.tensors.items() if n not in tied}, one.values)
+            for worker, one in (now.resting | {now.active: live}).items()
+        }
+        trained = {name for name in live.tensors if name in first_names or name.endswith(OWN_SLOT)}
+        changes, values = self._averaging.changes(now.start, ends, samples, trained)
+        now.counts.merge(self.seat.group, samples)
+        tensors = dict(live.tensors)
+        for name, (base, delta) in changes.items():
+            moved = base.add_(self.outer_step(name, delta) if name in trained else delta)
+            tensors[name] = moved.to(tensors[name].dtype)
+        tensors |= {name: tensors[first_names[name]] for name in tied & tensors.keys()}
+        self.adapter.restore_state(state, StateBlob(tensors, values))
+        now.counts.put()
+        del self._round
+
+    def undo_round(self, state: TrainState) -> None:
+        self.adapter.restore_state(state, self._round.start)
+        self._load(state, self._round.pieces)
+        del self._round

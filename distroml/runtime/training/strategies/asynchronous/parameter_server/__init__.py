@@ -1,0 +1,1 @@
+"""``parameter_server``: workers push gradients to ranks that hold the parameters."""

@@ -1,0 +1,198 @@
+"""The step loop of a worker that pushes to parameter servers.
+
+Step t reads the weights of ``max_staleness`` updates before, whether newer ones have come or not. So a rank waits only when it
+is that far ahead of the slowest one, and timing has no part in the result.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from concurrent.futures import Future
+from contextlib import closing, suppress
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING
+
+import torch
+from torch import Tensor
+
+from distroml.runtime.training import arithmetic
+from distroml.runtime.training.batches.indexed import LocalBatch, Ranks
+from distroml.runtime.training.batches.loaded import LoadedBatches
+from distroml.runtime.training.communication.rendezvous import CollectiveBroken
+from distroml.runtime.training.state.changes.places import places_of
+from distroml.runtime.training.state.train_state import StateBlob
+from distroml.runtime.training.step.running_stats import RunningStatistics
+from distroml.runtime.training.strategies.asynchronous.loop import DecoupledTraining, Tentative
+from distroml.runtime.training.strategies.asynchronous.parameter_server.serving import (
+    Applied,
+    Contribution,
+    Serving,
+)
+from distroml.runtime.training.strategies.asynchronous.reports import Requests
+from distroml.runtime.training.strategies.asynchronous.solo import SoloRules
+
+if TYPE_CHECKING:
+    from distroml.runtime.training.strategies.asynchronous.parameter_server.strategy import (
+        ParameterServer,
+    )
+
+AVERAGE_EVERY_N_STEPS = 50
+"""Each worker updates running statistics of its own. So often, and at evaluations, all go on from their mean."""
+
+
+@dataclass(frozen=True)
+class _Pushed:
+    """A tentative step that is on its way to the servers."""
+
+    tentative: Tentative
+    before: StateBlob
+    requests: Requests
+    meets: bool
+    """Whether all ranks know by themselves that they meet after it."""
+    applied: Future[Applied | None]
+
+
+class ServerTraining(DecoupledTraining):
+    """Computes steps ahead of the servers, and accepts them as they are applied."""
+
+    strategy: ParameterServer
+    _ahead: deque[_Pushed]
+    _last: Applied | None
+    """The newest step that was accepted since the last meeting."""
+    _statistics: RunningStatistics
+    _own_statistics: dict[int, Tensor]
+    _start: Tensor
+
+    @property
+    def _staleness(self) -> int:
+        return self.adapter.spec.distributed.max_staleness
+
+    def _solo_rules(self) -> SoloRules:
+        return self.strategy.push_rules
+
+    def _readers(self) -> Ranks:
+        return super()._readers() if self._staleness else self.dist
+
+    def _advance(self) -> tuple[Requests, Requests]:
+        strategy = self.strategy
+        strategy.refresh(self.state)
+        self._ahead, self._last = deque(), None
+        self._deal_out_statistics()
+        with closing(Serving(strategy.servers, self.dist.group, strategy.vote_after)) as serving:
+            try:
+                requests = self._run_ahead(serving)
+            except CollectiveBroken:
+                with suppress(CollectiveBroken):  # what the servers have applied counts
+                    while self._ahead:
+                        self._accept_oldest()
+                self._come_to_rest()
+                raise
+        self._come_to_rest()
+        self.dist.group.check()
+        return requests
+
+    def _run_ahead(self, serving: Serving) -> tuple[Requests, Requests]:
+        ahead = self._ahead
+        while True:
+            must_wait = len(ahead) > self._staleness or (ahead and ahead[-1].meets)
+            if must_wait or (ahead and ahead[0].applied.done()):
+                pushed, applied = self._accept_oldest()
+                if pushed.meets or applied.calls_meeting:
+                    return pushed.requests, applied.requests
+            else:
+                ahead.append(self._push(serving))
+
+    # --- computing ---------------------------------------------------------------------------------------------
+
+    def _push(self, serving: Serving) -> _Pushed:
+        strategy = self.strategy
+        tentative, batches = self._read()
+        strategy.use_weights(self._staleness - len(self._ahead))
+        before, assumed = strategy.snapshot(self.state), self._assumed_samples(batches)
+        pushes, statistics = {}, {}
+        for place, (shard, batch) in enumerate(batches.items()):
+            if place:
+                strategy.go_back(self.state, before)
+            own = self._own_statistics[shard]
+            self._statistics.put(own)
+            with strategy.push_rules.recording(self.state) as pushes[shard]:
+                self._compute(tentative, shard, replace(batch, batch_samples=assumed))
+            self._statistics.pack(own)
+            statistics[shard] = bytes(own.numpy())
+        self._end(tentative)
+        requests = self._requests()
+        contribution = Contribution(
+            tentative.step, pushes, tentative.shards, statistics, assumed, requests, self.answered
+        )
+        applied = serving.submit(contribution)
+        return _Pushed(tentative, before, requests, self._meets_after(tentative), applied)
+
+    def _assumed_samples(self, batches: dict[int, LocalBatch]) -> int:
+        """Of the global batch. A worker does not know what the others' data loaders have given them."""
+        if self._staleness and isinstance(self.source, LoadedBatches):
+            return self.adapter.spec.hyperparameters.batch_size
+        return next(iter(batches.values())).batch_samples
+
+    def _meets_after(self, tentative: Tentative) -> bool:
+        every = self.adapter.spec.evaluate_every_n_steps
+        return (
+            not self._has_stepped  # what follows a generation's first step reads the pieces
+            or self._is_last(tentative)
+            or (tentative.ends_epoch if every is None else self._has_reached(every))
+            or self._save_is_due(asked=False)
+            or self._alignment_is_due()
+            or (self._statistics.size_bytes > 0 and self._averages_statistics)
+        )
+
+    # --- accepting ---------------------------------------------------------------------------------------------
+
+    def _accept_oldest(self) -> tuple[_Pushed, Applied]:
+        began_s = time.perf_counter()
+        applied = self._ahead[0].applied.result()
+        if applied is None:
+            raise CollectiveBroken(self.dist.group.broken)
+        pushed, self._last = self._ahead.popleft(), applied
+        self.strategy.pulled.advance(applied.changed, applied.weights)
+        waited_s = time.perf_counter() - began_s
+        self._accept(pushed.tentative, applied.shards, waited_s, applied.requests)
+        return pushed, applied
+
+    def _come_to_rest(self) -> None:
+        """Give up the tentative steps."""
+        if self._ahead:
+            self.strategy.go_back(self.state, self._ahead[0].before)
+            self._go_back_to(self._ahead[0].tentative.step - 1)
+            self._ahead.clear()
+        if self._last is not None and self._statistics.size_bytes:
+            self._collect_statistics(self._last)
+        self.strategy.use_weights(0)
+
+    # --- running statistics ------------------------------------------------------------------------------------
+
+    @property
+    def _averages_statistics(self) -> bool:
+        return not self._staleness or self._has_reached(AVERAGE_EVERY_N_STEPS)
+
+    def _deal_out_statistics(self) -> None:
+        model, shards = self.state.model, self.dist.shards
+        self._statistics = RunningStatistics(dict(model.named_modules()), places_of(model))
+        # Sums need a further row: what all workers began with.
+        rows, count = self.strategy.pulled.statistics, shards.count + self._statistics.needs_start
+        if rows is None or rows.shape != (count, self._statistics.size_bytes):
+            shared = torch.empty(self._statistics.size_bytes, dtype=torch.uint8)
+            self._statistics.pack(shared)
+            rows = shared.expand(count, -1)
+        self._start = rows[shards.count :].clone()
+        self._statistics.start_from(rows[-1])
+        self._own_statistics = {shard: rows[shard].clone() for shard in shards.mine}
+
+    def _collect_statistics(self, last: Applied) -> None:
+        """The model gets their mean. A checkpoint or a failure must not change what each worker goes on with."""
+        packed = torch.frombuffer(bytearray().join(last.statistics), dtype=torch.uint8)
+        rows = packed.view(len(last.statistics), -1)
+        samples = [float(one.samples) for one in last.shards]
+        of_steps = self._staleness > 0 and not arithmetic.is_first()
+        self._statistics.combine(rows, samples, of_several_steps=of_steps)
+        kept = None if self._averages_statistics else torch.cat([rows, self._start])
+        self.strategy.pulled.statistics = kept

@@ -1,0 +1,60 @@
+"""``Pulled``: what every worker has of the servers' last steps. At rest it belongs to the common part."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable, Mapping
+from itertools import islice
+
+import torch
+from torch import Tensor
+
+from distroml.runtime.checkpoint.format.manifest import STRATEGY_PREFIX
+
+PULLED_PREFIX = f"{STRATEGY_PREFIX}pulled."
+_WEIGHTS, _STATISTICS = f"{PULLED_PREFIX}weights.", f"{PULLED_PREFIX}statistics"
+
+
+class Pulled:
+    """The versions of the weights that steps are yet to read. No tensor in it is ever changed."""
+
+    def __init__(self, max_staleness: int) -> None:
+        self.newest: dict[str, Tensor] = {}
+        """Pulled anew in each generation."""
+        self.statistics: Tensor | None = None
+        """Each worker's packed running statistics; None: all have the model's."""
+        self._replaced: deque[dict[str, Tensor]] = deque(
+            ({} for _ in range(max_staleness)), maxlen=max_staleness
+        )
+        """What each update overwrote, the last one first."""
+
+    def advance(self, changed: Iterable[str], weights: Mapping[str, Tensor]) -> None:
+        """One more update has been applied."""
+        self._replaced.appendleft({name: self.newest[name] for name in changed})
+        self.newest |= weights
+
+    def before(self, updates: int) -> dict[str, Tensor]:
+        """The weights as they were so many updates ago, or at the beginning."""
+        weights = dict(self.newest)
+        for replaced in islice(self._replaced, updates):
+            weights |= replaced
+        return weights
+
+    def dump(self) -> dict[str, Tensor]:
+        tensors = {
+            f"{_WEIGHTS}{age}.{name}": tensor
+            for age, replaced in enumerate(self._replaced, start=1)
+            for name, tensor in replaced.items()
+        }
+        return tensors if self.statistics is None else tensors | {_STATISTICS: self.statistics}
+
+    def load(self, tensors: Mapping[str, Tensor], device: torch.device) -> None:
+        """Undo ``dump``, which may be of a job with another staleness."""
+        self.statistics = tensors.get(_STATISTICS)
+        for at in range(len(self._replaced)):
+            prefix = f"{_WEIGHTS}{at + 1}."
+            self._replaced[at] = {
+                name.removeprefix(prefix): tensor.to(device)
+                for name, tensor in tensors.items()
+                if name.startswith(prefix)
+            }

@@ -1,0 +1,207 @@
+"""What a worker pushes to the parameter servers: its gradients, and what its ``train_step`` did with them.
+
+``dist.clip`` and ``optimizer.step()`` change nothing on a worker. They are written down, and the servers carry them out on the
+sum of all gradients. Whatever else would need that sum, or the new weights, is refused.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from distroml.errors import DistroMLError
+from distroml.runtime.training import arithmetic, torch_compat
+from distroml.runtime.training.adapter.base import FrameworkAdapter
+from distroml.runtime.training.state.guards import ShardedGradient, WeightGuard
+from distroml.runtime.training.state.train_state import TrainState, optimizers_of
+from distroml.runtime.training.step.optimizer_watch import parameters_of
+from distroml.runtime.training.strategies.asynchronous.solo import SoloRules
+from distroml.runtime.training.strategies.sharding.optimizers.kinds import takes_stand_ins
+from distroml.runtime.training.strategies.sharding.optimizers.updating import ShardedOptimizer
+
+
+class Clip(NamedTuple):
+    """Clip the gradients of these parameters together."""
+
+    names: list[str]
+    norm: float
+
+
+class Update(NamedTuple):
+    """Let an optimizer use the gradients of these parameters."""
+
+    names: list[str]
+    optimizer: str
+    options: list[dict[str, Any]]
+    """Of each of its groups, as the scheduler had set them."""
+
+
+@dataclass
+class Push:
+    """One logical shard of one step."""
+
+    gradients: dict[str, Tensor] = field(default_factory=dict)
+    actions: list[Clip | Update] = field(default_factory=list)
+
+
+def refusal(what: str, advice: str = "Use distributed.strategy: data_parallel.") -> DistroMLError:
+    """The error for something that a worker cannot do."""
+    return DistroMLError(
+        f"{what} With the strategy 'parameter_server' only the servers add up gradients and change weights, while the workers "
+        f"go on. {advice}"
+    )
+
+
+_USES_GRADIENTS = str(
+    refusal(
+        "train_step uses a gradient or the norm that dist.clip returns, or leaves a gradient for later.",
+        "Call dist.backward once and then the step of each optimizer; clip with dist.clip(norm), and add up with "
+        "hyperparameters.accumulate.",
+    )
+)
+
+
+class PushRules(SoloRules):
+    """Turns a call of ``train_step`` into a ``Push``.
+
+    Args:
+        served: the model's parameters that the servers hold, by name.
+        state: a new one.
+        lock: held during a step.
+    """
+
+    def __init__(
+        self,
+        adapter: FrameworkAdapter,
+        state: TrainState,
+        served: Mapping[str, nn.Parameter],
+        lock: AbstractContextManager[Any],
+    ) -> None:
+        super().__init__(adapter.spec)
+        self._served, self._lock = served, lock
+        self._names = {parameter: name for name, parameter in served.items()}
+        self._optimized = _optimized(state)
+        optimizers = optimizers_of(state)
+        has_hooks = not arithmetic.is_first() and any(map(_has_hooks, optimizers.values()))
+        has_own_step = type(adapter).train_step is not FrameworkAdapter.train_step
+        self._needs_guard = has_own_step or has_hooks
+        self._guard = WeightGuard(
+            lambda name: str(
+                refusal(
+                    f"train_step or a hook of the optimizer uses the parameter '{name}' after dist.backward.",
+                    "Update an average of the weights at the beginning of train_step, or use distributed.strategy: data_parallel.",
+                )
+            )
+        )
+        self._push = Push()
+        self._guarded: dict[str, Tensor] = {}
+        self._idle = {
+            key: ShardedOptimizer(
+                one,
+                self._names,
+                dict.fromkeys(served, ()),
+                partial(self._note, key, one),
+                partial(self._forget, one),
+            )
+            for key, one in optimizers.items()
+            if not takes_stand_ins(one)
+        }
+        """Optimizers that may do more than pass over parameters without gradients. Here they hold no part of any."""
+        for one in self._idle.values():
+            one.hold({})
+
+    @contextmanager
+    def set_aside(self) -> Iterator[None]:
+        """Meanwhile the optimizers can be saved and loaded."""
+        with self._lock, ExitStack() as stack:
+            for one in self._idle.values():
+                stack.enter_context(one.set_aside())
+            yield
+
+    @contextmanager
+    def recording(self, state: TrainState) -> Iterator[Push]:
+        """Wraps the step of one shard."""
+        self._push, self._guarded = Push(), {}
+        with self._lock, ExitStack() as stack:
+            stack.callback(self._guard.lift)
+            for key, one in optimizers_of(state).items():
+                if key not in self._idle:
+                    stack.enter_context(one.register_step_pre_hook(partial(self._update, key)))
+            yield self._push
+            for parameter in self._names:
+                parameter.grad = None
+        if state.exchanges_after_moving:
+            raise refusal("train_step changes parameters before dist.backward, or calls it again.")
+        if _optimized(state) != self._optimized:
+            raise refusal(
+                "An optimizer was replaced, or given other parameters.",
+                "Give it all of them in build_optimizer, frozen until they are needed.",
+            )
+
+    def commit(self, state: TrainState) -> None:
+        for name, parameter in self._served.items():
+            if parameter.grad is not None and parameter.grad.is_sparse:
+                raise refusal(f"The gradient of '{name}' is sparse.", "Leave out sparse=True.")
+            if parameter.grad is not None:
+                self._push.gradients[name] = parameter.grad
+            if parameter.requires_grad:  # another shard may have a gradient for it
+                parameter.grad = ShardedGradient.of(parameter, _USES_GRADIENTS)
+        if self._needs_guard:
+            self._guarded = dict(state.model.named_parameters())
+            self._guard.protect(self._guarded)
+
+    def clip(self, parameters: Iterable[nn.Parameter], norm: float) -> Tensor:
+        self._push.actions.append(Clip(self._waiting(parameters), float(norm)))
+        return ShardedGradient.of(torch.empty(()), _USES_GRADIENTS)
+
+    def _update(
+        self, key: str, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> None:
+        """Torch's hook before a step, which then finds no gradient."""
+        if kwargs.get("closure") is not None or any(one is not None for one in args[1:]):
+            raise refusal("optimizer.step was given a closure.")
+        self._note(key, optimizer)
+        self._forget(optimizer)
+
+    def _note(self, key: str, optimizer: Optimizer) -> None:
+        """Write down the step that begins."""
+        self._guard.lift()
+        parameters = parameters_of(optimizer)
+        same = {id(one): one for one in parameters}
+        options = [
+            {name: copy.deepcopy(one, same) for name, one in group.items() if name != "params"}
+            for group in optimizer.param_groups
+        ]
+        if names := self._waiting(parameters):
+            self._push.actions.append(Update(names, key, options))
+
+    def _forget(self, optimizer: Optimizer, _changed: object = None) -> None:
+        """Its gradients have been used."""
+        for parameter in parameters_of(optimizer):
+            parameter.grad = None
+        if self._guarded:
+            self._guard.protect(self._guarded)
+
+    def _waiting(self, parameters: Iterable[nn.Parameter]) -> list[str]:
+        """The names of those whose gradients have been pushed, and neither used nor cleared."""
+        waiting = [one for one in parameters if one.grad is not None and one in self._names]
+        if any(not isinstance(one.grad, ShardedGradient) or one.grad.is_zeroed for one in waiting):
+            raise DistroMLError(_USES_GRADIENTS)
+        return [self._names[one] for one in waiting]
+
+
+def _has_hooks(optimizer: Optimizer) -> bool:
+    tables = torch_compat.step_pre_hooks, torch_compat.step_post_hooks
+    return torch_compat.runs_hooks(optimizer) and any(table(optimizer) for table in tables)
+
+
+def _optimized(state: TrainState) -> list[tuple[Optimizer, list[int]]]:
+    return [(one, [*map(id, parameters_of(one))]) for one in optimizers_of(state).values()]

@@ -1,0 +1,193 @@
+"""``Servers``: one rank's part in holding, updating and handing out the parameters.
+
+It works in a thread beside the step loop, on twins of the model's parameters and optimizers; the loop computes later steps
+meanwhile. Ranks that hold no piece only push and pull.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Mapping, Sequence
+from contextlib import nullcontext
+from functools import lru_cache
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from distroml.runtime.checkpoint.format.manifest import MODEL_PREFIX
+from distroml.runtime.training import torch_compat
+from distroml.runtime.training.loop.strategy import Seat
+from distroml.runtime.training.state.guards import ShardedGradient
+from distroml.runtime.training.state.modules.module_names import parameters_by_name
+from distroml.runtime.training.state.train_state import TrainState, optimizers_of
+from distroml.runtime.training.step.optimizer_watch import parameters_of
+from distroml.runtime.training.strategies.asynchronous.parameter_server.pushes import (
+    Clip,
+    Push,
+    Update,
+    refusal,
+)
+from distroml.runtime.training.strategies.asynchronous.twins import (
+    TwinOptimizer,
+    take_over,
+    twin_of,
+)
+from distroml.runtime.training.strategies.sharding.cutting import balanced
+from distroml.runtime.training.strategies.sharding.optimizers.kinds import (
+    is_known,
+    needing_whole,
+    takes_stand_ins,
+)
+from distroml.runtime.training.strategies.sharding.pieces import Pieces, saved_names
+from distroml.runtime.training.strategies.sharding.sums import Key, Sums
+from distroml.runtime.training.strategies.sharding.transport import (
+    MAX_PLANS,
+    Delivery,
+    Shipment,
+    Transport,
+)
+from distroml.runtime.training.strategies.sharding.weights import Weights
+from distroml.spec import Compression, JobSpec
+
+
+class Servers:
+    """All ranks call ``push`` and ``pull`` together.
+
+    Args:
+        state: a new one; its optimizers give up their state.
+
+    Raises:
+        DistroMLError: an optimizer cannot work on the servers.
+    """
+
+    def __init__(self, state: TrainState, spec: JobSpec, device: torch.device) -> None:
+        optimizers, saved = optimizers_of(state), saved_names(state.model)
+        optimized = {one for each in optimizers.values() for one in parameters_of(each)}
+        self.served = {
+            name: one
+            for name, one in parameters_by_name(state.model).items()
+            if (one.requires_grad or one in optimized)
+            and MODEL_PREFIX + name in saved.get(name, ())
+        }
+        """The model's own parameters."""
+        if optimized.difference(self.served.values()):
+            raise refusal("An optimizer has a parameter that is not in the model's state_dict.")
+        # Only torch's elementwise optimizers, in full precision, are known to give the same bits on parts of a tensor.
+        whole = needing_whole(optimizers, self.served)
+        known = all(map(is_known, optimizers.values()))
+        whole |= {name for name, one in self.served.items() if not known or one.itemsize == 2}
+        twins = {name: twin_of(one) for name, one in self.served.items()}
+        by_parameter: dict[Tensor, nn.Parameter] = {self.served[n]: twins[n] for n in twins}
+        self.twin_optimizers = {
+            key: TwinOptimizer(one, by_parameter)
+            for key, one in optimizers.items()
+            if not takes_stand_ins(one)
+        }
+        self._optimizers = {
+            key: self.twin_optimizers[key].optimizer
+            if key in self.twin_optimizers
+            else take_over(one, by_parameter)
+            for key, one in optimizers.items()
+        }
+        self.model_lock = threading.RLock()
+        """Held by whoever uses the model's parameter objects: the step loop, or one of ``twin_optimizers`` in its step."""
+        model = _module_of({alias: twins[name] for name in twins for alias in saved[name]})
+        cut = balanced(twins, spec.distributed.servers, whole)
+        self.pieces = Pieces(model, self._optimizers, cut, device, in_model=True)
+        self._compression = spec.compression if spec.resources.workers > 1 else Compression()
+
+    def join(self, seat: Seat) -> None:
+        """The ranks of a generation have met."""
+        transport = Transport(seat.group, self.pieces.device)
+        self._seat = seat
+        self._sums = Sums(self.pieces, transport, seat.layout, self._compression)
+        self._weights = Weights(self.pieces, transport, seat.layout)
+        self._to_owners = lru_cache(MAX_PLANS)(self._plan)
+
+    def push(self, pushes: Mapping[int, Push], used: frozenset[str], excess: float) -> None:
+        """Bring the sum of all shards' gradients to all holders.
+
+        Args:
+            pushes: of this rank, by logical shard.
+            used: the parameters for which any shard has a gradient.
+            excess: what the sums are divided by.
+
+        Raises:
+            CollectiveBroken: a rank is gone; the pieces are as they were.
+        """
+
+        def read(key: Key, shard: int) -> Tensor | None:
+            piece, name = key
+            whole = pushes[shard].gradients.get(name)
+            return None if whole is None else whole[self.pieces.cut[name][piece].index]
+
+        sums = self._sums
+        sums.used = used
+        with sums.counted(used):
+            self._to_owners(used).run(read, sums.target)
+        sums.send_to_buddies()
+        if excess != 1:
+            sums.divide(excess)
+        if any(isinstance(one, Clip) for push in pushes.values() for one in push.actions):
+            sums.measure()
+
+    def update(self, actions: Sequence[Clip | Update]) -> set[str]:
+        """Use the sums, without other ranks. Returns the parameters that have changed on any server."""
+        for action in actions:
+            if isinstance(action, Clip):
+                self._sums.clip(action.names, action.norm)
+            else:
+                self._step(action)
+        self._sums.clear()
+        return set(self.pieces.changed)
+
+    def pull(self) -> dict[str, Tensor]:
+        """Copies of the parameters that have changed since the last pull; all of them after a recovery."""
+        changed = list(self.pieces.changed)
+        self._weights.gather()
+        return {name: self.pieces.parameters[name].detach().clone() for name in changed}
+
+    def _step(self, update: Update) -> None:
+        optimizer = self._optimizers[update.optimizer]
+        for group, options in zip(optimizer.param_groups, update.options, strict=True):
+            group.update(options)
+        for name in self._sums.used.intersection(update.names):
+            twin = self.pieces.parameters[name]
+            twin.grad = ShardedGradient.of(twin, "The optimizer uses a whole gradient.")
+        borrows = update.optimizer in self.twin_optimizers
+        with self.model_lock if borrows else nullcontext():
+            optimizer.step()
+        for twin in parameters_of(optimizer):
+            twin.grad = None
+        if not (borrows or is_known(optimizer)) and not all(
+            map(_are_tensors, optimizer.state.values())
+        ):
+            raise refusal(
+                f"The optimizer {type(optimizer).__name__} keeps state that is no tensor.",
+                "Use another optimizer, or distributed.strategy: zero.",
+            )
+
+    def _plan(self, names: frozenset[str]) -> Shipment:
+        shards, holders, sums = self._seat.shards, self._seat.layout.holders, self._sums
+        workers = tuple(map(shards.owner_of, range(shards.count)))
+        return sums.transport.plan(
+            Delivery(
+                (piece, name), region.sizes, sums.wire_dtype(name), workers, holders[piece][:1]
+            )
+            for name in sorted(names)
+            for piece, region in self.pieces.cut[name].items()
+        )
+
+
+def _are_tensors(slots: Any) -> bool:
+    return isinstance(slots, dict) and all(isinstance(one, Tensor) for one in slots.values())
+
+
+def _module_of(parameters: Mapping[str, nn.Parameter]) -> nn.Module:
+    """A module with nothing but these parameters, which are given by their names in a checkpoint."""
+    module = nn.Module()
+    torch_compat.parameter_table(module).update(
+        {name.removeprefix(MODEL_PREFIX): one for name, one in parameters.items()}
+    )
+    return module

@@ -1,0 +1,156 @@
+"""``Serving``: the thread in which a rank pushes its steps, takes part in the updates and pulls their results, in order."""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
+from dataclasses import dataclass, field
+
+import torch
+from msgspec import Struct
+from torch import Tensor
+
+from distroml.runtime.training.communication.backends.gloo import RankGroup
+from distroml.runtime.training.communication.rendezvous import CollectiveBroken
+from distroml.runtime.training.recovery.transfer import gather_values
+from distroml.runtime.training.step.rollback import numbers_of
+from distroml.runtime.training.step.weighting import shares
+from distroml.runtime.training.strategies.asynchronous.parameter_server.pushes import (
+    Push,
+    Update,
+    refusal,
+)
+from distroml.runtime.training.strategies.asynchronous.parameter_server.servers import Servers
+from distroml.runtime.training.strategies.asynchronous.reports import (
+    Requests,
+    ShardReport,
+    check_alike,
+    combined,
+    in_shard_order,
+)
+
+
+@dataclass(frozen=True)
+class Contribution:
+    """What one rank has computed in one step; the mappings are by logical shard."""
+
+    step: int
+    """Steps completed with it."""
+    pushes: Mapping[int, Push]
+    shards: dict[int, ShardReport]
+    statistics: dict[int, bytes]
+    assumed_samples: int
+    """Of the global batch; the gradients have been divided by it."""
+    requests: Requests
+    answered: int
+    """The newest request for a checkpoint that needs no meeting any more."""
+
+
+class PushReport(Struct, frozen=True, array_like=True):
+    """What a rank tells all others of its contribution."""
+
+    shards: dict[int, ShardReport]
+    statistics: dict[int, bytes]
+    unused: list[int]
+    """Places of the parameters for which it has no gradient."""
+    actions: list[int]
+    """A hash for each of its shards."""
+    requests: Requests
+
+
+@dataclass
+class Applied:
+    """A step that the servers have applied; the lists are by logical shard."""
+
+    shards: list[ShardReport]
+    statistics: list[bytes]
+    requests: Requests
+    calls_meeting: bool
+    """Whether the ranks have to meet after it, though they did not know that when they computed it."""
+    changed: set[str]
+    weights: dict[str, Tensor] = field(default_factory=dict)
+    """The new values of ``changed``, unless the generation broke before they had come."""
+
+
+class Serving:
+    """Serves from one meeting to the next. Meanwhile no other thread may use the group or the servers.
+
+    Args:
+        vote: see ``Strategy.vote``; it is given the steps that are complete.
+    """
+
+    def __init__(self, servers: Servers, group: RankGroup, vote: Callable[[int], None]) -> None:
+        self._servers, self._group, self._vote = servers, group, vote
+        self._thread = ThreadPoolExecutor(1, "parameter-server", self._enter_thread)
+        self._has_ended = False
+
+    def submit(self, own: Contribution) -> Future[Applied | None]:
+        """Its result is None if an earlier step has failed or has called a meeting."""
+        return self._thread.submit(self._serve, own)
+
+    def close(self) -> None:
+        """An exchange that is under way ends with the group."""
+        self._thread.shutdown(wait=False, cancel_futures=True)
+
+    def _enter_thread(self) -> None:
+        if self._servers.pieces.device.type == "cuda":
+            torch.cuda.set_device(self._servers.pieces.device)
+
+    def _serve(self, own: Contribution) -> Applied | None:
+        if self._has_ended:
+            return None
+        self._has_ended = True
+        applied = self._apply(own)
+        with suppress(CollectiveBroken):  # the step counts all the same
+            applied.weights = self._servers.pull()
+            self._has_ended = applied.calls_meeting
+        return applied
+
+    def _apply(self, own: Contribution) -> Applied:
+        names, pushes = list(self._servers.served), list(own.pushes.values())
+        unused = [
+            at for at, name in enumerate(names) if not any(name in one.gradients for one in pushes)
+        ]
+        digests = [_actions_digest(one) for one in pushes]
+        mine = PushReport(own.shards, own.statistics, unused, digests, own.requests)
+        reports = gather_values(self._group, mine, PushReport)
+        shards = in_shard_order(one.shards for one in reports)
+        check_alike(shards, own.step)
+        if len({digest for one in reports for digest in one.actions}) > 1:
+            raise refusal(
+                f"The workers clipped or stepped their optimizers differently in step {own.step}.",
+                "Decide that by what all workers know, such as dist.step.",
+            )
+        nowhere = set(unused).intersection(*(one.unused for one in reports))
+        used = frozenset(name for at, name in enumerate(names) if at not in nowhere)
+        samples = sum(one.samples for one in shards)
+        _weigh(own, shards)
+        self._servers.push(own.pushes, used, samples / own.assumed_samples)
+        self._vote(own.step - 1)
+        changed = self._servers.update(pushes[0].actions)
+        requests = combined([one.requests for one in reports])
+        ends = bool(requests.flags) or any(one.stop for one in shards)
+        statistics = in_shard_order(one.statistics for one in reports)
+        calls_meeting = ends or requests.save_request > own.answered
+        return Applied(shards, statistics, requests, calls_meeting, changed)
+
+
+def _weigh(own: Contribution, shards: Sequence[ShardReport]) -> None:
+    """Weight this rank's gradients by what their shards counted; so far they are weighted by samples."""
+    if not shares.add_up([one.part for one in shards], is_first_step=own.step == 1):
+        raise shares.refusal()
+    samples, counted = sum(one.samples for one in shards), sum(one.counted for one in shards)
+    for shard, push in own.pushes.items():
+        due, given = shards[shard].counted * samples, shards[shard].samples * counted
+        for gradient in push.gradients.values() if due != given else ():
+            gradient.mul_(due / given)
+
+
+def _actions_digest(push: Push) -> int:
+    told = [
+        one._replace(options=[*map(numbers_of, one.options)]) if isinstance(one, Update) else one
+        for one in push.actions
+    ]
+    return zlib.crc32(repr(told).encode())

@@ -1,0 +1,111 @@
+"""Adds up the gradients of a fully sharded model, between the exchanges that gather its units.
+
+With replicas, a sum passes from one replica to the next, and each adds its shards to it. That is the order of the shards, and
+only sums travel between replicas. With compression each replica rounds the sum that it passes on.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any
+
+from torch import Tensor, nn
+
+from distroml.runtime.training.communication.collectives import summing_dtype
+from distroml.runtime.training.communication.logical_shards import LogicalShards
+from distroml.runtime.training.gradients.trained_parameters import TrainedParameters
+from distroml.runtime.training.strategies.fsdp.gathering import Gathering
+from distroml.runtime.training.strategies.fsdp.unit import Unit
+from distroml.runtime.training.strategies.sharding.calls import hook_graph
+from distroml.runtime.training.strategies.sharding.reduce_scatter import Bucket, ReduceScatter
+from distroml.runtime.training.strategies.sharding.sums import Key, Sums
+from distroml.runtime.training.strategies.sharding.transport import Delivery, Read, Shipment
+
+SUM_SO_FAR = -1
+"""Stands among logical shards for the sum of the replicas before."""
+
+
+class UnitExchange(ReduceScatter):
+    """Leaves the sums with all holders of each piece.
+
+    Args:
+        units: gradients of the first may come at the very end, as those of a tied embedding do. No others wait for them.
+    """
+
+    def __init__(
+        self,
+        trained: TrainedParameters,
+        shards: LogicalShards,
+        sums: Sums,
+        summed: Callable[[frozenset[str]], None],
+        advice: str,
+        *,
+        gathering: Gathering,
+        units: Sequence[Unit],
+    ) -> None:
+        super().__init__(trained, shards, sums, summed, advice)
+        self._gathering, self._units = gathering, units
+        self._shipments: dict[tuple[str, ...], list[Shipment]] = {}
+
+    def follow_the_model(self) -> None:
+        super().follow_the_model()
+        if self._usual is None:  # there is no room for a first pass that only counts gradients
+            self._usual = Counter()
+            self._shipments.clear()
+
+    def backward(self, loss: Tensor | None, place: int, **how: Any) -> Tensor | None:
+        if loss is not None:
+            hook_graph(loss, (call for unit in self._units for call in unit.calls))
+        return super().backward(loss, place, **how)
+
+    def _in_order(self) -> Iterable[tuple[nn.Parameter, str]]:
+        late = set(self._units[0].parameters.values())
+        return sorted(super()._in_order(), key=lambda item: item[0] in late)
+
+    def _start(self, bucket: Bucket) -> None:
+        """In this thread, since all ranks need gathers and sums in one order."""
+        began_s = time.monotonic()
+        self._reduce(bucket)
+        self.waited_s += time.monotonic() - began_s
+
+    def _ship(self, bucket: Bucket, read: Read) -> None:
+        gathering, sums = self._gathering, self._sums
+        gathering.serve_until_done()
+        self.waited_s, gathering.waited_s = self.waited_s + gathering.waited_s, 0.0
+
+        def term(key: tuple[Key, Sequence[int]], place: int) -> Tensor | None:
+            part, shards = key
+            return sums.target(part) if shards[place] == SUM_SO_FAR else read(part, shards[place])
+
+        names = tuple(bucket.names)
+        if names not in self._shipments:
+            self._shipments[names] = self._plan_shipments(names)
+        with sums.counted(names):
+            for shipment in self._shipments[names]:
+                shipment.run(term, lambda key: sums.target(key[0]))
+
+    def _plan_shipments(self, names: tuple[str, ...]) -> list[Shipment]:
+        turns: dict[int, list[Delivery]] = {}
+        for name in names:
+            for piece in self._sums.pieces.cut[name]:
+                for turn, delivery in enumerate(self._route(piece, name)):
+                    turns.setdefault(turn, []).append(delivery)
+        return [self._sums.transport.plan(deliveries) for deliveries in turns.values()]
+
+    def _route(self, piece: int, name: str) -> Iterable[Delivery]:
+        """One delivery for each replica, and one from the last of them to the other holders."""
+        sums, count, rank_of = self._sums, self._shards.count, self._shards.owner_of
+        sizes, dtype = sums.pieces.cut[name][piece].sizes, sums.wire_dtype(name)
+        # Data parallel rounds the sum for a parameter in half precision once, so that cannot be passed on halfway.
+        own = sums.pieces.forms[name].dtype
+        width = count if summing_dtype(own) != own else len(sums.layout.holders)
+        adder: tuple[int, ...] = ()
+        for first in range(0, count, width):
+            shards = range(first, first + width)
+            key = (piece, name), (*[SUM_SO_FAR] * len(adder), *shards)
+            sources, adder = (*adder, *map(rank_of, shards)), (rank_of(first + piece),)
+            yield Delivery(key, sizes, dtype, sources, adder)
+        others = tuple(rank for rank in sums.layout.holders[piece] if rank not in adder)
+        yield Delivery(((piece, name), (SUM_SO_FAR,)), sizes, dtype, adder, others)

@@ -1,0 +1,100 @@
+"""Brings the parameters of a unit from the holders of their pieces to the ranks that ask for them.
+
+Ranks do not always need the same units: some have more logical shards or more batches to evaluate, and a model may skip layers.
+So each exchange begins with all ranks saying which unit they want, and one that wants none serves the others.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+
+import torch
+from torch import Tensor
+
+from distroml.runtime.training.communication.logical_shards import LogicalShards
+from distroml.runtime.training.strategies.sharding.sums import Sums
+from distroml.runtime.training.strategies.sharding.transport import MAX_PLANS, Delivery, Shipment
+
+PAUSED, DONE = -1, -2
+"""What a rank says instead of a unit: it may want more after an exchange of the adapter's own; it wants no more."""
+
+
+class Gathering:
+    """For one generation. All methods raise ``CollectiveBroken`` when a rank is gone.
+
+    Args:
+        units: the names of each unit's parameters.
+    """
+
+    def __init__(self, units: Sequence[Sequence[str]], sums: Sums, shards: LogicalShards) -> None:
+        self._units, self._shards = units, shards
+        self._pieces, self._transport, self._layout = sums.pieces, sums.transport, sums.layout
+        self._shipments: dict[tuple[int, ...], Shipment] = {}
+        """Not by ``lru_cache``, whose reference cycle would keep the generation's gradients until a garbage collection."""
+        self.waited_s = 0.0
+        """For how long this rank has waited in ``fetch`` in all."""
+
+    def fetch(self, unit: int, into: Mapping[str, Tensor]) -> None:
+        """Write the unit's whole parameters ``into`` tensors of their names."""
+        began_s = time.monotonic()
+        self._exchange(unit, into)
+        self.waited_s += time.monotonic() - began_s
+
+    def serve_until_done(self) -> None:
+        """Return when all ranks have called this."""
+        while max(self._exchange(DONE, {})) > DONE:
+            pass
+
+    def serve_until_paused(self) -> None:
+        """Return when no rank wants a unit, so that this one may wait for something else."""
+        while max(self._exchange(PAUSED, {})) > PAUSED:
+            pass
+
+    def _exchange(self, wanted: int, into: Mapping[str, Tensor]) -> list[int]:
+        held, cut = self._pieces.held, self._pieces.cut
+        with torch.inference_mode(False):  # the transport keeps its memory for training
+            said = torch.tensor([wanted], device="cpu")
+            wishes: list[int] = self._transport.all_gather(said).view(-1).tolist()
+            if max(wishes) >= 0:
+                self._shipment_of(tuple(wishes)).run(
+                    lambda key, _: held[key[0]][key[1]],
+                    lambda key: into[key[1]][cut[key[1]][key[0]].index],
+                )
+        return wishes
+
+    def _shipment_of(self, wishes: tuple[int, ...]) -> Shipment:
+        known = self._shipments
+        known[wishes] = known.pop(wishes) if wishes in known else self._plan(wishes)
+        if len(known) > MAX_PLANS * len(self._units):
+            del known[next(iter(known))]
+        return known[wishes]
+
+    def _plan(self, wishes: tuple[int, ...]) -> Shipment:
+        return self._transport.plan(
+            delivery
+            for unit in sorted(set(wishes) - {PAUSED, DONE})
+            for delivery in self._deliveries(unit, wishes)
+        )
+
+    def _deliveries(self, unit: int, wishes: Sequence[int]) -> Iterator[Delivery]:
+        routes: dict[tuple[int, int], list[int]] = defaultdict(list)
+        for piece in range(len(self._layout.holders)):
+            for rank in (rank for rank, wish in enumerate(wishes) if wish == unit):
+                routes[piece, self._nearest_holder(piece, rank)].append(rank)
+        for name in self._units[unit]:
+            regions, dtype = self._pieces.cut[name], self._pieces.forms[name].dtype
+            for (piece, source), targets in routes.items():
+                if piece in regions:
+                    sizes = regions[piece].sizes
+                    yield Delivery((piece, name), sizes, dtype, (source,), tuple(targets))
+
+    def _nearest_holder(self, piece: int, rank: int) -> int:
+        """The rank itself, else one on its node, else the one in its replica."""
+        nodes, count = self._layout.nodes, len(self._layout.holders)
+        in_replica = self._shards.owner_of(self._shards.of_rank(rank)[0] // count * count + piece)
+        return min(
+            self._layout.holders[piece],
+            key=lambda one: (one != rank, nodes[one] != nodes[rank], one != in_replica),
+        )

@@ -1,0 +1,130 @@
+"""``fsdp`` and ``hsdp``: parameters, gradients and optimizer state are all sharded, in one replica or in several.
+
+Between steps the model is hollow and the pieces are all there is. A step that is cut short anywhere in its forward or backward
+pass has only read them, so there is nothing to undo.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from typing import Any
+
+from torch import Tensor, nn
+
+from distroml.model.layout.mesh import mesh_of
+from distroml.runtime.training.adapter.base import FrameworkAdapter
+from distroml.runtime.training.communication.backends.gloo import RankGroup
+from distroml.runtime.training.communication.backends.same_host import HostLine
+from distroml.runtime.training.communication.logical_shards import LogicalShards
+from distroml.runtime.training.gradients.reduction import Line
+from distroml.runtime.training.gradients.trained_parameters import TrainedParameters
+from distroml.runtime.training.loop.strategy import Seat
+from distroml.runtime.training.state.modules.module_names import parameters_by_name
+from distroml.runtime.training.state.train_state import StateBlob, TrainState, optimizers_of
+from distroml.runtime.training.step.dist import Dist
+from distroml.runtime.training.step.rules import GradientExchange
+from distroml.runtime.training.strategies.fsdp.exchange import UnitExchange
+from distroml.runtime.training.strategies.fsdp.flat_memory import Pool
+from distroml.runtime.training.strategies.fsdp.gathering import Gathering
+from distroml.runtime.training.strategies.fsdp.unit import ModuleUnit, Unit
+from distroml.runtime.training.strategies.fsdp.wrapping import default_units, parameters_by_unit
+from distroml.runtime.training.strategies.sharding.base import ShardedStrategy
+from distroml.runtime.training.strategies.sharding.cutting import Cut, balanced
+from distroml.runtime.training.strategies.sharding.optimizers.kinds import better_whole
+from distroml.runtime.training.torch_compat import Part
+
+
+class Fsdp(ShardedStrategy):
+    """One piece for each position along the mesh's axis ``shard``."""
+
+    torch_parts = (*ShardedStrategy.torch_parts, Part.FSDP, Part.CALLBACKS)
+    _gathering: Gathering
+
+    def __init__(self, adapter: FrameworkAdapter) -> None:
+        super().__init__(adapter)
+        self._names: dict[nn.Module, list[str]] = {}
+        """The parameters of each unit. The first is the model itself, with those that are left over."""
+        self._units: list[Unit] = []
+        self._computation = ExitStack()
+
+    def new_state(self) -> TrainState:
+        state = super().new_state()
+        chosen = self.adapter.fsdp_units(state.model)
+        units = default_units(state.model) if chosen is None else chosen
+        by_unit = parameters_by_unit(state.model, units)
+        self._names = {
+            unit: [self.pieces.names[one] for one in parameters]
+            for unit, parameters in by_unit.items()
+        }
+        return state
+
+    def cut(self, state: TrainState, whole: Collection[str]) -> Cut:
+        named = parameters_by_name(state.model)
+        unsplit = {*whole, *better_whole(optimizers_of(state), named)}
+        return balanced(named, mesh_of(self.spec).shard, unsplit)
+
+    def join(self, seat: Seat) -> None:
+        super().join(seat)
+        HostLine.of(seat.group).open_early()
+        self._gathering = Gathering(list(self._names.values()), self.sums, seat.shards)
+
+    def take(self, state: TrainState, pieces: Mapping[int, StateBlob]) -> None:
+        super().take(state, pieces)
+        self._units = self._units or list(self._make_units())
+
+    def _make_units(self) -> Iterator[Unit]:
+        (_, rest), *others = self._names.items()
+        yield Unit(rest, self.pieces, partial(self._fetch, 0))
+        pool = Pool(self.adapter.device)
+        for number, (module, names) in enumerate(others, 1):
+            yield ModuleUnit(names, self.pieces, partial(self._fetch, number), module, pool)
+
+    def _fetch(self, unit: int, into: Mapping[str, Tensor]) -> None:
+        self._gathering.fetch(unit, into)
+
+    # --- computing ---------------------------------------------------------------------------------------------
+
+    def exchange(
+        self, trained: TrainedParameters, group: RankGroup, shards: LogicalShards, line: Line | None
+    ) -> GradientExchange:
+        trained.memory_moves = True
+        return UnitExchange(
+            trained,
+            shards,
+            self.sums,
+            self._summed,
+            self.for_whole_gradients,
+            gathering=self._gathering,
+            units=self._units,
+        )
+
+    @contextmanager
+    def stepping(self, state: TrainState, dist: Dist) -> Iterator[None]:
+        with super().stepping(state, dist), self._computing(dist):
+            yield
+
+    def _summed(self, used: frozenset[str]) -> None:
+        self._computation.close()  # nothing after the vote may need another rank
+        self.gradients_summed(used, on_buddies=True)
+
+    def evaluate(self, state: TrainState, dist: Dist) -> Any:
+        with self._computing(dist):
+            try:
+                returned = super().evaluate(state, dist)
+            except Exception:
+                self.seat.group.check()  # torch may have wrapped what a gather raised
+                raise
+            self._gathering.serve_until_done()
+        return returned
+
+    @contextmanager
+    def _computing(self, dist: Dist) -> Iterator[None]:
+        """Meanwhile the model can be used as if it were whole."""
+        with self._computation as stack:
+            stack.callback(setattr, dist, "before_exchange", dist.before_exchange)
+            dist.before_exchange = self._gathering.serve_until_paused
+            for unit in self._units:
+                stack.enter_context(unit.computing())
+            yield

@@ -1,0 +1,213 @@
+"""``Unit``: parameters that are gathered and freed together.
+
+They stay the objects that ``build_model`` made, with their hooks and flags. Only their memory comes and goes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from typing import Any, ClassVar, NoReturn
+
+import torch
+from torch import Tensor, nn
+
+from distroml.errors import DistroMLError
+from distroml.runtime.control.worker_side.console import say
+from distroml.runtime.training.state.guards import uses_values
+from distroml.runtime.training.state.modules.meta_parameters import hollow
+from distroml.runtime.training.state.modules.replaced_forward import forwarding
+from distroml.runtime.training.strategies.fsdp.flat_memory import FlatMemory, Pool
+from distroml.runtime.training.strategies.sharding.calls import (
+    Call,
+    in_backward,
+)
+from distroml.runtime.training.strategies.sharding.pieces import Pieces
+from distroml.runtime.training.torch_compat import (
+    DisableTorchFunctionSubclass,
+    after_backward,
+    next_node_number,
+    tree_leaves,
+    tree_map_only,
+)
+
+Fetch = Callable[[Mapping[str, Tensor]], None]
+"""Writes a unit's whole parameters into tensors of their names."""
+
+
+class Unit:
+    """Parameters that are whole for all of a step or an evaluation. Making it frees their memory."""
+
+    def __init__(self, names: Sequence[str], pieces: Pieces, fetch: Fetch) -> None:
+        self._pieces, self._fetch = pieces, fetch
+        self.parameters = {name: pieces.parameters[name] for name in names}
+        self._classes = {name: type(one) for name, one in self.parameters.items()}
+        for parameter in self.parameters.values():
+            hollow(parameter, pieces.device)
+        self._hollow = {name: one.data for name, one in self.parameters.items()}
+        self._is_pinned = False
+        self.calls: list[Call] = []
+        """Its forward passes that a backward pass may follow."""
+
+    @contextmanager
+    def computing(self) -> Iterator[None]:
+        """Meanwhile the model may use the parameters.
+
+        Raises:
+            DistroMLError: they were changed, which the pieces would never know of.
+        """
+        try:
+            self._begin()
+            yield
+            if self._is_pinned:
+                self._check_unchanged()
+        finally:
+            self._end()
+
+    def _begin(self) -> None:
+        self._pin()
+
+    def _end(self) -> None:
+        self._is_pinned = False
+        self._point_at(self._hollow)
+
+    def _pin(self) -> None:
+        """Gather the parameters, and keep them until the end of ``computing``."""
+        forms, device = self._pieces.forms, self._pieces.device
+        with torch.inference_mode(False):
+            whole = {name: torch.empty_like(forms[name], device=device) for name in self.parameters}
+        if whole:
+            self._fetch(whole)
+        self._point_at(whole)
+        self._is_pinned = True
+
+    def _point_at(self, memory: Mapping[str, Tensor]) -> None:
+        for name, parameter in self.parameters.items():
+            parameter.__class__ = self._classes[name]
+            parameter.data = memory[name]
+
+    def _check_unchanged(self) -> None:
+        for name, parameter in self.parameters.items():
+            for part in self._pieces.parts[name]:
+                now, held = parameter.data[part.region.index], part.values
+                if not (now.equal(held) or now.allclose(held, 0, 0, equal_nan=True)):
+                    raise DistroMLError(
+                        f"The parameter '{name}' was changed by something other than an optimizer. Under fsdp that reaches "
+                        "only a copy, and would be lost. Use distributed.strategy: data_parallel."
+                    )
+
+
+class ModuleUnit(Unit):
+    """The parameters of a module, which are whole only during its forward and its backward pass."""
+
+    def __init__(
+        self,
+        names: Sequence[str],
+        pieces: Pieces,
+        fetch: Fetch,
+        module: nn.Module,
+        pool: Pool,
+    ) -> None:
+        super().__init__(names, pieces, fetch)
+        self._module, self._inner = module, module.forward
+        self._replaced = ExitStack()
+        self._absent = {
+            kind: type(kind.__name__, (_Absent, kind), {"unit": self})
+            for kind in set(self._classes.values())
+        }
+        self._has_warned = False
+        forms = {name: pieces.forms[name] for name in names}
+        self._memory = FlatMemory(forms, pool)
+
+    def __deepcopy__(self, memo: object) -> NoReturn:
+        raise DistroMLError("Under fsdp the model cannot be copied. Use its state_dict().")
+
+    def used_outside(self) -> None:
+        """Code other than the module's forward pass is about to use one of the parameters."""
+        if not self._has_warned:
+            self._has_warned = True
+            say(
+                f"The fsdp unit of '{next(iter(self.parameters))}' is used outside of its forward pass, so it stays whole for "
+                "the rest of that step or evaluation."
+            )
+        self._pin()
+
+    def _begin(self) -> None:
+        self._inner = self._module.forward
+        self._replaced.enter_context(forwarding(self._module, self._forward))
+        self._mark_absent()
+
+    def _end(self) -> None:
+        self._replaced.close()
+        super()._end()
+        self._memory.free()
+        self.calls.clear()
+
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    def _forward(self, /, *args: Any, **kwargs: Any) -> Any:
+        if self._is_pinned:
+            return self._inner(*args, **kwargs)
+        was_gathered, first = self._memory.is_allocated, next_node_number()
+        try:
+            self._gather()
+            outputs = self._lasting(self._inner(*args, **kwargs))
+            if not in_backward():
+                self._check_unchanged()
+        finally:
+            call = Call(range(first, next_node_number()), self._gather_for_backward, self._free)
+            gradients_come_next = in_backward() and call.numbers  # it was recomputed
+            if not was_gathered and not gradients_come_next:
+                self._free()
+        if call.numbers:
+            call.gather_for(one for one in tree_leaves(outputs) if isinstance(one, Tensor))
+            if not in_backward():  # whose thread may have numbers of its own
+                self.calls.append(call)
+        return outputs
+
+    def _lasting(self, outputs: Any) -> Any:
+        """With copies of those that are weights or views of them."""
+        if any(map(self._memory.contains, tree_leaves(outputs))):
+            return tree_map_only(self._memory.contains, Tensor.clone, outputs)
+        return outputs
+
+    def _gather(self) -> None:
+        if not self._memory.is_allocated:
+            self._memory.allocate()
+            self._fetch(self._memory.views)
+            if not self._is_pinned:
+                self._point_at(self._memory.views)
+
+    def _gather_for_backward(self, _gradients: object) -> None:
+        if torch.is_grad_enabled():
+            raise DistroMLError(
+                "Gradients with create_graph=True need weights after fsdp has freed them. Leave those modules out of the "
+                "adapter's fsdp_units, or use distributed.strategy: zero."
+            )
+        self._gather()
+        after_backward(self._free)  # at the latest
+
+    def _free(self) -> None:
+        if self._memory.is_allocated and not self._is_pinned:
+            self._mark_absent()
+        self._memory.free()
+
+    def _mark_absent(self) -> None:
+        self._point_at(self._hollow)
+        for name, parameter in self.parameters.items():
+            parameter.__class__ = self._absent[self._classes[name]]
+
+
+class _Absent(nn.Parameter):
+    """The class of a unit's parameters while they are hollow: whatever needs their values gathers them."""
+
+    unit: ClassVar[ModuleUnit]
+
+    @classmethod
+    def __torch_function__(
+        cls, function: Any, types: Any, args: Any = (), kwargs: Any = None
+    ) -> Any:
+        if uses_values(function) or function is Tensor.data_ptr:
+            cls.unit.used_outside()
+            return function(*args, **kwargs or {})
+        with DisableTorchFunctionSubclass():
+            return function(*args, **kwargs or {})

@@ -1,9 +1,0 @@
-"""``hybrid``: stages, tensor slices, shards and replicas together. A mesh of only the last two runs as ``hsdp``."""
-
-from __future__ import annotations
-
-from distroml.runtime.training.strategies.mesh import MeshStrategy
-
-
-class Hybrid(MeshStrategy):
-    """The bits depend on the mesh, not on the number of ranks."""

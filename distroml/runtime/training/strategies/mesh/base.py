@@ -1,0 +1,113 @@
+"""``MeshStrategy``: the base of ``pipeline``, ``tensor`` and ``hybrid``, where several ranks compute one copy of the model together.
+
+The three differ only in the axes that their mesh may have. A step first runs all forward and backward passes, which change
+nothing. Then the gradients go to the holders of the pieces, and the step ends as under any strategy with a sharded state.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping, Sequence
+from functools import partial
+from typing import Any
+
+from distroml.errors import DistroMLError
+from distroml.runtime.training import arithmetic
+from distroml.runtime.training.batches.indexed import LocalBatch
+from distroml.runtime.training.communication.backends.gloo import RankGroup
+from distroml.runtime.training.communication.logical_shards import LogicalShards
+from distroml.runtime.training.gradients.reduction import Line
+from distroml.runtime.training.gradients.trained_parameters import TrainedParameters
+from distroml.runtime.training.loop.take_step import take_step
+from distroml.runtime.training.state.modules.meta_parameters import hollow
+from distroml.runtime.training.state.modules.module_names import parameters_by_name
+from distroml.runtime.training.state.train_state import StateBlob, TrainState, optimizers_of
+from distroml.runtime.training.step.dist import Dist
+from distroml.runtime.training.step.notes import StepTotals
+from distroml.runtime.training.step.optimizer_watch import parameters_of
+from distroml.runtime.training.step.rules import GradientExchange
+from distroml.runtime.training.strategies.mesh.evaluation import serving
+from distroml.runtime.training.strategies.mesh.local_stages import LocalStages
+from distroml.runtime.training.strategies.mesh.passes import Passes
+from distroml.runtime.training.strategies.mesh.split_model import SplitModel
+from distroml.runtime.training.strategies.mesh.sums import GradientSums
+from distroml.runtime.training.strategies.mesh.update import Update
+from distroml.runtime.training.strategies.sharding.base import ShardedStrategy
+from distroml.runtime.training.strategies.sharding.cutting import Cut
+from distroml.runtime.training.strategies.sharding.optimizers.kinds import (
+    check_region,
+    of_other_optimizers,
+    updates_by,
+)
+from distroml.runtime.training.torch_compat import Part
+
+
+class MeshStrategy(ShardedStrategy):
+    """One piece for each pipeline, shard and tensor coordinate."""
+
+    torch_parts = (*ShardedStrategy.torch_parts, Part.MESH)
+    sums_after_passes = True
+    _split: SplitModel
+    _local: LocalStages
+    _gradients: GradientSums
+    _trained: TrainedParameters
+    _is_checked = False
+
+    def cut(self, state: TrainState, whole: Collection[str]) -> Cut:
+        optimizers, named = optimizers_of(state), parameters_by_name(state.model)
+        if not arithmetic.is_first():
+            whole = {*whole, *of_other_optimizers(optimizers, named)}
+        self._split = SplitModel(self.adapter, state.model, whole)
+        for optimizer in optimizers.values():
+            by, own = updates_by(optimizer), set(parameters_of(optimizer))
+            for weight in self._split.weights:
+                if weight.parameter in own:
+                    check_region(optimizer, by, weight.name, weight.region)
+        return self._split.cut()
+
+    def take(self, state: TrainState, pieces: Mapping[int, StateBlob]) -> None:
+        super().take(state, pieces)
+        for parameter in self.pieces.parameters.values():
+            hollow(parameter, self.adapter.device)
+        self._local = LocalStages(self._split, self.pieces, self.seat, self.transport)
+
+    def exchange(
+        self, trained: TrainedParameters, group: RankGroup, shards: LogicalShards, line: Line | None
+    ) -> GradientExchange:
+        summed = partial(self.gradients_summed, on_buddies=False)
+        self._gradients = GradientSums(self.spec, self._local, self.sums, summed)
+        self._trained = trained
+        return self._gradients
+
+    def refresh(self, state: TrainState) -> None:
+        self._local.gather()
+
+    def take_step(
+        self,
+        state: TrainState,
+        dist: Dist,
+        shards: Sequence[LocalBatch],
+        flags: int,
+        ready: Callable[[], int | None],
+    ) -> tuple[TrainState, StepTotals, dict[str, Any]]:
+        with self.stepping(state, dist):
+            with self._local.guarded():
+                passes = Passes(self.adapter, state, dist, self._local, self._gradients, shards)
+                if self.spec.entrypoint and dist.rank == 0 and not self._is_checked:
+                    passes.check()
+                    self._is_checked = True
+                reports = passes.run(wants_outputs=self.has_own_step)
+            update = Update(self.adapter, reports, has_own_step=self.has_own_step)
+            return take_step(self.adapter, state, dist, shards, flags, ready, train_step=update)
+
+    def commit(self, state: TrainState) -> None:
+        for parameter, name in self._trained.names.items():
+            if parameter not in self.pieces.names:
+                raise DistroMLError(
+                    f"The job trains '{name}', which is no parameter of the model as build_model made it. With pipeline or tensor "
+                    "parallelism make it one, or use the strategy zero."
+                )
+        super().commit(state)
+
+    def evaluate(self, state: TrainState, dist: Dist) -> Any:
+        with self._local.guarded(), serving(self._local, dist):
+            return super().evaluate(state, dist)

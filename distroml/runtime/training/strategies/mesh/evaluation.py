@@ -1,0 +1,123 @@
+"""Lets each rank call the model in ``evaluate``, as often as it likes, although none has all of it.
+
+Calls are computed in rounds, which all ranks join: each brings one call or none, and the calls go through the pipeline one
+behind the other. A rank that is about to wait for others, or has finished, joins rounds until nobody brings a call.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from distroml.runtime.training.state.modules import modes
+from distroml.runtime.training.step.dist import Dist
+from distroml.runtime.training.strategies.mesh.local_stages import LocalStages
+from distroml.runtime.training.strategies.mesh.pipeline import calls
+from distroml.runtime.training.strategies.mesh.pipeline.buffers import Buffers, changes
+from distroml.runtime.training.strategies.mesh.pipeline.packing import flatten, unflatten
+from distroml.runtime.training.strategies.mesh.teams import Team
+
+
+@dataclass
+class Call:
+    """The arguments of the next stage, and the circumstances on the rank that called the model."""
+
+    args: tuple[Any, ...]
+    kwargs: dict[str, Any]
+    random: list[Tensor]
+    training: bytes
+    """The mode of each module."""
+    autocast: torch.dtype | None
+    buffers: dict[str, Tensor]
+    """Those that have changed since the evaluation began."""
+
+
+@contextmanager
+def serving(local: LocalStages, dist: Dist) -> Iterator[None]:
+    """Wrap an evaluation, on all ranks."""
+    server = _Server(local, dist.device)
+    before, dist.before_exchange = dist.before_exchange, server.serve
+    try:
+        with calls.forwarding(local.split.model, server.call):
+            yield
+        server.serve()
+    finally:
+        dist.before_exchange = before
+
+
+class _Server:
+    def __init__(self, local: LocalStages, device: torch.device) -> None:
+        self._local, self._device, self._mail = local, device, local.mail
+        self._model = local.split.model
+        self._buffers = Buffers(self._model)
+        self._at_first = {path: one.clone() for path, one in self._buffers.values().items()}
+
+    def call(self, /, *args: Any, **kwargs: Any) -> Any:
+        """What the model returns, without gradients."""
+        rank, kind = self._mail.rank, self._device.type
+        training = bytes(module.training for module in self._model.modules())
+        autocast = torch.get_autocast_dtype(kind) if torch.is_autocast_enabled(kind) else None
+        team = self._team_of(rank)
+        buffers = changes(self._at_first, self._buffers.values())
+        call = Call(args, kwargs, calls.random_state(self._device), training, autocast, buffers)
+        self._mail.send(("call", rank, 0), call, team.ranks_of(0))
+        self._round(has_call=True)
+        answer = self._mail.take(("answer",), self._local.reporter(team, rank))
+        self._mail.finish()
+        calls.set_random_state(answer.random, self._device)
+        self._buffers.put({path: self._at_first[path] for path in buffers} | answer.buffers)
+        return answer.args[0]
+
+    def serve(self) -> None:
+        """Compute the calls of others until none has any."""
+        own = calls.random_state(self._device)
+        while self._round(has_call=False):
+            self._mail.finish()
+        calls.set_random_state(own, self._device)
+
+    def _team_of(self, rank: int) -> Team:
+        return next(team for team in self._local.teams if rank in team.ranks)
+
+    def _round(self, *, has_call: bool) -> bool:
+        """Returns whether any rank had a call."""
+        told = self._local.group.all_gather(torch.tensor(has_call)).tolist()
+        callers = {rank: self._team_of(rank) for rank, has_one in enumerate(told) if has_one}
+        for stage in range(len(self._local.split.stages)):
+            for caller, team in callers.items():
+                if self._mail.rank in team.ranks_of(stage):
+                    self._pass_on(caller, team, stage)
+        return bool(callers)
+
+    def _pass_on(self, caller: int, team: Team, stage: int) -> None:
+        mail, rank = self._mail, self._mail.rank
+        source = team.source(rank, stage, stage - 1) if stage else caller
+        call = mail.take(("call", caller, stage), source)
+        self._compute(call, team, stage)
+        if stage < self._local.split.last_stage:
+            mail.send(("call", caller, stage + 1), call, team.targets(rank, stage, stage + 1))
+        elif self._local.reporter(team, caller) == rank:
+            mail.send(("answer",), call, [caller])
+
+    def _compute(self, call: Call, team: Team, stage: int) -> None:
+        """Bring a call one stage further."""
+        buffers = self._at_first | call.buffers
+        with (
+            modes.kept(self._model),
+            torch.no_grad(),
+            torch.autocast(self._device.type, call.autocast, enabled=call.autocast is not None),
+            self._local.computing(team, stage),
+            self._buffers.copied(buffers, is_part=False),
+        ):
+            for module, training in zip(self._model.modules(), call.training, strict=True):
+                module.training = bool(training)
+            calls.set_random_state(call.random, self._device)
+            outputs = self._local.forward(stage, call.args, call.kwargs)
+            # Slices are joined here, since only one of their ranks may send them on.
+            call.args, call.kwargs = (unflatten(*flatten(outputs)),), {}
+        call.random = calls.random_state(self._device)
+        call.buffers = changes(self._at_first, buffers)

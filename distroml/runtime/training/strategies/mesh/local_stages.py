@@ -1,0 +1,157 @@
+"""``LocalStages``: the stages and slices that one rank computes in one generation, with their weights.
+
+A weight that is one held tensor is used as it is. Others are gathered from their pieces once in each step, not for each
+micro-batch.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from distroml.errors import DistroMLError
+from distroml.runtime.training import arithmetic
+from distroml.runtime.training.loop.strategy import Seat
+from distroml.runtime.training.state.modules.meta_parameters import fill
+from distroml.runtime.training.strategies.mesh.pipeline.buffers import Constants
+from distroml.runtime.training.strategies.mesh.pipeline.messages import Mailbox
+from distroml.runtime.training.strategies.mesh.pipeline.stage_guard import elsewhere, with_classes
+from distroml.runtime.training.strategies.mesh.split_model import SplitModel, Weight
+from distroml.runtime.training.strategies.mesh.teams import Team, teams_of
+from distroml.runtime.training.strategies.mesh.tensor.sliced import gathered
+from distroml.runtime.training.strategies.sharding.pieces import Pieces
+from distroml.runtime.training.strategies.sharding.transport import Delivery, Shipment, Transport
+from distroml.runtime.training.torch_compat import version_of
+
+
+class LocalStages:
+    """Made once the rank has taken its pieces."""
+
+    def __init__(self, split: SplitModel, pieces: Pieces, seat: Seat, transport: Transport) -> None:
+        self.split, self.group = split, seat.group
+        self.teams = teams_of(split.mesh, seat.shards.owner_of)
+        self.mail = Mailbox(seat.group, pieces.device)
+        self._pieces, self._layout, self._transport = pieces, seat.layout, transport
+        self._classes = {one: type(one) for one in pieces.parameters.values()}
+        self._guards = {one: elsewhere(name) for name, one in pieces.parameters.items()}
+        self._constants = Constants(split.model)
+        rank = seat.group.rank
+        self._leaves = {one: self._leaf(one) for one in split.weights if rank in self._users(one)}
+        self._leaves_at = {
+            (team.number, stage): {
+                weight: leaf
+                for weight, leaf in self._leaves.items()
+                if stage in weight.stages and rank in weight.users(team, stage)
+            }
+            for stage in range(len(split.stages))
+            for team in self.teams_at(stage)
+        }
+
+    def teams_at(self, stage: int) -> list[Team]:
+        """Those for which this rank computes the stage, or slices of it."""
+        return [team for team in self.teams if self.group.rank in team.ranks_of(stage)]
+
+    def reporter(self, team: Team, asking: int) -> int:
+        """The rank that tells another one what came out of a team's last stage."""
+        ranks = team.ranks_of(self.split.last_stage)
+        return asking if asking in ranks else ranks[0]
+
+    # --- computing ---------------------------------------------------------------------------------------------
+
+    def guarded(self) -> AbstractContextManager[None]:
+        """Meanwhile parameters can only be used within ``computing``."""
+        return with_classes(self._guards)
+
+    @contextmanager
+    def computing(self, team: Team, stage: int) -> Iterator[Mapping[Weight, Tensor]]:
+        """Wrap a pass through a stage. Yields the tensors that get its gradients."""
+        leaves = self._leaves_at[team.number, stage]
+        slices: dict[nn.Parameter, dict[int, Tensor]] = {}
+        usable = {}
+        for weight, leaf in leaves.items():
+            if weight.tensor_slice is None:
+                usable[weight.parameter] = self._classes[weight.parameter]
+            else:
+                slices.setdefault(weight.parameter, {})[weight.tensor_slice] = leaf
+        line, axis = self.group.on(self._pieces.device), self.split.tensor_axis
+        with with_classes(usable), axis.computing(line, team.ranks_of(stage), slices):
+            versions = {weight: _version(leaf) for weight, leaf in leaves.items()}
+            try:
+                yield leaves
+            except RuntimeError:
+                self.group.check()  # torch may have wrapped what an exchange raised
+                raise
+            finally:
+                for weight, leaf in leaves.items():
+                    leaf.grad = None
+                    if _version(leaf) != versions[weight]:
+                        raise _changed_early(weight.name)
+
+    def forward(self, stage: int, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        """Call a stage, within ``computing``."""
+        for weight, leaf in self._leaves.items():
+            if weight.tensor_slice is not None:  # train_step may just have frozen its layer
+                leaf.requires_grad_(weight.parameter.requires_grad)
+        with self._constants.checked():
+            return gathered(self.split.stages[stage].forward(*args, **kwargs))
+
+    # --- weights -----------------------------------------------------------------------------------------------
+
+    def gather(self) -> None:
+        """Bring the weights up to date with the pieces. All ranks call it together."""
+        if changed := self._pieces.changed:
+            self._transport.planned(self._plan, frozenset(changed)).run(
+                lambda key, _: self._pieces.held[key[1]][key[0].name],
+                lambda key: self._leaves[key[0]].data[key[0].index(key[1])],
+            )
+            changed.clear()
+
+    def _users(self, weight: Weight) -> set[int]:
+        places = ((team, stage) for team in self.teams for stage in weight.stages)
+        return {rank for place in places for rank in weight.users(*place)}
+
+    def _leaf(self, weight: Weight) -> Tensor:
+        pieces, (first, *others) = self._pieces, weight.parts
+        if first in pieces.held and not others:
+            values = pieces.held[first][weight.name].detach()
+        else:
+            form = pieces.forms[weight.name][weight.region.index]
+            values = torch.empty_like(form, device=pieces.device)
+        if weight.tensor_slice is not None:
+            return values
+        fill(weight.parameter, values)
+        return weight.parameter
+
+    def _plan(self, names: frozenset[str]) -> Shipment:
+        deliveries = []
+        for weight in (one for one in self.split.weights if one.name in names):
+            users, dtype = sorted(self._users(weight)), weight.parameter.dtype
+            for piece, part in weight.parts.items():
+                holders = self._layout.holders[piece]
+                for rank in users:
+                    if len(weight.parts) > 1 or rank not in holders:
+                        source = self._nearest(holders, rank)
+                        deliveries.append(
+                            Delivery((weight, piece), part.sizes, dtype, (source,), (rank,))
+                        )
+        return self._transport.plan(deliveries)
+
+    def _nearest(self, holders: tuple[int, ...], rank: int) -> int:
+        nodes = self._layout.nodes
+        return min(holders, key=lambda one: (nodes[one] != nodes[rank], abs(one - rank)))
+
+
+def _version(leaf: Tensor) -> tuple[int, int]:
+    """An assignment to ``data`` shows only in the address."""
+    return version_of(leaf), 0 if arithmetic.is_first() else leaf.data_ptr()
+
+
+def _changed_early(name: str) -> DistroMLError:
+    return DistroMLError(
+        f"The parameter '{name}' was changed before dist.backward, as by nn.Embedding(max_norm=...). Its copies on other workers "
+        "would differ. With pipeline or tensor parallelism only optimizers may change parameters."
+    )

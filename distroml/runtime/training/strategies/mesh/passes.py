@@ -1,0 +1,330 @@
+"""The forward and backward passes of one step, as far as they are this rank's. They change nothing of the state.
+
+Each rank reads its own logical shards, as under any strategy, and sends them to its team. The last stage sends back a
+``Report`` on each micro-batch, with which the rank then concludes the step (``update``).
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from distroml.runtime.training import arithmetic
+from distroml.runtime.training.adapter.base import FrameworkAdapter
+from distroml.runtime.training.batches.indexed import LocalBatch
+from distroml.runtime.training.communication.device import moved
+from distroml.runtime.training.loop.take_step import parts_in, seed_part
+from distroml.runtime.training.state.precision import computing_in
+from distroml.runtime.training.state.seeding import seed_all
+from distroml.runtime.training.state.train_state import TrainState
+from distroml.runtime.training.step.checks import check_loss
+from distroml.runtime.training.step.dist import Dist
+from distroml.runtime.training.step.metrics import as_metrics
+from distroml.runtime.training.step.rollback import StepStart
+from distroml.runtime.training.step.scaled_loss import unscaled
+from distroml.runtime.training.step.weighting.shares import Share, declared_by, share_of
+from distroml.runtime.training.step.weighting.units import Unit, first_unit, has_parts, weight_of
+from distroml.runtime.training.strategies.mesh.local_stages import LocalStages
+from distroml.runtime.training.strategies.mesh.pipeline import calls
+from distroml.runtime.training.strategies.mesh.pipeline.backward import Backward
+from distroml.runtime.training.strategies.mesh.pipeline.buffers import Buffers, merged
+from distroml.runtime.training.strategies.mesh.pipeline.dry_run import check_stages
+from distroml.runtime.training.strategies.mesh.pipeline.packing import cloned, flatten
+from distroml.runtime.training.strategies.mesh.pipeline.schedules import Action, Kind
+from distroml.runtime.training.strategies.mesh.sums import GradientSums
+from distroml.runtime.training.strategies.mesh.teams import Team
+
+
+@dataclass
+class MicroBatch:
+    """One part of a logical shard."""
+
+    batch: Any
+    samples: int
+    ends_shard: bool
+    wants_outputs: bool
+    """Whether its reader will run ``train_step`` to the end with it."""
+
+
+@dataclass
+class Report:
+    """What has become of a micro-batch so far. It goes from stage to stage, and then to its reader."""
+
+    outputs: Any = None
+    random: list[Tensor] = field(default_factory=list)
+    buffers: dict[str, Tensor] = field(default_factory=dict)
+    loss: float = 0.0
+    metrics: dict[str, Any] = field(default_factory=dict)
+    """What ``dist.backward`` is to be given beside the loss."""
+    share: Share = Share(0, 0.0)
+
+
+@dataclass
+class _Pass:
+    """One micro-batch on one stage, from its forward pass to the end of its backward pass."""
+
+    team: Team
+    stage: int
+    shard: int
+    part: int
+    samples: int
+    ends_shard: bool
+    is_called: bool = False
+    inputs: list[Tensor] = field(default_factory=list)
+    outputs: list[Tensor] = field(default_factory=list)
+    """Those that need gradients; on the last stage the weighted loss."""
+    backward: Backward | None = None
+
+
+class Passes:
+    """Runs one step's timetable."""
+
+    def __init__(
+        self,
+        adapter: FrameworkAdapter,
+        state: TrainState,
+        dist: Dist,
+        local: LocalStages,
+        sums: GradientSums,
+        shards: Sequence[LocalBatch],
+    ) -> None:
+        self._adapter, self._state, self._dist = adapter, state, dist
+        self._local, self._sums, self._mail, self._split = local, sums, local.mail, local.split
+        self._accumulate = adapter.spec.hyperparameters.accumulate
+        self._start = StepStart(state, state.model.modules())
+        self._buffers = Buffers(state.model)
+        self._changed: dict[tuple[int, int], dict[str, Tensor]] = defaultdict(dict)
+        """Buffers, by logical shard and stage."""
+        self._open: dict[tuple[int, int, int], _Pass] = {}
+        """By team, stage and micro-batch."""
+        self._shards = shards
+        self._weighs = has_parts(adapter.spec, dist.shards) and not arithmetic.is_first()
+        self._unit = Unit(*dist.count_units[0]) if self._weighs and dist.count_units else None
+        """None: parts are weighted by samples."""
+        self._epoch, self._batch_samples = shards[0].epoch, shards[0].batch_samples
+
+    def check(self) -> None:
+        """A ``dry_run`` with this rank's first micro-batch."""
+        batch, samples = self._parts(self._shards[0])[0]
+        shard = self._dist.shards.mine[0]
+        one = _Pass(self._team_of(shard), 0, shard, 0, samples, ends_shard=False)
+
+        def train_step(backward: Callable[..., None]) -> None:
+            self._train_step(one, cloned(batch), backward)
+
+        check_stages(self._state.model, self._split.stages, train_step, self._dist.device)
+
+    def run(self, *, wants_outputs: bool) -> list[Report]:
+        """Add up this rank's gradients, and return the reports on its own micro-batches, in order.
+
+        Args:
+            wants_outputs: the last report is to have the model's outputs.
+
+        Raises:
+            CollectiveBroken: a rank is gone.
+        """
+        reports = self._run(wants_outputs)
+        if self._weighs and self._unit is None and self._needs_unit(reports):
+            self._sums.close()
+            self._changed.clear()
+            reports = self._run(wants_outputs)
+        return reports
+
+    def _needs_unit(self, reports: Sequence[Report]) -> bool:
+        """Find the unit in a run's first step, and say whether any part has had another weight than it gives.
+
+        Only the last stages know the counts, and they cannot wait for each other within the timetable.
+        """
+        group, shares = self._dist.group, [one.share for one in reports]
+        self._unit = unit = first_unit(shares[0], group, self._dist.shards)
+        differs = any(unit.as_samples(one.counted) != one.samples for one in shares)
+        return bool(group.all_gather(torch.tensor([differs])).any())
+
+    def _run(self, wants_outputs: bool) -> list[Report]:
+        awaited = self._deal(wants_outputs)
+        try:
+            for action, turn in self._split.timetable.items():
+                for team in self._local.teams_at(action.stage):
+                    # Turns do not last equally long, so this waits only for ranks that are far behind.
+                    self._mail.flush(turn - len(self._split.stages))
+                    self._act(team, action)
+        finally:
+            self._start.put_back(self._state)
+        reports = [self._mail.take(("report", shard, part), rank) for shard, part, rank in awaited]
+        self._mail.finish()
+        return reports
+
+    def _team_of(self, shard: int) -> Team:
+        return next(team for team in self._local.teams if shard in team.readers)
+
+    def _parts(self, shard: LocalBatch) -> Sequence[tuple[Any, int]]:
+        return parts_in(shard, self._adapter, self._dist)
+
+    def _deal(self, wants_outputs: bool) -> list[tuple[int, int, int]]:
+        """Send this rank's micro-batches to their teams. Returns shard, part and reporting rank of each."""
+        awaited = []
+        for shard, local in zip(self._dist.shards.mine, self._shards, strict=True):
+            team, parts = self._team_of(shard), self._parts(local)
+            for part in range(self._accumulate):
+                micro_batch = None  # a short batch has fewer parts
+                if part < len(parts):
+                    ends_shard = part == len(parts) - 1
+                    is_last = ends_shard and local is self._shards[-1]
+                    micro_batch = MicroBatch(*parts[part], ends_shard, wants_outputs and is_last)
+                    awaited.append((shard, part, self._local.reporter(team, self._dist.rank)))
+                self._mail.send(("batch", shard, part), micro_batch, team.ranks)
+        return awaited
+
+    def _act(self, team: Team, action: Action) -> None:
+        key = team.number, action.stage, action.micro_batch
+        if action.kind is Kind.FORWARD:
+            place, part = divmod(action.micro_batch, self._accumulate)
+            shard = list(team.readers)[place]
+            micro_batch = self._mail.read(("batch", shard, part), team.readers[shard])
+            if micro_batch is None:
+                return
+            one = _Pass(
+                team, action.stage, shard, part, micro_batch.samples, micro_batch.ends_shard
+            )
+            self._forward(one, action, micro_batch)
+            if one.samples:  # a stand-in is computed for the names of its metrics alone
+                self._open[key] = one
+        elif key in self._open and self._back(self._open[key], action):
+            del self._open[key]
+
+    def _receive(self, team: Team, action: Action, stage: int) -> Any:
+        source = team.source(self._dist.rank, action.stage, stage)
+        return self._mail.take((team.number, *action), source)
+
+    def _send(self, team: Team, action: Action, stage: int, value: Any) -> None:
+        following = action._replace(stage=stage)
+        targets = team.targets(self._dist.rank, action.stage, stage)
+        self._mail.send((team.number, *following), value, targets, self._split.timetable[following])
+
+    # --- forward -----------------------------------------------------------------------------------------------
+
+    def _forward(self, one: _Pass, action: Action, micro_batch: MicroBatch) -> None:
+        team, stage = one.team, one.stage
+        report = self._receive(team, action, stage - 1) if stage else Report()
+        changed = self._changed[one.shard, stage]
+        forward = partial(self._on_call, one, report, micro_batch.wants_outputs)
+        with (
+            self._local.computing(team, stage),
+            self._buffers.copied(changed),
+            calls.forwarding(self._state.model, forward),
+        ):
+            self._train_step(
+                one, micro_batch.batch, partial(self._on_loss, one, report, micro_batch.batch)
+            )
+        report.buffers = merged(report.buffers, changed)
+        reader = team.readers[one.shard]
+        if stage < self._split.last_stage:
+            self._send(team, action, stage + 1, report)
+        elif self._local.reporter(team, reader) == self._dist.rank:
+            self._mail.send(("report", one.shard, one.part), report, [reader])
+
+    def _train_step(self, one: _Pass, batch: Any, backward: Callable[..., None]) -> None:
+        state, spec, device = self._state, self._adapter.spec, self._dist.device
+        dist: Any = calls.StageDist(
+            self._dist,
+            backward,
+            step=state.step,
+            epoch=self._epoch,
+            shard=one.shard,
+            samples=one.samples,
+            batch_samples=self._batch_samples,
+        )
+        self._start.put_back(state)
+        seed_part(spec.seed, state.step, one.shard, one.part)
+        try:
+            with computing_in(spec.precision, device.type):
+                self._adapter.train_step(state, moved(batch, device), dist)
+        except calls.StageDone:
+            return
+        raise calls.needs_one_pass("returned without dist.backward")
+
+    def _on_call(
+        self, one: _Pass, report: Report, wants_outputs: bool, /, *args: Any, **kwargs: Any
+    ) -> Any:
+        """``train_step`` calls the model."""
+        if one.is_called:
+            raise calls.needs_one_pass("calls the model several times")
+        one.is_called, device = True, self._dist.device
+        if one.stage:
+            # Generators other than torch's would repeat what the first stage drew.
+            seed_all(
+                self._adapter.spec.seed, "stage", self._state.step, one.shard, one.part, one.stage
+            )
+            calls.set_random_state(report.random, device)
+            one.inputs = _differentiable(report.outputs)
+            args, kwargs = (cloned(report.outputs),), {}
+        outputs = self._local.forward(one.stage, args, kwargs)
+        report.random = calls.random_state(device)
+        if one.stage < self._split.last_stage:
+            report.outputs, one.outputs = outputs, _differentiable(outputs)
+            raise calls.StageDone
+        report.outputs = cloned(outputs) if wants_outputs else None
+        return outputs
+
+    def _on_loss(
+        self,
+        one: _Pass,
+        report: Report,
+        batch: Any,
+        /,
+        loss: Tensor,
+        *,
+        count: Any = None,
+        **metrics: Any,
+    ) -> None:
+        """``train_step`` calls ``dist.backward``."""
+        if not one.is_called:
+            raise calls.needs_one_pass("does not call the model itself")
+        check_loss(loss)
+        declared = declared_by(self._adapter, batch) if count is None else count
+        report.share = share = share_of(loss, declared, one.samples, batch)
+        report.loss, report.metrics = float(unscaled(loss)), as_metrics(metrics, "dist.backward")
+        if not arithmetic.is_first():
+            report.metrics = {**report.metrics, "count": share}
+        elif count is not None:
+            report.metrics |= as_metrics({"count": count}, "dist.backward")
+        if self._state.loss_scale is not None:
+            loss = loss.float() * self._state.loss_scale.scale
+        weight = weight_of(share, self._unit, self._batch_samples)
+        one.outputs = [] if share.is_void else [loss * weight]
+        raise calls.StageDone
+
+    # --- backward ----------------------------------------------------------------------------------------------
+
+    def _back(self, one: _Pass, action: Action) -> bool:
+        """The backward pass or a half of it; returns whether it is complete."""
+        team, stage = one.team, one.stage
+        if one.backward is None:
+            if stage == self._split.last_stage:
+                gradients = [torch.ones_like(loss) for loss in one.outputs]
+            else:
+                gradients = self._receive(team, action, stage + 1)
+            one.backward = Backward(one.outputs, gradients)
+        is_half = action.kind is Kind.BACKWARD_INPUT and not self._sums.is_awaited(stage)
+        # Activation checkpoints repeat the forward pass, whose changes have been counted.
+        with self._local.computing(team, stage) as leaves, self._buffers.copied({}):
+            trained = [leaf for leaf in leaves.values() if leaf.requires_grad]
+            if is_half:
+                one.backward.to_inputs(one.inputs, trained)
+            else:
+                one.backward.finish(trained)
+            if stage and action.kind is not Kind.BACKWARD_WEIGHT:
+                self._send(team, action, stage - 1, [leaf.grad for leaf in one.inputs])
+            if not is_half:
+                self._sums.add(team, action, leaves, ends_shard=one.ends_shard)
+        return not is_half
+
+
+def _differentiable(value: Any) -> list[Tensor]:
+    return [tensor for tensor in flatten(value)[1].values() if tensor.requires_grad]

@@ -1,0 +1,1 @@
+"""Pipeline parallelism: stages, their schedules, and the messages between them."""

@@ -1,0 +1,191 @@
+"""Finds models that a mesh would train wrongly, by running ``train_step`` up to the loss in one process, on ``stand_ins``.
+
+Only what a stage returns reaches the next one and the loss. So nothing else of it may be used there, and the stages together
+must compute what the model does.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import AbstractContextManager, ExitStack
+from dataclasses import dataclass, field
+from typing import Any
+from weakref import WeakKeyDictionary
+
+import torch
+from torch import Tensor, nn
+
+from distroml.errors import DistroMLError
+from distroml.runtime.control.worker_side.console import say
+from distroml.runtime.training.step.metrics import as_metrics
+from distroml.runtime.training.strategies.mesh.pipeline.buffers import Buffers
+from distroml.runtime.training.strategies.mesh.pipeline.calls import StageDone, forwarding
+from distroml.runtime.training.strategies.mesh.pipeline.packing import cloned, flatten
+from distroml.runtime.training.strategies.mesh.pipeline.stages import Stage
+from distroml.runtime.training.strategies.mesh.pipeline.stand_ins import standing_in
+from distroml.runtime.training.torch_compat import (
+    TorchDispatchMode,
+    buffer_table,
+    tree_leaves,
+    tree_map_only,
+)
+
+TrainStep = Callable[[Callable[..., None]], None]
+"""Runs ``train_step`` with this in place of ``dist.backward``; same batch and seed each time."""
+
+
+class _Unfit(BaseException):
+    """Carries an error's text past the ``except`` clauses of the adapter."""
+
+
+@dataclass
+class _Result:
+    outputs: list[Tensor] = field(default_factory=list)
+    loss: list[Tensor] = field(default_factory=list)
+
+
+def check_stages(
+    model: nn.Module, stages: list[Stage], train_step: TrainStep, device: torch.device
+) -> None:
+    """Costs two forward passes through the whole model, and changes nothing.
+
+    Raises:
+        DistroMLError: the stages would not train what the model computes.
+    """
+    tracker, buffers = _Tracker(model, stages), Buffers(model)
+    try:
+        with buffers.copied({}):
+            staged = _run(model, train_step, tracker.forward, standing_in(model, device), tracker)
+        if len(stages) > 1:
+            with buffers.copied({}):
+                whole = _run(model, train_step, model.forward, standing_in(model, device))
+            _compare(staged, whole, tracker.epsilon)
+    except _Unfit as unfit:
+        raise DistroMLError(str(unfit)) from unfit
+    except Exception as error:  # it may need its real weights, or gradients
+        say(
+            "Could not check that the model computes the same when it is cut; compare the loss of a few steps with that of "
+            f"another strategy. A dry run on random weights ended with {type(error).__name__}: {error}"
+        )
+
+
+def _run(
+    model: nn.Module,
+    train_step: TrainStep,
+    forward: Callable[..., Any],
+    *contexts: AbstractContextManager[Any],
+) -> _Result:
+    """The ``contexts`` begin with the call of the model: what ``train_step`` sets up before it, maybe only once, must last."""
+    result, entered, waiting = _Result(), ExitStack(), list(contexts)
+
+    def on_call(*args: Any, **kwargs: Any) -> Any:
+        torch.set_grad_enabled(False)
+        while waiting:
+            entered.enter_context(waiting.pop(0))
+        outputs = forward(*args, **kwargs)
+        result.outputs = [one.clone() for one in _dense_leaves(outputs)]
+        return outputs
+
+    def on_loss(loss: Tensor, **metrics: Any) -> None:
+        as_metrics(metrics, "dist.backward")  # reading them counts as a use
+        result.loss = [loss.clone()]
+        raise StageDone
+
+    with (
+        torch.compiler.set_stance("force_eager"),
+        torch.enable_grad(),
+        forwarding(model, on_call),
+        entered,
+    ):
+        train_step(on_loss)
+    return result
+
+
+def _compare(staged: _Result, whole: _Result, epsilon: float) -> None:
+    pairs = [("loss", *staged.loss, *whole.loss)]
+    # The layers may leave out what the loss does not need.
+    if [one.shape for one in staged.outputs] == [one.shape for one in whole.outputs]:
+        pairs += [("output", *both) for both in zip(staged.outputs, whole.outputs, strict=True)]
+    for what, found, expected in pairs:
+        if not expected.is_floating_point():
+            continue
+        if what == "loss" and not expected.isfinite():
+            raise FloatingPointError("the loss is not finite")
+        ours, theirs = (one.float().nan_to_num(0.0, 0.0, 0.0) for one in (found, expected))
+        difference = float((ours - theirs).norm() / theirs.norm())
+        if difference > epsilon**0.5:
+            raise _Unfit(
+                f"The layers of pipeline_layers do not compute what the model does: on the same batch, weights and random "
+                f"numbers the {what} differs by {difference:.2%}. Check their order, and put all that the model's forward does "
+                "between them (activations, scaling, dropout, masks, skip connections) into layers too."
+            )
+
+
+class _Tracker(TorchDispatchMode):
+    """Runs the stages, and follows what each computes from its inputs and weights. Constants, such as a cache of positions,
+    may be shared: each rank makes its own."""
+
+    def __init__(self, model: nn.Module, stages: list[Stage]) -> None:
+        super().__init__()
+        self.epsilon = torch.finfo(torch.float32).eps
+        """Of the coarsest type that was computed in."""
+        self._model, self._stages = model, stages
+        self._weights: set[torch.UntypedStorage] = set()
+        self._made_in: WeakKeyDictionary[torch.UntypedStorage, int] = WeakKeyDictionary()
+        self._stage: int | None = None
+        """None: outside of the model."""
+
+    def forward(self, /, *args: Any, **kwargs: Any) -> Any:
+        self._weights = {one.untyped_storage() for one in self._model.parameters()}
+        args, kwargs = self._handed_to(0, (args, kwargs))
+        for following, stage in enumerate(self._stages, 1):
+            outputs = stage.forward(*args, **kwargs)
+            receiver = following if following < len(self._stages) else None
+            args, kwargs = (self._handed_to(receiver, outputs),), {}
+        self._weights.clear()
+        return args[0]
+
+    def _handed_to(self, stage: int | None, value: Any) -> Any:
+        copy = tree_map_only(Tensor, torch.clone, value) if stage == 0 else cloned(value)
+        self._stage = stage
+        self._mark(_dense_leaves(copy) if stage == 0 else list(flatten(copy)[1].values()))
+        return copy
+
+    def _mark(self, tensors: list[Tensor]) -> None:
+        for storage in {one.untyped_storage() for one in tensors} - self._weights:
+            self._made_in.pop(storage, None)
+            if self._stage is not None:
+                self._made_in[storage] = self._stage
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        name = func.overloadpacket.__name__
+        reads_values = not (name.startswith("new_") or name.endswith("_like"))
+        read = [one.untyped_storage() for one in _dense_leaves((args, kwargs)) if reads_values]
+        for storage in read:
+            if self._made_in.get(storage, self._stage) != self._stage:
+                raise _Unfit(self._went_around(storage))
+        result = func(*args, **kwargs or {})
+        if any(one in self._made_in or one in self._weights for one in read):
+            self._mark(made := _dense_leaves(result))
+            for one in filter(torch.is_floating_point, made):
+                self.epsilon = max(self.epsilon, torch.finfo(one.dtype).eps)
+        return result
+
+    def _went_around(self, storage: torch.UntypedStorage) -> str:
+        places = (
+            "'" + f"{path}.{name}".lstrip(".") + "'"
+            for path, module in self._model.named_modules()
+            for name, value in {**buffer_table(module), **vars(module)}.items()
+            if any(one.untyped_storage() is storage for one in _dense_leaves(value))
+        )
+        user = "train_step or the loss" if self._stage is None else "A later stage of the pipeline"
+        return (
+            f"{user} uses a tensor that a layer has left in {next(places, 'a variable')}, but other workers get only what layers "
+            "return. Return auxiliary losses, masks and skip connections along with the outputs, or use the strategy zero or fsdp."
+        )
+
+
+def _dense_leaves(value: Any) -> list[Tensor]:
+    """Also those in containers that libraries have registered with torch."""
+    leaves = tree_leaves(value)
+    return [one for one in leaves if isinstance(one, Tensor) and one.layout == torch.strided]

@@ -1,0 +1,106 @@
+"""How a mesh divides a model: into stages, their parameters into slices, and those into pieces. The same on any ranks."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Iterator
+from dataclasses import dataclass
+
+from torch import nn
+
+from distroml.model.layout.mesh import Coordinates, mesh_of
+from distroml.runtime.checkpoint.format.regions import Region
+from distroml.runtime.training.adapter.base import FrameworkAdapter
+from distroml.runtime.training.state.modules.module_names import parameters_by_name
+from distroml.runtime.training.strategies.mesh.pipeline.schedules import (
+    Action,
+    Kind,
+    stage_count,
+    timetable,
+)
+from distroml.runtime.training.strategies.mesh.pipeline.stages import stages_of
+from distroml.runtime.training.strategies.mesh.teams import Team
+from distroml.runtime.training.strategies.mesh.tensor.layers import TensorAxis
+from distroml.runtime.training.strategies.sharding.cutting import Cut, split_rows
+
+
+@dataclass(frozen=True, eq=False)
+class Weight:
+    """What a stage computes with: a parameter, or one tensor slice of it."""
+
+    name: str
+    parameter: nn.Parameter
+    tensor_slice: int | None
+    region: Region
+    stages: tuple[int, ...]
+    """Those that use it; several if it is tied."""
+    parts: dict[int, Region]
+    """The pieces in which it is stored. They belong to the first of its stages."""
+
+    def users(self, team: Team, stage: int) -> list[int]:
+        """The ranks that compute with it. They get the same gradient; that of the first one counts."""
+        ranks = team.ranks_of(stage)
+        return ranks if self.tensor_slice is None else [ranks[self.tensor_slice]]
+
+    def index(self, piece: int) -> tuple[slice, ...]:
+        """What selects a piece's part from it."""
+        part = self.parts[piece]
+        begins = (at - own for at, own in zip(part.offsets, self.region.offsets, strict=True))
+        return Region(self.region.sizes, tuple(begins), part.sizes).index
+
+
+class SplitModel:
+    """A job's model on its mesh.
+
+    Args:
+        whole: names of parameters that their optimizer needs in one piece.
+
+    Raises:
+        DistroMLError: the model cannot be divided so.
+    """
+
+    def __init__(self, adapter: FrameworkAdapter, model: nn.Module, whole: Collection[str]) -> None:
+        spec = adapter.spec
+        mesh, schedule = mesh_of(spec), spec.distributed.schedule
+        self.model, self.mesh = model, mesh
+        self.stages = stages_of(adapter, model, stage_count(schedule, mesh.pipeline))
+        self.last_stage = len(self.stages) - 1
+        self.tensor_axis = TensorAxis(adapter, model, mesh.tensor)
+        micro_batches = mesh.pipeline * mesh.tensor * spec.hyperparameters.accumulate
+        self.timetable = timetable(schedule, mesh.pipeline, micro_batches)
+        self.weights = list(self._weights(whole))
+
+    def last_turn(self, stage: int, micro_batch: int) -> int:
+        """When a stage is done with a micro-batch."""
+        return max(self.timetable.get(Action(kind, stage, micro_batch), 0) for kind in Kind)
+
+    def cut(self) -> Cut:
+        cut: Cut = {}
+        for weight in self.weights:
+            cut.setdefault(weight.name, {}).update(weight.parts)
+        return cut
+
+    def _weights(self, whole: Collection[str]) -> Iterator[Weight]:
+        load = [0] * self.mesh.pieces
+        for name, parameter in parameters_by_name(self.model).items():
+            stages = tuple(at for at, one in enumerate(self.stages) if parameter in one.parameters)
+            slices: dict[int | None, Region] = {None: Region.whole(parameter.shape)}
+            if parameter in self.tensor_axis.regions:
+                slices = dict(enumerate(self.tensor_axis.regions[parameter]))
+            for tensor_slice, region in slices.items():
+                pieces = sorted(self._pieces(stages[0], tensor_slice), key=load.__getitem__)
+                regions = [region] if name in whole else split_rows(region, len(pieces))
+                parts = dict(zip(pieces, regions, strict=False))
+                for piece, part in parts.items():
+                    load[piece] += math.prod(part.sizes)
+                yield Weight(name, parameter, tensor_slice, region, stages, parts)
+
+    def _pieces(self, stage: int, tensor_slice: int | None) -> list[int]:
+        """Those that may store a weight. What all slices need is shared out among them."""
+        mesh = self.mesh
+        return [
+            mesh.position(Coordinates(pipeline=stage % mesh.pipeline, shard=shard, tensor=tensor))
+            for shard in range(mesh.shard)
+            for tensor in range(mesh.tensor)
+            if tensor_slice in (None, tensor)
+        ]

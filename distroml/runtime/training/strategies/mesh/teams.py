@@ -1,0 +1,51 @@
+"""Teams: the positions of a mesh that compute one copy of the model together.
+
+Those of a team differ along ``pipeline`` and ``tensor`` only, so a mesh has ``replica * shard`` teams. A team's micro-batches
+are the logical shards of its positions. Teams are the same on any number of ranks; a rank may be in several.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from itertools import product
+
+from distroml.model.layout.mesh import Coordinates, Mesh
+
+
+@dataclass(frozen=True)
+class Team:
+    """One team in one generation."""
+
+    number: int
+    readers: dict[int, int]
+    """Its logical shards in order, each with the rank that reads its samples."""
+    grid: list[list[int]]
+    """The rank of each position, by pipeline and tensor coordinate."""
+
+    @property
+    def ranks(self) -> set[int]:
+        return set(self.readers.values())
+
+    def ranks_of(self, stage: int) -> list[int]:
+        """The rank of each tensor slice of a stage."""
+        return self.grid[stage % len(self.grid)]
+
+    def source(self, rank: int, stage: int, other: int) -> int:
+        """From which rank of the ``other`` stage a rank of ``stage`` gets what all of them have alike."""
+        return self.ranks_of(other)[self.ranks_of(stage).index(rank)]
+
+    def targets(self, rank: int, stage: int, other: int) -> set[int]:
+        """The ranks of the ``other`` stage whose ``source`` is this rank of ``stage``."""
+        return {one for one in self.ranks_of(other) if self.source(one, other, stage) == rank}
+
+
+def teams_of(mesh: Mesh, rank_at: Callable[[int], int]) -> list[Team]:
+    """All teams, in the order in which their gradients are added."""
+    teams: list[Team] = []
+    for replica, shard in product(range(mesh.replica), range(mesh.shard)):
+        first = mesh.position(Coordinates(replica=replica, shard=shard))
+        rows = [mesh.along("tensor", position) for position in mesh.along("pipeline", first)]
+        readers = {position: rank_at(position) for row in rows for position in row}
+        teams.append(Team(len(teams), readers, [[readers[one] for one in row] for row in rows]))
+    return teams

@@ -1,0 +1,1 @@
+"""Tensor parallelism: which layers are sliced, and how they compute."""

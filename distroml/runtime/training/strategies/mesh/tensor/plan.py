@@ -1,0 +1,96 @@
+"""Which layers tensor parallelism cuts, and how: the adapter's ``tensor_plan``, checked against the model."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+
+from torch import nn
+
+from distroml.errors import DistroMLError
+from distroml.runtime.training.state.modules.module_names import plain_names
+from distroml.runtime.training.torch_compat import parameter_table
+
+COLWISE, COLWISE_GATHER, ROWWISE, EMBEDDING = "colwise", "colwise_gather", "rowwise", "embedding"
+LAYER_OF: dict[str, type[nn.Module]] = {
+    COLWISE: nn.Linear,
+    COLWISE_GATHER: nn.Linear,
+    ROWWISE: nn.Linear,
+    EMBEDDING: nn.Embedding,
+}
+MAX_TOLD = 8
+"""Layers that an error names."""
+
+
+def styles_of(model: nn.Module, plan: Mapping[str, str]) -> dict[nn.Module, str]:
+    """The style of each layer that ``plan`` names, in the model's order.
+
+    Raises:
+        DistroMLError: the plan does not fit the model; says where.
+    """
+    plain = plain_names(model)
+    paths = dict(model.named_modules())
+    modules = {plain(path): module for path, module in paths.items()}
+    layers = [name for name, one in modules.items() if isinstance(one, (nn.Linear, nn.Embedding))]
+    known = f"Layers of the model: {', '.join(layers[:MAX_TOLD]) or 'none that can be cut'}"
+    if not isinstance(plan, Mapping) or not plan:
+        raise _refused(
+            "must return the layers to cut, such as {'blocks.*.up': 'colwise', 'blocks.*.down': 'rowwise'}. "
+            + known
+        )
+    styles: dict[nn.Module, str] = {}
+    for pattern, style in plan.items():
+        if not isinstance(style, str) or style not in LAYER_OF:
+            raise _refused(f"gives '{pattern}' the style {style!r}; use {', '.join(LAYER_OF)}")
+        matches = re.compile(re.escape(str(pattern)).replace(r"\*", "[^.]*")).fullmatch
+        # A plan may spell out what a wrapper puts into names.
+        names = list(filter(matches, modules)) or [plain(one) for one in paths if matches(one)]
+        if not names:
+            raise _refused(f"names '{pattern}', which the model does not have. {known}")
+        for name in names:
+            _check_layer(name, modules[name], modules[name.rpartition(".")[0]], style)
+            if styles.setdefault(modules[name], style) != style:
+                raise _refused(f"gives '{name}' two styles, {styles[modules[name]]} and {style}")
+    _check_tied(modules, styles)
+    return {module: styles[module] for module in modules.values() if module in styles}
+
+
+def dimension_of(style: str | None, leaf: str) -> int | None:
+    """Along which dimension a layer's parameter is cut; None: it stays whole."""
+    if style is None or leaf not in ("weight", "bias"):
+        return None
+    if style == ROWWISE:
+        return 1 if leaf == "weight" else None
+    return 0
+
+
+def _check_layer(name: str, layer: nn.Module, parent: nn.Module, style: str) -> None:
+    kind = LAYER_OF[style]
+    is_plain = type(layer).forward is kind.forward and "forward" not in vars(layer)
+    if not is_plain or "weight" not in parameter_table(layer):
+        raise _refused(
+            f"gives '{name}' the style {style}, which is for a plain nn.{kind.__name__}, not for this {type(layer).__name__}"
+        )
+    if isinstance(parent, nn.MultiheadAttention):
+        raise _refused(f"names '{name}', whose weight nn.MultiheadAttention reads. Leave it out")
+    if isinstance(layer, nn.Embedding) and (
+        layer.max_norm is not None or layer.sparse or layer.scale_grad_by_freq
+    ):
+        raise _refused(f"cannot cut '{name}' with max_norm, sparse or scale_grad_by_freq")
+
+
+def _check_tied(modules: Mapping[str, nn.Module], styles: Mapping[nn.Module, str]) -> None:
+    seen: dict[nn.Parameter, tuple[str, int | None]] = {}
+    for name, module in modules.items():
+        for leaf, parameter in module.named_parameters(recurse=False):
+            dimension = dimension_of(styles.get(module), leaf)
+            other, theirs = seen.setdefault(parameter, (name, dimension))
+            if theirs != dimension:
+                raise _refused(
+                    f"cuts '{other}' and '{name}' in different ways, but they share their {leaf}. Name both or neither; "
+                    f"{EMBEDDING} goes with {COLWISE}"
+                )
+
+
+def _refused(what: str) -> DistroMLError:
+    return DistroMLError(f"The adapter's tensor_plan(self, model) {what}.")

@@ -1,0 +1,197 @@
+"""Activations under tensor parallelism: whole and equal on the ranks that share a layer, or in slices.
+
+There is a fixed number of slices. Each is computed by itself, in memory of its own, and sums over slices are added in their
+order. So the bits do not depend on which rank computes how many of them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.autograd.function import Function, once_differentiable
+from torch.nn import functional
+
+from distroml.errors import DistroMLError
+from distroml.runtime.training.communication.collectives import Group
+from distroml.runtime.training.torch_compat import (
+    DisableTorchFunctionSubclass,
+    make_wrapper_subclass,
+    tree_leaves,
+    tree_map_only,
+)
+
+TAG = 7001
+ELEMENTWISE = frozenset(
+    [getattr(functional, name) for name in ("relu", "gelu", "silu", "mish", "elu", "leaky_relu")]
+    + [
+        getattr(owner, name)
+        for owner in (torch, Tensor)
+        for name in ("relu", "tanh", "sigmoid", "square", "add", "sub", "mul", "div", "pow")
+    ]
+)
+"""Functions that are applied to each slice where it is."""
+_WITHOUT_ELEMENTS = frozenset(
+    [Tensor.size, Tensor.dim]
+    + [getattr(Tensor, name).__get__ for name in ("shape", "ndim", "dtype", "device")]
+)
+
+
+@dataclass(frozen=True)
+class SliceGroup:
+    """Ranks that compute layers together: slice t is computed by ``ranks[t]`` of ``group``."""
+
+    group: Group
+    ranks: tuple[int, ...]
+
+    @property
+    def mine(self) -> list[int]:
+        return [number for number, rank in enumerate(self.ranks) if rank == self.group.rank]
+
+    def spread(self, whole: Tensor) -> Sequence[Tensor]:
+        """An input of all slices, once for each of this rank's."""
+        return _Paired.apply(self._repeat, self._add, whole)
+
+    def add(self, parts: Sequence[Tensor]) -> Tensor:
+        """The sum over all slices, of which ``parts`` are this rank's."""
+        return _Paired.apply(self._add, self._repeat, *parts)[0]
+
+    def split(self, whole: Tensor, widths: Sequence[int]) -> Sequence[Tensor]:
+        """This rank's slices of the last dimension."""
+        return _Paired.apply(*self._split_and_join(widths), whole)
+
+    def join(self, parts: Sequence[Tensor], widths: Sequence[int]) -> Tensor:
+        """All slices side by side, of which ``parts`` are this rank's."""
+        split, join = self._split_and_join(widths)
+        return _Paired.apply(join, split, *parts)[0]
+
+    def _repeat(self, whole: Tensor) -> list[Tensor]:
+        return [whole.detach() for _ in self.mine]
+
+    def _add(self, *parts: Tensor) -> list[Tensor]:
+        first, *others = self._all(parts, [parts[0].shape[-1]] * len(self.ranks))
+        total = first.to(torch.promote_types(first.dtype, torch.float32), copy=True)
+        for other in others:
+            total += other
+        return [total.to(first.dtype)]
+
+    def _split_and_join(self, widths: Sequence[int]) -> tuple[_Move, _Move]:
+        def split(whole: Tensor) -> list[Tensor]:
+            parts = whole.split(list(widths), -1)
+            return [parts[t].clone(memory_format=torch.contiguous_format) for t in self.mine]
+
+        return split, lambda *parts: [torch.cat(self._all(parts, widths), -1)]
+
+    def _all(self, parts: Sequence[Tensor], widths: Sequence[int]) -> list[Tensor]:
+        """The parts of all slices, in order."""
+        own = {t: part.contiguous() for t, part in zip(self.mine, parts, strict=True)}
+        every = [
+            own[t] if t in own else parts[0].new_empty((*parts[0].shape[:-1], width))
+            for t, width in enumerate(widths)
+        ]
+        others = sorted(set(self.ranks) - {self.group.rank})
+        self.group.transfer(
+            sends=[(part, rank) for part in own.values() for rank in others],
+            receives=[(every[t], rank) for t, rank in enumerate(self.ranks) if t not in own],
+            tag=TAG,
+        )
+        return every
+
+
+_Move = Callable[..., list[Tensor]]
+
+
+class _Paired(Function):
+    """A linear map in the forward pass, and its transpose in the backward pass."""
+
+    @staticmethod
+    def forward(context: Any, there: _Move, back: _Move, *tensors: Tensor) -> tuple[Tensor, ...]:
+        context.back = back
+        return tuple(there(*tensors))
+
+    @staticmethod
+    @once_differentiable  # type: ignore[untyped-decorator]
+    def backward(context: Any, *gradients: Tensor) -> tuple[Tensor | None, ...]:
+        return None, None, *context.back(*gradients)
+
+
+class Sliced(Tensor):
+    """The output of a column-wise layer. It stays in slices through activation functions, so that a row-wise layer can go on
+    with them; whatever else uses it gets the whole. So any plan is right for any model, and a good one sends less."""
+
+    group: SliceGroup
+    widths: Sequence[int]
+    parts: Sequence[Tensor]
+    """This rank's slices; none once it is whole, since the whole may be changed in place."""
+    _whole: Tensor
+
+    @staticmethod
+    def of(group: SliceGroup, parts: Sequence[Tensor], widths: Sequence[int]) -> Sliced:
+        like = parts[0]
+        made: Sliced = make_wrapper_subclass(
+            Sliced,
+            (*like.shape[:-1], sum(widths)),
+            dtype=like.dtype,
+            device=like.device,
+            requires_grad=like.requires_grad,
+        )
+        made.group, made.parts, made.widths = group, parts, widths
+        if like.requires_grad:
+            with DisableTorchFunctionSubclass():
+                made.register_hook(_refuse_bypass)
+        return made
+
+    def whole(self) -> Tensor:
+        if self.parts:
+            with torch.enable_grad():  # its first use may be one without gradients
+                self._whole, self.parts = self.group.join(self.parts, self.widths), ()
+        return self._whole
+
+    @classmethod
+    def __torch_function__(
+        cls, function: Any, types: Any, args: Any = (), kwargs: Any = None
+    ) -> Any:
+        kwargs = kwargs or {}
+        if function in _WITHOUT_ELEMENTS and args[0].parts:
+            with DisableTorchFunctionSubclass():
+                return function(*args, **kwargs)
+        if function is functional.dropout and not (kwargs["training"] and kwargs["p"]):
+            return args[0]
+        if function in ELEMENTWISE and not kwargs.get("inplace") and "out" not in kwargs:
+            tensors = [one for one in tree_leaves((args, kwargs)) if isinstance(one, Tensor)]
+            if all(is_in_slices(one, getattr(tensors[0], "widths", ())) for one in tensors):
+                return tensors[0]._each(function, args, kwargs)
+        return function(*gathered(args), **gathered(kwargs))
+
+    @classmethod
+    def __torch_dispatch__(cls, *args: Any, **kwargs: Any) -> Any:
+        _refuse_bypass()
+
+    def _each(self, function: Any, args: Any, kwargs: Any) -> Sliced:
+        def at(place: int) -> Any:
+            given, named = tree_map_only(Sliced, lambda one: one.parts[place], (args, kwargs))
+            return function(*given, **named)
+
+        return Sliced.of(self.group, [at(place) for place in range(len(self.parts))], self.widths)
+
+
+def is_in_slices(tensor: Tensor, widths: Sequence[int]) -> bool:
+    """Whether it still is in slices, of these widths."""
+    return isinstance(tensor, Sliced) and bool(tensor.parts) and tensor.widths == widths
+
+
+def gathered(values: Any) -> Any:
+    """``values`` with whole tensors in place of sliced ones. All ranks that have slices call it together."""
+    if not any(isinstance(one, Sliced) for one in tree_leaves(values)):
+        return values
+    return tree_map_only(Sliced, Sliced.whole, values)
+
+
+def _refuse_bypass(*_: object) -> None:
+    raise DistroMLError(
+        "The output of a 'colwise' layer went to code that cannot take it in slices, such as a torch.autograd.Function of the "
+        "model's own. Give that layer the style 'colwise_gather' in tensor_plan."
+    )

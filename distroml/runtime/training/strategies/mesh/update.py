@@ -1,0 +1,56 @@
+"""Concludes a step whose passes have run, so that notes, statistics and the vote are those of any other strategy."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable
+from typing import Any
+
+import torch
+
+from distroml.runtime.training.adapter.base import FrameworkAdapter
+from distroml.runtime.training.state.train_state import TrainState, optimizers_of
+from distroml.runtime.training.step.dist import Dist
+from distroml.runtime.training.strategies.mesh.passes import Report
+from distroml.runtime.training.strategies.mesh.pipeline import calls
+from distroml.runtime.training.strategies.mesh.pipeline.buffers import Buffers
+from distroml.runtime.training.strategies.mesh.pipeline.packing import cloned
+
+
+class Update:
+    """Takes the place of ``train_step`` for each of this rank's micro-batches, with what was reported of it.
+
+    Args:
+        has_own_step: the adapter's ``train_step`` runs for the last one, and its model returns the reported outputs.
+    """
+
+    def __init__(
+        self, adapter: FrameworkAdapter, reports: Iterable[Report], *, has_own_step: bool
+    ) -> None:
+        self._adapter, self._has_own_step = adapter, has_own_step
+        self._reports = deque(reports)
+
+    def __call__(self, state: TrainState, batch: Any, dist: Dist) -> Any:
+        report = self._reports.popleft()
+
+        def forward(*_args: Any, **_kwargs: Any) -> Any:
+            if dist.is_concluded:
+                raise calls.needs_one_pass("calls the model after dist.backward")
+            calls.set_random_state(report.random, dist.device)
+            return cloned(report.outputs)
+
+        def backward(*_args: Any, **_kwargs: Any) -> None:
+            if dist.is_concluded:
+                raise calls.needs_one_pass("calls dist.backward several times")
+            if report.buffers:
+                Buffers(state.model).put(report.buffers)
+            dist.backward(torch.tensor(report.loss, dtype=torch.float64), **report.metrics)
+
+        if self._has_own_step and not self._reports:
+            stand_in: Any = calls.UpdateDist(dist, backward)
+            with calls.forwarding(state.model, forward):
+                return self._adapter.train_step(state, batch, stand_in)
+        backward()
+        for optimizer in optimizers_of(state).values():
+            optimizer.step()
+        return state, {}

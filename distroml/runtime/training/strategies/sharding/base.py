@@ -1,0 +1,326 @@
+"""``ShardedStrategy``: the base of the strategies whose pieces are regions of parameters with their optimizer state.
+
+A subclass says how the model is ``cut``, brings the summed gradients to the held tensors in its ``exchange``, calls
+``gradients_summed``, and derives what the model computes with in ``refresh``. The adapter's ``train_step`` stays as it is: its
+``optimizer.step()`` updates the held tensors.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, nullcontext
+from typing import Any
+
+from torch import Tensor, nn
+
+from distroml.errors import DistroMLError
+from distroml.runtime.checkpoint.format.regions import Region
+from distroml.runtime.training.adapter.base import FrameworkAdapter
+from distroml.runtime.training.batches.indexed import LocalBatch
+from distroml.runtime.training.loop.run_state import Run
+from distroml.runtime.training.loop.strategy import Seat, Strategy
+from distroml.runtime.training.recovery.vote import (
+    all_will_update,
+    put_aside,
+    take_in_memory,
+)
+from distroml.runtime.training.state.changes.places import places_of
+from distroml.runtime.training.state.guards import ShardedGradient, WeightGuard
+from distroml.runtime.training.state.initialization.initial_weights import first_weights
+from distroml.runtime.training.state.modules.meta_parameters import hollow, is_hollow
+from distroml.runtime.training.state.modules.module_names import parameters_by_name
+from distroml.runtime.training.state.precision import LossScale
+from distroml.runtime.training.state.train_state import StateBlob, TrainState, optimizers_of
+from distroml.runtime.training.step.dist import Dist
+from distroml.runtime.training.step.notes import StepTotals
+from distroml.runtime.training.step.optimizer_watch import parameters_of
+from distroml.runtime.training.strategies.sharding.cutting import Cut
+from distroml.runtime.training.strategies.sharding.optimizers.kinds import needing_whole, refusal
+from distroml.runtime.training.strategies.sharding.pieces import Pieces
+from distroml.runtime.training.strategies.sharding.sums import Sums
+from distroml.runtime.training.strategies.sharding.transport import Transport
+from distroml.runtime.training.strategies.sharding.weights import Weights
+from distroml.runtime.training.strategies.sharding.whole_weights import WholeWeights
+from distroml.runtime.training.torch_compat import Part
+from distroml.spec import Compression
+
+
+class ShardedStrategy(Strategy, ABC):
+    """Holds pieces, and has each of their holders make the same update."""
+
+    torch_parts = (*Strategy.torch_parts, Part.SHARDING)
+    keeps_whole_model = False
+    """Whether each rank has all parameters between steps; the held tensors are then views of them."""
+    has_whole_gradients = False
+    """Whether the exchange gives each parameter its ``grad`` instead of calling ``gradients_summed``."""
+    sums_after_passes = False
+    """Whether gradients reach the held tensors only after all passes. Until then the passes can use that memory."""
+    for_whole_gradients = "For whole gradients use distributed.strategy: zero."
+    for_whole_weights = "Use distributed: {strategy: zero, gather_after_update: true}."
+    """What errors advise."""
+
+    pieces: Pieces
+    transport: Transport
+    sums: Sums
+    _weights: Weights
+    _whole: WholeWeights
+    _step: tuple[TrainState, Dist]
+
+    def __init__(self, adapter: FrameworkAdapter) -> None:
+        super().__init__(adapter)
+        own_step = getattr(adapter.train_step, "__func__", None)
+        self.has_own_step = own_step is not FrameworkAdapter.train_step
+        """Whether the user's code runs between the backward pass and the end of a step."""
+        self._guard = WeightGuard(self._weights_are_sharded, lambda used: self._whole.fetch(used))
+        self._waiting: set[str] = set()
+        """Parameters with a sharded gradient that no optimizer has used."""
+        self._may_update = False
+        self._generation = ExitStack()
+        """What ends with the present generation."""
+        self.has_first_weights = True
+        """Whether ``initial`` can make pieces."""
+
+    # --- for subclasses ----------------------------------------------------------------------------------------
+
+    @abstractmethod
+    def cut(self, state: TrainState, whole: Collection[str]) -> Cut:
+        """The regions of each parameter by piece. The optimizers need those named in ``whole`` uncut."""
+
+    def gradients_summed(self, used: frozenset[str] | None = None, *, on_buddies: bool) -> None:
+        """The held tensors have the step's gradients. All ranks call it at the end of their last backward pass.
+
+        Args:
+            used: the parameters that have one, if all ranks know that already.
+            on_buddies: whether all holders have them, not only the owners.
+        """
+        sums = self.sums
+        sums.used = sums.find_used() if used is None else used
+        if not on_buddies:
+            sums.send_to_buddies()
+
+    @contextmanager
+    def stepping(self, state: TrainState, dist: Dist) -> Iterator[None]:
+        """Wraps a step, however it ends."""
+        self._step = state, dist
+        try:
+            with self._whole.offered(state, dist):
+                yield
+        finally:
+            self.end_step()
+            self.sums.clear()
+            if self.sums_after_passes:
+                self.pieces.gradient_memory.clear()
+
+    # --- generations -------------------------------------------------------------------------------------------
+
+    def new_state(self) -> TrainState:
+        state = super().new_state()
+        optimizers = optimizers_of(state)
+        cut = self.cut(state, needing_whole(optimizers, parameters_by_name(state.model)))
+        self.pieces = Pieces(
+            state.model, optimizers, cut, self.adapter.device, in_model=self.keeps_whole_model
+        )
+        self.pieces.before_update, self.pieces.after_update = self.before_update, self.after_update
+        always_whole = self.spec.distributed.gather_after_update
+        self._whole = WholeWeights(self, None if always_whole else places_of(state.model))
+        if not any(one in self.pieces.names for one in _optimized(state)):
+            raise refusal(next(iter(optimizers.values())), "it has none of the model's parameters")
+        return state
+
+    def join(self, seat: Seat) -> None:
+        super().join(seat)
+        compression = self.spec.compression if seat.shards.count > 1 else Compression()
+        self.transport = Transport(seat.group, self.adapter.device)
+        self._generation.callback(self.transport.close)
+        self.sums = Sums(self.pieces, self.transport, seat.layout, compression)
+        self._weights = Weights(self.pieces, self.transport, seat.layout)
+
+    def begin(self, run: Run) -> None:
+        if not self.has_whole_gradients:
+            self._waiting, run.state.gradients = run.state.gradients.keys() & self.pieces.cut, {}
+
+    def leave(self) -> None:
+        self._generation.close()
+
+    def drop_first_weights(self) -> None:
+        """Free the weights that the model was built with, to make room for pieces from elsewhere."""
+        if self.keeps_whole_model:
+            return
+        for parameter in self.pieces.parameters.values():
+            if not is_hollow(parameter):
+                hollow(parameter, self.adapter.device)
+                self.has_first_weights = False
+
+    def drop_pieces(self, state: TrainState) -> None:
+        """Hold none until the next ``take``, to make room for those of a checkpoint."""
+        self.kept.clear()
+        self._pieces_of(state).take({})
+
+    # --- the state at rest -------------------------------------------------------------------------------------
+
+    def serialize_state(self, state: TrainState) -> StateBlob:
+        pieces = self._pieces_of(state)
+        with pieces.set_aside(), nullcontext() if self.keeps_whole_model else pieces.stand_ins():
+            blob = super().serialize_state(state)
+        common = {name: one for name, one in blob.tensors.items() if name not in pieces.saved_as}
+        return StateBlob(common, blob.values)
+
+    def restore_state(self, state: TrainState, blob: StateBlob) -> TrainState:
+        pieces = self._pieces_of(state)
+        with pieces.set_aside(), pieces.stand_ins() as weights:
+            restored = super().restore_state(state, StateBlob(blob.tensors | weights, blob.values))
+        if restored.model is not state.model and not self.keeps_whole_model:
+            raise DistroMLError(
+                "The adapter's deserialize_state makes a new model, which would not be sharded. Override restore_state instead, "
+                "and change the state in place."
+            )
+        return restored
+
+    def region_of(self, piece: int, name: str, shape: tuple[int, ...]) -> Region | None:
+        if self.pieces.parameter_of(name) is None:
+            return super().region_of(piece, name, shape)
+        return self.pieces.region_of(piece, name, shape)
+
+    def initial(self, state: TrainState, piece: int) -> StateBlob:
+        pieces = self.pieces
+        wanted = [one for name, one in pieces.parameters.items() if piece in pieces.cut[name]]
+        return pieces.initial(piece, first_weights(self.adapter, state.model, wanted))
+
+    def give(self, state: TrainState) -> dict[int, StateBlob]:
+        return self._pieces_of(state).give()
+
+    def take(self, state: TrainState, pieces: Mapping[int, StateBlob]) -> None:
+        take_in_memory(self._pieces_of(state).take, pieces)
+
+    def before_saving(self, state: TrainState) -> None:
+        self._pieces_of(state).share_plain_slots(self.seat.group)
+        if self.keeps_whole_model:  # the adapter may save something that it derives from them
+            self.refresh(state)
+
+    def _pieces_of(self, state: TrainState) -> Pieces:
+        self.pieces.follow(state.model, optimizers_of(state))
+        return self.pieces
+
+    # --- a step, in the order of events ------------------------------------------------------------------------
+
+    def refresh(self, state: TrainState) -> None:
+        if self.keeps_whole_model:
+            self._weights.gather()
+
+    def take_step(
+        self,
+        state: TrainState,
+        dist: Dist,
+        shards: Sequence[LocalBatch],
+        flags: int,
+        ready: Callable[[], int | None],
+    ) -> tuple[TrainState, StepTotals, dict[str, Any]]:
+        with self.stepping(state, dist):
+            return super().take_step(state, dist, shards, flags, ready)
+
+    def begin_step(self) -> None:
+        self._mark_gradients(self._waiting)  # a step may clear them, but not add to them
+
+    def normalize(self, parameters: Iterable[nn.Parameter], excess: float) -> None:
+        if self.has_whole_gradients:
+            super().normalize(parameters, excess)
+            return
+        sums, scale = self.sums, self._step[0].loss_scale
+        if excess != 1:
+            sums.divide(excess)
+        if scale is not None:
+            sums.divide(scale.scale)
+        if scale or self.has_own_step or self.spec.hyperparameters.clip_norm is not None:
+            sums.measure()
+
+    def scale_down(self, parameters: Iterable[nn.Parameter], scale: LossScale) -> None:
+        if self.has_whole_gradients:
+            super().scale_down(parameters, scale)
+            return
+        finite = bool(self.sums.norm(self.pieces.cut).isfinite())
+        if not finite:
+            self.sums.clear()
+        scale.note(finite=finite)
+
+    def commit(self, state: TrainState) -> None:
+        self._pieces_of(state)
+        self.vote(state)
+        self._may_update = True
+        self._waiting = set(self.sums.used)
+        self._mark_gradients(self._waiting)
+        self._protect_weights()
+
+    def vote(self, state: TrainState) -> None:
+        """The update changes pieces in place; see ``recovery.vote``."""
+        if self._step[1].has_mixed:
+            raise DistroMLError(
+                "train_step changed parameters before dist.backward, which a recovery of sharded ones could not undo. "
+                + self.for_whole_weights
+            )
+        if not (all_have_voted := all_will_update(self.seat.group)):
+            self.kept.setdefault(state.step, {}).update(put_aside(self.give(state)))
+        self._whole.keep(state, all_have_voted=all_have_voted)
+
+    def clip(self, parameters: Iterable[nn.Parameter], norm: float) -> Tensor:
+        if self.has_whole_gradients:
+            return super().clip(parameters, norm)
+        return self.sums.clip([self.pieces.names[one] for one in parameters if _waits(one)], norm)
+
+    def before_update(self) -> None:
+        """An optimizer is about to change the held tensors."""
+        if not self._may_update:
+            raise DistroMLError(
+                "An optimizer whose state is sharded can only take its step in train_step, after dist.backward."
+            )
+        self._guard.lift()
+        self._whole.before_update()
+
+    def after_update(self, names: set[str]) -> None:
+        """It has changed those of these parameters."""
+        self._waiting -= names
+        self._protect_weights()
+
+    def end_step(self) -> None:
+        self._guard.lift()
+        self._whole.settle()
+        if self._may_update and self._waiting:
+            optimized = _optimized(self._step[0])
+            self._waiting &= {self.pieces.names[one] for one in optimized if _waits(one)}
+        self._may_update = False
+        for parameter in self.pieces.parameters.values():
+            if isinstance(parameter.grad, ShardedGradient):
+                parameter.grad = None
+
+    # --- what train_step must not use --------------------------------------------------------------------------
+
+    def _mark_gradients(self, names: Iterable[str]) -> None:
+        for name in names:
+            parameter = self.pieces.parameters[name]
+            parameter.grad = ShardedGradient.of(
+                parameter,
+                f"train_step or a hook of the optimizer uses the gradient of '{name}', or adds to it in another backward pass, but each worker has only a "
+                "part of it. Clip with dist.clip(norm), scale with precision: fp16, and add up with "
+                f"hyperparameters.accumulate. {self.for_whole_gradients}",
+            )
+
+    def _protect_weights(self) -> None:
+        stale = self.pieces.changed if self.keeps_whole_model else self.pieces.cut
+        if stale:  # also in the default step: hooks of the optimizer run in it
+            self._guard.protect({name: self.pieces.parameters[name] for name in stale})
+
+    def _weights_are_sharded(self, name: str) -> str:
+        since = "optimizer.step()" if self.keeps_whole_model else "dist.backward"
+        return (
+            f"train_step or a hook of the optimizer uses the parameter '{name}' after {since}, when each worker has only a "
+            f"part of its values. {self.for_whole_weights}"
+        )
+
+
+def _optimized(state: TrainState) -> list[nn.Parameter]:
+    return [one for optimizer in optimizers_of(state).values() for one in parameters_of(optimizer)]
+
+
+def _waits(parameter: Tensor) -> bool:
+    """Whether it has a sharded gradient that has not been cleared."""
+    return isinstance(parameter.grad, ShardedGradient) and not parameter.grad.is_zeroed

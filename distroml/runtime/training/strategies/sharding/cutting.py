@@ -1,0 +1,79 @@
+"""Decides which region of each parameter belongs to which piece. The number of ranks has no part in it."""
+
+from __future__ import annotations
+
+import heapq
+import math
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+from itertools import pairwise
+
+import torch
+from torch import Tensor
+
+from distroml.runtime.checkpoint.format.regions import Region
+
+ALIGNMENT_ELEMENTS = 64
+"""Cuts lie at multiples of this. Kernels round the elements after their last full vector differently, so a cut elsewhere
+would change the bits of an update."""
+MIN_PART_ELEMENTS = 16_384
+"""Handling a smaller part costs more than it evens out."""
+
+Cut = dict[str, dict[int, Region]]
+"""The regions of each parameter, by piece. They cover it and do not overlap."""
+
+
+@dataclass(frozen=True, eq=False)
+class Part:
+    """What one piece has of one parameter."""
+
+    piece: int
+    region: Region
+    values: Tensor
+
+    def slot_of(self, whole: Tensor) -> Tensor:
+        """Its share of a tensor that an optimizer keeps for the whole parameter."""
+        return whole[self.region.index] if whole.shape == self.region.shape else whole
+
+
+def split_rows(region: Region, count: int) -> list[Region]:
+    """At most ``count`` parts of about equal size along the first dimension; fewer where there are too few rows."""
+    if not region.sizes or 0 in region.sizes:
+        return [region]
+    rows, *others = region.sizes
+    unit_rows = ALIGNMENT_ELEMENTS // math.gcd(ALIGNMENT_ELEMENTS, math.prod(others))
+    units = -(-rows // unit_rows)
+    edges = sorted({min(rows, units * number // count * unit_rows) for number in range(count + 1)})
+    first, *offsets = region.offsets
+    return [
+        Region(region.shape, (first + begin, *offsets), (end - begin, *others))
+        for begin, end in pairwise(edges)
+    ]
+
+
+def balanced(parameters: Mapping[str, Tensor], pieces: int, whole: Collection[str] = ()) -> Cut:
+    """Pieces of about equal size: large parameters are split, and each part goes to the piece that has least.
+
+    Args:
+        whole: names of those that must not be split.
+    """
+    # Frozen parameters have no optimizer state, so they are no counterweight to trained ones.
+    loads_bytes = {True: [0] * pieces, False: [0] * pieces}
+    cut: Cut = {name: {} for name in parameters}
+    for name, parameter in sorted(parameters.items(), key=lambda item: -item[1].numel()):
+        count = 1 if name in whole else min(pieces, _most_parts(parameter))
+        regions = split_rows(Region.whole(parameter.shape), count)
+        load_bytes = loads_bytes[parameter.requires_grad]
+        lightest = heapq.nsmallest(len(regions), range(pieces), key=load_bytes.__getitem__)
+        for piece, region in zip(sorted(lightest), regions, strict=True):
+            cut[name][piece] = region
+            load_bytes[piece] += math.prod(region.sizes) * parameter.element_size()
+    return cut
+
+
+def _most_parts(parameter: Tensor) -> int:
+    """Fused optimizers need parts without gaps in memory, which the rows of a transposed tensor are not."""
+    if parameter.numel() < MIN_PART_ELEMENTS:
+        return 1
+    strides = torch.empty_like(parameter, device="meta").stride()
+    return parameter.numel() // MIN_PART_ELEMENTS if strides[0] == max(strides) else 1

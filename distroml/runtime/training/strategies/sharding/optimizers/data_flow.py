@@ -1,0 +1,357 @@
+"""Checks, in each step of an optimizer of which nothing is known, that it does what sharding relies on.
+
+It follows from which parameters each tensor was computed. No update may come from another parameter, a slice may only be used
+element by element, and nothing may be drawn at random. The step computes what it would compute unobserved.
+"""
+
+from __future__ import annotations
+
+import random
+import threading
+from collections import deque
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from functools import cache, reduce
+from itertools import chain
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+from torch.overrides import TorchFunctionMode
+from torch.utils.weak import WeakIdKeyDictionary
+
+from distroml.errors import DistroMLError
+from distroml.runtime.training.strategies.sharding.optimizers.kinds import UpdatesBy, refusal
+from distroml.runtime.training.torch_compat import FOR_MANY_TENSORS, has_storage, tree_leaves
+
+_TO_PYTHON = frozenset(
+    ("item", "tolist", "numpy", "equal", "allclose", "is_nonzero", "__array__", "__bool__", "__float__", "__int__", "__index__")
+)  # fmt: skip
+_OVERWRITING = frozenset(("copy_", "zero_", "fill_", "data="))
+_IN_PLACE = frozenset(("__setitem__", "data=", "__ipow__", "__iand__", "__ior__", "__ixor__", "__ifloordiv__"))  # fmt: skip
+_BY_ELEMENT = frozenset(
+    (
+        "absolute", "adagrad", "adam", "adamw", "and", "bfloat16", "bool", "contiguous", "copy", "cpu", "cuda", "data", "data=",
+        "deepcopy", "detach", "divide", "double", "fill", "float", "floor_divide", "floordiv", "grad", "half", "iand", "imag",
+        "int", "invert", "ior", "ipow", "isclose", "ixor", "long", "multiply", "negative", "or", "rdiv", "real", "requires_grad",
+        "resize_as", "rpow", "rsub", "rtruediv", "sgd", "subtract", "to", "type", "type_as", "view_as_complex", "view_as_real",
+        "xor", "zero",
+    )
+)  # fmt: skip
+"""Beside the operators that torch tags as pointwise; without underscores at the ends, and without _foreach and _fused."""
+_TAKING_APART = frozenset(("unbind", "split", "__getitem__"))
+_SIZES = frozenset(("shape", "size", "numel", "nelement", "__len__"))
+
+
+class Share(NamedTuple):
+    """What a rank has of a parameter during a step."""
+
+    name: str
+    piece: int | None
+    """None: nothing."""
+    slice_of: torch.Size | None = None
+    """The shape of the parameter, if this is only a part of it."""
+
+
+@dataclass
+class _Memory:
+    """A tensor and its views."""
+
+    sources: frozenset[Share]
+    step: int
+    """The last one that wrote to it."""
+    weights_of: Share | None = None
+    outside: frozenset[int] = frozenset()
+    """The ids of those that it was computed from and that outlive a step outside of the optimizer's ``state``."""
+    entries: list[frozenset[Share]] | None = None
+    """The sources of each element of a vector, such as the stacked norms of all parameters."""
+
+
+class DataFlow(TorchFunctionMode):
+    """For one optimizer, as long as the rank holds the same pieces.
+
+    Args:
+        layers: the optimizer and those inside of it.
+    """
+
+    def __init__(self, layers: Sequence[Optimizer]) -> None:
+        super().__init__()
+        self._layers, self._step = layers, 0
+        self._memories = WeakIdKeyDictionary()
+        self._read: dict[Share, Share | None] = {}
+        """Those of which Python has a number, until their next update; with another one that was updated meanwhile."""
+        self._has_read = False
+        self._sizes: list[tuple[torch.Size, torch.Size]] = []
+        """Shapes that were told in this step, with those of the slices."""
+        self._has_slices = self._has_entries = False
+        self._written: dict[int, str] = {}
+        """What this step has changed outside of ``state``, with the parameter that it is of."""
+        self._used: set[int] = set()
+        """What it has used from there for updates."""
+        self.kept_outside: str | None = None
+        """A parameter for which the optimizer has used a tensor of an earlier step that is not in its ``state``."""
+
+    def add(self, share: Share, parameter: Tensor, slots: object) -> None:
+        """Before ``step``: the parameter has this share, with this state."""
+        sources, step = frozenset((share,)), self._step + 1
+        self._memories[parameter] = _Memory(sources, step, share)
+        self._has_slices |= share.slice_of is not None
+        for one in _tensors((parameter.grad, slots)):
+            # Torch's own code reads the counts of steps for all parameters at once.
+            may_count = one.numel() == 1 and one is not parameter.grad
+            self._memories[one] = _Memory(self._sources([one]) if may_count else sources, step)
+
+    @contextmanager
+    def step(self) -> Iterator[None]:
+        """Wraps a step.
+
+        Raises:
+            DistroMLError: it would not give the weights that it gives with all parameters.
+        """
+        self._step += 1
+        self._read, self._has_read, self._sizes = {}, False, []
+        self._written, self._used = {}, set()
+        numbers, generators = self._numbers(), _generators()
+        with self:
+            yield
+        for key, name in self._written.items():
+            if (
+                key not in self._used
+            ):  # it is for others to read, as an average is, and whole on no rank
+                raise self.keeps_outside(name, UpdatesBy.PARAMETER)
+        if generators != _generators():
+            raise self._is_random("random or numpy.random")
+        for name, number in self._numbers().items() if self._has_read else ():
+            if number != numbers.get(name):
+                raise self._looks_across(f"its step reads parameters and changes its own {name}")
+
+    def check_common(self, common: object) -> None:
+        """Raises ``DistroMLError`` if what all ranks save alike was computed from the parameters of this one."""
+        for share in self._sources(_tensors(common)):
+            raise self.keeps_outside(share.name)
+
+    def keeps_outside(self, name: str, unless: UpdatesBy | None = None) -> DistroMLError:
+        """The error for state that no piece has."""
+        return refusal(
+            self._layers[0],
+            f"it keeps a tensor that it computed from '{name}' elsewhere than in self.state[parameter], where other workers "
+            "would get it from",
+            unless,
+        )
+
+    def _numbers(self) -> dict[str, str]:
+        """The floats that belong to no parameter, as text, in which NaN equals itself."""
+        found: dict[str, str] = {}
+        for at, layer in enumerate(self._layers):
+            common = {k: v for k, v in getattr(layer, "state", {}).items() if isinstance(k, str)}
+            attributes = {k: v for k, v in vars(layer).items() if isinstance(v, float)}
+            groups = (item for group in layer.param_groups for item in group.items())
+            for key, value in chain(attributes.items(), common.items(), groups):
+                leaves = tree_leaves(value) if key != "params" else ()
+                if floats := [one for one in leaves if isinstance(one, float)]:
+                    name = f"'{key}'" + " (inner)" * bool(at)
+                    found[name] = found.get(name, "") + repr(floats)
+        return found
+
+    # --- each call of torch ------------------------------------------------------------------------------------
+
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        name, kwargs = _name_of(func), kwargs or {}
+        if self._has_slices and name in _SIZES and (whole := self._whole_shape(args[0])):
+            told = func(torch.empty(whole, device="meta"), *args[1:], **kwargs)
+            if isinstance(told, torch.Size):
+                self._sizes.append((told, args[0].shape))
+            return told
+        if self._sizes:  # as in torch.zeros(parameter.shape)
+            args = [next((own for told, own in self._sizes if told is one), one) for one in args]
+        if _has_tag(name, torch.Tag.nondeterministic_seeded):
+            raise self._is_random(name)
+        result = func(*args, **kwargs)
+        if name.startswith(FOR_MANY_TENSORS):
+            for at in range(len(args[0])):
+                made = result[at] if isinstance(result, list | tuple) else None
+                self._follow(name, [_at(one, at) for one in args], {}, made)
+        elif name.startswith("new_"):
+            self._follow(name, (), {}, result)
+        else:
+            self._follow(name, args[:1] if name in ("to", "type_as") else args, kwargs, result)
+        return result
+
+    def _follow(self, name: str, args: Sequence[Any], kwargs: dict[str, Any], result: Any) -> None:
+        is_in_place = name in _IN_PLACE or (name.endswith("_") and not name.endswith("__"))
+        written = _tensors(kwargs.get("out", args[:1] if is_in_place else ()))
+        made = [one for one in _tensors(result) if one not in self._memories]
+        if not (written or made or name in _TO_PYTHON):
+            return
+        options = [one for key, one in kwargs.items() if key != "out"]
+        read = _tensors((args[1:] if name in _OVERWRITING else args, options))
+        sources, outside = self._note_read(read)
+        if self._has_slices:
+            self._check_slices(name, args, read, [*written, *made])
+        if name in _TO_PYTHON and sources:
+            self._has_read = True
+            self._read = dict.fromkeys(sources) | self._read
+        entries = self._entries(name, args, read, [*written, *made])
+        if entries is not None and name in _TAKING_APART:
+            for one, own in zip(made, entries, strict=True):
+                self._memories[one] = _Memory(own, self._step, outside=outside)
+            return
+        for one in made:
+            viewed = next((other for other in read if _is_view(one, other)), None)
+            new = _Memory(sources, self._step, outside=outside, entries=entries)
+            self._memories[one] = new if viewed is None else self._memory(viewed)
+        for one in written if name != "requires_grad_" else ():
+            memory = self._memory(one)
+            memory.entries = entries
+            if memory.weights_of is not None:
+                self._update(memory.weights_of, sources, outside)
+                continue
+            if memory.step < self._step and sources and one.numel() > 1:
+                self._written[id(memory)] = next(iter(sources)).name
+                memory.outside = frozenset((id(memory),))
+            memory.sources, memory.step = sources, self._step
+            memory.outside |= outside
+
+    def _note_read(self, tensors: list[Tensor]) -> tuple[frozenset[Share], frozenset[int]]:
+        """Returns ``sources`` and ``outside`` for what is computed from these."""
+        sources, outside = frozenset[Share](), frozenset[int]()
+        for memory in map(self._memory, tensors):
+            sources, outside = sources | memory.sources, outside | memory.outside
+            if memory.step < self._step and memory.sources:
+                outside |= {id(memory)}
+                held = (share.name for share in memory.sources if share.piece is not None)
+                self.kept_outside = next(held, self.kept_outside)
+        return sources, outside
+
+    def _entries(
+        self, name: str, args: Sequence[Any], read: list[Tensor], changed: list[Tensor]
+    ) -> list[frozenset[Share]] | None:
+        """The sources of each element of a vector that is made or taken apart; None if they are not told apart."""
+        if name in ("stack", "cat"):
+            is_vector = changed[0].shape == (len(read),) and all(one.numel() == 1 for one in read)
+            self._has_entries |= is_vector
+            return [self._sources([one]) for one in read] if is_vector else None
+        if not self._has_entries:
+            return None
+        known = [self._memory(one).entries if one.dim() == 1 else None for one in read]
+        entries = next(filter(None, known), None)
+        if entries is None or any(
+            one and len(one) != len(t) for one, t in zip(known, read, strict=True)
+        ):
+            return None
+        if name == "__getitem__":
+            return [entries[args[1]]] if isinstance(args[1], int) else None
+        if name in _TAKING_APART:
+            return entries if len(changed) == len(entries) else None
+        if not _is_by_element(name) or any(one.shape != (len(entries),) for one in changed):
+            return None
+        vectors = [one for one in known if one and len(one) == len(entries)]
+        others = (one for one, own in zip(read, known, strict=True) if own not in vectors)
+        common = self._sources(others)
+        return [common.union(*some) for some in zip(*vectors, strict=True)]
+
+    def _update(self, share: Share, sources: frozenset[Share], outside: frozenset[int]) -> None:
+        """The weights of a share are written."""
+        self._used |= outside
+        for other in sources - {share}:
+            if other.name == share.name:
+                raise self.keeps_outside(share.name)
+            raise self._looks_across(f"its update of '{share.name}' depends on '{other.name}'")
+        if (earlier := self._read.pop(share, None)) is not None:
+            raise self._looks_across(
+                f"it reads numbers from '{share.name}' before it updates '{earlier.name}', as for a norm of all gradients"
+            )
+        self._read = dict.fromkeys(self._read, share)
+
+    def _check_slices(
+        self, name: str, args: Sequence[Any], read: list[Tensor], changed: list[Tensor]
+    ) -> None:
+        for one in read:
+            if self._whole_shape(one) is None:
+                continue
+            is_masked = name == "__setitem__" and getattr(args[1], "dtype", None) is torch.bool
+            # ``max`` of one tensor has the tag too.
+            is_reduced = any(other.dim() < one.dim() for other in changed)
+            if not (is_masked or _is_by_element(name)) or (is_reduced and "complex" not in name):
+                share = next(iter(self._sources([one])))
+                raise refusal(
+                    self._layers[0],
+                    f"it applies {name} to '{share.name}', of which each worker has a slice",
+                    UpdatesBy.ELEMENT,
+                )
+
+    def _memory(self, tensor: Tensor) -> _Memory:
+        """One that no step has made is older than this one."""
+        found: _Memory | None = self._memories.get(tensor)
+        if found is None:
+            found = self._memories[tensor] = _Memory(frozenset(), 0)
+        return found
+
+    def _sources(self, tensors: Iterable[Tensor]) -> frozenset[Share]:
+        memories = filter(None, map(self._memories.get, tensors))
+        return frozenset().union(*(one.sources for one in memories))
+
+    def _whole_shape(self, tensor: Tensor) -> torch.Size | None:
+        """Of the parameter, if the tensor was computed from a slice."""
+        return next((one.slice_of for one in self._sources([tensor]) if one.slice_of), None)
+
+    def _looks_across(self, how: str) -> DistroMLError:
+        reason = f"{how}, and each worker has only some of the parameters"
+        return refusal(self._layers[0], reason, UpdatesBy.PARAMETER)
+
+    def _is_random(self, source: str) -> DistroMLError:
+        reason = f"it draws random numbers ({source}), which would depend on what each worker holds"
+        return refusal(self._layers[0], reason)
+
+
+def _name_of(func: Any) -> str:
+    """That of a function or property; ``data=`` for an assignment."""
+    name = getattr(func, "__name__", "")
+    if name in ("__get__", "__set__"):
+        return getattr(func.__self__, "__name__", "") + "=" * (name == "__set__")
+    return name
+
+
+@cache
+def _has_tag(name: str, tag: torch.Tag) -> bool:
+    operator: Any = getattr(torch.ops.aten, name, None)
+    overloads = operator.overloads() if hasattr(operator, "overloads") else ()
+    return any(tag in getattr(operator, one).tags for one in overloads)
+
+
+@cache
+def _is_by_element(name: str) -> bool:
+    plain = reduce(str.removeprefix, FOR_MANY_TENSORS, name).strip("_")
+    return plain in _BY_ELEMENT or plain.endswith("like") or _has_tag(plain, torch.Tag.pointwise)
+
+
+def _at(argument: Any, place: int) -> Any:
+    """What a call for many tensors passes for one of them."""
+    return argument[place : place + 1] if isinstance(argument, list | tuple) else argument
+
+
+def _tensors(values: Any) -> list[Tensor]:
+    """Several times as fast as ``tree_leaves``."""
+    if isinstance(values, Tensor):
+        return [values]
+    if isinstance(values, dict):
+        values = list(values.values())
+    is_nested = isinstance(values, list | tuple | deque)
+    return [one for value in values for one in _tensors(value)] if is_nested else []
+
+
+def _is_view(tensor: Tensor, other: Tensor) -> bool:
+    both = has_storage(tensor) and has_storage(other)
+    return both and tensor.untyped_storage() is other.untyped_storage()
+
+
+def _generators() -> object:
+    """Where those of Python and numpy stand. A step in another thread cannot be told from the main thread's draws."""
+    if threading.current_thread() is not threading.main_thread():
+        return None
+    _, keys, *others = np.random.get_state()
+    return random.getstate(), np.asarray(keys).tobytes(), others

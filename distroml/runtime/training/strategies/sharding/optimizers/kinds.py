@@ -1,0 +1,147 @@
+"""How much an optimizer must see at once. That is known of some classes, and users may declare it of others.
+
+One that is neither gets whole parameters wherever there is a choice, and ``data_flow`` checks each of its steps.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from enum import StrEnum
+from inspect import unwrap
+
+from torch import Tensor, optim
+from torch.optim import Optimizer
+
+from distroml.errors import DistroMLError
+from distroml.runtime.checkpoint.format.regions import Region
+from distroml.runtime.training import arithmetic
+from distroml.runtime.training.step.optimizer_watch import parameters_of
+from distroml.runtime.training.strategies.sharding.optimizers import trial
+
+DECLARATION = "distroml_updates_by"
+"""The attribute of an optimizer, or of its class, that holds a value of ``UpdatesBy``."""
+ELEMENTWISE = (
+    optim.ASGD, optim.Adadelta, optim.Adagrad, optim.Adam, optim.AdamW, optim.Adamax, optim.NAdam, optim.RAdam,
+    optim.RMSprop, optim.Rprop, optim.SGD,
+)  # fmt: skip
+"""With any options. They keep nothing but tensors for a parameter."""
+BY_PARAMETER = (optim.Adafactor, optim.Muon, optim.SparseAdam)
+BY_PARAMETER_ELSEWHERE = ("transformers.optimization.Adafactor",)
+
+
+class UpdatesBy(StrEnum):
+    """What the update of one element depends on."""
+
+    ELEMENT = "element"
+    ROW = "row"
+    """The elements that have the same first index."""
+    PARAMETER = "parameter"
+
+
+def is_known(optimizer: Optimizer) -> bool:
+    """Whether it is one of torch's own elementwise optimizers. A subclass may do anything."""
+    return type(optimizer) in ELEMENTWISE
+
+
+def takes_stand_ins(optimizer: Optimizer) -> bool:
+    """Whether it is given other tensors in the place of its parameters, which is the cheapest way to update parts."""
+    return type(optimizer) in (*ELEMENTWISE, *BY_PARAMETER) or arithmetic.is_first()
+
+
+def updates_by(optimizer: Optimizer) -> UpdatesBy | None:
+    """What is known or declared of it.
+
+    Raises:
+        DistroMLError: it cannot be sharded at all, or its declaration is none of the choices.
+    """
+    kind = type(optimizer)
+    if kind in ELEMENTWISE:
+        return UpdatesBy.ELEMENT
+    if kind in BY_PARAMETER:
+        return UpdatesBy.PARAMETER
+    if arithmetic.is_first():
+        by_element = trial.is_elementwise(optimizer, refusal)
+        return UpdatesBy.ELEMENT if by_element else UpdatesBy.PARAMETER
+    if isinstance(optimizer, optim.LBFGS):
+        raise refusal(optimizer, "it searches along all parameters together")
+    if f"{kind.__module__}.{kind.__qualname__}" in BY_PARAMETER_ELSEWHERE:
+        return UpdatesBy.PARAMETER
+    return _declared(optimizer)
+
+
+def _declared(optimizer: Optimizer) -> UpdatesBy | None:
+    """A subclass with a ``step`` of its own does not inherit the declaration."""
+    kind = type(optimizer)
+    declaring = next((one for one in kind.__mro__ if DECLARATION in vars(one)), None)
+    # Torch wraps the inherited ``step`` anew in each class that has an instance.
+    step = unwrap(kind.step)
+    is_inherited = declaring is not None and unwrap(getattr(declaring, "step", step)) is step
+    if DECLARATION not in vars(optimizer) and not is_inherited:
+        return None
+    value = getattr(optimizer, DECLARATION)
+    if value not in list(UpdatesBy):
+        raise DistroMLError(
+            f"{DECLARATION} of the optimizer {type(optimizer).__name__} is {value!r}. Make it one of "
+            f"{', '.join(repr(one.value) for one in UpdatesBy)}."
+        )
+    return UpdatesBy(value)
+
+
+def needing_whole(optimizers: Mapping[str, Optimizer], named: Mapping[str, Tensor]) -> set[str]:
+    """The names of the parameters that their optimizers can only update uncut.
+
+    Raises:
+        DistroMLError: see ``updates_by``.
+    """
+    whole = [one for one in optimizers.values() if updates_by(one) is UpdatesBy.PARAMETER]
+    return _names_in(whole, named)
+
+
+def of_other_optimizers(
+    optimizers: Mapping[str, Optimizer], named: Mapping[str, Tensor]
+) -> set[str]:
+    """The names of the parameters whose optimizers are not torch's elementwise ones."""
+    return _names_in([one for one in optimizers.values() if not is_known(one)], named)
+
+
+def better_whole(optimizers: Mapping[str, Optimizer], named: Mapping[str, Tensor]) -> set[str]:
+    """The names of the parameters whose updates might have other bits if they were cut."""
+    by_sgd = _names_in([one for one in optimizers.values() if type(one) is optim.SGD], named)
+    half = {name for name in by_sgd if named[name].element_size() == 2}  # for its fused kernel
+    return half | of_other_optimizers(optimizers, named)
+
+
+def _names_in(optimizers: list[Optimizer], named: Mapping[str, Tensor]) -> set[str]:
+    held = {id(parameter) for one in optimizers for parameter in parameters_of(one)}
+    return {name for name, parameter in named.items() if id(parameter) in held}
+
+
+def check_region(optimizer: Optimizer, by: UpdatesBy | None, name: str, region: Region) -> None:
+    """Raises ``DistroMLError`` if an optimizer that updates ``by`` this cannot update a region of a parameter by itself."""
+    first = {UpdatesBy.PARAMETER: 0, UpdatesBy.ROW: 1}.get(by) if by else None
+    if first is not None and region.sizes[first:] != region.shape[first:]:
+        raise DistroMLError(
+            f"The optimizer {type(optimizer).__name__} needs whole {by}s, and '{name}' is cut into slices. Leave its layer "
+            "out of tensor_plan, or give it to an elementwise optimizer such as AdamW."
+        )
+
+
+def refusal(optimizer: object, reason: str, unless: UpdatesBy | None = None) -> DistroMLError:
+    """The error for an optimizer that cannot work on pieces.
+
+    Args:
+        unless: the declaration that would let it, if that is true of it.
+    """
+    kind = type(optimizer).__name__
+    advice = "Use another optimizer, or distributed.strategy: data_parallel."
+    if unless is UpdatesBy.PARAMETER:
+        advice = (
+            f"If the update of each parameter depends on that parameter alone, declare {DECLARATION} = 'parameter' in the "
+            f"class {kind}. Else use distributed.strategy: data_parallel; to clip gradients, hyperparameters.clip_norm will do."
+        )
+    elif unless is not None:
+        advice = (
+            f"If the update of each element depends on that element alone, declare {DECLARATION} = 'element' in the class "
+            f"{kind}; if on its row, 'row'. Else leave the layer out of tensor_plan, or use the strategy fsdp."
+        )
+    return DistroMLError(f"The state of the optimizer {kind} cannot be sharded: {reason}. {advice}")

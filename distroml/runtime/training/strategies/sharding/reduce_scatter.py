@@ -1,0 +1,238 @@
+"""Adds up the gradients of all logical shards, in their order, at the owner of each piece.
+
+The gradients of some neighbouring parameters are sent as soon as backward has made them, and then dropped. So a rank that
+computes one part of each batch never has the gradients of the whole model, except in a first backward pass that has to count them.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+from functools import partial
+
+import torch
+from torch import Tensor, nn
+from torch.autograd.function import BackwardCFunction
+from torch.utils.hooks import RemovableHandle
+
+from distroml.errors import DistroMLError
+from distroml.runtime.training.communication.device import Stream
+from distroml.runtime.training.communication.logical_shards import LogicalShards
+from distroml.runtime.training.gradients.lane import Lane
+from distroml.runtime.training.gradients.sync import came_too_often, checked_gradient
+from distroml.runtime.training.gradients.trained_parameters import TrainedParameters
+from distroml.runtime.training.strategies.sharding.calls import nodes_behind
+from distroml.runtime.training.strategies.sharding.sums import Key, Sums
+from distroml.runtime.training.strategies.sharding.transport import Delivery, Read, Shipment
+
+BUCKET_BYTES = 8 * 1024 * 1024
+"""Gradients that are sent together. One bucket is under way while the next one fills."""
+
+
+@dataclass
+class Bucket:
+    """Parameters whose gradients are sent together."""
+
+    names: list[str] = field(default_factory=list)
+    size_bytes: int = 0
+    shipment: Shipment | None = None
+
+
+@dataclass
+class _Pass:
+    """A backward pass that is under way; see ``GradientSync.backward``."""
+
+    shard: int
+    silent: bool
+    last: bool
+    arrived: Counter[str] = field(default_factory=Counter)
+    sent: int = 0
+    """The number of buckets that are on their way."""
+
+
+class ReduceScatter:
+    """A ``GradientExchange`` for a model with whole parameters, which get no ``grad``.
+
+    Args:
+        summed: called once the owners have their sums, with the names of the parameters that had a gradient.
+        advice: ends errors about models that need whole gradients.
+    """
+
+    carries_notes = True
+
+    def __init__(
+        self,
+        trained: TrainedParameters,
+        shards: LogicalShards,
+        sums: Sums,
+        summed: Callable[[frozenset[str]], None],
+        advice: str,
+    ) -> None:
+        self._trained, self._shards, self._sums = trained, shards, sums
+        self._summed, self._advice = summed, advice
+        self.waited_s, self.in_step = 0.0, False
+        self._lane = Lane(Stream(sums.pieces.device).enter_thread)
+        self._followed: object = None
+        self._hooks: list[RemovableHandle] = []
+        self._buckets: list[Bucket] = []
+        self._bucket_of: dict[str, int] = {}
+        self._usual: Counter[str] | None = None
+        """How often each gradient came in the first pass: more than once under reentrant checkpointing."""
+        self._gradients: dict[str, dict[int, Tensor]] = {}
+        """Those that have not been sent yet, by parameter and logical shard."""
+        self._used: set[str] = set()
+        self._pass: _Pass | None = None
+
+    def follow_the_model(self) -> None:
+        if self._followed is self._trained.names:
+            return
+        self._unhook()
+        self._sums.pieces.follow_parameters()
+        self._followed, self._usual = self._trained.names, None
+        self._buckets, self._bucket_of = [Bucket()], {}
+        for parameter, called in self._in_order():
+            name = self._sums.pieces.names.get(parameter)
+            if name is None:
+                raise DistroMLError(
+                    f"The trained parameter '{called}' is not in the state_dict of the model that build_model made, so its "
+                    f"gradient cannot be sharded. {self._advice}"
+                )
+            if self._buckets[-1].size_bytes >= BUCKET_BYTES:
+                self._buckets.append(Bucket())
+            self._buckets[-1].names.append(name)
+            self._buckets[-1].size_bytes += parameter.nbytes
+            self._bucket_of[name] = len(self._buckets) - 1
+            hook = partial(self._on_gradient, name)
+            self._hooks.append(parameter.register_post_accumulate_grad_hook(hook))
+
+    def _in_order(self) -> Iterable[tuple[nn.Parameter, str]]:
+        """The trained parameters, in about the order in which backward reaches them."""
+        return reversed(self._trained.names.items())
+
+    def close(self) -> None:
+        self._lane.end()
+        self._unhook()
+        self._gradients = {}
+
+    def _unhook(self) -> None:
+        while self._hooks:
+            self._hooks.pop().remove()
+
+    # --- a backward pass ---------------------------------------------------------------------------------------
+
+    def backward(
+        self,
+        loss: Tensor | None,
+        place: int,
+        *,
+        silent: bool,
+        adding: bool,
+        last: bool,
+        notes: Tensor | None = None,
+    ) -> Tensor | None:
+        if place == 0 and not adding:
+            self._gradients, self._used = {}, set()
+        this = self._pass = _Pass(self._shards.mine[place], silent, last)
+        try:
+            if loss is not None:
+                if self._usual is None and not _may_come_again(loss):
+                    self._usual = Counter()
+                loss.backward()
+                self._usual = self._usual or this.arrived
+            return None if notes is None else self._finish(this, notes)
+        except RuntimeError:
+            self._sums.transport.group.check()  # autograd may have wrapped what its hook raised
+            raise
+        finally:
+            self._pass = None
+            self._lane.drain()
+
+    def _on_gradient(self, name: str, parameter: nn.Parameter) -> None:
+        this = self._pass
+        if this is None and not self.in_step:
+            return  # such as an evaluation's own
+        gradient = checked_gradient(parameter, expected=this is not None)
+        assert this is not None
+        if gradient.layout != torch.strided:
+            raise DistroMLError(
+                f"The gradient of '{name}' is sparse, so it cannot be sharded. {self._advice}"
+            )
+        if self._bucket_of[name] < this.sent:
+            raise came_too_often(name)
+        parameter.grad = None
+        this.arrived[name] += 1
+        if not this.silent:
+            self._used.add(name)
+            earlier = self._gradients.setdefault(name, {}).setdefault(this.shard, gradient)
+            if earlier is not gradient:
+                earlier.add_(gradient)
+        # The last bucket has no computation left to overlap with.
+        while this.last and this.sent < len(self._buckets) - 1 and self._next_is_full(this):
+            self._start(self._buckets[this.sent])
+            this.sent += 1
+
+    def _next_is_full(self, this: _Pass) -> bool:
+        usual, names = self._usual, reversed(self._buckets[this.sent].names)
+        return usual is not None and all(this.arrived[one] >= (usual[one] or 1) for one in names)
+
+    # --- the exchange ------------------------------------------------------------------------------------------
+
+    def _start(self, bucket: Bucket) -> None:
+        self._wait_for_lane()
+        self._lane.submit(partial(self._reduce, bucket))
+
+    def _wait_for_lane(self) -> None:
+        began_s = time.monotonic()
+        self._lane.drain()
+        self.waited_s += time.monotonic() - began_s
+        if self._lane.failure is not None:
+            raise self._lane.failure
+
+    def _finish(self, this: _Pass, notes: Tensor) -> Tensor:
+        """Send what is left, and return the notes of all shards."""
+        self._wait_for_lane()
+        began_s = time.monotonic()
+        for bucket in self._buckets[this.sent :]:
+            self._reduce(bucket)
+        names = list(self._bucket_of)
+        here = torch.tensor([name in self._used for name in names], dtype=torch.uint8)
+        told = self._sums.transport.all_gather(torch.cat([notes.view(-1), here]))
+        rows, used = told.split([notes.numel(), len(names)], dim=1)
+        anywhere = zip(names, used.any(dim=0).tolist(), strict=True)
+        self._summed(frozenset(name for name, is_used in anywhere if is_used))
+        self.waited_s += time.monotonic() - began_s
+        return rows.reshape(-1, notes.shape[1])[self._shards.padded_rows]
+
+    def _reduce(self, bucket: Bucket) -> None:
+        sums = self._sums
+        gradients = {name: self._gradients.pop(name, {}) for name in bucket.names}
+
+        def read(key: Key, shard: int) -> Tensor | None:
+            piece, name = key
+            gradient = gradients[name].get(shard)
+            return None if gradient is None else gradient[sums.pieces.cut[name][piece].index]
+
+        self._ship(bucket, read)
+
+    def _ship(self, bucket: Bucket, read: Read) -> None:
+        bucket.shipment = bucket.shipment or self._plan(bucket)
+        with self._sums.counted(bucket.names):
+            bucket.shipment.run(read, self._sums.target)
+
+    def _plan(self, bucket: Bucket) -> Shipment:
+        sums, holders = self._sums, self._sums.layout.holders
+        sources = tuple(map(self._shards.owner_of, range(self._shards.count)))
+        return sums.transport.plan(
+            Delivery(
+                (piece, name), region.sizes, sums.wire_dtype(name), sources, holders[piece][:1]
+            )
+            for name in bucket.names
+            for piece, region in sums.pieces.cut[name].items()
+        )
+
+
+def _may_come_again(loss: Tensor) -> bool:
+    """Whether a gradient may come more than once: a function in Python may run a backward pass of its own."""
+    return any(isinstance(node, BackwardCFunction) for node in nodes_behind(loss))

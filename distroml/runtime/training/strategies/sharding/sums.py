@@ -1,0 +1,157 @@
+"""The summed gradients of a step while they exist in pieces only: copies for buddies, norms, and clipping."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from contextlib import AbstractContextManager
+
+import torch
+from torch import Tensor
+
+from distroml.model.layout.pieces import Layout
+from distroml.runtime.training.gradients.compression.casting import wire_dtype
+from distroml.runtime.training.step.optimizer_watch import clip_factor, norm_of
+from distroml.runtime.training.strategies.sharding.pieces import Pieces
+from distroml.runtime.training.strategies.sharding.transport import Delivery, Shipment, Transport
+from distroml.spec import Compression
+
+Key = tuple[int, str]
+"""A piece and a parameter."""
+
+
+class Sums:
+    """Looks after the ``grad`` of the held tensors during one generation. What exchanges is called by all ranks together."""
+
+    def __init__(
+        self, pieces: Pieces, transport: Transport, layout: Layout, compression: Compression
+    ) -> None:
+        self.pieces, self.transport, self.layout = pieces, transport, layout
+        self._compression = compression
+        for piece in pieces.gradient_memory.keys() - set(layout.held_by(transport.group.rank)):
+            del pieces.gradient_memory[piece]
+        self.used: frozenset[str] = frozenset()
+        """The parameters that have a gradient in this step, equal on all ranks."""
+        self._norms: dict[str, Tensor] = {}
+        self._measurers = {
+            name: layout.holders[list(regions)[number % len(regions)]][0]
+            for number, (name, regions) in enumerate(pieces.cut.items())
+        }
+        """The rank that takes the norm of each parameter's gradient."""
+
+    def wire_dtype(self, name: str) -> torch.dtype:
+        """The type in which a parameter's gradient travels."""
+        return wire_dtype(self._compression, self.pieces.forms[name].dtype)
+
+    def counted(self, names: Collection[str]) -> AbstractContextManager[None]:
+        """Meanwhile gradients of these parameters are sent, and what compression saves is counted."""
+        forms = self.pieces.forms
+        plain_bytes = sum(forms[name].nbytes for name in names)
+        sent_bytes = sum(forms[name].numel() * self.wire_dtype(name).itemsize for name in names)
+        return self.transport.group.traffic.compressed(plain_bytes / max(1, sent_bytes))
+
+    def target(self, key: Key) -> Tensor:
+        """The gradient of a held tensor, to be overwritten. Its memory is kept from step to step."""
+        values = self.pieces.held[key[0]][key[1]]
+        if values.grad is None:
+            memory = self.pieces.gradient_memory.setdefault(key[0], {})
+            if key[1] not in memory:
+                memory[key[1]] = torch.empty_like(values)
+            values.grad = memory[key[1]]
+        return values.grad
+
+    def clear(self) -> None:
+        """Drop the gradients."""
+        self.used, self._norms = frozenset(), {}
+        for held in self.pieces.held.values():
+            for values in held.values():
+                values.grad = None
+
+    # --- exchanges ---------------------------------------------------------------------------------------------
+
+    def find_used(self) -> frozenset[str]:
+        """The parameters of which any rank holds a gradient."""
+        names = list(self.pieces.cut)
+        here = torch.tensor([bool(self._gradients([name])) for name in names])
+        anywhere = self.transport.all_gather(here).any(dim=0).tolist()
+        return frozenset(name for name, used in zip(names, anywhere, strict=True) if used)
+
+    def send_to_buddies(self) -> None:
+        """Give all holders of each piece the gradients that its owner has. They have been rounded to the type that travels."""
+        with self.counted(self.used):
+            self.transport.planned(self._plan_copies, self.used).run(self._read, self.target)
+
+    def measure(self) -> None:
+        """Find the norm of each gradient.
+
+        One rank puts a gradient together for that: a norm made of the norms of parts would have other bits than without
+        sharding, and so would all weights after a clipped step.
+        """
+        pieces, rank, names = self.pieces, self.transport.group.rank, sorted(self.used)
+        whole = {
+            name: torch.empty_like(pieces.forms[name], device=pieces.device)
+            if len(pieces.cut[name]) > 1
+            else self._gradients([name])[0]
+            for name in names
+            if self._measurers[name] == rank
+        }
+        self.transport.planned(self._plan_assembly, self.used).run(
+            self._read, lambda key: whole[key[1]][pieces.cut[key[1]][key[0]].index]
+        )
+        mine = [float(norm_of([whole[name]])) if name in whole else 0.0 for name in names]
+        norms = self.transport.all_gather(torch.tensor(mine, dtype=torch.float64)).sum(dim=0)
+        self._norms = {
+            name: norm.to(pieces.forms[name].dtype.to_real())
+            for name, norm in zip(names, norms.to(pieces.device), strict=True)
+        }
+
+    def _read(self, key: Key, term: int) -> Tensor | None:
+        return self.pieces.held[key[0]][key[1]].grad
+
+    def _plan_copies(self, names: frozenset[str]) -> Shipment:
+        holders = self.layout.holders
+        return self.transport.plan(
+            Delivery(
+                (piece, name),
+                region.sizes,
+                self.wire_dtype(name),
+                holders[piece][:1],
+                holders[piece][1:],
+            )
+            for name in sorted(names)
+            for piece, region in self.pieces.cut[name].items()
+        )
+
+    def _plan_assembly(self, names: frozenset[str]) -> Shipment:
+        deliveries = []
+        for name in sorted(name for name in names if len(self.pieces.cut[name]) > 1):
+            target, dtype = self._measurers[name], self.pieces.forms[name].dtype
+            for piece, region in self.pieces.cut[name].items():
+                holders = self.layout.holders[piece]
+                source = target if target in holders else holders[0]
+                deliveries.append(
+                    Delivery((piece, name), region.sizes, dtype, (source,), (target,))
+                )
+        return self.transport.plan(deliveries)
+
+    # --- without other ranks -----------------------------------------------------------------------------------
+
+    def divide(self, scale: float) -> None:
+        """Undo the scale of the loss, before ``measure``."""
+        for gradient in self._gradients(self.used):
+            gradient.div_(scale)
+
+    def norm(self, names: Iterable[str]) -> Tensor:
+        """The norm of these parameters' gradients together, after ``measure``."""
+        return norm_of(self._norms[name] for name in names if name in self.used)
+
+    def clip(self, names: Collection[str], norm: float) -> Tensor:
+        """As ``optimizer_watch.clip``, after ``measure``."""
+        total = self.norm(names)
+        factor, used = clip_factor(total, norm), self.used.intersection(names)
+        for tensor in (*self._gradients(used), *(self._norms[name] for name in used)):
+            tensor.mul_(factor)
+        return total
+
+    def _gradients(self, names: Iterable[str]) -> list[Tensor]:
+        found = (part.values.grad for name in names for part in self.pieces.parts[name])
+        return [gradient for gradient in found if gradient is not None]

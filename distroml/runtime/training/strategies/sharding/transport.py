@@ -1,0 +1,251 @@
+"""Copies and adds up tensors between the ranks of a generation, with little memory beside them.
+
+Ranks that are all on one host write into memory that the others read, and meet at one barrier in each round. Each has two
+slots and uses them in turns: a slot is written again only behind the next barrier, before which all have read it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from itertools import pairwise
+from typing import Any
+from weakref import WeakKeyDictionary
+
+import torch
+from torch import Tensor
+
+from distroml.errors import DistroMLError
+from distroml.runtime.training.communication.backends.gloo import RankGroup
+from distroml.runtime.training.communication.backends.same_host import HostLine
+from distroml.runtime.training.communication.backends.shared_memory import share
+from distroml.runtime.training.gradients.host_sum import add_up
+from distroml.runtime.training.strategies.sharding.rounds import (
+    EVERYBODY,
+    Block,
+    Place,
+    Round,
+    rounds_of,
+)
+from distroml.runtime.training.strategies.sharding.rounds import Delivery as Delivery
+
+HOST_ROUND_BYTES = 4 * 1024 * 1024
+NETWORK_ROUND_BYTES = 8 * 1024 * 1024
+ROUND_BYTES_PER_RANK = 256 * 1024
+"""Among many ranks a round is larger, or its messages would be tiny."""
+OWN_MESSAGE_BYTES = 256 * 1024
+"""From this size on, a message of its own costs a block less than a copy into a larger one."""
+HEADER_BYTES = 64
+"""Holds the number of the round that is in each of a rank's slots."""
+MAX_PLANS = 4
+"""Plans that are worth keeping for one purpose: the parameters that have gradients may alternate from step to step."""
+
+Read = Callable[[Any, int], Tensor | None]
+"""This rank's term of a delivery, by its key and its place among the sources; None stands for zeros."""
+Write = Callable[[Any], Tensor]
+"""The tensor that the delivery of a key is to overwrite."""
+
+
+@dataclass(frozen=True)
+class Shipment:
+    """Deliveries that can be carried out again and again."""
+
+    transport: Transport
+    rounds: Sequence[Round]
+
+    def run(self, read: Read, write: Write) -> None:
+        """All ranks call it together. If it raises ``CollectiveBroken``, some targets may have been written."""
+        with torch.no_grad():
+            for one in self.rounds:
+                self.transport.carry_out(one, read, write)
+        self.transport.finish()
+
+
+class _Views:
+    """Where the terms of a round lie in the memory for each receiver and from each sender. Making a view costs as much as
+    copying a small block, so they are kept."""
+
+    def __init__(
+        self, this: Round, outgoing: Mapping[int, Tensor], incoming: Mapping[int, Tensor]
+    ) -> None:
+        self.outgoing = [_within(outgoing, place, block) for block, _, place in this.sends]
+        self.incoming = [
+            [_within(incoming, place, block) if place else None for place in places]
+            for block, places in this.receives
+        ]
+        self.sent: dict[Place, Tensor] = {}
+        self.received: dict[Place, Tensor] = {}
+        """The same memory as messages, for the network."""
+
+
+class Transport:
+    """The way between the ranks for tensors on ``device``. All ranks make the same calls, one at a time."""
+
+    def __init__(self, group: RankGroup, device: torch.device) -> None:
+        self.group, self._device = group, device
+        self._may_share = device.type == "cpu" and group.world_size > 1
+        self._slots: list[tuple[Tensor, ...]] = []
+        self._headers: list[memoryview] = []
+        self._rounds = 0
+        self._plans: dict[str, dict[frozenset[str], Sequence[Round]]] = {}
+        self._scratch = torch.empty(0, dtype=torch.uint8, device=device)
+        self._views: WeakKeyDictionary[Round, dict[int, _Views]] = WeakKeyDictionary()
+        """For each slot; emptied when the memory is replaced."""
+
+    def plan(self, deliveries: Iterable[Delivery]) -> Shipment:
+        """Work out the rounds of ``deliveries``. May wait for other ranks."""
+        rank, world_size = self.group.rank, self.group.world_size
+        least_bytes = world_size * ROUND_BYTES_PER_RANK
+        shared = self._has_slots_of(max(HOST_ROUND_BYTES, least_bytes))
+        limit_bytes = max(HOST_ROUND_BYTES if shared else NETWORK_ROUND_BYTES, least_bytes)
+        rounds = rounds_of(deliveries, rank, world_size, limit_bytes, shared=shared)
+        if shared and not self._has_slots_of(max((one.most_bytes for one in rounds), default=0)):
+            raise self.group.break_off("sharing memory", "a rank could not map more of it")
+        return Shipment(self, rounds)
+
+    def planned(
+        self, make: Callable[[frozenset[str]], Shipment], names: frozenset[str]
+    ) -> Shipment:
+        """What the method ``make`` plans for these parameters; the newest plans are kept.
+
+        Not by ``lru_cache``: its reference cycle would keep a generation's memory until the next garbage collection.
+        """
+        known = self._plans.setdefault(make.__qualname__, {})
+        known[names] = known.pop(names) if names in known else make(names).rounds
+        if len(known) > MAX_PLANS:
+            del known[next(iter(known))]
+        return Shipment(self, known[names])
+
+    def all_gather(self, values: Tensor) -> Tensor:
+        """As the group's, for a few ``values`` in host memory."""
+        world = self.group.world_size
+        if world == 1 or not values.numel():
+            return values.expand(world, *values.shape)
+        copies = values.reshape(-1).view(torch.uint8).repeat(world)
+        gathered = torch.empty_like(copies)
+        HostLine.of(self.group).all_gather_into(gathered, copies)
+        return gathered.view(values.dtype).view(world, *values.shape)
+
+    def carry_out(self, this: Round, read: Read, write: Write) -> None:
+        """One round."""
+        views = (self._on_host if self._slots else self._over_network)(this, read)
+        for (block, _), arrived in zip(this.receives, views.incoming, strict=True):
+            target = block.of(write(block.delivery.key))
+            terms = [
+                self._own_term(block, term, read).to(block.delivery.dtype) if one is None else one
+                for term, one in enumerate(arrived)
+            ]
+            if len(terms) == 1 or target.dtype == block.delivery.dtype:
+                add_up(terms, target)
+            else:
+                total = torch.empty_like(terms[0])
+                add_up(terms, total)
+                target.copy_(total)
+
+    def finish(self) -> None:
+        """Wait for the GPU: an aborted exchange leaves garbage there, and raises nothing."""
+        if self._device.type == "cuda":
+            with self.group.waiting():
+                torch.cuda.current_stream(self._device).synchronize()
+        self.group.check()
+
+    def close(self) -> None:
+        """Give up its memory, whoever may still refer to it. Only once the group is closed."""
+        self._slots, self._headers, self._scratch = [], [], self._scratch.new_empty(0)
+        self._views.clear()
+
+    def _has_slots_of(self, size_bytes: int) -> bool:
+        if self._may_share and (not self._slots or len(self._slots[0][0]) < size_bytes):
+            memory = share(self.group, HEADER_BYTES + 2 * size_bytes) or []
+            self._headers = [memoryview(one[:HEADER_BYTES].numpy()).cast("q") for one in memory]
+            self._slots = [one[HEADER_BYTES:].split(size_bytes) for one in memory]
+            self._may_share = bool(memory)
+            self._views.clear()
+        return self._may_share
+
+    def _on_host(self, this: Round, read: Read) -> _Views:
+        self._rounds += 1
+        group, turn = self.group, self._rounds % 2
+        known = self._views.setdefault(this, {})
+        if turn not in known:
+            slots = {rank: both[turn] for rank, both in enumerate(self._slots)}
+            known[turn] = _Views(this, {EVERYBODY: slots[group.rank]}, slots)
+        self._pack(this, known[turn], read)
+        self._headers[group.rank][turn] = self._rounds
+        for rank, size_bytes in this.sent_bytes.items():
+            group.count_sent(rank, size_bytes)
+        HostLine.of(group).barrier()
+        if any(header[turn] != self._rounds for header in self._headers):
+            raise DistroMLError(
+                "The workers exchanged different things at the same time. train_step must call dist.backward and "
+                "optimizer.step on all of them in the same steps."
+            )
+        return known[turn]
+
+    def _over_network(self, this: Round, read: Read) -> _Views:
+        ranks = range(self.group.world_size)
+        sent = [this.sent_bytes[rank] for rank in ranks]
+        received = [this.received_bytes[rank] for rank in ranks]
+        sizes = [sum(sent), sum(received)]
+        if len(self._scratch) < sum(sizes):
+            self._views.clear()
+            self._scratch = self._scratch.new_zeros(sum(sizes))
+        outgoing, incoming = self._scratch[: sum(sizes)].split(sizes)
+        if this not in self._views:
+            to_each = dict(enumerate(outgoing.split(sent)))
+            from_each = dict(enumerate(incoming.split(received)))
+            made = _Views(this, to_each, from_each)
+            made.sent = _messages(to_each, [(block, at) for block, _, at in this.sends])
+            made.received = _messages(
+                from_each, [(block, at) for block, places in this.receives for at in places if at]
+            )
+            self._views[this] = {0: made}
+        views = self._views[this][0]
+        if this.most_bytes:
+            self._send(this, views, read)
+        return views
+
+    def _send(self, this: Round, views: _Views, read: Read) -> None:
+        """Large terms leave from where they are. None arrives in its target: a broken exchange may write on for a while."""
+        sent = dict(views.sent)
+        for (block, term, place), view in zip(this.sends, views.outgoing, strict=True):
+            own = self._own_term(block, term, read)
+            is_ready = own.is_contiguous() and (own.dtype, own.device) == (view.dtype, view.device)
+            if is_ready and block.size_bytes >= OWN_MESSAGE_BYTES:
+                sent[place] = own.resolve_conj()
+            else:
+                view.copy_(own)
+        self.group.on(self._device).duplex.transfer(
+            [(values, place.rank) for place, values in sent.items()],
+            [(values, place.rank) for place, values in views.received.items()],
+        )
+
+    def _pack(self, this: Round, views: _Views, read: Read) -> None:
+        for (block, term, _), view in zip(this.sends, views.outgoing, strict=True):
+            view.copy_(self._own_term(block, term, read))
+
+    def _own_term(self, block: Block, term: int, read: Read) -> Tensor:
+        values = read(block.delivery.key, term)
+        if values is None:
+            return torch.zeros(block.shape, dtype=block.delivery.dtype, device=self._device)
+        return block.of(values)
+
+
+def _messages(
+    memory: Mapping[int, Tensor], placed: Iterable[tuple[Block, Place]]
+) -> dict[Place, Tensor]:
+    """Each rank's memory, cut around its large blocks. Sender and receiver make the same cuts."""
+    cuts = {rank: {0, len(one)} for rank, one in memory.items()}
+    for block, (rank, offset_bytes) in placed:
+        if block.size_bytes >= OWN_MESSAGE_BYTES:
+            cuts[rank] |= {offset_bytes, offset_bytes + block.size_bytes}
+    return {
+        Place(rank, begin): memory[rank][begin:end]
+        for rank, offsets in cuts.items()
+        for begin, end in pairwise(sorted(offsets))
+    }
+
+
+def _within(memory: Mapping[int, Tensor], place: Place, block: Block) -> Tensor:
+    flat = memory[place.rank][place.offset_bytes : place.offset_bytes + block.size_bytes]
+    return flat.view(block.delivery.dtype).view(block.shape)

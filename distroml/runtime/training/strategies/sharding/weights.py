@@ -1,0 +1,47 @@
+"""Makes the model's parameters whole again after their holders have updated the parts."""
+
+from __future__ import annotations
+
+from torch import Tensor
+
+from distroml.model.layout.pieces import Layout
+from distroml.runtime.training.strategies.sharding.pieces import Pieces
+from distroml.runtime.training.strategies.sharding.transport import Delivery, Shipment, Transport
+
+
+class Weights:
+    """For one generation, and for pieces that are held in the model."""
+
+    def __init__(self, pieces: Pieces, transport: Transport, layout: Layout) -> None:
+        self._pieces, self._transport, self._layout = pieces, transport, layout
+
+    def gather(self) -> None:
+        """Bring what has changed from its owners to the ranks that do not hold it. All ranks call it together.
+
+        Raises:
+            CollectiveBroken: a rank is gone; the pieces are unharmed.
+        """
+        if changed := self._pieces.changed:
+            shipment = self._transport.planned(self._plan, frozenset(changed))
+            shipment.run(lambda key, _: self._part(key), self._part)
+            changed.clear()
+
+    def _plan(self, names: frozenset[str]) -> Shipment:
+        holders, forms = self._layout.holders, self._pieces.forms
+        ranks = range(self._transport.group.world_size)
+        others = [tuple(rank for rank in ranks if rank not in some) for some in holders]
+        return self._transport.plan(
+            Delivery(
+                (name, region.index),
+                region.sizes,
+                forms[name].dtype,
+                holders[piece][:1],
+                others[piece],
+            )
+            for name in sorted(names)
+            for piece, region in self._pieces.cut[name].items()
+        )
+
+    def _part(self, key: tuple[str, tuple[slice, ...]]) -> Tensor:
+        name, index = key
+        return self._pieces.parameters[name].data[index]

@@ -1,0 +1,209 @@
+"""Gives a step the whole weights when it uses them after ``dist.backward``, as a moving average does.
+
+Such a step needs other ranks after its pieces have changed, so the vote alone does not make it safe. It keeps a copy of the
+state, and goes back to that if a rank is lost meanwhile.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from typing import TYPE_CHECKING
+
+import torch
+from torch import Tensor
+
+from distroml.errors import DistroMLError
+from distroml.runtime.control.worker_side.console import say
+from distroml.runtime.training.communication.rendezvous import CollectiveBroken
+from distroml.runtime.training.recovery.vote import copy_of, put_aside
+from distroml.runtime.training.state.changes.places import Places
+from distroml.runtime.training.state.changes.snapshot import Snapshot
+from distroml.runtime.training.state.train_state import TrainState
+from distroml.runtime.training.step.dist import Dist
+from distroml.runtime.training.strategies.sharding.transport import Delivery, Shipment
+
+if TYPE_CHECKING:
+    from distroml.runtime.training.strategies.sharding.base import ShardedStrategy
+
+DONE = -1
+"""What a rank says that wants no weights in this step any more. Others say how many updates they have made in it."""
+
+
+class _Lost(BaseException):
+    """Carries a broken exchange past the ``except`` clauses of the step."""
+
+
+class WholeWeights:
+    """For the life of a strategy.
+
+    Args:
+        places: of its model; None: no step gets them.
+    """
+
+    _state: TrainState
+
+    def __init__(self, strategy: ShardedStrategy, places: Places | None) -> None:
+        self._strategy, self._places = strategy, places
+        self.is_offered = False
+        """Whether the adapter may have a use for them. If so, each step ends with asking whether a rank has."""
+        self._was_used = False
+        self._generation: object = None
+        self._undo: Callable[[], None] | None = None
+        self._updates = 0
+        self._lent: dict[str, Tensor] = {}
+        """The parameters' own memory, while they have whole copies."""
+        self._is_for_all = False
+
+    @contextmanager
+    def offered(self, state: TrainState, dist: Dist) -> Iterator[None]:
+        """Wraps a step.
+
+        Raises:
+            CollectiveBroken: a rank is gone; the state is as it was.
+        """
+        self._state, self._updates, self._undo = state, 0, self._prepare(state)
+        try:
+            yield
+        except _Lost as lost:
+            self._give_back()
+            if self._undo is None:
+                raise DistroMLError(
+                    f"train_step used the weights after dist.backward for the first time, and that broke: {lost}"
+                ) from None
+            self._strategy.end_step()
+            self._undo()
+            dist.roll_back(state)
+            raise CollectiveBroken(str(lost)) from None
+        finally:
+            self._give_back()
+            self._undo = None
+        with suppress(CollectiveBroken):  # this rank's step is complete
+            while self.is_offered and self._exchange(DONE):
+                pass
+
+    def keep(self, state: TrainState, *, all_have_voted: bool) -> None:
+        """Copy the pieces, which are about to change, if this step may have to go back."""
+        kept = self._strategy.kept
+        if all_have_voted:  # so all have completed the step before
+            kept.pop(state.step - 1, None)
+        if self._undo is not None and state.step not in kept:
+            pieces = self._strategy.give(state)
+            if self._was_used:
+                kept[state.step] = {piece: copy_of(one) for piece, one in pieces.items()}
+            else:  # the job may never need room for that
+                kept[state.step] = put_aside(pieces)
+
+    def fetch(self, used: Tensor) -> bool:
+        """Make the parameters whole, if that gives ``used`` its values."""
+        strategy = self._strategy
+        if not self.is_offered or not (strategy.keeps_whole_model or used in strategy.pieces.names):
+            return False
+        try:
+            self._exchange(self._updates)
+        except CollectiveBroken as error:
+            raise _Lost(str(error)) from error
+        return True
+
+    def before_update(self) -> None:
+        """An optimizer is about to change the pieces."""
+        self.settle()
+        self._updates += 1
+
+    def settle(self) -> None:
+        """Take the whole copies away. What the step has written to them goes to the pieces.
+
+        Raises:
+            DistroMLError: only some ranks have written.
+        """
+        pieces = self._strategy.pieces
+        for name in self._lent:
+            for part in pieces.parts[name]:
+                now = pieces.parameters[name].data[part.region.index]
+                if self._is_for_all:
+                    part.values.data.copy_(now)
+                elif not now.allclose(part.values, 0, 0, equal_nan=True):
+                    self._give_back()
+                    raise DistroMLError(
+                        f"train_step changed the parameter '{name}' on some workers only."
+                    )
+        if self._is_for_all:
+            pieces.changed.update(self._lent)
+        self._give_back()
+
+    def _give_back(self) -> None:
+        for name, memory in self._lent.items():
+            self._strategy.pieces.parameters[name].data = memory
+        self._lent = {}
+
+    def _prepare(self, state: TrainState) -> Callable[[], None] | None:
+        """What goes back to the present state, if the step is likely to use the weights."""
+        strategy, places = self._strategy, self._places
+        if places is None:
+            return None
+        is_likely = self._was_used
+        if self._generation is not strategy.seat:
+            # A new rank lacks what is made on first use, and has not seen earlier steps.
+            mine = torch.tensor([places.reads_model_late, places.has_copies, self._was_used])
+            reads, has_copies, self._was_used = strategy.transport.all_gather(mine).any(0).tolist()
+            self._generation, self.is_offered = strategy.seat, reads or has_copies
+            is_likely = self._was_used or reads
+        if not is_likely:
+            return None
+        common = copy_of(strategy.serialize_state(state))
+        attributes = Snapshot(places, state.model.modules())
+
+        def undo() -> None:
+            attributes.put_back()
+            state.become(strategy.restore_state(state, common))
+            strategy.take(state, strategy.kept.pop(state.step))
+
+        return undo
+
+    def _exchange(self, wish: int) -> bool:
+        """Bring the weights to the ranks that want them; False if none does."""
+        strategy, pieces = self._strategy, self._strategy.pieces
+        said = torch.tensor([wish, self._updates], device="cpu")
+        wishes, updates = strategy.transport.all_gather(said).t().tolist()
+        targets = tuple(rank for rank, one in enumerate(wishes) if one != DONE)
+        if not targets:
+            return False
+        if len(set(updates)) > 1:
+            raise DistroMLError(
+                "train_step uses the weights between dist.backward and optimizer.step() on some workers only. Use them on "
+                "all workers there, or after the step."
+            )
+        if not self._was_used and not strategy.keeps_whole_model and strategy.seat.group.rank == 0:
+            say(
+                "train_step uses the weights after dist.backward, so each worker gathers all of them there, and keeps a copy of "
+                "its own parts."
+            )
+        self._was_used = True
+        if strategy.keeps_whole_model:
+            strategy.refresh(self._state)
+            return True
+        whole = {
+            name: torch.empty_like(form, device=pieces.device)
+            for name, form in pieces.forms.items()
+            if wish != DONE
+        }
+        strategy.transport.planned(self._plan, frozenset(map(str, targets))).run(
+            lambda key, _: pieces.held[key[0]][key[1]],
+            lambda key: whole[key[1]][pieces.cut[key[1]][key[0]].index],
+        )
+        self._is_for_all = len(targets) == len(wishes)
+        for name, values in whole.items():
+            parameter = pieces.parameters[name]
+            self._lent[name], parameter.data = parameter.data, values
+        return True
+
+    def _plan(self, ranks: frozenset[str]) -> Shipment:
+        pieces, holders = self._strategy.pieces, self._strategy.seat.layout.holders
+        targets = tuple(sorted(map(int, ranks)))
+        return self._strategy.transport.plan(
+            Delivery(
+                (piece, name), region.sizes, pieces.forms[name].dtype, holders[piece][:1], targets
+            )
+            for name, regions in sorted(pieces.cut.items())
+            for piece, region in regions.items()
+        )

@@ -1,0 +1,271 @@
+"""Gives ranks that met with different states, or none, the same one to go on from.
+
+It comes from the rank that is furthest ahead; failing that, from a checkpoint; failing that, from
+rank 0's initial weights.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+from collections.abc import Callable
+from functools import partial
+from itertools import pairwise
+
+from distroml.errors import DistroMLError
+from distroml.model import Checkpoint
+from distroml.runtime.checkpoint.format.manifest import STRATEGY_PREFIX
+from distroml.runtime.checkpoint.format.shard_file import SHARDED_FORMAT
+from distroml.runtime.control.messages import Join
+from distroml.runtime.control.worker_side.console import say
+from distroml.runtime.control.worker_side.link import ControlLink
+from distroml.runtime.control.worker_side.user_code import (
+    Sources,
+    check_unchanged,
+    digest_of,
+    loaded,
+)
+from distroml.runtime.training.arithmetic import is_first
+from distroml.runtime.training.checkpointing.checkpointer import (
+    check_same_model,
+    model_of,
+    read_checkpoint,
+    read_weights,
+)
+from distroml.runtime.training.checkpointing.former_names import renamed
+from distroml.runtime.training.communication.backends.gloo import RankGroup
+from distroml.runtime.training.communication.rendezvous import Bereft, CollectiveBroken
+from distroml.runtime.training.loop.run_state import Run
+from distroml.runtime.training.recovery.rank_status import (
+    NO_STATE,
+    Standing,
+    check_agreement,
+    check_same_code,
+    choose_source,
+    gather_standings,
+)
+from distroml.runtime.training.recovery.replicas import Replicas
+from distroml.runtime.training.recovery.state_transfer import Transfer, pack
+from distroml.runtime.training.recovery.transfer import gather_values
+from distroml.runtime.training.rounding import this_platform
+from distroml.runtime.training.state.initialization.initial_weights import first_weights_of
+from distroml.runtime.training.state.serialization import model_sha256
+from distroml.runtime.training.state.train_state import StateBlob
+from distroml.runtime.training.state.values.tensor_bytes import flat_bytes
+from distroml.runtime.training.step.dist import BUSY
+from distroml.runtime.training.strategies.sharding.pieces import saved_names
+from distroml.runtime.worker.first_checkpoint import supplied
+from distroml.runtime.worker.prepared import Prepared
+
+
+class Settlement:
+    """One rank's part in agreeing on the state from which all ranks continue.
+
+    Args:
+        flags: what this rank requests for the step boundary at which the generation begins.
+    """
+
+    def __init__(
+        self,
+        join: Join,
+        group: RankGroup,
+        prepared: Prepared,
+        link: ControlLink,
+        flags: Callable[[], int],
+    ) -> None:
+        self._join, self._group, self._link = join, group, link
+        self._prepared, self._flags = prepared, flags
+        self.busy = self.any_busy = False
+        """Whether this rank, and whether any, was still writing a shard when they met."""
+        self.wishes = 0
+        """The flags requested by all ranks when they met."""
+        self.is_source = False
+        """Whether the state that all go on from was this rank's."""
+        self.replicas = Replicas()
+
+    def settle(self, dataset: str, total_steps: int) -> str:
+        """Give ``prepared`` the run that all ranks go on with.
+
+        Args:
+            dataset: the digest of this rank's data.
+
+        Returns:
+            Where it came from, for people.
+
+        Raises:
+            DistroMLError: ranks have other code, other data or another model. CollectiveBroken: a rank is gone, or had the
+                only state.
+        """
+        prepared, group = self._prepared, self._group
+        self.busy = prepared.checkpointer is not None and prepared.checkpointer.busy
+        standings = gather_standings(
+            group,
+            Standing(
+                position=prepared.run.position if prepared.run else NO_STATE,
+                total_steps=total_steps,
+                dataset=hashlib.sha256(dataset.encode()).digest(),
+                model=self._model_sha256(),
+                flags=self._flags() | BUSY * self.busy,
+                former=prepared.former,
+                code=digest_of(loaded().sources),
+                may_have_drifted=bool(prepared.run and prepared.run.course.may_have_drifted),
+                platform=this_platform(prepared.adapter.device),
+            ),
+        )
+        if len({one.code for one in standings}) > 1:  # the ranks may still have the same modules
+            sources = gather_values(group, loaded().sources, Sources)
+            with contextlib.suppress(CollectiveBroken):  # so that each can say why it leaves
+                group.barrier()
+            check_same_code(sources, choose_source(standings, None) or 0, group.rank)
+        check_agreement(standings)
+        self.replicas = Replicas(
+            [one.platform for one in standings if one.platform],
+            have_drifted=any(one.may_have_drifted for one in standings),
+        )
+        for one in standings:
+            self.wishes |= one.flags & ~BUSY
+            self.any_busy |= bool(one.flags & BUSY)
+        first, is_new = first_weights_of(prepared.adapter), prepared.run is None
+        has_begun = any(one.position != NO_STATE for one in standings)
+        if first.derived is not None and not has_begun and self._join.checkpoint is None:
+            first.derived.compare(lambda mine: gather_values(group, mine, int))
+        told = self._find_state(standings)
+        if first.derived is not None and is_new:
+            first.derived.check()
+        first.close()
+        return told
+
+    def _model_sha256(self) -> bytes:
+        prepared = self._prepared
+        return model_sha256(prepared.run.state if prepared.run else prepared.fresh)
+
+    def _find_state(self, standings: list[Standing]) -> str:
+        """Take the furthest state, and say where it came from."""
+        group, checkpoint = self._group, self._join.checkpoint
+        holder = choose_source(standings, 2 * self._join.steps_done if checkpoint else None)
+        if holder is not None:
+            furthest = standings[holder].position
+            formerly = max(one.former for one in standings if one.position == furthest)
+            self._check_not_bereft(furthest // 2, formerly)
+            self.is_source = holder == group.rank
+            behind = [rank for rank, one in enumerate(standings) if one.position != furthest]
+            # A rank without state gets all records: the ranks that reported them may have died
+            # before they were delivered.
+            least_done = min(one.position // 2 for one in standings)
+            self._share(Transfer(group, holder, behind), holder, behind, least_done)
+            return f"rank {holder}"
+        self._check_not_bereft(self._join.steps_done)
+        if checkpoint is not None:
+            self._read(checkpoint)
+            return f"checkpoint of step {checkpoint.step}"
+        everybody_else = list(range(1, group.world_size))
+        source = self._begin_anew()
+        self._share(Transfer(group, 0, everybody_else), 0, everybody_else)
+        return source
+
+    def _begin_anew(self) -> str:
+        """Where the run's first weights come from; rank 0 reads them if they are in a file."""
+        start = self._prepared.plan.spec.init_from
+        if start is None or start.file is None:
+            return "scratch"
+        if self._group.rank == 0:
+            count = self._prepared.strategy.load_weights(self._prepared.fresh, start.file)
+            say(f"begins with the {count} tensors of {start.file}")
+        return "a file of weights"
+
+    def _check_not_bereft(self, step: int, formerly: int = -1) -> None:
+        """Check that the ranks have the state that they were meant to resume from. All reach the
+        same conclusion.
+
+        A rank from the previous generation is at least as far as any checkpoint completed there,
+        though it may lack the very last step.
+
+        Args:
+            formerly: the newest generation that a holder of ``step`` was in.
+
+        Raises:
+            Bereft: the holder of the state ended while this generation was being formed. The
+                coordinator assumes that the ranks are past the previous generation's checkpoints,
+                so it may at any moment commit one that is ahead of them.
+        """
+        if step < self._join.resume_step and formerly < self._join.generation - 1:
+            raise self._bereft(
+                f"no rank that is left has the {self._join.resume_step} steps from which this generation was to go on"
+            )
+
+    def _bereft(self, reason: str) -> Bereft:
+        with contextlib.suppress(CollectiveBroken):  # so that each can say why it leaves
+            self._group.barrier()
+        return Bereft(reason)
+
+    def _share(
+        self, transfer: Transfer, holder: int, behind: list[int], since_step: int = 0
+    ) -> None:
+        """Send the state of rank ``holder`` to the ranks ``behind`` it, with the records since ``since_step``."""
+        rank = self._group.rank
+        if rank == holder:
+            run = self._begin_run()
+            if behind:
+                blob, records = run.blob(self._prepared.strategy), run.records_since(since_step)
+                transfer.send(pack(blob, run.state.step, records))
+        elif rank in behind:
+            # Only what has arrived is a state: a transfer that breaks leaves this rank without one, or with the older one.
+            arrived = transfer.receive()
+            self._begin_run().take(self._prepared.strategy, *arrived)
+        elif behind:
+            transfer.attend()
+
+    def _read(self, checkpoint: Checkpoint) -> None:
+        """Take the state of a checkpoint."""
+        read = partial(self._take_from, checkpoint)
+        supplied(read, self._prepared.plan, checkpoint, self._link, self._group.check)
+
+    def _take_from(self, checkpoint: Checkpoint) -> None:
+        store = self._prepared.stores.of(self._prepared.plan.store_for(checkpoint.store))
+        if self._join.weights_only:
+            strategy, fresh = self._prepared.strategy, self._prepared.fresh
+            blob = self._adopted(read_weights(store, checkpoint, Run(fresh).blob(strategy)))
+            self._begin_run().take(strategy, blob, 0)
+            return
+        manifest, blob = read_checkpoint(store, checkpoint)
+        if manifest.format == SHARDED_FORMAT:  # elsewhere such names are the user's
+            for name in [one for one in blob.tensors if one.startswith(STRATEGY_PREFIX)]:
+                del blob.tensors[name]
+        is_own = self.is_own(checkpoint)
+        if is_own:
+            check_unchanged(blob.values, manifest.step)
+        else:
+            blob = self._adopted(blob)
+            own = model_of(Run(self._prepared.fresh).blob(self._prepared.strategy))
+            check_same_model(model_of(blob), own, checkpoint)
+        run = self._begin_run()
+        run.take(self._prepared.strategy, blob, manifest.step)
+        if not is_own:
+            run.begin_anew()
+
+    def _adopted(self, blob: StateBlob) -> StateBlob:
+        """What was read of another job's checkpoint, for this job's model.
+
+        Raises:
+            DistroMLError: it has different values for one tensor of that.
+        """
+        blob = renamed(blob)
+        for names in () if is_first() else saved_names(self._prepared.fresh.model).values():
+            found = [(name, blob.tensors[name]) for name in names if name in blob.tensors]
+            for (name, one), (other, theirs) in pairwise(found):
+                if one.shape == theirs.shape and not flat_bytes(one).equal(flat_bytes(theirs)):
+                    raise DistroMLError(
+                        f"init_from: {name} and {other} differ in the checkpoint, and are one tensor in this job's model. "
+                        "Do not tie them in build_model."
+                    )
+        return blob
+
+    def is_own(self, checkpoint: Checkpoint) -> bool:
+        return checkpoint.directory.startswith(f"{self._prepared.plan.job_id}/")
+
+    def _begin_run(self) -> Run:
+        """The run of this process; if it has none yet, from scratch."""
+        prepared = self._prepared
+        if prepared.run is None:
+            prepared.run = Run(prepared.fresh)
+        return prepared.run

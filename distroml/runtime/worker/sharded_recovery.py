@@ -1,0 +1,228 @@
+"""``Settlement`` for a state in pieces, of which no rank has all.
+
+The ranks go on from the newest step of which every piece has a holder; failing that, from a checkpoint, of which each reads
+its own regions. No rank gives up a piece before all have their new ones, so a recovery that is itself interrupted loses nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import partial
+
+from distroml.common.host.memory import own_memory
+from distroml.model import Checkpoint
+from distroml.model.layout.pieces import COMMON, Layout
+from distroml.model.layout.versions import Holding, Version, moves_to, newest_whole
+from distroml.runtime.checkpoint.format.manifest import MODEL_PREFIX
+from distroml.runtime.checkpoint.format.regions import Region
+from distroml.runtime.checkpoint.reader import read_manifest
+from distroml.runtime.control.worker_side.console import say
+from distroml.runtime.control.worker_side.user_code import check_unchanged
+from distroml.runtime.training.checkpointing.checkpointer import (
+    check_same_model,
+    model_of,
+    read_regions,
+    shapes_of,
+)
+from distroml.runtime.training.checkpointing.former_names import present_name
+from distroml.runtime.training.communication.rendezvous import Bereft
+from distroml.runtime.training.loop.run_state import Run
+from distroml.runtime.training.recovery.rank_status import NO_STATE, Standing
+from distroml.runtime.training.recovery.state_transfer import Arrived, Transfer, pack
+from distroml.runtime.training.recovery.transfer import gather_values, send_pieces
+from distroml.runtime.training.state.serialization import contents_of, with_model
+from distroml.runtime.training.state.train_state import StateBlob
+from distroml.runtime.training.strategies.sharding.base import ShardedStrategy
+from distroml.runtime.worker.recovery import Settlement
+
+MAX_NAMED_RANKS = 8
+
+
+class PieceSettlement(Settlement):
+    """One rank's part in bringing each piece to its holders."""
+
+    @property
+    def _layout(self) -> Layout:
+        return self._prepared.strategy.seat.layout
+
+    def _model_sha256(self) -> bytes:
+        built = self._prepared.fresh.built
+        assert built is not None
+        return built.model.sha256
+
+    def _find_state(self, standings: list[Standing]) -> str:
+        join, prepared = self._join, self._prepared
+        if prepared.plan.spec.init_from and prepared.run is None:  # while the model is whole
+            prepared.outline = prepared.strategy.outline(prepared.fresh)
+        holdings = gather_values(self._group, self._holding(), Holding)
+        version = newest_whole(holdings, len(self._layout.holders), join.steps_done)
+        if version is not None:
+            formerly = max(one.generation for one in holdings)
+            self._check_not_bereft(version.step, formerly)
+            return self._recover(version, standings)
+        is_new = join.checkpoint is None or join.weights_only
+        if is_new and any(one.position != NO_STATE for one in standings):
+            prepared.is_spent = prepared.run is not None
+            raise self._bereft("a piece of the state has no holder left, and no checkpoint has it")
+        self._check_not_bereft(join.steps_done)
+        if join.checkpoint is None:
+            return self._from_scratch()
+        self._read(join.checkpoint)
+        return f"checkpoint of step {join.checkpoint.step}"
+
+    def _holding(self) -> Holding:
+        prepared = self._prepared
+        pieces = {step: list(kept) for step, kept in prepared.strategy.kept.items()}
+        if prepared.run is not None:
+            step = prepared.run.state.step
+            pieces[step] = sorted({COMMON, *self._pieces_at(step)})
+        return Holding(pieces, prepared.former, prepared.began_step)
+
+    def _pieces_at(self, step: int) -> dict[int, StateBlob]:
+        run, strategy = self._prepared.run, self._prepared.strategy
+        live = strategy.give(run.state) if run is not None and run.state.step == step else {}
+        return strategy.kept.get(step, {}) | live
+
+    def _take(self, common: Arrived | None, pieces: Mapping[int, StateBlob]) -> None:
+        """Take over the common part, if it is another, and this rank's pieces of the new layout; let go of all others.
+
+        Raises:
+            Bereft: this rank cannot go back. A state leaves out what is still as it was built, such as a target network before
+                its first update, and only a new adapter has that again.
+        """
+        strategy, run = self._prepared.strategy, self._begin_run()
+        goes_back = common is not None and common.step < run.state.step
+        restored = contents_of(common.blob) if common else set()
+        if common is not None:
+            run.take(strategy, *common)
+        strategy.kept.clear()
+        mine = self._layout.held_by(self._group.rank)
+        strategy.take(run.state, {piece: pieces[piece] for piece in mine})
+        if goes_back and (newer := contents_of(run.blob(strategy)) - restored):
+            self._prepared.is_spent = True
+            raise Bereft(
+                f"it must build its model anew to take '{min(newer)}' back to step {run.state.step}"
+            )
+
+    def _make_room(self, *, keeps_pieces: bool) -> None:
+        """Pieces are about to come. Free what they replace: a new process's whole model, or pieces that make no state."""
+        strategy, run = self._prepared.strategy, self._prepared.run
+        if not isinstance(strategy, ShardedStrategy):
+            return
+        if run is None:
+            strategy.drop_first_weights()
+        elif not keeps_pieces:
+            strategy.drop_pieces(run.state)
+        if not keeps_pieces:
+            own_memory.release_unused()  # a checkpoint is not read into the heap
+
+    # --- from the ranks ----------------------------------------------------------------------------------------
+
+    def _recover(self, version: Version, standings: list[Standing]) -> str:
+        strategy, step = self._prepared.strategy, version.step
+        # A kept common part is from before its step's evaluation, so a live one is at least as far.
+        positions = [
+            one.position if one.position // 2 == step and COMMON in held else NO_STATE
+            for one, held in zip(standings, version.held, strict=True)
+        ]
+        holders = [rank for rank, held in enumerate(version.held) if COMMON in held]
+        holder = max(holders, key=positions.__getitem__)
+        self.is_source = holder == self._group.rank
+        behind = [
+            rank for rank, one in enumerate(positions) if one == NO_STATE or one < positions[holder]
+        ]
+        least_done = min(step, *(one.position // 2 for one in standings))
+        common = self._pass_common(step, holder, behind, least_done)
+        moves = moves_to(self._layout, version.held)
+        pieces = self._pieces_at(step)
+        self._make_room(keeps_pieces=True)
+        arrived = send_pieces(self._group, moves, pieces)
+        # A rank that is cut off in the barrier may be the only one that has them: the others may have passed it.
+        strategy.kept.setdefault(step, {}).update(arrived)
+        self._group.barrier()
+        self._take(common, pieces | arrived)
+        return _named(sorted({holder, *(move.source for move in moves)}))
+
+    def _pass_common(
+        self, step: int, holder: int, behind: list[int], since_step: int
+    ) -> Arrived | None:
+        """The common part of ``step`` for the ranks ``behind``, among which is the holder if it has to go back."""
+        rank, strategy = self._group.rank, self._prepared.strategy
+        others = [one for one in behind if one != holder]
+        transfer = Transfer(self._group, holder, others)
+        if rank in others:
+            return transfer.receive()
+        if rank != holder:
+            if others:
+                transfer.attend()
+            return None
+        run = self._prepared.run or Run(self._prepared.fresh)
+        blob = strategy.kept[step][COMMON] if rank in behind else run.blob(strategy)
+        records = [one for one in run.records_since(since_step) if one.step <= step]
+        if others:
+            transfer.send(pack(blob, step, records))
+        return Arrived(blob, step, records) if rank in behind else None
+
+    # --- from the beginning ------------------------------------------------------------------------------------
+
+    def _from_scratch(self) -> str:
+        """The common part is rank 0's and each piece its owner's, even if ``build_model`` makes other weights each time."""
+        prepared, group, layout = self._prepared, self._group, self._layout
+        strategy, start = prepared.strategy, prepared.plan.spec.init_from
+        if isinstance(strategy, ShardedStrategy) and not strategy.has_first_weights:
+            prepared.is_spent = True
+            raise Bereft("it must build its model anew, since the state that it was to get is lost")
+        file = None if start is None else start.file
+        if file is not None:
+            say(f"begins with the {strategy.load_weights(prepared.fresh, file)} tensors of {file}")
+        common = self._pass_common(0, 0, list(range(1, group.world_size)), 0)
+        owned = [layout.owned_by(rank) for rank in range(group.world_size)]
+        pieces = {piece: strategy.initial(prepared.fresh, piece) for piece in owned[group.rank]}
+        pieces |= send_pieces(group, moves_to(layout, owned), pieces)
+        self._take(common, pieces)
+        return "scratch" if file is None else "a file of weights"
+
+    # --- from a checkpoint -------------------------------------------------------------------------------------
+
+    def _take_from(self, checkpoint: Checkpoint) -> None:
+        prepared, weights_only = self._prepared, self._join.weights_only
+        strategy = prepared.strategy
+        store = prepared.stores.of(prepared.plan.store_for(checkpoint.store))
+        manifest = read_manifest(store, checkpoint)
+        is_own = self.is_own(checkpoint)
+        if not is_own:
+            theirs = model_of(StateBlob(shapes_of(manifest), {}))
+            check_same_model(theirs, prepared.outline, checkpoint)
+        self._make_room(keeps_pieces=False)
+        pieces = {
+            piece: read_regions(
+                store, checkpoint, manifest, partial(self._region_of, piece, is_own)
+            )
+            for piece in (COMMON, *self._layout.held_by(self._group.rank))
+        }
+        if not is_own:
+            pieces = {piece: self._adopted(one) for piece, one in pieces.items()}
+        common, step = pieces.pop(COMMON), manifest.step
+        if weights_only:
+            common, step = with_model(Run(prepared.fresh).blob(strategy), common), 0
+        elif is_own:
+            check_unchanged(common.values, step)
+        pieces = {piece: StateBlob(one.tensors, {}, one.regions) for piece, one in pieces.items()}
+        self._take(Arrived(common, step, []), pieces)
+        if not is_own:
+            self._begin_run().begin_anew()
+
+    def _region_of(
+        self, piece: int, is_own: bool, name: str, shape: tuple[int, ...]
+    ) -> Region | None:
+        name = name if is_own else present_name(name)
+        if self._join.weights_only and piece != COMMON and not name.startswith(MODEL_PREFIX):
+            return None
+        return self._prepared.strategy.region_of(piece, name, shape)
+
+
+def _named(ranks: list[int]) -> str:
+    """The ranks that a state came from, for people."""
+    if len(ranks) > MAX_NAMED_RANKS:
+        return f"ranks {ranks[0]} to {ranks[-1]}"
+    return f"rank {ranks[0]}" if len(ranks) == 1 else f"ranks {', '.join(map(str, ranks))}"

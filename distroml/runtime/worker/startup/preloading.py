@@ -1,0 +1,56 @@
+"""Imports all that workers need, once, in the process that they are forked from; and says why that cannot be done."""
+
+from __future__ import annotations
+
+import sys
+import weakref
+
+from distroml.common.missing_packages import advice
+from distroml.runtime.control.worker_side.error_text import clip, summary_of
+
+MAX_REASON_BYTES = 300
+"""Kept short, because it is in every report of the node."""
+
+
+def preload() -> str:
+    """Import everything a worker needs, so that its first step does not wait for an import, nor finds a broken one.
+
+    Returns what is wrong with the installed torch, if anything. That does not make the node unfit: scripts need hardly any of
+    torch's private names, and only the jobs that need a missing one fail.
+    """
+    import torch
+    import zstandard  # noqa: F401
+
+    import distroml.runtime.script.entry
+    import distroml.runtime.worker.entry  # noqa: F401
+    from distroml.runtime.training import torch_compat
+    from distroml.runtime.training.strategies.registry import preload_strategies
+    from distroml.runtime.worker.startup.warming import warm_up
+
+    torch_compat.import_compiler()
+    preload_strategies()
+    torch.set_num_threads(1)
+    # Workers inherit what the probe has found, and what it has imported: torch.distributed.pipelining.
+    warning = torch_compat.warning()
+    torch.manual_seed(0)
+    warm_up()
+    disown_finalizers()
+    return warning
+
+
+def disown_finalizers() -> None:
+    """Keep workers from running the finalizers that have been registered so far.
+
+    A worker runs exit handlers: it must not undo what others share, and torch's take half a second to forget its operators.
+    """
+    for finalizer in list(weakref.finalize._registry):  # type: ignore[attr-defined]
+        finalizer.atexit = False
+
+
+def why_unfit(error: BaseException) -> str:
+    """A one-line explanation of an error from ``preload``."""
+    reason = advice(error) or clip(" ".join(summary_of(error).split()), MAX_REASON_BYTES)
+    # Not imported here: its import may be the one that failed.
+    torch_compat = sys.modules.get("distroml.runtime.training.torch_compat")
+    warning = torch_compat.warning() if torch_compat else ""
+    return f"{reason}; {warning}" if warning else reason

@@ -1,0 +1,88 @@
+"""Finds out what this node has that some jobs need: secrets, optional packages, GPUs."""
+
+from __future__ import annotations
+
+import math
+import os
+import shutil
+import time
+from collections.abc import Callable, Mapping
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Final
+
+from msgspec.structs import replace
+
+from distroml.consensus.accounting.usage import VISIBLE_GPUS
+from distroml.consensus.state import ClusterState
+from distroml.model import WAITING
+from distroml.model.nodes.inventory import EXTRAS, UV, Inventory
+from distroml.runtime.workspace.environments.installing import find_uv
+from distroml.runtime.workspace.secrets import names_by_project
+
+LOOK_S: Final = 2.0
+"""The shortest time between two looks."""
+MAX_SECRET_NAMES: Final = 512
+"""They are in every report. A node with more names none, and so gets jobs whatever secrets they need."""
+_OTHER_DRIVERS: Final = ("dev/kfd", "dev/dxg", "dev/nvgpu", "dev/nvhost-gpu")
+"""ROCm, WSL and Jetson, whose files do not tell how many GPUs there are."""
+
+
+class InventoryCache:
+    """Keeps a node's ``Inventory`` current while jobs come or wait. In an idle cluster it does not look."""
+
+    def __init__(
+        self,
+        labels: dict[str, str],
+        secrets_dir: Path,
+        state: Callable[[], ClusterState],
+        *,
+        projects: tuple[str, ...] | None = None,
+        monotonic: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self._secrets_dir, self._state, self._monotonic = secrets_dir, state, monotonic
+        self._inventory = Inventory(labels=labels, projects=projects)
+        self._next_s = -math.inf
+        self._idle_at: int | None = None
+        """The log index of the last look, if no job waited then."""
+
+    def current(self) -> Inventory:
+        state = self._state()
+        if state.index != self._idle_at and (now_s := self._monotonic()) >= self._next_s:
+            waits = not WAITING.isdisjoint([job.status for job in state.jobs.values()])
+            self._next_s, self._idle_at = now_s + LOOK_S, None if waits else state.index
+            self._inventory = replace(
+                self._inventory,
+                secrets=self._secrets(),
+                packages={name: _is_installed(name) for name in EXTRAS} | {UV: bool(find_uv())},
+                gpus=count_gpus(),
+            )
+        return self._inventory
+
+    def _secrets(self) -> dict[str, tuple[str, ...]] | None:
+        try:
+            names = names_by_project(self._secrets_dir)
+        except OSError:  # a directory that cannot be listed may still let its files be read
+            return None
+        return names if sum(map(len, names.values())) <= MAX_SECRET_NAMES else None
+
+
+def count_gpus(root: Path = Path("/"), environ: Mapping[str, str] = os.environ) -> int | None:
+    """By the driver's files, since an agent does not load torch; None if they do not tell."""
+    if environ.get(VISIBLE_GPUS) in ("", "-1"):
+        return 0
+    if devices := list(root.glob("dev/nvidia[0-9]*")):
+        return len(devices)
+    # On a host, the first program that uses a GPU has nvidia-modprobe make those files.
+    if shutil.which("nvidia-modprobe", path=environ.get("PATH")) or any(
+        os.path.exists(root / one) for one in _OTHER_DRIVERS
+    ):
+        return None
+    return 0
+
+
+def _is_installed(module: str) -> bool:
+    try:
+        return find_spec(module) is not None
+    except (ImportError, ValueError):
+        return False

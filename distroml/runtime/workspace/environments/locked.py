@@ -1,0 +1,70 @@
+"""Turns a ``pylock.toml`` into requirements that name each file with its hash, which pip and uv both install."""
+
+from __future__ import annotations
+
+import tomllib
+from collections.abc import Mapping
+from pathlib import Path
+
+from packaging import pylock
+from packaging.specifiers import Specifier
+
+from distroml.runtime.workspace.environments.failures import Unmet, other_python, other_torch
+
+_Source = (
+    pylock.PackageVcs
+    | pylock.PackageDirectory
+    | pylock.PackageArchive
+    | pylock.PackageWheel
+    | pylock.PackageSdist
+)
+
+
+def requirements_of(file: Path, present: Mapping[str, str]) -> list[str]:
+    """A line for each package that is locked for this machine, unless the node has that release.
+
+    Args:
+        present: versions of the node's packages, by name.
+
+    Raises:
+        Unmet: it is not a lock file, or not one for this node.
+    """
+    try:
+        selected = list(pylock.Pylock.from_dict(tomllib.loads(file.read_text("utf-8"))).select())
+    except pylock.PylockValidationError as error:
+        raise Unmet(f"is not a valid lock file. Lock it again: {error}") from None
+    except pylock.PylockSelectError as error:
+        if wanted := str(error).partition("Python version requirement ")[2]:
+            raise other_python(wanted) from None
+        raise Unmet(f"is for another Python or platform. Lock it for the node's: {error}") from None
+    lines = []
+    for package, source in selected:
+        is_present = _is_release(package, present.get(package.name))
+        if package.name == "torch" and "torch" in present:
+            if not is_present:
+                raise other_torch(present["torch"])
+        elif not is_present or package.is_direct:
+            lines.append(f"{package.name} @ {_address(source, file.parent)}")
+    return lines
+
+
+def _is_release(package: pylock.Package, version: str | None) -> bool:
+    """Builds such as ``+cpu`` are the node's choice."""
+    if version is None or package.version is None:
+        return False
+    return Specifier(f"=={package.version.public}").contains(version, prereleases=True)
+
+
+def _address(source: _Source, folder: Path) -> str:
+    if isinstance(source, pylock.PackageDirectory):
+        return (folder / source.path / (source.subdirectory or "")).resolve().as_uri()
+    url = (folder / source.path).resolve().as_uri() if source.path else str(source.url)
+    details = []
+    if isinstance(source, pylock.PackageVcs):
+        url = f"{source.type}+{url}@{source.commit_id}"
+    else:
+        algorithm = "sha256" if "sha256" in source.hashes else max(source.hashes)
+        details.append(f"{algorithm}={source.hashes[algorithm]}")
+    if subdirectory := getattr(source, "subdirectory", None):
+        details.append(f"subdirectory={subdirectory}")
+    return f"{url}#{'&'.join(details)}" if details else url

@@ -1,0 +1,96 @@
+"""Copies code and kept files between the node's blobs and a run's directory.
+
+All projects share the node's blobs, which are named by their contents. So a job must show the contents of each blob that it
+commits, unless that is one of its own already: knowing a name gives it nothing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Collection
+from functools import partial
+from weakref import WeakValueDictionary
+
+from distroml.common.host.isolation.user_directory import UserDirectory
+from distroml.errors import InvalidTree
+from distroml.model import Job, trees
+from distroml.runtime.storage.blobs.local.directory import CHUNK_BYTES, BlobDirectory, MissingBlob
+from distroml.runtime.storage.blobs.local.garbage import SUPERSEDED_GRACE_S
+from distroml.runtime.storage.stores.threads import StoreThreads
+from distroml.runtime.workspace.isolation.checkpoints import COPY_LIMIT_S, THREADS
+from distroml.runtime.workspace.isolation.sandboxes import BLOBS, Sandboxes
+
+
+class FileHandover:
+    """Methods raise ``DistroMLError`` or ``OSError``, and may be repeated."""
+
+    def __init__(self, sandboxes: Sandboxes, blobs: BlobDirectory) -> None:
+        self._sandboxes, self._blobs = sandboxes, blobs
+        self._threads = StoreThreads("handover", THREADS)
+        self._giving: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+
+    async def give(self, job: Job, tree: str) -> None:
+        """Put one of the job's trees, which is on this node, where its workers read it."""
+        async with self._giving.setdefault(job.run_id, asyncio.Lock()):
+            await self._threads.run(job.project, partial(self._give, job, tree), COPY_LIMIT_S)
+
+    async def take(self, job: Job, names: Collection[str]) -> None:
+        """Make the trees that a worker wants to commit, and all their files, blobs of the node."""
+        await self._threads.run(job.project, partial(self._take, job, names), COPY_LIMIT_S)
+
+    def clear(self, run_id: str) -> None:
+        """Remove what an ended run has outside of its directory. Blocks."""
+        self._sandboxes.clear(run_id)
+
+    def _give(self, job: Job, tree: str) -> None:
+        run, blobs = self._sandboxes.directory_of(job), self._blobs
+        with contextlib.suppress(MissingBlob):  # it was damaged; the worker asks again
+            sizes = blobs.read_tree(tree).blobs | {tree: blobs.size(tree) or 0}
+            for name, size_bytes in sizes.items():
+                if not run.has(f"{BLOBS}/{name}", size_bytes):
+                    run.write(f"{BLOBS}/{name}", blobs.chunks(name))
+
+    def _take(self, job: Job, names: Collection[str]) -> None:
+        run, own = self._sandboxes.directory_of(job), self._own_blobs(job)
+        for tree in names:
+            with run.open(f"{BLOBS}/{tree}") as file:
+                data = file.read(trees.MAX_TREE_BYTES)
+            _check_name(trees.name_of(data), tree)
+            sizes = trees.decode(data).blobs
+            lost = self._blobs.claim({name: sizes[name] for name in own & sizes.keys()})
+            for name, size_bytes in sizes.items():
+                if name not in own or (name in lost and run.has(f"{BLOBS}/{name}", size_bytes)):
+                    self._take_blob(run, name, size_bytes)
+            own |= {self._blobs.put_bytes(data), *sizes}
+        _prune(run, own)
+
+    def _take_blob(self, run: UserDirectory, name: str, size_bytes: int) -> None:
+        with run.open(f"{BLOBS}/{name}") as file, contextlib.closing(self._blobs.new()) as blob:
+            while chunk := file.read(min(CHUNK_BYTES, size_bytes - blob.size_bytes)):
+                blob.write(chunk)
+            if blob.name != name:
+                run.remove(f"{BLOBS}/{name}")  # so that the worker makes it again
+            _check_name(blob.name, name)
+            self._blobs.publish(blob)
+
+    def _own_blobs(self, job: Job) -> set[str]:
+        """What the log says that the job has, as far as its trees are on this node."""
+        own: set[str] = set()
+        for tree in filter(None, (job.spec.code, *(job.folder.trees if job.folder else ()))):
+            with contextlib.suppress(MissingBlob):
+                own |= {tree, *self._blobs.read_tree(tree).blobs}
+        return own
+
+
+def _check_name(actual: str, told: str) -> None:
+    if actual != told:
+        raise InvalidTree(f"The job's copy of blob {told} has other contents.")
+
+
+def _prune(run: UserDirectory, needed: set[str]) -> None:
+    for name in set(run.names(BLOBS)) - needed:
+        found = run.stat(f"{BLOBS}/{name}")
+        if found is not None and time.time() - found.st_mtime > SUPERSEDED_GRACE_S:
+            run.remove(f"{BLOBS}/{name}")

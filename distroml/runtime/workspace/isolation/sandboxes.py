@@ -1,0 +1,184 @@
+"""The directories that isolated workers have on a node, and the sandbox of each worker.
+
+::
+
+    DATA/runs/RUN/            the user's: code, files, and its copies of checkpoints and blobs
+    DATA/homes/PROJECT.UID/   the user's: environments and caches
+    DATA/workers/RUN/         root's: logs, which the user may read and write but not replace
+    DATA/tmp/RUN/             the run's /tmp and /var/tmp
+    /dev/shm/distroml-NODE/   root's: each run's /dev/shm, the agent's socket, locks of GPUs, plans on their way
+
+Root uses plain paths only where no user can write a parent.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import hashlib
+import os
+import secrets
+import site
+import stat
+import sys
+import tempfile
+from pathlib import Path
+from typing import IO
+
+from msgspec.structs import replace
+
+import distroml
+from distroml.common.host.isolation import mount_point
+from distroml.common.host.isolation.sandbox import problem_with
+from distroml.common.host.isolation.sandbox_plan import Sandbox, User
+from distroml.common.host.isolation.user_directory import UserDirectory, remove_tree
+from distroml.errors import InvalidSpec
+from distroml.model import Job
+from distroml.runtime.control.messages import WorkerPlan
+from distroml.runtime.workspace.isolation.settings import IsolationSettings
+from distroml.spec.store_urls import StoreSettings
+
+STORE, BLOBS = "store", "blobs"
+"""In a run's directory: what its workers take for the node's."""
+_PRIVATE, _READABLE, _STICKY = 0o700, 0o755, 0o1777
+
+
+def host_wide_name(node: str, data_dir: Path) -> str:
+    """Tells the nodes of one host apart, also in containers with equal paths; the same after each restart."""
+    digest = hashlib.sha256(os.fsencode(f"{node}:{data_dir}")).hexdigest()
+    return f"distroml-{digest[:16]}"
+
+
+class Sandboxes:
+    """Methods block, and raise ``OSError`` where a directory cannot be used."""
+
+    def __init__(
+        self, settings: IsolationSettings, *, node: str, data_dir: Path, store_dir: Path
+    ) -> None:
+        self.settings, self._node = settings, node
+        self._data, self._store = data_dir, store_dir
+        self._memory = Path("/dev/shm", host_wide_name(node, data_dir))
+        self.control_path = self._memory / "control" / "agent.sock"
+        """Alone in its directory, so that workers see the socket of the next agent too."""
+
+    def open(self) -> None:
+        """Close the node's directories to all users, and make what all runs share."""
+        for directory in (self._data, self._store):
+            directory.mkdir(parents=True, exist_ok=True)
+            directory.chmod(_PRIVATE)
+        _make(self._memory, _PRIVATE)
+        _make(self.control_path.parent, _READABLE)
+        _make(self._memory / "gpus", _STICKY)
+        remove_tree(self._memory / "plans")
+        _make(self._memory / "plans", _PRIVATE)
+
+    def close(self) -> None:
+        """All workers have ended."""
+        with contextlib.suppress(OSError):
+            remove_tree(self._memory)
+
+    def problem(self) -> str:
+        """Why workers could not run in a sandbox here; empty if they can."""
+        projects = {user.uid: project for project, user in self.settings.users.items()}
+        # ``python -m`` imports from the current directory too.
+        for path in _with_parents(self._data, self._store, Path.cwd(), *_python_directories()):
+            if path.exists() and (project := projects.get(path.stat().st_uid)):
+                return f"{path} belongs to the user of project '{project}', whose jobs could become root through it"
+        user = next(iter(self.settings.users.values()))
+        trial = Sandbox(user=user, home="/", hidden=self._hidden(), shown=_python_directories())
+        return problem_with(trial, self.settings.passed_on(os.environ))
+
+    def user_of(self, project: str) -> User:
+        """Raises ``InvalidSpec`` for a project that has none here."""
+        if project not in self.settings.users:
+            raise InvalidSpec(
+                f"project: node '{self._node}' has no user for project '{project}'. Ask an administrator to add "
+                f"{project}=USER to its --project-users.",
+                field="project",
+            )
+        return self.settings.users[project]
+
+    def directory_of(self, job: Job) -> UserDirectory:
+        return UserDirectory(self._data / "runs" / job.run_id, self.user_of(job.project))
+
+    def confine(self, plan: WorkerPlan) -> WorkerPlan:
+        """Make a worker's directories, and return its plan with them."""
+        user, run, log = self.user_of(plan.spec.project), Path(plan.run_dir), Path(plan.log_path)
+        home = self._data / "homes" / f"{plan.spec.project}.{user.uid}"
+        if run.exists() and run.stat().st_uid != user.uid:
+            # The run had another user before. It goes on as on a new node, and this is swept away.
+            self.clear(plan.run_id)
+            run.rename(run.with_name(f"{run.name}.{secrets.token_hex(4)}"))
+        for directory in (run, home):
+            directory.mkdir(_PRIVATE, parents=True, exist_ok=True)
+            os.chown(directory, user.uid, user.gid)
+        _make_log(log, user)
+        tmp, shm = (str(_make(one, _STICKY)) for one in self._temporary(plan.run_id))
+        replaced = dict.fromkeys(filter(os.path.isdir, ("/tmp", "/var/tmp")), tmp)
+        replaced |= {"/dev/shm": shm, f"/tmp/distroml-gpus-{user.uid}": str(self._memory / "gpus")}
+        if plan.spec.script is not None and mount_point.PARENT.is_dir():
+            replaced[str(mount_point.mount_point_of(user.uid))] = str(run)
+        own = map(str, (run, home, log.parent, self.control_path.parent))
+        return replace(
+            plan,
+            store_dir=str(run / STORE),
+            blob_dir=str(run / BLOBS),
+            environments_dir=str(home / "environments"),
+            stores=StoreSettings(),
+            sandbox=Sandbox(
+                user=user,
+                home=str(home),
+                hidden=self._hidden(),
+                replaced=replaced,
+                shown=(*_python_directories(), *own),
+            ),
+        )
+
+    def scratch_file(self) -> IO[bytes]:
+        """A file without a name that only root can change. The host's /tmp may be too small for a shard."""
+        return tempfile.TemporaryFile(dir=self._data)
+
+    def plan_path(self, worker: int) -> Path:
+        """Where a plan waits for its worker: for root only, and on no disk."""
+        return self._memory / "plans" / str(worker)
+
+    def clear(self, run_id: str) -> None:
+        """Remove the temporary files of a run that has no workers here."""
+        for directory in self._temporary(run_id):
+            remove_tree(directory)
+
+    def _temporary(self, run_id: str) -> tuple[Path, Path]:
+        return self._data / "tmp" / run_id, self._memory / "runs" / run_id
+
+    def _hidden(self) -> tuple[str, ...]:
+        return (*self.settings.hidden, str(self._store), str(self._data))
+
+
+def _make(directory: Path, mode: int) -> Path:
+    directory.mkdir(_PRIVATE, parents=True, exist_ok=True)
+    found = directory.lstat()
+    if found.st_uid != os.geteuid() or not stat.S_ISDIR(found.st_mode):
+        raise PermissionError(errno.EPERM, f"another user has made {directory}; remove it")
+    directory.chmod(mode)
+    return directory
+
+
+def _make_log(path: Path, user: User) -> None:
+    """It stays root's: its owner could take a lease on it, for which the agent would have to wait."""
+    _make(path.parent, _READABLE)
+    path.touch()
+    os.chown(path, -1, user.gid)
+    path.chmod(0o660)
+
+
+def _with_parents(*paths: str | Path) -> list[Path]:
+    """Both as they are written and where their links lead."""
+    both = (one for path in map(Path, paths) for one in (path, path.resolve()))
+    return sorted({part for one in both for part in (one, *one.parents)})
+
+
+def _python_directories() -> tuple[str, ...]:
+    """The node's interpreter and packages, which are often installed in root's home."""
+    named = [sys.prefix, sys.base_prefix, *site.getsitepackages(), *distroml.__path__]
+    named += filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))
+    return tuple(map(os.path.abspath, named))

@@ -1,0 +1,144 @@
+"""Makes a working directory the shipped code with given entries over it. What is in the way is set aside."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import time
+from collections.abc import Collection
+
+from distroml.model.trees import Entry, is_within, parents_of, path_problem
+from distroml.runtime.workspace.workdir.backup.ledger import Ledger
+from distroml.runtime.workspace.workdir.code import has_contents, place
+from distroml.runtime.workspace.workdir.detection.scanning import Listing, Stamp, Stamps
+from distroml.runtime.workspace.workdir.layout import Check
+from distroml.runtime.workspace.workdir.merge import Entries, without_clashes
+from distroml.runtime.workspace.workdir.site import Site
+
+CODE_AGE_NS = 2 * 10**9
+"""Shipped files are this much older than all that scripts wrote: some take the newest file for their save."""
+
+
+class Arrangement:
+    """One attempt. It may be interrupted anywhere: the ledger then knows fewer files than are right, never more.
+
+    Args:
+        spared: paths that stay as they are on disk.
+        in_log: files that need not be set aside here, since the log has them or has seen them replaced.
+        only_grown: the spared files were only appended to, which has left the times of their directories as ``entries`` has them.
+    """
+
+    def __init__(
+        self,
+        site: Site,
+        ledger: Ledger,
+        entries: Entries,
+        *,
+        spared: Collection[str],
+        in_log: Entries,
+        only_grown: bool = False,
+    ) -> None:
+        self._site, self._ledger, self._entries = site, ledger, entries
+        self._spared, self._in_log, self._only_grown = spared, in_log, only_grown
+        files = {path for path, entry in entries.items() if not entry.is_directory}
+        code = {path: one for path, one in site.code.items() if files.isdisjoint(parents_of(path))}
+        self._wanted = without_clashes(code | entries)
+        self.settled: Stamps = {}
+        self.set_aside: list[str] = []
+
+    def make(self, listing: Listing, check: Check) -> None:
+        """What is right already is not read.
+
+        Raises:
+            MissingBlob: it has to be fetched first.
+        """
+        touched = []
+        for path, stamp in listing.files.items():
+            if path in self._spared:
+                if was := self._ledger.settled.get(path):
+                    self.settled[path] = was
+            elif not path_problem(path) and self._clear(path, stamp):
+                touched.append(path)
+        self._remove_directories(listing, touched)
+        missing = [
+            entry
+            for path, entry in self._wanted.items()
+            if path not in self.settled and path not in self._spared and not self._is_there(entry)
+        ]
+        times = (one.modified_ns - CODE_AGE_NS for one in self._entries.values())
+        shipped_ns = min(times, default=time.time_ns() - CODE_AGE_NS) if missing else 0
+        for entry in sorted(missing, key=_age):
+            check()
+            self._place(entry, shipped_ns)
+        self._date_directories([*touched, *(entry.path for entry in missing)], shipped_ns)
+
+    def _clear(self, path: str, stamp: Stamp) -> bool:
+        """Take a file away unless it is the wanted one; whether it was."""
+        site, ledger, wanted = self._site, self._ledger, self._wanted.get(path)
+        shipped = site.code.get(path)
+        known = (ledger.entries.get(path) or shipped) if ledger.settled.get(path) == stamp else None
+        if known and known == wanted:
+            self.settled[path] = stamp
+            return False
+        is_elsewhere = known and known in (shipped, self._in_log.get(path))
+        if is_elsewhere or (wanted and has_contents(site.run.files / path, wanted)):
+            (site.run.files / path).unlink()
+        else:
+            site.aside.move(path, ledger.generation)
+            self.set_aside.append(path)
+        return True
+
+    def _remove_directories(self, listing: Listing, touched: list[str]) -> None:
+        """Also empty ones: scripts resume from a checkpoint directory just because it exists."""
+        scanner, emptied = self._site.scanner, {one for path in touched for one in parents_of(path)}
+        needed = {"", *self._spared, *(one for path in self._wanted for one in parents_of(path))}
+        needed.update(path for path, entry in self._wanted.items() if entry.is_directory)
+        for path in reversed(listing.directories):
+            if path not in needed and (path in emptied or scanner.keeps(f"{path}/")):
+                with contextlib.suppress(OSError):  # it has files that are not kept
+                    (scanner.root / path).rmdir()
+
+    def _is_there(self, entry: Entry) -> bool:
+        """For directories, and shipped files that scans pass over."""
+        scanner, path = self._site.scanner, entry.path
+        if entry.is_directory:
+            return (scanner.root / path).is_dir()
+        stamp = scanner.stamp(path)
+        if stamp and stamp == self._ledger.settled.get(path) and path not in self._entries:
+            self.settled[path] = stamp
+        return path in self.settled
+
+    def _place(self, entry: Entry, shipped_ns: int) -> None:
+        site, path = self._site, self._site.run.files / entry.path
+        # A shipped file that scans pass over. Git rewrites its own files whenever it is asked something.
+        if path.is_file() and not is_within(entry.path, ".git") and not has_contents(path, entry):
+            site.aside.move(entry.path, self._ledger.generation)
+            self.set_aside.append(entry.path)
+        place(entry, site.run.files, site.versions.holder_of(entry))
+        if not entry.modified_ns:
+            _date(site.run.files / entry.path, shipped_ns)
+        if not entry.is_directory and (stamp := site.scanner.stamp(entry.path)):
+            self.settled[entry.path] = stamp
+
+    def _date_directories(self, touched: list[str], shipped_ns: int) -> None:
+        """Last, since making a file changes the time of its directory. Those with spared files have theirs."""
+        root = self._site.run.files
+        spared = {one for path in self._spared if not self._only_grown for one in parents_of(path)}
+        changed = {one for path in touched for one in parents_of(path)}
+        written = {one for path in self._entries for one in (path, *parents_of(path))}
+        for path in changed - spared - written if shipped_ns else ():
+            _date(root / path, shipped_ns)
+        for entry in sorted(self._entries.values(), key=_age):
+            if entry.is_directory and entry.path not in spared and entry.path not in self._spared:
+                _date(root / entry.path, entry.modified_ns)
+
+
+def _age(entry: Entry) -> int:
+    """Times of change cannot be set, and some scripts go by those. So they are at least made in the right order."""
+    return entry.modified_ns
+
+
+def _date(path: os.PathLike[str], modified_ns: int) -> None:
+    with contextlib.suppress(FileNotFoundError):
+        if os.lstat(path).st_mtime_ns != modified_ns:
+            os.utime(path, ns=(time.time_ns(), modified_ns), follow_symlinks=False)

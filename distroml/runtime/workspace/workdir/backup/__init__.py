@@ -1,0 +1,1 @@
+"""Keeps consistent versions of a working directory, and has them replicated."""

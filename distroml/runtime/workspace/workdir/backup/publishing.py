@@ -1,0 +1,171 @@
+"""Has the agent make a node's versions durable, and commit them."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+
+from msgspec.structs import replace
+
+from distroml.errors import DistroMLError
+from distroml.model import FolderPart, KeptFolder, Pattern, SetAside
+from distroml.model.commands import CommitFolder
+from distroml.model.trees import tree_of
+from distroml.runtime.control.messages import KeepFolder, NeedFolder, WorkerPlan
+from distroml.runtime.control.worker_side.link import ControlLink
+from distroml.runtime.workspace.workdir import agreement
+from distroml.runtime.workspace.workdir.backup.ledger import Ledger, Version
+from distroml.runtime.workspace.workdir.backup.versions import Versions
+from distroml.runtime.workspace.workdir.detection.names import checkpoint_of
+from distroml.runtime.workspace.workdir.layout import Check
+from distroml.runtime.workspace.workdir.merge import Entries, has_moments, without_clashes
+from distroml.runtime.workspace.workdir.older_parts import by_rank
+
+MAX_PATHS_BYTES = 4096
+"""Size limit of each list of paths in a commit."""
+
+
+@dataclass(frozen=True)
+class Offer:
+    """What a ledger says at one time, for another thread to commit."""
+
+    ledger: Ledger
+    sequence: int = field(default_factory=time.monotonic_ns)
+    """A ledger does not survive a reboot, so the monotonic clock orders all its offers."""
+
+
+def offer_of(ledger: Ledger) -> Offer:
+    return Offer(
+        replace(
+            ledger,
+            versions=list(ledger.versions),
+            logs=set(ledger.logs),
+            set_aside=dict(ledger.set_aside),
+        )
+    )
+
+
+class Publisher:
+    """One commit at a time."""
+
+    def __init__(self, plan: WorkerPlan, link: ControlLink, versions: Versions) -> None:
+        self._plan, self._link, self._versions = plan, link, versions
+        self._named: list[tuple[Entries, str]] = []
+        """The trees of the last commit."""
+        self.failed = False
+        """Whether the last commit did."""
+        self.committed = KeptFolder()
+        """As last heard."""
+        self.damaged: set[str] = set()
+        """Blobs whose files are to be copied again."""
+
+    def publish(self, offer: Offer, generation: int, check: Check) -> bool:
+        """Return when it is committed; False: the run has gone on without it.
+
+        Raises:
+            DistroMLError, OSError: it cannot be made durable now.
+        """
+        try:
+            request = KeepFolder(commit=self._commit_of(offer, generation))
+            self.committed = self._link.supply.files(request, check).folder
+        except (DistroMLError, OSError):
+            self.failed, self._named = True, []
+            raise
+        self.failed = False
+        own = self._own_part()
+        return own is not None and own.sequence >= offer.sequence
+
+    def listen(self, check: Check) -> None:
+        """Hear what the other nodes have committed."""
+        self.committed = self._link.supply.files(
+            NeedFolder(index=0, with_blobs=False), check
+        ).folder
+
+    def awaited(self) -> object:
+        """Stands for the newest moments while not all nodes have agreed on them; None once they have."""
+        histories = agreement.histories_of(self.committed)
+        if not has_moments(self.committed) or agreement.agreed(histories) == agreement.newest(
+            histories
+        ):
+            return None
+        return [history[-1].since_s for history in histories if history]
+
+    def needed(self, ledger: Ledger) -> list[Version]:
+        """The versions that a restart may still go back to."""
+        moments, own = ledger.moments, self._own_part()
+        agreed_at = len(moments) - 1
+        if ledger.node_count > 1 and (own is None or own.moments):
+            agreed_at, folder = 0, self.committed
+            choice = agreement.agreed(agreement.histories_of(folder))
+            if own and choice and folder.since == ledger.since:
+                since_s = own.moments[choice[folder.parts.index(own)]].since_s
+                agreed_at = next(
+                    (at for at, one in enumerate(moments) if one.since_s == since_s), 0
+                )
+        return [ledger.versions[at] for at in agreement.needed(moments, agreed_at)]
+
+    def _own_part(self) -> FolderPart | None:
+        return next((one for one in self.committed.parts if one.node == self._plan.node), None)
+
+    def _commit_of(self, offer: Offer, generation: int) -> CommitFolder:
+        ledger, before, named = offer.ledger, self._named, []
+
+        def put(entries: Entries) -> str:
+            name = next((name for known, name in before if known is entries), "")
+            if name not in self.committed.trees:
+                name = self._put(entries)
+            named.append((entries, name))
+            return name
+
+        moments = tuple(replace(one.moment, tree=put(one.entries)) for one in ledger.versions)
+        has_base = ledger.node_count > 1 and ledger.base and self.committed.since != ledger.since
+        written = ledger.entries.keys() - ledger.base.keys()
+        commit = CommitFolder(
+            job_id=self._plan.job_id,
+            generation=generation,
+            since=ledger.since,
+            base=put(ledger.base) if has_base else "",
+            node_count=ledger.node_count,
+            part=FolderPart(
+                node=self._plan.node,
+                node_rank=ledger.node_rank,
+                sequence=offer.sequence,
+                tree=moments[-1].tree,
+                newest=_bounded(_newest_directories(written)),
+                sharded=_bounded(by_rank(written, ledger.ranks) if ledger.node_count > 1 else ()),
+                logs=_bounded(sorted(ledger.logs)),
+                moments=moments,
+                fallback="" if ledger.fallback is None else put(ledger.fallback),
+                saves=_bounded_patterns(ledger.saves),
+                inherited_ns=ledger.inherited_ns,
+            ),
+            set_aside=(SetAside(tree=put(ledger.set_aside)),) if ledger.set_aside else (),
+        )
+        self._named = named
+        return commit
+
+    def _put(self, entries: Entries) -> str:
+        tree = tree_of(without_clashes(entries).values())
+        self.damaged |= self._versions.hand_over(tree.blobs, verify=self.failed)
+        return self._versions.blobs.put_tree(tree)
+
+
+def _newest_directories(paths: Iterable[str]) -> Iterable[str]:
+    own = set(map(checkpoint_of, paths))
+    return {one.series: one.path for one in sorted(filter(None, own))}.values()
+
+
+def _bounded(paths: Iterable[str]) -> tuple[str, ...]:
+    taken, room_bytes = [], MAX_PATHS_BYTES
+    for path in paths:
+        if (room_bytes := room_bytes - len(path.encode()) - 3) >= 0:
+            taken.append(path)
+    return tuple(taken)
+
+
+def _bounded_patterns(patterns: list[Pattern]) -> tuple[Pattern, ...]:
+    """The newest that fit."""
+    while len(repr(patterns).encode()) > MAX_PATHS_BYTES:
+        patterns = patterns[1:]
+    return tuple(patterns)

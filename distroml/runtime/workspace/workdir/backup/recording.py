@@ -1,0 +1,134 @@
+"""The versions in a ledger: when each began, how long it has lasted, and why it is whole."""
+
+from __future__ import annotations
+
+import time
+
+from msgspec.structs import replace
+
+from distroml.model import Basis, Moment
+from distroml.runtime.workspace.workdir.agreement import fallback_in
+from distroml.runtime.workspace.workdir.backup.ledger import Ledger, Version
+from distroml.runtime.workspace.workdir.detection import saves
+from distroml.runtime.workspace.workdir.detection.boundaries import Ranks
+from distroml.runtime.workspace.workdir.detection.changes import Changes
+from distroml.runtime.workspace.workdir.detection.saves import Written
+from distroml.runtime.workspace.workdir.merge import Entries
+
+
+class Recorder:
+    """Times are monotonic, and those of the look that found the changes."""
+
+    def __init__(self, ledger: Ledger) -> None:
+        self._ledger = ledger
+        self._saved_ns = ledger.accepted_ns
+        self.save_count = 0
+        """Of what this generation has written."""
+
+    def record(
+        self, changes: Changes, entries: Entries, basis: Basis, ranks: Ranks, now_s: float
+    ) -> None:
+        """The directory was captured with these changes."""
+        ledger, last = self._ledger, self._ledger.versions[-1].moment
+        ledger.revision += 1
+        ledger.declared_ns = max(ledger.declared_ns, ranks.declared_ns)
+        # Unlike a log, a map does not have its earlier contents in it.
+        has_new_map = self.shares_maps(changes) and any(
+            path not in ledger.entries or entries[path].blob != ledger.entries[path].blob
+            for path in ledger.in_place & entries.keys()
+        )
+        if not (changes.has_save or has_new_map):
+            ledger.versions[-1] = Version(last, entries)
+            self.prolong(ranks, now_s)
+            if basis is Basis.DECLARATION:
+                self._confirm(basis, ranks)
+            return
+        # Other nodes have written their shares by the time of a boundary, not by that of this node's last write.
+        is_at_boundary = basis is Basis.STEP and (ranks.are_held or not has_new_map)
+        quiet_s = 0.0 if has_new_map else changes.quiet_s
+        began_s = now_s if is_at_boundary else time.monotonic() - quiet_s
+        moment = Moment(
+            basis=basis,
+            since_s=max(began_s - ledger.began_s, last.until_s),
+            until_s=now_s - ledger.began_s,
+            first_step=ranks.steps + (not is_at_boundary),
+            last_step=ranks.steps,
+        )
+        ledger.versions.append(Version(moment, entries))
+        self.save_count += changes.has_save and changes.saved_ns >= ledger.accepted_ns
+        self._saved_ns = changes.saved_ns
+        self._confirm(basis, ranks)
+
+    def shares_maps(self, changes: Changes) -> bool:
+        """Whether there are maps, which have to be of the same step as the files of other nodes."""
+        return self._ledger.node_count > 1 and not self._ledger.in_place.isdisjoint(changes.ongoing)
+
+    def prolong(self, ranks: Ranks, now_s: float, *, lasts: bool = True) -> None:
+        """No save has followed the newest version. With ``lasts``, it still holds."""
+        moment, until_s = self._ledger.versions[-1].moment, now_s - self._ledger.began_s
+        if lasts:
+            self._change(until_s=until_s, last_step=ranks.steps)
+            # A pause counts after a node's loss only if the log says that it was long.
+            is_long_now = moment.until_s < moment.since_s + saves.PATIENCE_S <= until_s
+            self._ledger.revision += moment.basis is Basis.PAUSE and is_long_now
+        is_unproven = moment.basis in (Basis.PAUSE, Basis.PATTERN)
+        if is_unproven and ranks.passed_ns > self._saved_ns and not ranks.saving:
+            self._confirm(Basis.STEP, ranks)
+
+    def end(self, *, in_order: bool, is_final: bool) -> None:
+        """The newest version is what the scripts have left."""
+        self._change(is_final=is_final, **({"basis": Basis.END} if in_order else {}))
+        self._ledger.revision += 1
+
+    def withdraw_presumed(self, cut_short: Changes) -> None:
+        """Go back behind a version that no step has followed, if it looks like the first half of this save."""
+        ledger, newest = self._ledger, self._ledger.versions[-1]
+        before = fallback_in(ledger.moments, len(ledger.versions) - 1)
+        presumed = self._save_between(ledger.versions[before].entries, newest.entries)
+        if newest.moment.last_step and saves.continues(cut_short.save_since(0), presumed):
+            ledger.versions = ledger.versions[: before + 1]
+            ledger.settled = {
+                path: stamp
+                for path, stamp in ledger.settled.items()
+                if newest.entries.get(path) == ledger.entries.get(path)
+            }
+            ledger.revision += 1
+
+    def drop_fallback(self) -> None:
+        if self._ledger.fallback is not None:
+            self._ledger.fallback = None
+            self._ledger.revision += 1
+
+    def _confirm(self, basis: Basis, ranks: Ranks) -> None:
+        """Say why the newest version is whole, and learn from it how the scripts save."""
+        ledger = self._ledger
+        *earlier, newest = ledger.versions
+        if not earlier:
+            return
+        # Where steps tell, a presumed version may have been the first half of this save.
+        whole = [
+            one for one in earlier if one.moment.basis is not Basis.PAUSE or not ranks.training
+        ]
+        pattern = saves.pattern_of(
+            self._save_between((whole or earlier)[-1].entries, newest.entries)
+        )
+        pattern = saves.without_batch(pattern, max(len(ledger.ranks), len(ranks.training)))
+        if basis is not Basis.PAUSE or not ranks.training:
+            ledger.saves = saves.with_pattern(ledger.saves, pattern)
+        self._change(basis=basis, pattern=saves.checksum(pattern))
+        ledger.revision += 1
+
+    def _change(self, **fields: object) -> Moment:
+        newest = self._ledger.versions[-1]
+        moment = replace(newest.moment, **fields)
+        self._ledger.versions[-1] = Version(moment, newest.entries)
+        return moment
+
+    def _save_between(self, before: Entries, after: Entries) -> list[Written]:
+        ongoing = self._ledger.logs | self._ledger.in_place
+        return [
+            Written(f"{path}/") if one.is_directory else Written(path, one.modified_ns)
+            for path, one in after.items()
+            if path not in ongoing
+            and (path not in before if one.is_directory else one != before.get(path))
+        ]

@@ -1,0 +1,96 @@
+"""Copies of the files of a working directory at its last moments, to go back to.
+
+Most are replaced before they are ever committed. So they are the run's own and not synced, and
+become blobs of the node, by a hard link, only when they are about to be committed.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import shutil
+import stat
+from collections.abc import Collection, Mapping
+from pathlib import Path
+
+from blake3 import blake3
+
+from distroml.model.trees import Entry
+from distroml.runtime.storage.blobs.local.directory import CHUNK_BYTES, BlobDirectory
+from distroml.runtime.workspace.workdir.detection.leases import Held
+from distroml.runtime.workspace.workdir.detection.scanning import Stamp
+
+RESERVE_BYTES = 64 * 1024**2
+"""A copy must leave this much disk space free, plus its own size: the script's next save comes
+first."""
+
+
+class Versions:
+    """Methods raise ``OSError`` where the disk fails."""
+
+    def __init__(self, directory: Path, blobs: BlobDirectory) -> None:
+        self._own, self.blobs = BlobDirectory(directory), blobs
+
+    def add(self, path: str, file: Held, stamp: Stamp) -> Entry:
+        """Copy a file, up to the size in ``stamp``."""
+        if file.link:
+            file.link.encode()  # raises for what no tree can hold
+            return Entry(path=path, link=file.portable_link(path), modified_ns=stamp.modified_ns)
+        if shutil.disk_usage(self._own.root).free < RESERVE_BYTES + 2 * stamp.size_bytes:
+            raise OSError(
+                errno.ENOSPC, f"the disk has no room for a copy of its {stamp.size_bytes:,} bytes"
+            )
+        following, digest, at = self._own.root / "next", blake3(), 0
+        try:
+            with following.open("wb") as copy:
+                while chunk := os.pread(
+                    file.descriptor, min(CHUNK_BYTES, stamp.size_bytes - at), at
+                ):
+                    digest.update(chunk)
+                    at += copy.write(chunk)
+            if not self._own.has(digest.hexdigest()):
+                following.replace(self._own.path(digest.hexdigest()))
+        finally:
+            following.unlink(missing_ok=True)
+        executable = bool(stamp.mode & stat.S_IXUSR)
+        return Entry(
+            path=path,
+            blob=digest.hexdigest(),
+            size_bytes=at,
+            executable=executable,
+            modified_ns=stamp.modified_ns,
+        )
+
+    def holder_of(self, entry: Entry) -> BlobDirectory:
+        """Where to read the contents of an entry."""
+        return self._own if entry.blob and self._own.has(entry.blob) else self.blobs
+
+    def hand_over(self, sizes: Mapping[str, int], *, verify: bool) -> set[str]:
+        """Turn these into durable blobs of the node, and return the names of those that are
+        missing."""
+        lacking = set()
+        for name in self.blobs.claim(sizes):
+            path = self._own.path(name)
+            if not (self._own.verify(name) if verify else self._own.has(name)):
+                lacking.add(name)
+            elif verify or not self._link(
+                path
+            ):  # a second fsync would not report the first one's failure
+                self.blobs.put_file(path)
+        return lacking
+
+    def retain(self, names: Collection[str]) -> None:
+        """Remove all others."""
+        for path in self._own.root.iterdir():
+            if path.name not in names:
+                path.unlink(missing_ok=True)
+
+    def _link(self, path: Path) -> bool:
+        try:
+            with path.open("rb") as file:
+                os.fsync(file.fileno())
+            os.utime(path)
+            self.blobs.path(path.name).hardlink_to(path)
+        except OSError:
+            return False
+        return True

@@ -1,0 +1,196 @@
+"""Keeps a working directory in the background while scripts run.
+
+The worker that gets the lock looks at the directory for all of its node, and commits in another thread, so that a slow network
+does not make it miss versions.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+import time
+from collections.abc import Callable
+
+from distroml.errors import DistroMLError
+from distroml.runtime.workspace.workdir.backup.copier import Keeper
+from distroml.runtime.workspace.workdir.backup.ledger import Ledger, load, store
+from distroml.runtime.workspace.workdir.backup.publishing import Offer, offer_of
+from distroml.runtime.workspace.workdir.detection.inotify import Witness
+from distroml.runtime.workspace.workdir.detection.writers import OwnWriter
+from distroml.runtime.workspace.workdir.layout import locked
+from distroml.runtime.workspace.workdir.site import Site
+
+BUSY_LOOK_S, IDLE_LOOK_S = 0.05, 0.5
+REST_PARTS, MAX_REST_S = 15, 10.0
+"""The pause after a look, as a multiple of the CPU time that it took, and the longest pause."""
+COMMIT_EVERY_S = 0.25
+PER_NODE_S = 0.05
+"""Each save makes all nodes commit. So with many nodes, each commits less often."""
+MAX_CONFIRMATION_S = 8.0
+"""While the nodes have not agreed on their newest moments, each says again how long its own has lasted, ever more rarely."""
+RETRY_S = 1.0
+
+
+class _Stopped(Exception):
+    """Ends a thread wherever it waits."""
+
+
+class Watch:
+    """The threads of one worker in one generation."""
+
+    def __init__(self, site: Site, generation: int, writer: OwnWriter) -> None:
+        self._site, self._generation, self.writer = site, generation, writer
+        self._stopped, self._news, self._call = (threading.Event() for _ in range(3))
+        self._offered = threading.Condition()
+        self._newest: Offer | None = None
+        self._under_way: Offer | None = None
+        self._committed: Offer | None = None
+        self._stored: object = None
+        self._awaited: object = None
+        self._confirm_at_s = self._confirm_every_s = 0.0
+        for work in (self._keep, self._commit):
+            threading.Thread(
+                target=self._repeat, args=(work,), name=f"folder{work.__name__}", daemon=True
+            ).start()
+
+    def stop(self) -> None:
+        """Does not wait: the lock is free once the ledger has all that was seen."""
+        for event in (self._stopped, self._news, self._call):
+            event.set()
+        with self._offered:
+            self._offered.notify()
+
+    def _repeat(self, work: Callable[[], None]) -> None:
+        while not self._stopped.is_set():
+            try:
+                work()
+            except Exception as error:  # whatever it is, training goes on
+                if not self._stopped.is_set():
+                    expected = isinstance(error, DistroMLError | OSError)
+                    self._site.say_uncommitted(error if expected else RuntimeError(repr(error)))
+                self._stopped.wait(RETRY_S)
+
+    def _rest(self, seconds: float = 0.0) -> None:
+        if self._stopped.wait(seconds):
+            raise _Stopped
+
+    # --- looking ---
+
+    def _keep(self) -> None:
+        site = self._site
+        with locked(site.run.lock, lambda: self._rest(BUSY_LOOK_S * 4)):
+            site.run.wanted.unlink(missing_ok=True)
+            ledger = load(site.run)
+            # Or else another worker has begun the next generation.
+            if ledger.generation == self._generation and ledger.scripts:
+                keeper = site.keeper(ledger)
+                witness = Witness(
+                    site.scanner,
+                    site.writers(ledger),
+                    self._news,
+                    self._call,
+                    site.run.boundaries,
+                    lambda path: path in ledger.logs,
+                )
+                with contextlib.closing(witness):
+                    try:
+                        self._look_until_wanted(keeper, ledger, witness)
+                    finally:
+                        ledger.closed |= witness.take()
+                        site.boundaries.release(site.boundaries.read())
+                        self._note_commit(ledger)
+                        store(site.run, ledger)
+        self._rest(IDLE_LOOK_S)
+
+    def _look_until_wanted(self, keeper: Keeper, ledger: Ledger, witness: Witness) -> None:
+        is_first = True
+        while True:
+            self._news.wait(BUSY_LOOK_S if keeper.is_waiting or is_first else IDLE_LOOK_S)
+            self._news.clear()
+            self._call.clear()
+            if self._stopped.is_set() or self._site.run.wanted.exists():
+                return
+            began_s = time.thread_time()
+            ledger.closed |= witness.take()
+            self._look(keeper, ledger)
+            if is_first:
+                self._site.aside.gather(ledger)
+                is_first = False
+            self._offer(keeper, ledger)
+            self._call.wait(min(MAX_REST_S, REST_PARTS * (time.thread_time() - began_s)))
+
+    def _look(self, keeper: Keeper, ledger: Ledger) -> None:
+        publisher = self._site.publisher
+        damaged, publisher.damaged = publisher.damaged, set()
+        for path, entry in ledger.entries.items() if damaged else ():
+            if entry.blob in damaged:
+                ledger.settled.pop(path, None)
+        keeper.look()
+        self._note_commit(ledger)
+        if len(needed := publisher.needed(ledger)) < len(ledger.versions):
+            ledger.versions = needed
+            ledger.revision += 1
+
+    def _note_commit(self, ledger: Ledger) -> None:
+        if self._committed is not None and ledger.committed < self._committed.ledger.revision:
+            ledger.committed = self._committed.ledger.revision
+            self._site.aside.drop_committed(ledger, self._site.publisher.committed)
+
+    def _offer(self, keeper: Keeper, ledger: Ledger) -> None:
+        site, offer = self._site, offer_of(ledger)
+        with self._offered:
+            self._newest, under_way = offer, self._under_way or offer
+            self._offered.notify()
+        is_only_here = keeper.has_unkept_save or bool(ledger.left_out) or site.publisher.failed
+        # How long a version has lasted is not worth a write.
+        told = (ledger.revision, ledger.committed, ledger.declared_ns, is_only_here)
+        state = (*told, dict(ledger.closed), dict(ledger.opened), set(ledger.standing))
+        if state != self._stored:
+            site.mark_only_copy(is_only_here)
+            store(site.run, ledger)
+            site.versions.retain(ledger.blobs | under_way.ledger.blobs | keeper.capturer.blobs)
+            self._stored = state
+
+    # --- committing ---
+
+    def _commit(self) -> None:
+        with self._offered:
+            self._offered.wait_for(lambda: self._newest is not None or self._stopped.is_set())
+        self._rest()
+        assert self._newest is not None
+        every_s = max(COMMIT_EVERY_S, PER_NODE_S * self._newest.ledger.node_count)
+        is_alone = self._newest.ledger.node_count == 1
+        with self._offered:
+            has_news = self._offered.wait_for(self._has_news, None if is_alone else IDLE_LOOK_S)
+        if not has_news and not self._owes_confirmation():
+            return
+        with self._offered:
+            offer = self._under_way = self._newest
+        self._rest()
+        try:
+            if self._site.publisher.publish(offer, self._generation, self._rest):
+                self._committed = offer
+            else:
+                self._rest(RETRY_S)
+        finally:
+            self._under_way = None
+        self._rest(every_s)
+
+    def _has_news(self) -> bool:
+        newest, committed = self._newest, self._committed
+        if self._stopped.is_set() or newest is None or committed is None:
+            return True
+        return newest.ledger.revision != committed.ledger.revision
+
+    def _owes_confirmation(self) -> bool:
+        publisher, now_s = self._site.publisher, time.monotonic()
+        publisher.listen(self._rest)
+        awaited, before = publisher.awaited(), self._awaited
+        self._awaited = awaited
+        if awaited != before:
+            self._confirm_at_s, self._confirm_every_s = now_s, COMMIT_EVERY_S
+        if awaited is None or now_s < self._confirm_at_s or self._newest is self._committed:
+            return False
+        self._confirm_every_s = min(2 * self._confirm_every_s, MAX_CONFIRMATION_S)
+        self._confirm_at_s = now_s + self._confirm_every_s
+        return True

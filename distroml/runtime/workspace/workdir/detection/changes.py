@@ -1,0 +1,328 @@
+"""How a working directory differs from its newest version, and which of its files are being written."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import os
+import time
+from collections.abc import Collection
+from dataclasses import dataclass, field
+
+from distroml.model import trees
+from distroml.model.trees import parents_of
+from distroml.runtime.workspace.workdir.backup.ledger import Ledger
+from distroml.runtime.workspace.workdir.backup.notices import Notices
+from distroml.runtime.workspace.workdir.backup.versions import Versions
+from distroml.runtime.workspace.workdir.detection.boundaries import Ranks
+from distroml.runtime.workspace.workdir.detection.formats import is_complete, is_lines
+from distroml.runtime.workspace.workdir.detection.leases import Held, Holder
+from distroml.runtime.workspace.workdir.detection.saves import (
+    DOUBT_S,
+    PATIENCE_S,
+    QUIET_S,
+    Written,
+    shape_of,
+)
+from distroml.runtime.workspace.workdir.detection.scanning import Listing, Scanner, Stamp, Stamps
+from distroml.runtime.workspace.workdir.detection.writers import Writers, runs
+
+COMPARED_BYTES = 4096
+"""A file was appended to if it has this much of the beginning and of the end of its last version."""
+MARKER_BYTES = 64
+"""Scripts write so little at once."""
+CLOCK_SLACK_S = 0.05
+"""The times of files lag behind the wall clock by less than this."""
+
+
+def age_s(changed_ns: int) -> float:
+    return max(0.0, (time.time_ns() - changed_ns) / 1e9)
+
+
+@dataclass
+class Changes:
+    """As of one scan."""
+
+    listing: Listing
+    written: Stamps = field(default_factory=dict)
+    """Files and links that are new or rewritten."""
+    ongoing: Stamps = field(default_factory=dict)
+    """Files that were appended to, or stay open. They make no new moment."""
+    made: Stamps = field(default_factory=dict)
+    """Directories."""
+    deleted: dict[str, int] = field(default_factory=dict)
+    """Files and directories, with a time by which they were gone."""
+    open: set[str] = field(default_factory=set)
+    """Those of ``written`` that a process has not closed yet."""
+    saved_s: float = -math.inf
+    """``saved_ns`` by the monotonic clock."""
+
+    def __bool__(self) -> bool:
+        return self.has_save or bool(self.ongoing)
+
+    @property
+    def has_save(self) -> bool:
+        return bool(self.written or self.made or self.deleted)
+
+    @property
+    def files(self) -> Stamps:
+        return self.written | self.ongoing
+
+    @property
+    def saved_ns(self) -> int:
+        """When the last of them was made that is not ongoing."""
+        stamps = (*self.written.values(), *self.made.values())
+        return max([0, *self.deleted.values(), *(stamp.changed_ns for stamp in stamps)])
+
+    @property
+    def changed_ns(self) -> int:
+        return max([self.saved_ns, *(stamp.changed_ns for stamp in self.ongoing.values())])
+
+    @property
+    def quiet_s(self) -> float:
+        return min(age_s(self.saved_ns), time.monotonic() - self.saved_s)
+
+    def is_being_saved(self, ranks: Ranks) -> bool:
+        """Whether a thread that has made some of them has more to write."""
+        return any(path in self.written or path in self.made for path in ranks.saving)
+
+    def omit_open(self) -> None:
+        for path in self.open:
+            del self.written[path], self.listing.files[path]
+        self.open = set()
+
+    def save_since(self, at_ns: int) -> list[Written]:
+        made = [Written(f"{path}/") for path, one in self.made.items() if one.changed_ns >= at_ns]
+        return made + [
+            Written(path, one.modified_ns, one.size_bytes)
+            for path, one in self.written.items()
+            if one.changed_ns >= at_ns
+        ]
+
+
+class Finder:
+    """Notes in the ledger what it learns of open files.
+
+    Args:
+        pinned: files whose changes are never kept.
+    """
+
+    def __init__(
+        self,
+        ledger: Ledger,
+        scanner: Scanner,
+        versions: Versions,
+        pinned: Collection[str],
+        notices: Notices,
+    ) -> None:
+        self._ledger, self._scanner, self._versions = ledger, scanner, versions
+        self._pinned, self._notices = pinned, notices
+        self._early: set[str] = set()
+        """Open files that were seen before the first step."""
+        self._before_s = self._scanned_s = ledger.began_s + ledger.versions[-1].moment.until_s
+        """When the scan before the last one began, and the last one. All these times are monotonic."""
+        self._opened_s: dict[str, float] = {}
+        self._saved_ns, self._saved_s = ledger.accepted_ns, -math.inf
+
+    def find(self) -> Changes:
+        self._before_s, self._scanned_s = self._scanned_s, time.monotonic()
+        ledger, listing = self._ledger, self._scanner.scan()
+        changes = Changes(listing)
+        if unreadable := self._scanner.unreadable:
+            why = "it may not be read, or is a link to a name that is not UTF-8"
+            self._notices.say("unreadable", f"{min(unreadable)} is not kept: {why}")
+            unreadable.clear()
+        for path, stamp in listing.files.items():
+            if ledger.settled.get(path) == stamp or path in self._pinned or not self._fits(path):
+                continue
+            is_ongoing = self._stands(path, stamp) or self._was_appended_to(path, stamp)
+            (changes.ongoing if is_ongoing else changes.written)[path] = stamp
+        for path in listing.directories.keys() - ledger.directories:
+            if path and self._scanner.keeps(f"{path}/") and self._fits(path):
+                changes.made[path] = listing.directories[path]
+        for path in ledger.entries.keys() - listing.files.keys() - listing.directories.keys():
+            parent = next(one for one in (*parents_of(path), "") if one in listing.directories)
+            changes.deleted[path] = listing.directories[parent].changed_ns
+        ledger.closed = {
+            path: one for path, one in ledger.closed.items() if path in changes.written
+        }
+        ledger.opened = {
+            path: one for path, one in ledger.opened.items() if path in changes.written
+        }
+        ledger.openers = {
+            path: pids for path, pids in ledger.openers.items() if path in ledger.opened
+        }
+        self._opened_s = {path: at for path, at in self._opened_s.items() if path in ledger.opened}
+        if changes.saved_ns > self._saved_ns:
+            self._saved_s = self._dated(changes.saved_ns)
+        self._saved_ns, changes.saved_s = max(changes.saved_ns, ledger.accepted_ns), self._saved_s
+        return changes
+
+    def probe(self, changes: Changes, ranks: Ranks, writers: Writers) -> None:
+        """While the scripts run: find out which files are open, and which of those belong to no save."""
+        ledger, closed = self._ledger, {}
+        for path in list(ledger.standing):
+            if self._is_closed(path) and writers.are_well():  # a map that a death closed stays one
+                del ledger.standing[path]
+                ledger.in_place.discard(path)
+        for path, stamp in list(changes.written.items()):
+            if ledger.closed.get(path) == stamp:
+                ledger.opened.pop(path, None)
+                continue
+            with (
+                contextlib.suppress(FileNotFoundError, NotADirectoryError),
+                Held(self._scanner.root / path) as file,
+            ):
+                is_closed = file.freeze()
+                holders = [] if is_closed else file.holders()
+                # A small file is closed sooner than its writer is found.
+                if is_closed or (not holders and file.freeze()):
+                    closed[path] = file.stamp
+                elif self._begins_to_stand(path, file, holders, changes, ranks):
+                    changes.ongoing[path] = ledger.standing[path] = changes.written.pop(path)
+                else:
+                    changes.open.add(path)
+        # A process that is killed closes its files like one that is done with them.
+        if closed and writers.are_well():
+            ledger.closed |= closed
+            ledger.opened = {path: at for path, at in ledger.opened.items() if path not in closed}
+
+    def torn(self, changes: Changes, since_ns: int) -> list[str]:
+        """The files written since then that are cut short, or may have been closed by the death of their writer."""
+        ledger, found = self._ledger, []
+        for path, stamp in changes.written.items():
+            if stamp.is_link or stamp.changed_ns < since_ns:
+                continue
+            complete = self.is_complete(path)
+            is_new = path not in ledger.settled and path not in ledger.opened
+            is_marker = is_new and stamp.size_bytes <= MARKER_BYTES
+            if complete is False or not (complete or is_marker or ledger.closed.get(path) == stamp):
+                found.append(path)
+        return found
+
+    def is_abandoned(self, path: str) -> bool:
+        """Whether nobody has a file open, and it is cut short or was last seen open in a process that may have died."""
+        complete, pids = self.is_complete(path), self._ledger.openers.get(path)
+        may_be_cut = path in self._ledger.opened and not (pids and all(map(runs, pids)))
+        with contextlib.suppress(OSError), Held(self._scanner.root / path) as file:
+            return file.freeze() and (complete is False or may_be_cut)
+        return False
+
+    def is_complete(self, path: str) -> bool | None:
+        """As far as its format tells."""
+        with contextlib.suppress(OSError), Held(self._scanner.root / path) as file:
+            return bool(file.link) or is_complete(path, file.descriptor, file.stamp.size_bytes)
+        return None
+
+    def _dated(self, changed_ns: int) -> float:
+        """When a change was made that the last scan was the first to find: not before the scan before it.
+
+        The wall clock may jump, or differ from a file server's. A save that seemed older than it is would be taken for
+        finished, and be put beside an earlier save of other nodes.
+        """
+        now_s = time.monotonic()
+        by_clock_s = now_s - age_s(changed_ns)
+        return by_clock_s if by_clock_s >= self._before_s - CLOCK_SLACK_S else now_s
+
+    def _open_for_s(self, path: str) -> float:
+        if path not in self._opened_s:
+            self._opened_s[path] = self._dated(self._ledger.opened[path])
+        return time.monotonic() - self._opened_s[path]
+
+    def _fits(self, path: str) -> bool:
+        if problem := trees.path_problem(path):
+            self._notices.say("name", f"{path!r} is not kept: it {problem}")
+        return not problem
+
+    def _stands(self, path: str, stamp: Stamp) -> bool:
+        was = self._ledger.standing.get(path)
+        return was is not None and was.inode == stamp.inode
+
+    def _is_closed(self, path: str) -> bool:
+        """Whether a file that stood open is closed or replaced."""
+        with contextlib.suppress(OSError), Held(self._scanner.root / path) as file:
+            return not self._stands(path, file.stamp) or file.freeze()
+        return True
+
+    def _begins_to_stand(
+        self, path: str, file: Held, holders: list[Holder], changes: Changes, ranks: Ranks
+    ) -> bool:
+        ledger = self._ledger
+        ledger.openers[path] = [one.pid for one in holders]
+        if path not in ledger.opened and not ranks.training:
+            self._early.add(path)
+        ledger.opened.setdefault(path, file.stamp.changed_ns)
+        stands = self._open_for_s(path) >= DOUBT_S or (
+            bool(holders)
+            and (
+                any(one.appends or one.maps for one in holders)
+                or self._has_passed_a_boundary(path, file, holders, ranks)
+                or self._has_outlasted_a_save(path, file, holders, changes)
+            )
+        )
+        if not stands:
+            return False
+        del ledger.opened[path]
+        self._early.discard(path)
+        is_in_place = any(one.reads and not one.appends for one in holders)
+        (ledger.in_place if is_in_place else ledger.logs).add(path)
+        return True
+
+    def _has_passed_a_boundary(
+        self, path: str, file: Held, holders: list[Holder], ranks: Ranks
+    ) -> bool:
+        """Whether a process that is known to be between two saves has it open, or it was opened before the training."""
+        opened_ns, said = self._ledger.opened[path], {one.pid for one in ranks.processes}
+        if ranks.declares:
+            said = {one.pid for one in ranks.processes if one.declared > one.answered}
+        elif path in ranks.saving or not (ranks.are_held or opened_ns < ranks.passed_ns):
+            return False
+        if not (path in self._early or any(one.pid in said for one in holders)):
+            return False
+        # Native threads are not seen to save.
+        is_cut = is_complete(path, file.descriptor, file.stamp.size_bytes) is False
+        return not is_cut or self._open_for_s(path) >= PATIENCE_S
+
+    def _has_outlasted_a_save(
+        self, path: str, file: Held, holders: list[Holder], changes: Changes
+    ) -> bool:
+        """Whether it has been open for so long, and is so unlike a part of a save, that saves cannot wait for it."""
+        ledger, opened_ns = self._ledger, self._ledger.opened[path]
+        shape = shape_of(path)  # those of its own kind are written beside it
+        others = (
+            one.changed_ns for name, one in changes.written.items() if shape_of(name) != shape
+        )
+        outlasted_s = (max(others, default=0) - opened_ns) / 1e9
+        is_old = self._open_for_s(path) >= PATIENCE_S
+        if is_complete(path, file.descriptor, file.stamp.size_bytes) is False:
+            return False
+        if is_lines(file.descriptor):
+            return outlasted_s > 0 or is_old
+        was_saved = (path in ledger.entries and path not in ledger.logs) or any(
+            shape_of(path) in dict(pattern) for pattern in ledger.saves
+        )
+        is_database = any(one.reads for one in holders)
+        return (is_database or not was_saved) and (outlasted_s >= QUIET_S or is_old)
+
+    def _was_appended_to(self, path: str, stamp: Stamp) -> bool:
+        was, entry = self._ledger.settled.get(path), self._ledger.entries.get(path)
+        if not (was and entry and entry.blob and was.inode == stamp.inode):
+            return False
+        if not 0 < entry.size_bytes < stamp.size_bytes:
+            return False
+        length = min(COMPARED_BYTES, entry.size_bytes)
+        with (
+            contextlib.suppress(OSError),
+            self._versions.holder_of(entry).path(entry.blob).open("rb") as old,
+            Held(self._scanner.root / path) as new,
+        ):
+            for at in (0, entry.size_bytes - length):
+                if (part := os.pread(old.fileno(), length, at)) != os.pread(
+                    new.descriptor, length, at
+                ):
+                    return False
+            # A counter that goes from 10 to 100 was not appended to.
+            if part.endswith(b"\n") or length >= MARKER_BYTES:
+                self._ledger.logs.add(path)
+                return True
+        return False

@@ -1,0 +1,104 @@
+"""The evidence that a directory is in the middle of a save. Without any, it is taken to be between two."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import NamedTuple
+
+from distroml.model import Basis
+from distroml.runtime.workspace.workdir.backup.ledger import Ledger
+from distroml.runtime.workspace.workdir.detection import saves
+from distroml.runtime.workspace.workdir.detection.boundaries import Ranks
+from distroml.runtime.workspace.workdir.detection.changes import Changes, Finder
+from distroml.runtime.workspace.workdir.detection.saves import PATIENCE_S, QUIET_S
+from distroml.runtime.workspace.workdir.detection.writers import Scripts, Writers
+
+
+class Left(NamedTuple):
+    """What the scripts have left in the directory."""
+
+    changes: Changes
+    basis: Basis
+    doubt: str = ""
+    """Why it is in the middle of a save, as a clause; empty if nothing says so."""
+    torn: Collection[str] = ()
+
+
+def assess(ledger: Ledger, finder: Finder, ranks: Ranks, writers: Writers) -> Left:
+    """For scripts that have ended."""
+    changes, scripts = finder.find(), writers.ending()
+    if scripts is Scripts.DONE:
+        return Left(changes, Basis.END)
+    if not changes.has_save:
+        return Left(changes, ledger.versions[-1].moment.basis)
+    if basis := _known_whole(ledger, changes, ranks):
+        return Left(changes, basis)
+    # A step says nothing of what other threads and processes write.
+    is_elsewhere = (
+        changes.is_being_saved(ranks) or unfilled_directory(ledger, changes) or ledger.opened
+    )
+    since_ns = ledger.accepted_ns if is_elsewhere else max(ranks.passed_ns, ledger.accepted_ns)
+    save, torn = changes.save_since(since_ns), finder.torn(changes, since_ns)
+    if scripts is Scripts.STOPPED:
+        torn = [path for path in torn if finder.is_complete(path) is False]
+        first_ns = min((one.modified_ns for one in save if one.modified_ns), default=0)
+        # A save in answer to a stop may be unlike all before.
+        if not torn and writers.chose_to_write(first_ns):
+            return Left(changes, Basis.END)
+    is_repeated = saves.is_repeated(save, ledger.saves)
+    doubt = f"{min(torn)} was being written" if torn else _doubt(ledger, changes, ranks, since_ns)
+    is_first = scripts is Scripts.KILLED and not is_repeated and changes.quiet_s < QUIET_S
+    if not doubt and is_first and (directory := saves.numbered_directory(save)):
+        doubt = f"{directory}/ was being filled"
+    return Left(changes, Basis.PATTERN if is_repeated else Basis.PAUSE, doubt, torn)
+
+
+def awaits_declaration(ledger: Ledger, ranks: Ranks) -> bool:
+    """Whether the scripts declare their saves, and have declared none that is not kept yet."""
+    return 0 < ledger.declared_ns >= ranks.declared_ns
+
+
+def unfilled_directory(ledger: Ledger, changes: Changes) -> str:
+    """What a new numbered directory lacks of those before it. Another process may be filling it while steps go on."""
+    save = changes.save_since(0)
+    if not (directory := saves.numbered_directory(save)):
+        return ""
+    series = saves.shape_of(f"{directory}/")
+    inside = [one for one in save if saves.shape_of(one.path).startswith(series)]
+    known = [tuple(one for one in pattern if one[0].startswith(series)) for pattern in ledger.saves]
+    return saves.awaited(inside, known, in_order=False)
+
+
+def unlike_before(ledger: Ledger, changes: Changes, since_ns: int) -> str:
+    """How the changes since then fall short of earlier saves, as a clause; empty if they do not."""
+    save = changes.save_since(since_ns)
+    if path := saves.awaited(save, ledger.saves) or unfilled_directory(ledger, changes):
+        return f"{path.replace('#', '*')} had yet to follow, going by earlier saves"
+    if path := saves.shrunk(save, ledger.entries):
+        return f"{path} was much smaller than before"
+    deleted = [path for path, at_ns in changes.deleted.items() if at_ns >= since_ns]
+    present = [*changes.listing.files, *changes.listing.directories]
+    if not save and (path := saves.unreplaced(deleted, present)):
+        return f"{path} was deleted, and nothing had taken its place"
+    return ""
+
+
+def _known_whole(ledger: Ledger, changes: Changes, ranks: Ranks) -> Basis | None:
+    if changes.saved_ns < ledger.accepted_ns:
+        return ledger.accepted
+    if changes.saved_ns < ranks.declared_ns and ranks.have_all_declared:
+        return Basis.DECLARATION
+    if awaits_declaration(ledger, ranks) or changes.is_being_saved(ranks):
+        return None
+    has_passed = changes.saved_ns < ranks.passed_ns and not unfilled_directory(ledger, changes)
+    return Basis.STEP if has_passed and ledger.opened.keys().isdisjoint(changes.written) else None
+
+
+def _doubt(ledger: Ledger, changes: Changes, ranks: Ranks, since_ns: int) -> str:
+    if ledger.declared_ns or ranks.declared_ns:
+        return "distroml.saved() was not called after the last write"
+    if changes.quiet_s >= PATIENCE_S:
+        return ""
+    if changes.is_being_saved(ranks):
+        return "a thread was saving"
+    return unlike_before(ledger, changes, since_ns)

@@ -1,0 +1,159 @@
+"""Keeps a file from changing while it is read.
+
+Linux grants a read lease (fcntl(2)) only on a file that nobody has open for writing, and whoever opens it for that waits until
+the lease is given up. So even a file that is rewritten all the time can be copied whole. On file systems without leases ``/proc``
+says who writes, and the stamp whether somebody did meanwhile.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import functools
+import os
+import signal
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import NamedTuple
+
+from distroml.common.host.isolation.mount_point import mount_point_of
+from distroml.runtime.workspace.workdir.detection.scanning import Stamp, stamp_of
+
+RETRY_S = 0.001
+CLOCK_REALTIME_COARSE = 5
+
+
+class Holder(NamedTuple):
+    """A process that has a file open for writing."""
+
+    pid: int
+    appends: bool = False
+    reads: bool = False
+    maps: bool = False
+
+
+def file_time_ns() -> int:
+    """No file that is changed from now on gets an earlier time."""
+    return time.clock_gettime_ns(CLOCK_REALTIME_COARSE)
+
+
+class Held:
+    """A file that is open for reading, or a link; a context manager.
+
+    Raises:
+        OSError: it is gone, or cannot be read.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self.link = os.readlink(path) if path.is_symlink() else ""
+        how = os.O_PATH if self.link else os.O_RDONLY | os.O_NONBLOCK
+        self.descriptor = os.open(path, how | os.O_NOFOLLOW)
+        self.stamp = self._stamp()
+
+    def __enter__(self) -> Held:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        if self.descriptor < 0:
+            return
+        with contextlib.suppress(OSError):  # a child that is being started has the descriptor too
+            fcntl.fcntl(self.descriptor, fcntl.F_SETLEASE, fcntl.F_UNLCK)
+        descriptor, self.descriptor = self.descriptor, -1
+        os.close(descriptor)
+
+    def freeze(self, patience_s: float = 0.0) -> bool:
+        """Keep writers out from now on; False if one has the file open for longer than
+        ``patience_s``."""
+        ends_s = time.monotonic() + patience_s
+        while not self.link and not self._lease():
+            if time.monotonic() >= ends_s:
+                return False
+            time.sleep(RETRY_S)
+        return True
+
+    def restamp(self) -> Stamp:
+        """Its stamp by now. The kernel breaks a lease that blocks a writer for too long."""
+        self.stamp = self._stamp()
+        return self.stamp
+
+    def holders(self) -> list[Holder]:
+        """Takes milliseconds."""
+        status = os.fstat(self.descriptor)
+        found = [
+            Holder(pid, bool(flags & os.O_APPEND), bool(flags & os.O_RDWR))
+            for pid, flags in _open_flags(self._path.name, status)
+            if flags & os.O_ACCMODE
+        ]
+        # A map outlasts the descriptor that it was made from.
+        pids = [one.pid for one in found if one.reads] if found else _pids()
+        mapping = (pid for pid in pids if _maps(pid, self._path.name, status.st_ino))
+        return found + [Holder(pid, reads=True, maps=True) for pid in mapping]
+
+    def _lease(self) -> bool:
+        try:
+            # A waiting writer triggers a signal. SIGURG is ignored by default, whereas SIGIO would
+            # end the process.
+            fcntl.fcntl(self.descriptor, fcntl.F_SETSIG, signal.SIGURG)
+            fcntl.fcntl(self.descriptor, fcntl.F_SETLEASE, fcntl.F_RDLCK)
+        except OSError as error:
+            self.stamp = self._stamp()
+            if isinstance(error, BlockingIOError) and not _is_remote(
+                os.fstat(self.descriptor).st_dev
+            ):
+                return False
+            opened = _open_flags(self._path.name, os.fstat(self.descriptor))
+            return not any(flags & os.O_ACCMODE for _, flags in opened)
+        self.stamp = self._stamp()
+        return True
+
+    def portable_link(self, path: str) -> str:
+        """The link's target, relative if it lies in the folder in which this is ``path``: another node has that elsewhere."""
+        root = self._path.parents[path.count("/")]
+        for known_as in (root.absolute(), root.resolve(), mount_point_of(os.geteuid()) / root.name):
+            if Path(self.link).is_relative_to(known_as):
+                return os.path.relpath(self.link, (known_as / path).parent)
+        return self.link
+
+    def _stamp(self) -> Stamp:
+        return stamp_of(os.fstat(self.descriptor))
+
+
+@functools.cache
+def _is_remote(device: int) -> bool:
+    """Whether it is on a network file system, which refuses leases with the same error as for an
+    active writer."""
+    number = f" {os.major(device)}:{os.minor(device)} "
+    mounts = Path("/proc/self/mountinfo").read_text(errors="replace").splitlines()
+    return any(
+        number in line and line.partition(" - ")[2].startswith(("nfs", "cifs", "smb"))
+        for line in mounts
+    )
+
+
+def _pids() -> list[int]:
+    return [int(name) for name in os.listdir("/proc") if name.isdigit()]
+
+
+def _open_flags(name: str, wanted: os.stat_result) -> Iterator[tuple[int, int]]:
+    """Each process that has a file open, and how it has opened it."""
+    for pid in _pids():
+        with contextlib.suppress(OSError), os.scandir(f"/proc/{pid}/fd") as descriptors:
+            for one in descriptors:
+                with contextlib.suppress(OSError):
+                    # Scripts have it at another path. The name spares a look at files that may be remote.
+                    is_named_so = os.path.basename(os.readlink(one.path)) == name
+                    if is_named_so and os.path.samestat(one.stat(), wanted):
+                        told = Path(f"/proc/{pid}/fdinfo/{one.name}").read_text()
+                        yield pid, int(told.partition("flags:")[2].split()[0], 8)
+
+
+def _maps(pid: int, name: str, inode: int) -> bool:
+    """Whether a process can write to a file through its memory."""
+    try:
+        maps = Path(f"/proc/{pid}/maps").read_bytes()
+    except OSError:
+        return False
+    lines = maps.splitlines() if os.fsencode(name) in maps else ()
+    return any(one[1] == b"rw-s" and int(one[4]) == inode for one in map(bytes.split, lines))

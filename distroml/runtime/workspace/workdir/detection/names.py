@@ -1,0 +1,71 @@
+"""What the names of files suggest. Nothing is taken back for a name, except in ``older_parts``. Pure."""
+
+from __future__ import annotations
+
+import functools
+import re
+from typing import Final, NamedTuple
+
+from distroml.runtime.workspace.workdir.detection.saves import CACHED_PATHS
+
+CACHES: Final = frozenset({"__pycache__", ".ipynb_checkpoints", ".venv"})
+"""Directories that are never kept."""
+
+_STATE = "checkpoint|ckpt|chkpt|snapshot|save|state|model|weights"
+_NUMBERED: Final = re.compile(
+    rf"((?:(?:[a-z_.-]*[_.-])?(?:{_STATE}|step|epoch|iter|iteration|update)s?[_.=-]?)?)(\d+)(?:[_.-].*)?",
+    re.IGNORECASE,
+)
+_STATE_DIRECTORY: Final = re.compile(rf"{_STATE}|latest|last", re.IGNORECASE)
+_LOG: Final = re.compile(
+    r"\.(log(\.\d+)?|out|err|jsonl|ndjson|csv|tsv|(db|sqlite3?)(-wal|-journal)?)$|tfevents[^/]*$"
+    r"|(^|[/_.-])(logs?|stdout|stderr)(([_.\d-][^/]*)?\.txt)?$|(^|/)(wandb|\.hydra)/|(^|/)hparams\.yaml$"
+)
+_SETTINGS: Final = re.compile(
+    r"(config|args|params|settings)[^/]*\.(json|ya?ml|toml|txt)$|\.(pid|lock)$"
+)
+_PROGRAM: Final = re.compile(r"\.(py|pyi|pyx|sh|so|cu|c|cpp|h)$")
+_DIGITS: Final = re.compile(r"\d+")
+
+
+class Numbered(NamedTuple):
+    """A checkpoint directory such as ``out/checkpoint-40``. Those of a series sort by age."""
+
+    series: str
+    """``out/checkpoint-``"""
+    numbers: tuple[int, ...]
+    path: str
+
+
+@functools.lru_cache(CACHED_PATHS)
+def numbered(directory: str) -> Numbered | None:
+    """The innermost checkpoint directory that a directory is, or is in."""
+    if not directory:
+        return None
+    parent, slash, name = directory.rpartition("/")
+    found = _NUMBERED.fullmatch(name)
+    # A bare number may as well be a class of a dataset.
+    if found is None or not (found[1] or (name.isdigit() and _STATE_DIRECTORY.search(parent))):
+        return numbered(parent)
+    # A rank's own directory in a checkpoint, or DeepSpeed's inside a Trainer checkpoint.
+    if (outer := numbered(parent)) and (not found[1] or found[1] == "global_step"):
+        return outer
+    return Numbered(parent + slash + found[1], tuple(map(int, _DIGITS.findall(name))), directory)
+
+
+def checkpoint_of(path: str) -> Numbered | None:
+    """The checkpoint directory that a file is in."""
+    return numbered(path.rpartition("/")[0])
+
+
+def is_log(path: str) -> bool:
+    return _LOG.search(path) is not None
+
+
+def may_be_save(path: str) -> bool:
+    """False for logs, and for the settings that scripts write long before there is anything to resume from."""
+    return not (is_log(path) or _SETTINGS.search(path))
+
+
+def is_program(path: str) -> bool:
+    return _PROGRAM.search(path) is not None

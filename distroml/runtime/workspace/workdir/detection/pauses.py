@@ -1,0 +1,56 @@
+"""How long a script must have written nothing for its save to be presumed over. Pure: the time is given.
+
+Pauses between saves are longer than those within one. So a script that never pauses for long is measured by its own longest pause.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+
+from distroml.runtime.workspace.workdir.detection.saves import QUIET_S
+
+REMEMBERED_S = 10.0
+RESTLESS_S = 0.1
+"""Shorter pauses are not waited for: looks would miss them."""
+HABIT = 3
+"""After this many pauses, a save that is unlike the earlier ones counts as the script's new way of saving."""
+
+
+class Pauses:
+    """Of one working directory."""
+
+    def __init__(self) -> None:
+        self._longest: deque[tuple[float, float]] = deque()
+        """When pauses were seen and how long they were by then, the longest first."""
+        self._began_s: float | None = None
+        self._counted_ns, self._count = 0, 0
+
+    @property
+    def is_habit(self) -> bool:
+        return self._count >= HABIT
+
+    def see(self, now_s: float, quiet_s: float, changed_ns: int) -> None:
+        """A look has found changes that are not kept yet, the last of which is so old."""
+        if self._began_s is None:
+            self._began_s = now_s - quiet_s
+        while self._longest and self._longest[-1][1] <= quiet_s:
+            self._longest.pop()
+        self._longest.append((now_s, quiet_s))
+        while now_s - self._longest[0][0] > REMEMBERED_S:
+            self._longest.popleft()
+        if changed_ns != self._counted_ns and quiet_s >= self.needed_s(now_s):
+            self._counted_ns, self._count = changed_ns, self._count + 1
+
+    def waited_s(self, now_s: float) -> float:
+        """Since the first change that is not kept."""
+        return 0.0 if self._began_s is None else now_s - self._began_s
+
+    def needed_s(self, now_s: float) -> float:
+        if self.waited_s(now_s) < QUIET_S:
+            return QUIET_S
+        longest_s = self._longest[0][1]
+        return 0.0 if longest_s < RESTLESS_S else min(QUIET_S, longest_s / 2)
+
+    def settle(self) -> None:
+        """All changes are kept."""
+        self._began_s, self._count = None, 0

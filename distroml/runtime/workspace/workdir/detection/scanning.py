@@ -1,0 +1,128 @@
+"""Lists the files of a working directory that are to be kept."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import os
+import stat
+from collections.abc import Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from pathspec import PathSpec
+
+from distroml.errors import InvalidSpec
+from distroml.runtime.workspace.workdir.detection.names import CACHES
+from distroml.runtime.workspace.workdir.detection.saves import CACHED_PATHS
+
+
+class Stamp(NamedTuple):
+    """What tells one version of a file from another without reading it."""
+
+    inode: int
+    size_bytes: int
+    modified_ns: int
+    changed_ns: int
+    """Unlike the time of modification, a script cannot set it, and a rename moves it."""
+    mode: int
+
+    @property
+    def is_link(self) -> bool:
+        return stat.S_ISLNK(self.mode)
+
+
+Stamps = dict[str, Stamp]
+"""By path."""
+
+
+class Listing(NamedTuple):
+    """By relative paths."""
+
+    files: Stamps
+    directories: Stamps
+    """Parents first, beginning with the one that was scanned."""
+
+
+class Scanner:
+    """Lists the files that match ``keep``. The last matching pattern wins; a leading negation
+    implies ``*`` before it.
+
+    Raises:
+        InvalidSpec: a pattern is invalid.
+    """
+
+    def __init__(self, root: Path, keep: Sequence[str]) -> None:
+        self.root = root
+        self.left_out: set[str] = set()
+        """Further directories that are not entered."""
+        self.unreadable: set[str] = set()
+        """Files and links that scans have passed over, since they cannot be copied."""
+        lines = ["*", *keep] if keep and keep[0].startswith("!") else list(keep)
+        try:
+            self._patterns = PathSpec.from_lines("gitignore", lines)
+        except ValueError as error:
+            raise InvalidSpec(f"keep: {error}; write it as in .gitignore.", field="keep") from None
+        self.keeps = functools.lru_cache(CACHED_PATHS)(self._patterns.match_file)
+
+    def enters(self, directory: str) -> bool:
+        """Whether something in a directory may be kept."""
+        if directory.rpartition("/")[2] in CACHES or directory in self.left_out:
+            return False
+        for pattern in reversed(self._patterns.patterns):
+            if pattern.include or pattern.match_file(f"{directory}/"):
+                return bool(pattern.include)
+        return False
+
+    def scan(self, below: str = "") -> Listing:
+        """Files and links; no link is followed, and what vanishes meanwhile is left out."""
+        found, entered = Listing({}, {}), [below]
+        for directory in entered:
+            prefix = f"{directory}/" if directory else ""
+            with (
+                contextlib.suppress(FileNotFoundError, NotADirectoryError, PermissionError),
+                os.scandir(f"{self.root}/{directory}") as entries,
+            ):
+                for entry in entries:
+                    path = prefix + entry.name
+                    if entry.is_dir(follow_symlinks=False):
+                        if self.enters(path):
+                            entered.append(path)
+                    elif (
+                        (entry.is_symlink() or entry.is_file())
+                        and self.keeps(path)
+                        and (stamp := self.stamp(path))
+                    ):
+                        self._add(found, path, stamp)
+                # After the listing, so that its time covers each deletion that the listing shows.
+                if stamp := self.stamp(directory):
+                    found.directories[directory] = stamp
+        return found
+
+    def _add(self, listing: Listing, path: str, stamp: Stamp) -> None:
+        whole = f"{self.root}/{path}"
+        if stamp.is_link:
+            try:
+                os.readlink(whole).encode()
+            except UnicodeError:
+                self.unreadable.add(path)
+                return
+            except OSError:
+                return
+        elif not (stamp.mode & stat.S_IRUSR or os.access(whole, os.R_OK)):
+            self.unreadable.add(path)
+            return
+        listing.files[path] = stamp
+
+    def stamp(self, path: str) -> Stamp | None:
+        """A path's stamp; None if it does not exist."""
+        try:
+            return stamp_of(os.lstat(f"{self.root}/{path}"))
+        except (FileNotFoundError, NotADirectoryError):
+            return None
+
+
+def stamp_of(status: os.stat_result) -> Stamp:
+    return Stamp(
+        status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns, status.st_mode
+    )

@@ -1,0 +1,118 @@
+"""One directory from the parts that the nodes of a run have committed. Pure, so every node gets the
+same result."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping
+
+from msgspec.structs import replace
+
+from distroml.model import KeptFolder
+from distroml.model.trees import SET_ASIDE, Entry, Tree, parents_of, tree_of
+from distroml.runtime.workspace.workdir import agreement
+from distroml.runtime.workspace.workdir.agreement import Choice
+from distroml.runtime.workspace.workdir.detection.names import is_log
+
+Entries = dict[str, Entry]
+"""By path."""
+
+
+def by_path(tree: Tree) -> Entries:
+    return {entry.path: entry for entry in tree.entries}
+
+
+def base_of(folder: KeptFolder, trees: Mapping[str, Tree]) -> Entries:
+    return by_path(trees[folder.base]) if folder.base else {}
+
+
+def has_moments(folder: KeptFolder) -> bool:
+    return bool(folder.parts) and all(part.moments for part in folder.parts)
+
+
+def as_listed(folder: KeptFolder, trees: Mapping[str, Tree], *, has_ended: bool = False) -> Tree:
+    """The files and links at the newest moment that all nodes have, and below ``SET_ASIDE`` what was taken back.
+
+    Args:
+        trees: those of ``folder.trees``.
+        has_ended: so the nodes will not agree on anything newer, which then counts as taken back.
+    """
+    if has_moments(folder):
+        entries = union_at(folder, trees, agreement.agreed(agreement.histories_of(folder)))
+    else:
+        entries = newest_union(folder, trees)
+    aside = taken_back(folder, trees, entries) if has_ended else {}
+    for one in folder.set_aside:
+        aside |= by_path(trees[one.tree])
+    entries |= {
+        f"{SET_ASIDE}/{path}": replace(one, path=f"{SET_ASIDE}/{path}")
+        for path, one in aside.items()
+    }
+    return tree_of(one for one in without_clashes(entries).values() if not one.is_directory)
+
+
+def union_at(folder: KeptFolder, trees: Mapping[str, Tree], choice: Choice | None) -> Entries:
+    chosen = zip(folder.parts, choice or (), strict=False)
+    return _merged(folder, trees, (part.moments[at].tree for part, at in chosen))
+
+
+def newest_union(folder: KeptFolder, trees: Mapping[str, Tree]) -> Entries:
+    """The newest files of each node, whether or not they are of one moment."""
+    return _merged(folder, trees, (part.tree for part in folder.parts))
+
+
+def taken_back(folder: KeptFolder, trees: Mapping[str, Tree], chosen: Entries) -> Entries:
+    """What the nodes have written and ``chosen`` lacks, by the paths that it is set aside under."""
+    base, found = base_of(folder, trees), Entries()
+    for part in folder.parts:
+        written = (one for one in trees[part.tree].entries if one != base.get(one.path))
+        found |= set_aside(lacking(written, chosen), folder.since, part.node)
+    return found
+
+
+def lacking(entries: Iterable[Entry], chosen: Entries) -> list[Entry]:
+    """The files and links whose contents ``chosen`` does not have at their paths."""
+    return [
+        one
+        for one in entries
+        if not one.is_directory
+        and not ((kept := chosen.get(one.path)) and (kept.blob, kept.link) == (one.blob, one.link))
+    ]
+
+
+def set_aside(entries: Iterable[Entry], generation: int, node: str) -> Entries:
+    moved = (replace(one, path=f"{generation}/{node}/{one.path}") for one in entries)
+    return {one.path: one for one in moved}
+
+
+def without_clashes(entries: Entries) -> Entries:
+    """Where one path is both a file and a directory, the directory stays."""
+    parents = {parent for path in entries for parent in parents_of(path)}
+    return {path: one for path, one in entries.items() if one.is_directory or path not in parents}
+
+
+def _merged(folder: KeptFolder, trees: Mapping[str, Tree], names: Iterable[str]) -> Entries:
+    """The base with what each node has changed in it.
+
+    If several nodes wrote a file, the newest version wins; for a log, the lowest rank's. A write
+    wins over a deletion.
+    """
+    base, logs = base_of(folder, trees), {path for part in folder.parts for path in part.logs}
+    untouched, written = set(base), Entries()
+    for name in names:
+        entries = by_path(trees[name])
+        untouched &= entries.keys()
+        for path, entry in entries.items():
+            if entry != base.get(path) and _wins(entry, written.get(path), logs):
+                written[path] = entry
+    # A directory gets a new time without anything being written that is kept.
+    for path in (base.keys() - untouched) & written.keys():
+        if written[path].is_directory:
+            del written[path]
+    return without_clashes({path: base[path] for path in untouched} | written)
+
+
+def _wins(entry: Entry, rival: Entry | None, logs: Collection[str]) -> bool:
+    if rival is None:
+        return True
+    is_appended_to = not entry.is_directory and (entry.path in logs or is_log(entry.path))
+    return entry.modified_ns > rival.modified_ns and not is_appended_to

@@ -1,0 +1,345 @@
+"""Gets a node's working directory ready for a generation: it stays as the last scripts left it, or goes back to a moment before."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import time
+from collections.abc import Collection
+from typing import NamedTuple
+
+from distroml.errors import DistroMLError
+from distroml.model import Basis, KeptFolder, Moment
+from distroml.model.trees import Tree, parents_of
+from distroml.runtime.control.messages import Join, NeedCode, NeedFolder
+from distroml.runtime.control.worker_side.console import say
+from distroml.runtime.storage.blobs.local.directory import MissingBlob
+from distroml.runtime.workspace.workdir import agreement, merge, older_parts
+from distroml.runtime.workspace.workdir.arranging import Arrangement
+from distroml.runtime.workspace.workdir.backup.copier import Keeper
+from distroml.runtime.workspace.workdir.backup.ledger import Ledger, Version, load, store
+from distroml.runtime.workspace.workdir.backup.notices import say_of, say_set_aside
+from distroml.runtime.workspace.workdir.backup.publishing import offer_of
+from distroml.runtime.workspace.workdir.code import fetching, place
+from distroml.runtime.workspace.workdir.detection import names
+from distroml.runtime.workspace.workdir.detection.evidence import Left
+from distroml.runtime.workspace.workdir.detection.leases import file_time_ns
+from distroml.runtime.workspace.workdir.detection.writers import runs
+from distroml.runtime.workspace.workdir.layout import Check
+from distroml.runtime.workspace.workdir.merge import Entries
+from distroml.runtime.workspace.workdir.site import Site
+
+_FAILED = "the script failed at its start, and the newest ones may be half a save"
+
+
+class Restart(NamedTuple):
+    """What the ranks have told each other of the generation before."""
+
+    survivors: Collection[str] = ()
+    """The nodes on which a script has stayed, with its state."""
+    failed_at_start: bool = False
+    """A script failed by itself before its first step, with another error than the last time."""
+
+
+class Restorer:
+    """For the worker that holds the lock. Each method can be interrupted anywhere, and done again by another worker."""
+
+    def __init__(self, site: Site, join: Join, restart: Restart, check: Check) -> None:
+        self._site, self._join, self._restart, self._check = site, join, restart, check
+        self._ledger = load(site.run)
+        self._moved: list[str] = []
+        """What was set aside on this node, and is yet to be named in the log."""
+        self._keeper: Keeper = site.keeper(self._ledger)
+        self._has_survivors = site.plan.node in restart.survivors
+        self._left: Left | None = None
+        self._former_code = ""
+        self._lacks_blobs = False
+        self._is_listed = False
+        """Whether the directory is still as ``_left`` has it."""
+
+    def judge(self) -> None:
+        """Find out whether the last scripts ended in the middle of a save."""
+        if self._ledger.scripts:
+            self._left, self._is_listed = self._keeper.assess(), True
+            if self._has_survivors:
+                self._left = self._without_torn(self._left)
+            elif self._left.doubt:
+                self._keeper.recorder.withdraw_presumed(self._left.changes)
+
+    def go_on_alone(self) -> bool:
+        """If this node has all ranks and had them before, nobody knows more: go on without copying or committing anything."""
+        ledger, join, left = self._ledger, self._join, self._left
+        if left is None or not (
+            ledger.node_count == join.node_count == 1 and ledger.generation == join.generation - 1
+        ):
+            return False
+        entries, fallback = ledger.entries, ledger.fallback
+        falls_back = (
+            self._restart.failed_at_start and fallback is not None and not self._has_survivors
+        )
+        stays = not (left.doubt or falls_back)
+        if falls_back:
+            entries, fallback = fallback or {}, None
+        else:
+            moments = ledger.moments
+            if stays and left.changes.has_save:
+                moments.append(
+                    Moment(basis=left.basis, last_step=self._site.boundaries.read().steps)
+                )
+            at = len(moments) - 1
+            if (before := agreement.fallback_in(moments, at)) < at:
+                fallback = ledger.versions[before].entries
+        changes = left.changes
+        spared = {*changes.files, *changes.made, *changes.deleted} if stays else set()
+        if not stays:
+            self._mark_assessed()
+        try:
+            set_aside = fetching(lambda: self._arrange(entries, spared, {}), lambda: self._fetch(0))
+        except MissingBlob:
+            return False
+        self._say(set_aside, _FAILED if falls_back else left.doubt)
+        self._begin(ledger.since or join.generation, ledger.base, fallback, left if stays else None)
+        return True
+
+    def commit(self) -> int:
+        """Commit this node's part, and return a log index at which other nodes will see it."""
+        site, ledger, left = self._site, self._ledger, self._left
+        if left is not None and not left.doubt:
+            if not self._keeper.keep_left(left):
+                self._left = left._replace(doubt="its newest files could not be copied")
+            with contextlib.suppress(OSError):  # a full disk may have room once files are gone
+                store(site.run, ledger)
+        if ledger.since:
+            try:
+                if site.publisher.publish(offer_of(ledger), self._join.generation, self._check):
+                    ledger.committed = ledger.revision
+            except (DistroMLError, OSError) as error:
+                say(f"distroml: the files go back to those that all nodes can have: {error}")
+        return site.publisher.committed.index
+
+    def take_union(self, index: int) -> int:
+        """Make the directory match the log at ``index`` or later, and return the index of the last
+        commit included."""
+        self._mark_assessed()
+        return fetching(lambda: self._take(self._fetch(index)), lambda: None)
+
+    def start_clock(self) -> None:
+        """The ranks of all nodes have just left a barrier."""
+        self._ledger.began_s = time.monotonic()
+        store(self._site.run, self._ledger)
+
+    def _mark_assessed(self) -> None:
+        """From here on no file on disk is attributed to the scripts."""
+        if self._ledger.scripts:
+            self._ledger.scripts = 0
+            with contextlib.suppress(OSError):  # a full disk may have room once files are gone
+                store(self._site.run, self._ledger)
+
+    def _without_torn(self, left: Left) -> Left:
+        """What survivors wrote stays, since they will not write it again. Only files that a death has cut short go back."""
+        site, ledger, changes = self._site, self._ledger, left.changes
+        for path in filter(self._keeper.finder.is_abandoned, left.torn):
+            site.aside.move(path, ledger.generation)
+            self._moved.append(path)
+            del changes.written[path], changes.listing.files[path]
+            if entry := ledger.entries.get(path):
+                with contextlib.suppress(MissingBlob):
+                    place(entry, site.run.files, site.versions.holder_of(entry))
+                if stamp := site.scanner.stamp(path):
+                    ledger.settled[path] = changes.listing.files[path] = stamp
+        return left._replace(doubt="")
+
+    def _fetch(self, index: int) -> KeptFolder:
+        supply = self._site.link.supply
+        if self._lacks_blobs:
+            supply.files(NeedCode(), self._check)
+        answer = supply.files(NeedFolder(index=index), self._check)
+        self._former_code = answer.former_code
+        return answer.folder
+
+    def _take(self, folder: KeptFolder) -> int:
+        site, ledger = self._site, self._ledger
+        trees = {name: site.versions.blobs.read_tree(name) for name in folder.working_trees}
+        entries, fallback, falls_back = self._choose(folder, trees)
+        is_inherited = bool(folder.parts) and not folder.since
+        taken = {} if is_inherited else merge.taken_back(folder, trees, entries)
+        if falls_back:
+            taken |= merge.set_aside(
+                merge.lacking(merge.base_of(folder, trees).values(), entries), folder.since, "all"
+            )
+        self._adopt(folder, entries, is_inherited=is_inherited)
+        if is_inherited:
+            entries = self._without_shipped(entries)
+        in_log = ledger.entries if ledger.committed == ledger.revision else ledger.base
+        set_aside = self._arrange(
+            entries, self._spared(entries), in_log, only_grown=not self._has_survivors
+        )
+        # A node that lives may have moved a newer version from its disk, under the same name.
+        others = set(self._join.nodes) - {site.plan.node}
+        ledger.set_aside |= {
+            path: one
+            for path, one in taken.items()
+            if path.split("/")[1] not in others and not os.path.lexists(site.run.set_aside / path)
+        }
+        set_aside += [path.split("/", 2)[2] for path in taken if self._join.node_rank == 0]
+        doubt = self._left.doubt if self._left else ""
+        self._say(set_aside, _FAILED if falls_back else doubt)
+        self._begin(self._join.generation, entries, fallback, None)
+        return folder.index
+
+    def _choose(
+        self, folder: KeptFolder, trees: dict[str, Tree]
+    ) -> tuple[Entries, Entries | None, bool]:
+        """What to begin with, what to go back to if that fails, and whether this is such a going back."""
+        if self._restart.survivors:
+            return merge.newest_union(folder, trees), None, False
+        if not merge.has_moments(folder):
+            dropped = older_parts.incomplete(folder, trees)
+            entries, contents = older_parts.without(merge.newest_union(folder, trees), dropped)
+            self._site.versions.blobs.put_many(contents)
+            return older_parts.without_deleted(entries, folder), None, False
+        named = [part.fallback for part in folder.parts]
+        fallback = merge.by_path(trees[named[0]]) if all(named) else None
+        if fallback is not None and self._restart.failed_at_start:
+            return fallback, None, True
+        histories = agreement.histories_of(folder)
+        choice = agreement.agreed(histories)
+        if choice is not None and folder.since and agreement.may_have_gone_on(histories, choice):
+            choice = agreement.fallback(histories, choice)
+        if choice is not None and agreement.is_presumed(histories, choice):
+            fallback = merge.union_at(folder, trees, agreement.fallback(histories, choice))
+        return merge.union_at(folder, trees, choice), fallback, False
+
+    def _adopt(self, folder: KeptFolder, entries: Entries, *, is_inherited: bool) -> None:
+        """Take over what the nodes before knew of the scripts."""
+        ledger, join = self._ledger, self._join
+        ledger.logs = {path for part in folder.parts for path in part.logs}
+        ledger.inherited_ns = max((part.inherited_ns for part in folder.parts), default=0)
+        if is_inherited and not self._site.plan.spec.continues:
+            newest_ns = max((one.modified_ns for one in entries.values()), default=0)
+            # An archive may bring any time.
+            ledger.inherited_ns = min(newest_ns, file_time_ns() - 1)
+        same = (one for one in folder.parts if one.node_rank == join.node_rank and not is_inherited)
+        ledger.saves = next((list(part.saves) for part in same), [])
+
+    def _without_shipped(self, entries: Entries) -> Entries:
+        """A shipped file that the other job has rewritten is a part of its save, unless it was submitted with other contents now."""
+        blobs, name = self._site.versions.blobs, self._former_code
+        former = merge.by_path(blobs.read_tree(name)) if name else {}
+        changed = {path for path, entry in self._site.code.items() if entry != former.get(path)}
+        hidden = {path for path in changed & entries.keys() if not entries[path].is_directory}
+        if self._join.rank == 0:
+            say_of(hidden, "as submitted, and not as the other job left them")
+        return {path: entry for path, entry in entries.items() if path not in hidden}
+
+    def _spared(self, entries: Entries) -> set[str]:
+        """What is newer on this node than in the log, and is to stay."""
+        left, own = self._left, self._ledger.entries
+        if left is None or (left.doubt and not self._has_survivors):
+            return set()
+        changes = left.changes
+        if self._has_survivors:  # who may have files open
+            ledger = self._ledger
+            is_in_log = not left.doubt and ledger.committed == ledger.revision
+            unsent = (
+                () if is_in_log else (path for path in own if own[path] != ledger.base.get(path))
+            )
+            return {
+                *changes.ongoing,
+                *unsent,
+                *(() if is_in_log else (*changes.written, *changes.made)),
+            }
+        is_chosen = all(
+            entries.get(path) == one for path, one in own.items() if path in changes.files
+        )
+        return set(changes.ongoing) if is_chosen and not changes.has_save else set()
+
+    def _arrange(
+        self,
+        entries: Entries,
+        spared: Collection[str],
+        in_log: Entries,
+        *,
+        only_grown: bool = False,
+    ) -> list[str]:
+        """Returns the paths of what was set aside."""
+        site, ledger = self._site, self._ledger
+        listing = (
+            self._left.changes.listing if self._left and self._is_listed else site.scanner.scan()
+        )
+        self._is_listed = False
+        arrangement = Arrangement(
+            site, ledger, entries, spared=spared, in_log=in_log, only_grown=only_grown
+        )
+        try:
+            arrangement.make(listing, self._check)
+        except MissingBlob:
+            self._lacks_blobs = True
+            raise
+        finally:
+            self._moved += arrangement.set_aside
+        ledger.versions, ledger.settled = [Version(entries=entries)], arrangement.settled
+        moved, self._moved = self._moved, []
+        return moved
+
+    def _say(self, set_aside: list[str], why: str) -> None:
+        if why:
+            say(f"distroml: the files go back to the last moment between two saves: {why}")
+        say_set_aside(set(set_aside), self._site.plan.job_id)
+
+    def _begin(
+        self, since: int, base: Entries, fallback: Entries | None, stays: Left | None
+    ) -> None:
+        """Write the ledger of the new generation. ``stays`` is what the scripts had left, if that is still on disk."""
+        site, before, join = self._site, self._ledger, self._join
+        own = {path: one for path, one in before.entries.items() if not one.is_directory}
+        sizes = {
+            path: one.size_bytes
+            for path, one in own.items()
+            if one.modified_ns > before.inherited_ns
+        }
+        directories = {
+            one for path in (*site.code, *before.entries) for one in (path, *parents_of(path))
+        }
+        if stays is not None:
+            sizes = {
+                path: size for path, size in sizes.items() if path not in stays.changes.deleted
+            }
+            sizes |= {path: stamp.size_bytes for path, stamp in stays.changes.files.items()}
+        self._ledger = Ledger(
+            home=before.home,
+            generation=join.generation,
+            began_s=time.monotonic(),
+            scripts=join.local_world_size,
+            since=since,
+            node_count=join.node_count,
+            node_rank=join.node_rank,
+            ranks=list(range(join.rank, join.rank + join.local_world_size)),
+            logs=before.logs,
+            saves=before.saves,
+            inherited_ns=before.inherited_ns,
+            base=base,
+            versions=before.versions,
+            fallback=fallback,
+            set_aside=before.set_aside,
+            settled=before.settled,
+            directories=directories - site.code.keys() - own.keys()
+            | {path for path, one in site.code.items() if one.is_directory},
+            left_out=before.left_out,
+            standing=before.standing if self._has_survivors else {},
+            in_place=before.in_place if self._has_survivors else set(),
+            accepted_ns=max(file_time_ns(), stays.changes.changed_ns + 1) if stays else 0,
+            accepted=stays.basis if stays else Basis.START,
+            own=list(sizes),
+            saved=any(
+                size and path not in before.logs and names.may_be_save(path)
+                for path, size in sizes.items()
+            ),
+        )
+        for record in site.run.writers.iterdir():
+            record.unlink(missing_ok=True)
+        processes = site.boundaries.read().processes
+        survivors = [one for one in processes if self._has_survivors and runs(one.pid)]
+        site.boundaries.reset(survivors)
+        site.boundaries.forget(set(processes) - set(survivors))
+        store(site.run, self._ledger)

@@ -1,0 +1,235 @@
+"""The agent's side: brings code and files for its workers, commits what they have kept, and clears up after ended runs."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import os
+import time
+from collections.abc import Awaitable, Callable, Collection, Coroutine
+from pathlib import Path
+from typing import Any, Protocol
+
+from msgspec.structs import replace
+
+from distroml.common.host.isolation.user_directory import remove_tree
+from distroml.common.host.marked_processes import kill_marked
+from distroml.consensus.state import ClusterState
+from distroml.errors import DistroMLError, FilesAway, NotFound, Unavailable
+from distroml.model import Job, KeptFolder
+from distroml.model.commands import CommitFolder, Outcome
+from distroml.model.trees import Tree
+from distroml.runtime.control.messages import (
+    FilesDone,
+    FilesRequest,
+    KeepFolder,
+    NeedCode,
+    NeedFolder,
+)
+from distroml.runtime.workspace.workdir.layout import RunDirectory, remove
+
+CATCH_UP_S = 30.0
+"""How long a request waits for this node's copy of the log."""
+FIRST_LOOK_S, LAST_LOOK_S = 0.001, 0.05
+AWAY_ATTEMPTS, AWAY_PAUSE_S = 60, 0.5
+"""For files whose nodes do not answer, as when a whole cluster starts again."""
+SWEEP_S = 1.0
+
+_log = logging.getLogger(__name__)
+
+
+class TreeCopies(Protocol):
+    """Moves trees and their blobs between this node and the others."""
+
+    async def read_tree(self, name: str, job: Job, /) -> Tree: ...
+
+    async def bring(self, name: str, job: Job, /) -> object: ...
+
+    async def spread(self, name: str, job: Job, /) -> object: ...
+
+
+class Handover(Protocol):
+    """Copies between the node's blobs and workers that cannot reach them."""
+
+    async def give(self, job: Job, tree: str, /) -> None: ...
+
+    async def take(self, job: Job, names: Collection[str], /) -> None: ...
+
+    def clear(self, run_id: str, /) -> None: ...
+
+
+class FolderService:
+    """Keeps nothing that an agent which comes back would miss: workers repeat their requests.
+
+    Args:
+        current: whether ``state`` has all that was acknowledged before this node began.
+        handover: None where workers use the node's blobs themselves.
+    """
+
+    def __init__(
+        self,
+        blobs: TreeCopies,
+        *,
+        state: Callable[[], ClusterState],
+        current: Callable[[], bool],
+        propose: Callable[[CommitFolder], Awaitable[Outcome]],
+        handover: Handover | None = None,
+    ) -> None:
+        self._handover = handover
+        self._blobs, self._state, self._current, self._propose = blobs, state, current, propose
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._sweeping: asyncio.Task[None] | None = None
+        self._sweep_at_s = 0.0
+        self._vacated: set[str] = set()
+
+    async def stop(self) -> None:
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    def take(self, job_id: str, request: FilesRequest, answer: Callable[[FilesDone], None]) -> None:
+        """Start on a worker's request; it is answered whatever happens."""
+
+        async def serve() -> None:
+            try:
+                done = await self._do(job_id, request)
+            except Exception as error:
+                if not isinstance(error, DistroMLError | OSError):
+                    _log.exception("job %s: a request for files failed", job_id)
+                done = FilesDone(number=request.number, problem=str(error) or repr(error))
+            answer(done)
+
+        self._start(serve())
+
+    def sweep_when_due(self, runs_dir: Path, busy: Collection[str]) -> None:
+        """Remove the directories of runs that have ended, except those in ``busy``, which still
+        have workers here."""
+        under_way = self._sweeping is not None and not self._sweeping.done()
+        if time.monotonic() >= self._sweep_at_s and self._current() and not under_way:
+            self._sweep_at_s = time.monotonic() + SWEEP_S
+            self._sweeping = self._start(self._sweep(runs_dir, busy))
+
+    async def _do(self, job_id: str, request: FilesRequest) -> FilesDone:
+        job = await self._job(job_id, request.index if isinstance(request, NeedFolder) else 0)
+        folder, former_code = job.folder or KeptFolder(), ""
+        match request:
+            case NeedCode() if job.spec.code:
+                await self._supply(job.spec.code, job, job)
+            case NeedFolder(with_blobs=True):
+                source = job if job.folder else self._predecessor(job)
+                if source is not job:
+                    folder = replace(source.folder or folder, since=0, set_aside=())
+                    former_code = (
+                        (source.spec.code or "") if source.folder and job.spec.code else ""
+                    )
+                # In turn, since they share most of their blobs.
+                for name in filter(None, (*folder.working_trees, former_code)):
+                    await self._supply(name, job, source)
+            case KeepFolder(commit=commit) if commit.since >= folder.since:
+                named = {commit.base, *commit.part.trees, *(one.tree for one in commit.set_aside)}
+                new = named - {"", *folder.trees}
+                if self._handover is not None:
+                    await self._handover.take(job, new)
+                for name in new:
+                    await self._blobs.spread(name, job)
+                # A refusal says that the run has gone on, which the worker is about to hear.
+                outcome = await self._propose(await self._measured(commit, job, folder))
+                folder = (await self._job(job_id, outcome.index)).folder or folder
+        return FilesDone(number=request.number, folder=folder, former_code=former_code)
+
+    async def _measured(self, commit: CommitFolder, job: Job, folder: KeptFolder) -> CommitFolder:
+        """With the sizes that count for the project's quota, which a worker could understate."""
+        base: dict[str, int] = {}
+        if name := commit.base if commit.since > folder.since else folder.base:
+            with contextlib.suppress(DistroMLError):  # lost old files must not hold up new ones
+                base = (await self._blobs.read_tree(name, job)).blobs
+        own: dict[str, int] = {}
+        for name in commit.part.trees:
+            own |= (await self._blobs.read_tree(name, job)).blobs
+        size_bytes = sum(own[blob] for blob in own.keys() - base.keys())
+        part = replace(commit.part, size_bytes=size_bytes, base_bytes=sum(base.values()))
+        set_aside = [
+            replace(
+                one, size_bytes=sum((await self._blobs.read_tree(one.tree, job)).blobs.values())
+            )
+            for one in commit.set_aside
+        ]
+        return replace(commit, part=part, set_aside=tuple(set_aside))
+
+    def _predecessor(self, job: Job) -> Job:
+        """The job whose files this one begins with; itself if there is none."""
+        other = job.spec.continues or job.spec.after
+        if other is None:
+            return job
+        if (found := self._state().jobs.get(other)) is None or found.project != job.project:
+            raise NotFound(f"Job '{other}', whose files this one begins with, is gone.")
+        return found
+
+    async def _supply(self, name: str, job: Job, source: Job) -> None:
+        await self._bring(name, source)
+        if self._handover is not None:
+            await self._handover.give(job, name)
+
+    async def _bring(self, name: str, job: Job) -> None:
+        for _ in range(AWAY_ATTEMPTS):
+            with contextlib.suppress(FilesAway):
+                await self._blobs.bring(name, job)
+                return
+            await asyncio.sleep(AWAY_PAUSE_S)
+        await self._blobs.bring(name, job)
+
+    async def _job(self, job_id: str, index: int) -> Job:
+        """The job, once this node has applied the log up to ``index``."""
+        ends_s, pause_s = time.monotonic() + CATCH_UP_S, FIRST_LOOK_S
+        while not self._current() or self._state().index < index:
+            if time.monotonic() >= ends_s:
+                raise Unavailable(
+                    f"this node has not caught up with the others in {CATCH_UP_S:g} s"
+                )
+            await asyncio.sleep(pause_s)
+            pause_s = min(2 * pause_s, LAST_LOOK_S)
+        if (job := self._state().jobs.get(job_id)) is None:
+            raise NotFound(f"There is no job '{job_id}'.")
+        return job
+
+    async def _sweep(self, runs_dir: Path, busy: Collection[str]) -> None:
+        # Listed before the state is read, so that a run which begins meanwhile is known.
+        found = await asyncio.to_thread(
+            lambda: [path for path in runs_dir.glob("*") if path.name not in busy]
+        )
+        jobs = {job.run_id: job for job in self._state().jobs.values()} if found else {}
+        for path in found:
+            job = jobs.get(path.name)
+            if job is not None and not job.terminal:
+                continue
+            try:
+                if path.name not in self._vacated:
+                    await asyncio.to_thread(self._vacate, path)
+                    self._vacated.add(path.name)
+                run = RunDirectory(path)
+                if job is None or not (
+                    run.only_copy.exists() or run.set_aside.exists() or run.strays()
+                ):
+                    await asyncio.to_thread(_remove_run, path)
+                    self._vacated.remove(path.name)
+            except OSError as error:
+                _log.debug("%s cannot be removed yet: %s", path, error)
+
+    def _vacate(self, run_dir: Path) -> None:
+        kill_marked(run_dir)  # processes that left their worker's process group
+        if self._handover is not None:
+            self._handover.clear(run_dir.name)
+
+    def _start(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        task = asyncio.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
+
+
+def _remove_run(run_dir: Path) -> None:
+    if run_dir.lstat().st_uid == os.geteuid():
+        remove(run_dir)
+    else:
+        remove_tree(run_dir)

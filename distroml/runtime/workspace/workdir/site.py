@@ -1,0 +1,76 @@
+"""The parts with which one worker keeps a working directory."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Collection
+from pathlib import Path
+
+from distroml.model.trees import is_within
+from distroml.runtime.control.messages import WorkerPlan
+from distroml.runtime.control.worker_side.link import ControlLink
+from distroml.runtime.storage.blobs.local.directory import BlobDirectory
+from distroml.runtime.workspace.workdir.aside import Aside
+from distroml.runtime.workspace.workdir.backup.copier import Keeper
+from distroml.runtime.workspace.workdir.backup.ledger import Ledger
+from distroml.runtime.workspace.workdir.backup.notices import Notices
+from distroml.runtime.workspace.workdir.backup.publishing import Publisher
+from distroml.runtime.workspace.workdir.backup.versions import Versions
+from distroml.runtime.workspace.workdir.detection.boundaries import Boundaries
+from distroml.runtime.workspace.workdir.detection.names import is_program
+from distroml.runtime.workspace.workdir.detection.scanning import Scanner
+from distroml.runtime.workspace.workdir.detection.writers import Writers
+from distroml.runtime.workspace.workdir.layout import RunDirectory
+from distroml.runtime.workspace.workdir.merge import Entries
+
+
+class Site:
+    """Lives as long as the worker."""
+
+    def __init__(self, plan: WorkerPlan, link: ControlLink) -> None:
+        self.plan, self.link = plan, link
+        self.run = run = RunDirectory(Path(plan.run_dir))
+        for directory in (run.files, run.versions, run.writers, run.boundaries):
+            directory.mkdir(parents=True, exist_ok=True)
+        self.scanner = Scanner(run.files, plan.spec.keep)
+        self.versions = Versions(run.versions, BlobDirectory(plan.blob_dir))
+        self.publisher = Publisher(plan, link, self.versions)
+        self.boundaries = Boundaries(run.boundaries)
+        self.aside = Aside(run, self.versions, plan.node)
+        self.notices = Notices()
+        self.code: Entries = {}
+
+    def writers(self, ledger: Ledger) -> Writers:
+        return Writers(self.run.writers, ledger.generation, ledger.scripts)
+
+    def keeper(self, ledger: Ledger) -> Keeper:
+        pinned = set(filter(is_program, self.code))
+        self._leave_out(ledger.left_out)
+        return Keeper(
+            ledger,
+            self.scanner,
+            self.versions,
+            self.writers(ledger),
+            self.boundaries,
+            pinned,
+            self.notices,
+        )
+
+    def _leave_out(self, directories: Collection[str]) -> None:
+        """Beside these, a shipped ``.git`` is never kept: asking git anything may rewrite its index."""
+        is_shipped = any(is_within(path, ".git") for path in self.code)
+        self.scanner.left_out = {*directories, *([".git"] if is_shipped else [])}
+
+    def mark_only_copy(self, is_so: bool) -> None:
+        with contextlib.suppress(OSError):
+            if is_so:
+                self.run.only_copy.touch()
+            else:
+                self.run.only_copy.unlink()
+
+    def say_uncommitted(self, error: Exception) -> None:
+        self.mark_only_copy(True)
+        self.notices.say(
+            "commit",
+            f"the newest files are on node '{self.plan.node}' only, and would be lost with it: {error}",
+        )

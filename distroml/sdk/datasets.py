@@ -1,0 +1,205 @@
+"""``distroml.dataset``: opens a registered dataset, a mix, or plain files, within a job or anywhere else."""
+
+from __future__ import annotations
+
+import os
+import tempfile
+import warnings
+from collections import deque
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from numbers import Real
+from pathlib import Path
+from typing import Any, Literal
+
+import msgspec
+
+from distroml.client import Client, Json
+from distroml.client.calls.datasets import absolute, parsing_document
+from distroml.client.code.preparing import Place
+from distroml.client.transport.target import default_project
+from distroml.common.text.quantities import counted
+from distroml.errors import InvalidRequest, NotFound, Unavailable
+from distroml.model.datasets.dataset import Parsing, PinnedDataset
+from distroml.runtime.datasets.cache.client import NodeLink
+from distroml.runtime.datasets.index import Index, decode_stream
+from distroml.runtime.datasets.indexing.build import build_index
+from distroml.runtime.datasets.indexing.streams import once_back
+from distroml.runtime.datasets.order.sizing import lanes_for
+from distroml.runtime.datasets.reading.dataset import Dataset, Member
+from distroml.runtime.datasets.reading.opening import of_job, own_supply
+from distroml.runtime.datasets.reading.transforms import Transform
+from distroml.runtime.datasets.reading.waits import patiently
+from distroml.runtime.datasets.schema import labels
+from distroml.runtime.datasets.stores.opening import at_commit, open_store
+
+REMEMBERED_DATASETS = 16
+_opened: deque[tuple[str, labels.Classes]] = deque(maxlen=REMEMBERED_DATASETS)
+"""Those with classes that this process has opened last."""
+
+
+def dataset(
+    reference: Place | Mapping[str, float] | None = None,
+    *,
+    transform: Transform | None = None,
+    seed: int = 0,
+    url: str | None = None,
+    project: str | None = None,
+    classes: Mapping[str, Sequence[str]] | Literal[False] | None = None,
+    **parsing: Any,
+) -> Dataset:
+    """Open a dataset. Within a job its node provides it; elsewhere this process reads the files itself.
+
+    Args:
+        reference: ``wiki@3``; ``wiki`` for the newest version, in a job the newest at its submission, which then cannot be removed; a mix such as
+            ``{"wiki@3": 0.7, "code@1": 0.3}``; or a path or URL, whose files are indexed now, without a cluster. By
+            default the ``dataset`` of the job.
+        transform: ``f(sample)`` or ``f(sample, seed, epoch, id)``.
+        seed: of the order of ``batches``, and for the transform.
+        url: nodes of the cluster to ask; default: the job's own node, else as for the command line.
+        project: default: the job's, else ``DISTROML_PROJECT``.
+        classes: by field, the names by which labels are numbered, such as ``train.classes``; False: as they are stored.
+        parsing: for a path or URL, the fields of ``distroml.model.datasets.dataset.Parsing``, such as ``format="csv"``.
+
+    Raises:
+        NotFound: there is no such dataset.
+        InvalidDataset: the files cannot be read.
+    """
+    how = _parsing(parsing)
+    weights = {} if reference is None else _weights(reference)
+    _check_options([_is_place(one) for one in weights], how, url, project)
+    members = patiently(_of_job) if reference is None else []
+    for one, weight in weights.items():
+        member = _on_the_spot(one, how) if _is_place(one) else _named(str(one), url, project)
+        members.append(replace(member, weight=weight))
+    found = Dataset(members, transform=transform, seed=seed, classes=classes)
+    if found.classes and classes is None:
+        _tell_of_classes(found)
+    return found
+
+
+def _tell_of_classes(found: Dataset) -> None:
+    """Only the script knows which of its datasets meet in one model."""
+    if any(one.renumbering for one in found.members):
+        warnings.warn(labels.told(repr(found), found.classes), stacklevel=3)
+    for other, classes in _opened:
+        for field in classes.keys() & found.classes.keys():
+            if labels.disagree(classes[field], found.classes[field]):
+                warnings.warn(
+                    f"{other} and {found!r} give the same classes other numbers in {field!r}. If they are for one model, open "
+                    "the second with classes=first.classes.",
+                    stacklevel=3,
+                )
+    _opened.append((repr(found), found.classes))
+
+
+def fetched(client: Client, reference: str, project: str | None) -> tuple[Json, Index]:
+    """A version and its index, from a cluster."""
+    version = client.dataset(reference, project=project or default_project())
+    with tempfile.TemporaryDirectory(prefix="distroml-") as directory:
+        path = Path(directory, "index")
+        client.download_dataset_index(version["reference"], path, project=version["project"])
+        with path.open("rb") as file:
+            return version, decode_stream(file.read, path.stat().st_size)
+
+
+def _weights(reference: Any) -> dict[Place, float]:
+    if isinstance(reference, Mapping) and isinstance(reference.get("mix"), Mapping):
+        reference = reference["mix"] if len(reference) == 1 else reference  # as in a job's file
+    pairs = list(reference.items()) if isinstance(reference, Mapping) else [(reference, 1.0)]
+    for one, weight in pairs:
+        if not isinstance(one, str | os.PathLike) or not isinstance(weight, Real):
+            raise InvalidRequest(
+                f"A dataset is a name, a path, a URL, or a dict of those with numbers as weights; not {reference!r}."
+            )
+    return {one: float(weight) for one, weight in pairs}
+
+
+def _parsing(options: dict[str, Any]) -> Parsing:
+    try:
+        return msgspec.convert(parsing_document(options), Parsing)
+    except msgspec.ValidationError as error:
+        known = ", ".join(Parsing.__struct_fields__)
+        raise InvalidRequest(f"distroml.dataset: {error}. Files are read by: {known}.") from None
+
+
+def _check_options(
+    are_places: list[bool], how: Parsing, url: str | None, project: str | None
+) -> None:
+    if how != Parsing() and not any(are_places):
+        raise InvalidRequest(
+            "How the files of a registered dataset are read was settled by 'distroml dataset add'. Options such as "
+            "format are for a path or URL; write a relative one as './data'."
+        )
+    if (url, project) != (None, None) and all(are_places):
+        raise InvalidRequest(
+            "url and project say where the name of a registered dataset is looked up, and no such name is given."
+        )
+
+
+def _is_place(reference: Place) -> bool:
+    """A directory ``wiki`` does not hide the dataset ``wiki``, but ``train.jsonl`` is the file if there is one."""
+    if not isinstance(reference, str) or "/" in reference or reference.startswith((".", "~")):
+        return True
+    return "." in reference and os.path.isfile(reference)
+
+
+def _of_job() -> list[Member]:
+    link = NodeLink.of_environment()
+    if link is None or not link.pinned():
+        why = "this is no job" if link is None else "this job names no registered dataset"
+        raise InvalidRequest(
+            f"distroml.dataset() is the 'dataset' of the job, and {why}. Name one, as in distroml.dataset('wiki')."
+        )
+    return of_job(link)
+
+
+def _named(reference: str, url: str | None, project: str | None) -> Member:
+    try:
+        link = NodeLink.of_environment() if url is None else None
+        if link is not None:
+            return patiently(lambda: _through_node(link, reference, project), what=reference)
+        return _through_client(reference, url, project)
+    except (NotFound, Unavailable) as error:
+        if os.path.isdir(reference):
+            raise type(error)(
+                f"{error.detail} For the directory here, write './{reference}'."
+            ) from None
+        raise
+
+
+def _through_node(link: NodeLink, reference: str, project: str | None) -> Member:
+    pinned = [
+        one for one in link.pinned() if reference in (one.dataset.reference, one.dataset.name)
+    ]
+    if len(pinned) == 1:
+        version, lanes = pinned[0].dataset, pinned[0].lanes
+    else:
+        version = link.resolve(reference)
+        lanes = lanes_for(version.extent, shuffle=version.shuffle)
+    if project not in (None, version.project):
+        raise InvalidRequest(
+            f"A job reads the datasets of its own project, '{version.project}'. Leave project out, or give url as well."
+        )
+    return of_job(link, [PinnedDataset(dataset=version, lanes=lanes)])[0]
+
+
+def _through_client(reference: str, url: str | None, project: str | None) -> Member:
+    with Client(url) as client:
+        version, index = fetched(client, reference, project)
+    lanes = lanes_for(index.extent, shuffle=version["shuffle"])
+    return Member(version["reference"], index, own_supply(version["url"]), lanes)
+
+
+def _on_the_spot(place: Place, how: Parsing) -> Member:
+    where = once_back(lambda: at_commit(absolute(place)))
+    index = build_index(open_store(where), how)
+    if skipped := index.summary.skipped:
+        first = index.summary.findings[0]
+        warnings.warn(
+            f"{counted(skipped, 'broken sample')} of {where} left out; the first: {first.file}, line {first.line}: {first.reason}",
+            stacklevel=3,
+        )
+    for told in index.summary.warnings:
+        warnings.warn(f"{where}: {told}", stacklevel=3)
+    return Member(where, index, own_supply(where))

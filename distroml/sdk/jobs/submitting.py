@@ -1,0 +1,290 @@
+"""``distroml.submit``: a script or a function becomes a job."""
+
+from __future__ import annotations
+
+import contextlib
+import inspect
+import numbers
+import os
+import secrets
+import shlex
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, TypedDict, TypeVar, Unpack, cast, overload
+
+from distroml.client.asynchronous import Json
+from distroml.client.blocking import run_on
+from distroml.client.calls.experiments import TagsLike
+from distroml.client.code.package import Package, pack
+from distroml.client.submission import (
+    Submission,
+    job_name,
+    prepare,
+    with_nodes,
+    with_shorthands_expanded,
+    words_of,
+)
+from distroml.common.text.printable import printable
+from distroml.common.text.suggestions import meant
+from distroml.errors import InvalidSpec, NotBuilt
+from distroml.sdk.jobs import call, functions
+from distroml.sdk.jobs.connections import client_for
+from distroml.sdk.jobs.job import Job
+from distroml.spec.labels import MAX_NAME_CHARACTERS, MAX_PARAMS, MAX_VALUE_CHARACTERS
+
+_Result = TypeVar("_Result")
+
+Script = str | os.PathLike[str]
+"""A file such as ``train.py``, or a command such as ``torchrun --nproc-per-node 4 train.py``."""
+_FUNCTION_FIRST = frozenset(
+    {"project", "tags", "notes", "group", "webhook", "tracking", "after", "hang_limit_s"}
+)
+"""Options that are arguments wherever the function takes them, as they were before jobs had such options."""
+
+
+class Options(TypedDict, total=False):
+    """A job's options. Those without a description are the fields of a job specification."""
+
+    workers: int
+    min_workers: int
+    nodes: int
+    """1: all workers on one node, also after a failure."""
+    name: str
+    code: str | os.PathLike[str] | None
+    """The directory that is shipped; default: the current one. None: no files."""
+    env: Mapping[str, str | int | float]
+    secrets: Sequence[str]
+    environment: str | os.PathLike[str]
+    on_restart: str | Sequence[str]
+    keep: Sequence[str]
+    standby: bool
+    max_restarts: int
+    time_limit_s: int
+    hang_limit_s: float
+    after: Job[Any] | str
+    """The job that has to complete first, and whose files this one begins with; or its id, a prefix of that, or its name."""
+    priority: int
+    project: str
+    """Default: ``DISTROML_PROJECT``."""
+    tags: TagsLike
+    notes: str
+    group: str
+    webhook: str
+    tracking: Mapping[str, Mapping[str, str]]
+    url: str | Sequence[str]
+    """The nodes to ask; default: ``DISTROML_URL``."""
+    quiet: bool
+    """Print nothing, such as what was left out of the code."""
+
+
+@overload
+def submit(
+    target: Script, /, *args: object, **options: Unpack[Options]
+) -> Job[dict[str, float]]: ...
+@overload
+def submit(target: Callable[..., _Result], /, *args: Any, **options: Any) -> Job[_Result]: ...
+def submit(target: Script | Callable[..., Any], /, *args: Any, **options: Any) -> Job[Any]:
+    """Run a script or a function on each worker of a new job, as under torchrun. The current
+    directory is shipped with it.
+
+    >>> job = distroml.submit("train.py", "--lr", 0.1, workers=4)
+    >>> job = distroml.submit(train, lr=0.1, workers=4)
+    >>> job.result()
+
+    Args:
+        target: a file, a command, or a function, which may be defined in a notebook.
+        args: its arguments.
+        options: workers, min_workers, nodes, name, code, env, secrets, environment, on_restart,
+            keep, standby, max_restarts, time_limit_s, priority, url and quiet are about the job.
+            So are project, tags, notes, group, webhook, tracking, after and hang_limit_s, unless the function takes them.
+            Other keywords are arguments of the function.
+
+    Raises:
+        InvalidSpec: something is wrong with the job; it was not submitted.
+        Unavailable: no node answered.
+    """
+    return Template(target, args, options).submit({})
+
+
+class Template:
+    """A script or function whose code is packed once, for one job or for all of a sweep.
+
+    Args:
+        base: the fields that count where no option says otherwise.
+    """
+
+    def __init__(
+        self,
+        target: Script | Callable[..., Any],
+        args: Sequence[Any],
+        keywords: Mapping[str, Any],
+        base: Json | None = None,
+    ) -> None:
+        known = Options.__annotations__.keys() - _taken_by(target, args)
+        options = cast(Options, {name: keywords[name] for name in keywords if name in known})
+        self._kwargs = {name: keywords[name] for name in keywords if name not in known}
+        self._target, self._args = target, args
+        self._client = client_for(options.pop("url", None))
+        self._quiet = options.pop("quiet", False)
+        if callable(target):
+            self._prepared = _of_function(target, described(options, base or {}))
+            _check_no_clash(target, args, [name for name in keywords if name in known])
+        else:
+            check_no_keywords(self._kwargs)
+            script = {"script": command_words(target, args)}
+            self._prepared = prepare(described(options, base or {}) | script)
+        document = self._prepared.document
+        self.group: str = document.get(
+            "group", f"{job_name(document['name'])}-{secrets.token_hex(3)}"
+        )
+        """What the jobs of a sweep share; empty if the cluster has no groups yet."""
+        for note in self._prepared.notes:
+            self.tell(note)
+
+    def tell(self, text: str) -> None:
+        if not self._quiet:
+            print(printable(text), file=sys.stderr)
+
+    def submit(self, params: Mapping[str, Any], number: int | None = None) -> Job[Any]:
+        """One job. A function gets ``params`` as keywords, a script as ``--name=value``; ``number`` ends the job's name."""
+        document, package = dict(self._prepared.document), self._prepared.package
+        implied: Json = {}
+        if number is not None:
+            implied["group"] = self.group
+            document["name"] = f"{job_name(document['name'])}-{number}"
+        if callable(self._target):
+            implied["params"] = _recorded(self._kwargs, params)
+            # Secrets are masked in the text of an error, which they could not be in a pickle of it.
+            package = functions.with_call(
+                package or Package(),
+                self._target,
+                self._args,
+                {**self._kwargs, **params},
+                keep_errors=not document.get("secrets"),
+            )
+        elif params:
+            document["script"] += " " + shlex.join(
+                f"--{name}={value}" for name, value in params.items()
+            )
+        job = self._send(document, package, {name: one for name, one in implied.items() if one})
+        if number is None:
+            for note in self._prepared.notes_on(job):
+                self.tell(note)
+        return Job(job["job_id"], url=self._client.urls)
+
+    def _send(self, document: Json, package: Package | None, implied: Json) -> Json:
+        """Submit with the ``implied`` fields, which nobody asked for, or without them where the cluster is too old for them."""
+        try:
+            return run_on(self._client, Submission(implied | document, package).send)
+        except (InvalidSpec, NotBuilt) as error:
+            if error.field not in implied.keys() - document.keys():
+                raise
+        self.group = ""
+        return run_on(self._client, Submission(document, package).send)
+
+
+def _taken_by(target: object, args: Sequence[Any]) -> set[str]:
+    taken = set()
+    for name in _FUNCTION_FIRST:
+        with contextlib.suppress(TypeError, ValueError):
+            inspect.signature(cast(Any, target), follow_wrapped=False).bind_partial(
+                *args, **{name: None}
+            )
+            taken.add(name)
+    return taken
+
+
+def _recorded(keywords: Mapping[str, Any], swept: Mapping[str, Any]) -> Json:
+    """The parameters of a function's run: those of its sweep, and keywords that are numbers. Other text may be a credential."""
+    given = {name: one for name, one in keywords.items() if isinstance(one, numbers.Real)} | dict(
+        swept
+    )
+    return {name[:MAX_NAME_CHARACTERS]: _param(given[name]) for name in list(given)[-MAX_PARAMS:]}
+
+
+def _param(value: object) -> bool | int | float | str:
+    if isinstance(value, bool):
+        return value
+    if isinstance(value, numbers.Real):
+        number = int(value) if isinstance(value, numbers.Integral) else float(value)
+        if abs(number) < 2**63:  # which NaN is not
+            return number
+    return str(getattr(value, "__name__", value))[:MAX_VALUE_CHARACTERS]
+
+
+def described(options: Mapping[str, Any], base: Json) -> Json:
+    """The fields of ``base`` as these options change them."""
+    document: Json = {
+        name: os.fspath(value) if isinstance(value, os.PathLike) else value
+        for name, value in options.items()
+        if value is not None or name == "code"
+    }
+    if isinstance(document.get("after"), Job):
+        document["after"] = document["after"].id
+    resources = base.get("resources", {}) | {
+        name: document.pop(name) for name in ("workers", "min_workers") if name in document
+    }
+    if "nodes" in document:
+        resources = with_nodes(resources, document.pop("nodes"))
+    document = with_shorthands_expanded(document)
+    for name in ("env", "tags", "tracking"):
+        if name in base and isinstance(document.get(name), Mapping):
+            document[name] = {**base[name], **document[name]}
+    return base | document | {"resources": resources}
+
+
+def command_words(script: object, args: Sequence[object]) -> list[str]:
+    """The command that runs a file or command with these arguments."""
+    if not isinstance(script, str | os.PathLike):
+        raise InvalidSpec(
+            f"Submit a script such as 'train.py', or a function without calling it; not a {type(script).__name__}."
+        )
+    words = words_of(script) if isinstance(script, str) else [os.fspath(script)]
+    python = ["python"] if words and words[0].endswith(".py") and words[0][0] != "-" else []
+    return [*python, *words, *map(str, args)]
+
+
+def _of_function(function: Callable[..., Any], document: Json) -> Submission:
+    if document.get("on_restart"):
+        raise InvalidSpec(
+            "on_restart is for scripts. A function is called again as before, and finds the files that it has saved.",
+            field="on_restart",
+        )
+    if (keep := document.get("keep")) is not None:
+        outcome = f"/{call.DIRECTORY}/**"
+        document["keep"] = [*(pattern for pattern in keep if pattern != outcome), outcome]
+    directory = document.get("code", ".")
+    package = Package() if directory is None else pack(directory)
+    named = {"name": job_name(functions.name_of(function)), "script": functions.COMMAND}
+    prepared = prepare(
+        named | document | {"code": str(package.root)}, package=functions.with_script(package)
+    )
+    assert prepared.package is not None
+    # The script that calls the function is not the user's, and is not counted.
+    with_script = prepared.package.notes()
+    on_paths = [note for note in prepared.notes if note not in with_script]
+    notes = [] if directory is None else on_paths + package.notes()
+    return Submission(prepared.document, prepared.package, notes)
+
+
+def _check_no_clash(
+    function: Callable[..., Any], args: Sequence[Any], options: Sequence[str]
+) -> None:
+    """Reject an option like ``workers=4`` that could also be meant for an unbound parameter of the
+    function."""
+    if not inspect.isfunction(function):
+        return
+    for name in list(inspect.signature(function).parameters)[len(args) :]:
+        if name in options:
+            raise InvalidSpec(
+                f"{name} is both an option of the job and a parameter of {function.__name__}. Give the function its own with "
+                f"functools.partial({function.__name__}, {name}=...)."
+            )
+
+
+def check_no_keywords(keywords: Mapping[str, Any]) -> None:
+    if name := next(iter(keywords), None):
+        raise InvalidSpec(
+            f"A job has no option {name!r}{meant(name, Options.__annotations__)}. Arguments of a script follow its name: "
+            f"'--{name}', {keywords[name]!r}."
+        )

@@ -1,0 +1,171 @@
+"""``DatasetRegistry``: for programs that open their files themselves, and only ask which ones are theirs."""
+
+from __future__ import annotations
+
+import os
+import warnings
+from collections.abc import Sequence
+from itertools import pairwise
+from typing import Any
+
+import numpy as np
+from blake3 import blake3
+
+from distroml.client import Client, Json
+from distroml.client.calls.datasets import DONE
+from distroml.client.code.preparing import Place
+from distroml.client.transport.target import default_project
+from distroml.errors import InvalidDataset, InvalidRequest
+from distroml.runtime.datasets.order.placement import place_files
+from distroml.sdk.datasets import fetched
+from distroml.spec.store_urls import parse_data_url
+
+
+class DatasetRegistry:
+    """Registers datasets, and deals their files out to ranks. It holds no connection between calls.
+
+    Args:
+        url: nodes, such as ``host:8101``, as a list or separated by commas; default: as for the command line.
+        coordinator_url: another name for ``url``.
+        project, token: by default as for the command line.
+    """
+
+    def __init__(
+        self,
+        url: str | Sequence[str] | None = None,
+        *,
+        coordinator_url: str | Sequence[str] | None = None,
+        project: str | None = None,
+        token: str | None = None,
+    ) -> None:
+        if url is not None and coordinator_url is not None:
+            raise InvalidRequest("Give either url or coordinator_url.")
+        self._url = coordinator_url if url is None else url
+        self._project, self._token = project or default_project(), token
+
+    def register(
+        self,
+        name: str,
+        path: Place,
+        format: str | None = None,
+        total_samples: int | None = None,
+        shard_size: int | None = None,
+        shuffle: bool = True,
+        *,
+        timeout_s: float | None = None,
+        **parsing: Any,
+    ) -> Json:
+        """Register the files at a path or URL, and return the version once it is there.
+
+        Args:
+            format: default: found out from the files.
+            total_samples: how many samples there must be.
+            shard_size: files stay together in groups of at least so many samples.
+            shuffle: whether each epoch has an order of its own.
+            parsing: further fields of ``distroml.model.datasets.dataset.Parsing``.
+
+        Raises:
+            InvalidDataset: the files cannot be read, or have another number of samples.
+            TimeoutError: it took longer than ``timeout_s``; its job goes on.
+        """
+        with Client(self._url, token=self._token) as client:
+            task = client.add_dataset(
+                name,
+                path,
+                project=self._project,
+                format=format,
+                total_samples=total_samples,
+                shard_size=shard_size,
+                shuffle=shuffle,
+                **parsing,
+            )
+            task = client.wait_for_dataset(task["job_id"], timeout_s)
+        if task["status"] != DONE:
+            raise InvalidDataset(task["reason"])
+        version: Json = task["dataset"]
+        return version
+
+    def get_shard(
+        self, name: str, worker_rank: int, epoch: int = 0, world_size: int | None = None
+    ) -> list[str]:
+        """The files of one rank, as whole paths or URLs. They are the same in each epoch; their order is the epoch's.
+
+        Args:
+            name: ``wiki@3``, or ``wiki`` for the newest version.
+            world_size: default: ``WORLD_SIZE``; without that each host with slots is a rank, in the order of their names.
+
+        Raises:
+            InvalidRequest: there is no such rank.
+        """
+        world_size = _world_size(world_size)
+        if not isinstance(epoch, int | np.integer) or epoch < 0:
+            raise InvalidRequest(f"epoch is a whole number from 0 on, not {epoch!r}.")
+        with Client(self._url, token=self._token) as client:
+            version, index = fetched(client, name, self._project)
+            groups = groups_of(index.samples_by_file().tolist(), version["shard_size"])
+            if world_size is None:
+                own = _of_host(client, version, len(groups), worker_rank)
+            else:
+                own = _of_rank(len(groups), worker_rank, world_size, "world_size")
+        if version["shuffle"]:
+            own.sort(key=lambda one: blake3(f"{index.digest} {epoch} {one}".encode()).digest())
+        if "query" in index.summary.settings:
+            warnings.warn(
+                f"{version['reference']} has columns, casts or a filter, and get_shard gives whole files without them. "
+                "Read it with distroml.dataset.",
+                stacklevel=2,
+            )
+        names = [index.names[file] for one in own for file in groups[one]]
+        return _whole(version["url"], names, is_alone=len(index.names) == 1)
+
+
+def groups_of(samples: Sequence[int], shard_size: int | None) -> list[range]:
+    """Runs of files with at least ``shard_size`` samples each; what is left at the end joins the last."""
+    starts, filled = [0], 0
+    for file, count in enumerate(samples):
+        filled += count
+        if filled >= (shard_size or 0):
+            starts.append(file + 1)
+            filled = 0
+    return [range(*pair) for pair in pairwise([*(starts[:-1] or [0]), len(samples)])]
+
+
+def _world_size(given: int | None) -> int | None:
+    text = os.environ.get("WORLD_SIZE", "").strip() if given is None else str(given)
+    if text and not (text.isdecimal() and int(text) > 0):
+        what = "WORLD_SIZE" if given is None else "world_size"
+        raise InvalidRequest(f"{what} is a whole number from 1 on, not {text!r}.")
+    return int(text) if text else None
+
+
+def _of_rank(groups: int, rank: int, ranks: int, counted_by: str) -> list[int]:
+    if not isinstance(rank, int | np.integer) or not 0 <= rank < ranks:
+        raise InvalidRequest(
+            f"worker_rank is {rank!r}, and must be from 0 to below {ranks}, which is {counted_by}."
+        )
+    own: list[int] = np.flatnonzero(place_files(groups, ranks) == rank).tolist()
+    return own
+
+
+def _of_host(client: Client, version: Json, groups: int, rank: int) -> list[int]:
+    """The cluster places single files; groups of them are dealt out anew."""
+    reference, project = version["reference"], version["project"]
+    hosts = client.dataset_placement(reference, project=project)["hosts"]
+    counted_by = "the number of hosts with slots; give world_size for another number of ranks"
+    own = _of_rank(groups, rank, len(hosts), counted_by)
+    if groups < version["files"]:
+        return own
+    placed = client.dataset_placement(reference, project=project, host=hosts[rank]["node"])
+    return sorted(file["number"] for file in placed["files"])
+
+
+def _whole(url: str, names: list[str], *, is_alone: bool) -> list[str]:
+    place = parse_data_url(url, "url")
+    root = f"{place.place}/{place.prefix}".rstrip("/")
+    is_the_file = is_alone and not (place.scheme == "file" and os.path.isdir(root))
+    if place.revision:
+        root = f"{place.place}@{place.revision}/{place.prefix}".rstrip("/")
+    root = root if place.scheme == "file" else f"{place.scheme}://{root}"
+    return [
+        root if is_the_file and root.endswith(f"/{name}") else f"{root}/{name}" for name in names
+    ]

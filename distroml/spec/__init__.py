@@ -1,0 +1,562 @@
+"""What a user may ask for: ``JobSpec``, its parts, defaults, ranges and validation.
+
+A spec enters through ``parse_spec`` (HTTP body, CLI file) and is then immutable: it is replicated
+with the job and handed to each worker unchanged. Everything that this version cannot do is refused
+here, at submit, with a ``NotBuilt`` error; nothing is silently ignored.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Any
+
+import msgspec
+from msgspec import Meta, Struct
+from msgspec.structs import replace
+
+from distroml.common.text.values import make_whole
+from distroml.errors import UNDECODABLE, InvalidSpec
+from distroml.spec import launchers
+from distroml.spec.checks import DATASET_OPTIONS as DATASET_OPTIONS
+from distroml.spec.checks import MODEL_OPTIONS as MODEL_OPTIONS
+from distroml.spec.checks import Option as Option
+from distroml.spec.checks import check as check
+from distroml.spec.checks import option_value as option_value
+from distroml.spec.checks import value_types
+from distroml.spec.datasets import DatasetChoice
+from distroml.spec.labels import Group, Notes, Params, Tags, with_plain_tags
+from distroml.spec.messages import (
+    MAX_OPTION_CHARACTERS,
+    NAME_RULE,
+    plain_document,
+    wrong_field,
+    wrong_syntax,
+)
+from distroml.spec.names import DEFAULT_PROJECT, WebhookUrl
+from distroml.spec.node_labels import Selector
+from distroml.spec.scripts import asks_for_one_node
+from distroml.spec.strategies import MAX_WORKERS as MAX_WORKERS
+from distroml.spec.strategies import Compression as Compression
+from distroml.spec.strategies import Distributed as Distributed
+from distroml.spec.strategies import MeshShape as MeshShape
+from distroml.spec.strategies import with_plain_compression
+from distroml.spec.tracking import Tracking
+
+MAX_OPTIONS = 32
+
+Name = Annotated[
+    str,
+    Meta(
+        min_length=1,
+        max_length=63,
+        pattern=r"^[A-Za-z0-9]([A-Za-z0-9._-]*[A-Za-z0-9])?\Z",
+        description=NAME_RULE,
+    ),
+]
+MAX_COMMAND_CHARACTERS = 16_384
+"""Length limit of a script's command line."""
+MAX_PATH_CHARACTERS = 4096
+MAX_PATTERNS = 64
+MAX_VARIABLES = 256
+_VariableName = Annotated[str, Meta(pattern=r"^[A-Za-z_][A-Za-z0-9_]*\Z", max_length=255)]
+_Variables = Annotated[
+    dict[
+        _VariableName,
+        Annotated[str, Meta(max_length=MAX_COMMAND_CHARACTERS)] | int | float,
+    ],
+    Meta(max_length=MAX_VARIABLES),
+]
+OptionValue = bool | int | float | Annotated[str, Meta(max_length=MAX_OPTION_CHARACTERS)]
+Options = Annotated[
+    dict[Annotated[str, Meta(max_length=63)], OptionValue], Meta(max_length=MAX_OPTIONS)
+]
+
+
+class Resources(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
+    """What one run occupies."""
+
+    workers: Annotated[
+        int,
+        Meta(
+            ge=1,
+            le=MAX_WORKERS,
+            description="number of workers; all of them start or none, unless min_workers is set",
+        ),
+    ] = 1
+    min_workers: (
+        Annotated[
+            int,
+            Meta(
+                ge=1,
+                le=MAX_WORKERS,
+                description="fewest workers to run with while slots are missing; null: all of them",
+            ),
+        ]
+        | None
+    ) = None
+    spares: Annotated[
+        int,
+        Meta(
+            ge=0,
+            le=MAX_WORKERS,
+            description="prepared processes that replace a lost worker at once",
+        ),
+    ] = 0
+    gpus_per_worker: Annotated[
+        int,
+        Meta(
+            ge=0,
+            le=16,
+            description="0 or 1. Each worker has a GPU of its own if this is 1 or distributed.backend is nccl",
+        ),
+    ] = 0
+    nodes: Annotated[
+        int,
+        Meta(
+            ge=1,
+            le=MAX_WORKERS,
+            description="over how many nodes the workers of a script are spread, as far as there are so many with free slots; "
+            "more are taken where these lack room. Writing 1 sets one_node, unless all fields of resources are written",
+        ),
+    ] = 1
+    memory_bytes: (
+        Annotated[
+            int,
+            Meta(
+                ge=16 * 1024**2,
+                le=2**50,
+                description="most memory of one worker with all that it starts; the project's limit applies if it is lower, "
+                "or if this is null",
+            ),
+        ]
+        | None
+    ) = None
+    cpus: (
+        Annotated[
+            float,
+            Meta(ge=0.01, le=4096, description="the same for processor time, in processors"),
+        ]
+        | None
+    ) = None
+    one_node: Annotated[
+        bool,
+        Meta(
+            description="all workers run on one node, also after a failure; the job waits until one has room"
+        ),
+    ] = False
+
+    @property
+    def fewest(self) -> int:
+        """Ranks that the run must have at least."""
+        return self.workers if self.min_workers is None else self.min_workers
+
+
+class Hyperparameters(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
+    """The knobs of the optimisation itself."""
+
+    batch_size: Annotated[
+        int, Meta(ge=1, le=1_048_576, description="samples in a batch, all workers together")
+    ] = 64
+    lr: Annotated[float, Meta(gt=0.0, le=1000.0, description="learning rate")] = 1e-3
+    epochs: Annotated[int, Meta(ge=1, le=1_000_000, description="passes over the dataset")] = 1
+    optimizer: Annotated[str, Meta(description="adam, adamw or sgd")] = "adam"
+    weight_decay: Annotated[
+        float, Meta(ge=0.0, le=10.0, description="how strongly weights are drawn towards 0")
+    ] = 0.0
+    momentum: Annotated[float, Meta(ge=0.0, lt=1.0, description="sgd only")] = 0.0
+    accumulate: Annotated[
+        int,
+        Meta(
+            ge=1,
+            le=65_536,
+            description="parts in which each worker computes its share of a batch, one after the other; their gradients "
+            "are added up, so memory shrinks and the batch stays",
+        ),
+    ] = 1
+    clip_norm: (
+        Annotated[
+            float,
+            Meta(
+                gt=0.0,
+                description="largest norm of an optimizer's gradients together; several optimizers are clipped "
+                "separately; null: not clipped",
+            ),
+        ]
+        | None
+    ) = None
+    drop_last: Annotated[
+        bool, Meta(description="leave out the last batch of an epoch if it is not full")
+    ] = False
+
+
+class Checkpointing(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
+    """When the state is saved and where."""
+
+    enabled: Annotated[
+        bool,
+        Meta(description="whether the run saves its state, and goes on from there after failures"),
+    ] = True
+    every_n_steps: Annotated[
+        int, Meta(ge=1, le=1_000_000_000, description="steps between checkpoints")
+    ] = 200
+    store: Annotated[
+        str,
+        Meta(
+            max_length=1024,
+            description="local (the nodes' own disks, --store-dir, each file on several of them), file:///directory that all "
+            "nodes see, s3://bucket/prefix, gs://bucket/prefix or az://container/prefix; options such as ?endpoint=URL, "
+            "never credentials",
+        ),
+    ] = "local"
+    replicas: (
+        Annotated[
+            int,
+            Meta(
+                ge=1,
+                le=16,
+                description="number of nodes that have a copy of each file; for the store local only "
+                "(null: 2)",
+            ),
+        ]
+        | None
+    ) = None
+    keep_last: Annotated[
+        int, Meta(ge=1, le=1000, description="how many of the newest checkpoints are kept")
+    ] = 5
+    keep_every_n_steps: (
+        Annotated[
+            int,
+            Meta(
+                ge=1,
+                le=1_000_000_000,
+                description="checkpoints at multiples of this step are kept too",
+            ),
+        ]
+        | None
+    ) = None
+    keep_best: Annotated[
+        int,
+        Meta(
+            ge=0,
+            le=1000,
+            description="how many checkpoints with the best value of best_metric are kept too",
+        ),
+    ] = 0
+    best_metric: Annotated[
+        str, Meta(min_length=1, max_length=63, description="metric that keep_best goes by")
+    ] = "loss"
+    best_is: Annotated[str, Meta(description="min or max")] = "min"
+    delta: Annotated[
+        bool,
+        Meta(description="write only tensors that have changed since an earlier checkpoint"),
+    ] = False
+    compression: Annotated[str, Meta(description="none or zstd")] = "none"
+
+
+class EarlyStopping(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
+    """When a run has learnt what it can: it then ends COMPLETED."""
+
+    metric: Annotated[
+        str, Meta(min_length=1, max_length=128, description="metric of the evaluation")
+    ] = "eval_loss"
+    patience: Annotated[
+        int, Meta(ge=1, le=1_000_000, description="evaluations in a row without improvement")
+    ] = 3
+    best_is: Annotated[str, Meta(description="min or max")] = "min"
+    min_delta: Annotated[
+        float, Meta(ge=0.0, description="an improvement must be larger than this")
+    ] = 0.0
+
+
+class InitFrom(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
+    """What a new job begins with: another job's committed checkpoint, or a file of weights."""
+
+    job: (
+        Annotated[
+            str,
+            Meta(
+                min_length=1,
+                max_length=64,
+                description="id of the job to begin with, or its name where no other has that",
+            ),
+        ]
+        | None
+    ) = None
+    step: (
+        Annotated[int, Meta(ge=0, description="step of the checkpoint; null: the newest committed")]
+        | None
+    ) = None
+    weights_only: Annotated[
+        bool, Meta(description="take the model alone and start at step 0; else go on from its step")
+    ] = False
+    file: (
+        Annotated[
+            str,
+            Meta(
+                min_length=1,
+                max_length=4096,
+                description="instead of a job: a safetensors file, or a state_dict that torch.save wrote, on the nodes' disks",
+            ),
+        ]
+        | None
+    ) = None
+
+
+class JobSpec(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only=True):
+    """A training job as submitted. Every field has a default and a documented range."""
+
+    name: Name = "job"
+    framework: Annotated[str, Meta(description="pytorch")] = "pytorch"
+    model: Annotated[str, Meta(max_length=63, description="mlp, cnn or transformer")] = "mlp"
+    model_options: Annotated[
+        Options, Meta(description="options of the model, or of your own program")
+    ] = {}
+    dataset: DatasetChoice = "synthetic"
+    dataset_options: Annotated[
+        Options, Meta(description="options of the dataset, or of your own program")
+    ] = {}
+    resources: Resources = Resources()
+    distributed: Distributed = Distributed()
+    hyperparameters: Hyperparameters = Hyperparameters()
+    checkpointing: Checkpointing = Checkpointing()
+    init_from: InitFrom | None = None
+    compression: Compression = Compression()
+    precision: Annotated[
+        str,
+        Meta(
+            description="fp32, bf16 or fp16: what forward passes compute in (autocast); weights keep their type"
+        ),
+    ] = "fp32"
+    evaluate_every_n_steps: (
+        Annotated[
+            int,
+            Meta(
+                ge=1,
+                le=1_000_000_000,
+                description="steps between evaluations; null: at the end of each epoch",
+            ),
+        ]
+        | None
+    ) = None
+    early_stopping: EarlyStopping | None = None
+    time_limit_s: (
+        Annotated[
+            int,
+            Meta(
+                ge=1,
+                le=1_000_000_000,
+                description="seconds from the first start, failures included and pauses not, after which the run saves its state and ends",
+            ),
+        ]
+        | None
+    ) = None
+    seed: Annotated[
+        int, Meta(ge=0, le=2**63 - 1, description="seed of everything random in the run")
+    ] = 0
+    steps: (
+        Annotated[int, Meta(ge=1, le=1_000_000_000, description="total steps; null: epochs decide")]
+        | None
+    ) = None
+    max_restarts: Annotated[
+        int,
+        Meta(
+            ge=0, le=10_000, description="failures in a row without progress before the job fails"
+        ),
+    ] = 3
+    priority: Annotated[
+        int,
+        Meta(
+            ge=-1000,
+            le=1000,
+            description="within a project, jobs with a higher priority start first; then the order of submission counts",
+        ),
+    ] = 0
+    entrypoint: Annotated[
+        str | None,
+        Meta(
+            description="package.module:AdapterClass on the node's path; replaces model and dataset"
+        ),
+    ] = None
+    script: (
+        Annotated[
+            str,
+            Meta(
+                max_length=MAX_COMMAND_CHARACTERS,
+                description="command of a script of your own, such as 'python train.py --lr 0.1', which each worker runs as "
+                "under torchrun; replaces entrypoint and model, and dataset is for a registered one",
+            ),
+        ]
+        | None
+    ) = None
+    on_restart: Annotated[
+        str,
+        Meta(
+            max_length=MAX_COMMAND_CHARACTERS,
+            description="what is added to the script's command when it starts again after it has saved something, such as "
+            "'--init_from=resume'; a word with * becomes its match with the highest number",
+        ),
+    ] = ""
+    standby: Annotated[
+        bool,
+        Meta(
+            description="whether each worker of a script keeps a second process ready, stopped before it does anything, which "
+            "takes over after a failure; it costs memory"
+        ),
+    ] = True
+    env: Annotated[
+        _Variables, Meta(description="environment variables of the workers; not for secrets")
+    ] = {}
+    code: (
+        Annotated[
+            str,
+            Meta(
+                max_length=MAX_PATH_CHARACTERS,
+                description="the code that goes along: in a file a directory, which 'distroml submit' sends; in the API the "
+                "name that POST /api/code gave it",
+            ),
+        ]
+        | None
+    ) = None
+    keep: Annotated[
+        tuple[Annotated[str, Meta(min_length=1, max_length=MAX_PATH_CHARACTERS)], ...],
+        Meta(
+            max_length=MAX_PATTERNS,
+            description="which of the files that a script writes survive their node, as patterns of .gitignore's kind",
+        ),
+    ] = ("*",)
+    environment: (
+        Annotated[
+            str,
+            Meta(
+                min_length=1,
+                max_length=MAX_PATH_CHARACTERS,
+                description="a requirements or lock file in the code, whose packages each node installs once for the script",
+            ),
+        ]
+        | None
+    ) = None
+    secrets: Annotated[
+        tuple[_VariableName, ...],
+        Meta(
+            max_length=MAX_VARIABLES,
+            description="names of secrets that the nodes have; workers get them as environment variables",
+        ),
+    ] = ()
+    project: Annotated[
+        Name,
+        Meta(
+            description="the project that the job belongs to; default: the only one that you may submit to, else 'default'"
+        ),
+    ] = DEFAULT_PROJECT
+    preemptible: Annotated[
+        bool,
+        Meta(
+            description="false: it never has to make room for another job, if its project lets jobs opt out"
+        ),
+    ] = True
+    tags: Tags = {}
+    notes: Notes = ""
+    group: Group = ""
+    params: Params = {}
+    webhook: WebhookUrl | None = None
+    tracking: Tracking | None = None
+    hang_limit_s: (
+        Annotated[
+            float,
+            Meta(
+                ge=1,
+                le=7 * 86_400,
+                description="seconds without progress after which the job hangs and restarts, also in its first step and in "
+                "evaluations; null: its step times and the nodes' settings decide",
+            ),
+        ]
+        | None
+    ) = None
+    after: (
+        Annotated[
+            Name,
+            Meta(
+                description="id of a job that must have completed before this one starts; a script begins with its files"
+            ),
+        ]
+        | None
+    ) = None
+    continues: (
+        Annotated[
+            Name,
+            Meta(
+                description="id of an ended job whose files the script begins with and resumes from, as if it had saved them "
+                "itself; 'distroml resubmit' sets it"
+            ),
+        ]
+        | None
+    ) = None
+    node_selector: Selector = ""
+
+    @property
+    def backend(self) -> str:
+        """What connects an adapter's workers. A GPU per worker and ``nccl`` are two ways to say the same."""
+        return "nccl" if self.resources.gpus_per_worker else self.distributed.backend
+
+    @property
+    def saves(self) -> bool:
+        """Whether its workers save checkpoints; what a script saves is its own."""
+        return self.checkpointing.enabled and self.script is None
+
+
+def parse_spec(body: bytes) -> JobSpec:
+    """Decode and validate a JSON job specification. A launcher before its script, such as torchrun, becomes fields.
+
+    Raises:
+        InvalidSpec: wrong JSON type, unknown field or value out of range; names the field.
+        NotBuilt: a value that is known but not available in this version.
+    """
+    spec = _decoded(body)
+    if spec.script is None:
+        return spec
+    document = plain_document(body)
+    make_whole(document, value_types(JobSpec, has_program=True))
+    return convert_spec(launchers.without_launcher(document)[0])
+
+
+def _decoded(body: bytes) -> JobSpec:
+    try:
+        spec = msgspec.json.decode(body, type=JobSpec)
+        if spec.compression.method is not None:  # only the document tells whether 'enabled' is set
+            return convert_spec(plain_document(body))
+        check(spec)
+    except (msgspec.ValidationError, InvalidSpec) as error:
+        document = plain_document(body)
+        has_program = isinstance(document, dict) and document.get("entrypoint") is not None
+        is_short = isinstance(document, dict) and ("tags" in document or "compression" in document)
+        if make_whole(document, value_types(JobSpec, has_program=has_program)) or is_short:
+            return convert_spec(document)
+        if isinstance(error, InvalidSpec):
+            raise
+        raise wrong_field(error, document, JobSpec) from None
+    except UNDECODABLE as error:
+        raise wrong_syntax(error, body) from None
+    return _with_one_node(spec, plain_document(body))
+
+
+def convert_spec(document: Any) -> JobSpec:
+    """Validate a job specification already decoded from YAML or TOML; errors as ``parse_spec``."""
+    try:
+        spec = msgspec.convert(with_plain_compression(with_plain_tags(document)), type=JobSpec)
+    except msgspec.ValidationError as error:
+        raise wrong_field(error, document, JobSpec) from None
+    check(spec)
+    return _with_one_node(spec, document)
+
+
+def _with_one_node(spec: JobSpec, document: Any) -> JobSpec:
+    """Only the document tells whether ``nodes: 1`` was chosen."""
+    if not asks_for_one_node(document):
+        return spec
+    return replace(spec, resources=replace(spec.resources, one_node=True))
+
+
+def without_implied_one_node(spec: JobSpec, body: bytes) -> JobSpec:
+    """For a cluster whose level lacks ``one_node``, and that took such a body before: without the field, unless it names it."""
+    if not spec.resources.one_node or plain_document(body).get("resources", {}).get("one_node"):
+        return spec
+    return replace(spec, resources=replace(spec.resources, one_node=False))

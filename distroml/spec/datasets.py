@@ -1,0 +1,129 @@
+"""What a job specification may say of registered datasets: one by its name, or a mix of several."""
+
+from __future__ import annotations
+
+import math
+import re
+from typing import TYPE_CHECKING, Annotated, Final
+
+from msgspec import Meta, Struct
+
+from distroml.common.text.lookalikes import lookalike
+from distroml.common.text.suggestions import MAX_SHOWN, meant
+from distroml.errors import InvalidSpec
+from distroml.spec.names import BUILT_IN, MAX_REFERENCE_CHARACTERS, parse_reference
+
+if TYPE_CHECKING:
+    from distroml.spec import JobSpec
+
+MAX_MIXED: Final = 32
+MAX_WORD_CHARACTERS: Final = 63
+"""Nodes that know no registered datasets cannot read a specification with a longer ``dataset``."""
+_FORMS: Final = "a registered dataset, such as wiki or wiki@3"
+_FUNCTION: Final = re.compile(r"[A-Za-z_]\w*(\.[A-Za-z_]\w*)*:[A-Za-z_]\w*(\.[A-Za-z_]\w*)*\Z")
+
+
+class Mix(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
+    """Several registered datasets as one."""
+
+    mix: Annotated[
+        dict[str, float],
+        Meta(
+            max_length=MAX_MIXED,
+            description="weights by dataset, such as {wiki@3: 0.7, code@1: 0.3}: their shares of the samples",
+        ),
+    ]
+
+
+DatasetChoice = (
+    Annotated[
+        str,
+        Meta(
+            max_length=MAX_REFERENCE_CHARACTERS,
+            description="synthetic, digits or text; or a registered dataset: wiki@3, or wiki for its newest version",
+        ),
+    ]
+    | Mix
+)
+
+
+def is_built_in(dataset: str | Mix) -> bool:
+    return isinstance(dataset, str) and dataset in BUILT_IN
+
+
+def dataset_text(dataset: str | Mix) -> str:
+    """In one line, and the same for equal mixes."""
+    if isinstance(dataset, str):
+        return dataset
+    return " + ".join(f"{weight:g} {name}" for name, weight in sorted(dataset.mix.items()))
+
+
+def held_out_of(spec: JobSpec) -> str:
+    """Of a job that trains on registered datasets: the one that it evaluates on; "" if there is none."""
+    return str(spec.dataset_options.get("evaluate_on", ""))
+
+
+def is_free_text(spec: JobSpec) -> bool:
+    """Whether ``dataset`` may be a word that only the job's own program understands."""
+    dataset = spec.dataset
+    is_word = isinstance(dataset, str) and len(dataset) <= MAX_WORD_CHARACTERS
+    return is_word and spec.entrypoint is not None
+
+
+def check_dataset(spec: JobSpec) -> None:
+    """Check the form of ``dataset``; which datasets there are, only a cluster knows.
+
+    Raises:
+        InvalidSpec: names the field.
+    """
+    dataset = spec.dataset
+    if isinstance(dataset, Mix):
+        _check_mix(dataset)
+    elif not (is_free_text(spec) or is_built_in(dataset) or parse_reference(dataset)):
+        raise InvalidSpec(
+            f"dataset must be one of: {', '.join(BUILT_IN)}, or {_FORMS}; not {dataset!r}"
+            f"{meant(dataset, BUILT_IN)}.{lookalike(dataset)}{_as_place(dataset)}",
+            field="dataset",
+        )
+
+
+def check_transform(value: object, field: str) -> None:
+    """Raises InvalidSpec for what cannot name a function."""
+    if not isinstance(value, str) or not _FUNCTION.match(value):
+        raise InvalidSpec(
+            f"{field} must look like 'package.module:function', not {str(value)[:MAX_SHOWN]!r}.",
+            field=field,
+        )
+
+
+def _as_place(dataset: str) -> str:
+    if "/" not in dataset:
+        return ""
+    return " Files get a name first: distroml dataset add NAME PATH."
+
+
+def _check_mix(dataset: Mix) -> None:
+    if not dataset.mix:
+        raise InvalidSpec(
+            "dataset.mix is empty; it has weights by dataset, such as {wiki@3: 0.7, code@1: 0.3}.",
+            field="dataset.mix",
+        )
+    for reference, weight in dataset.mix.items():
+        shown = reference[:MAX_SHOWN]
+        field = f"dataset.mix.{shown}"
+        if parse_reference(reference) is None:
+            why = "is built in" if reference in BUILT_IN else "is no such name"
+            raise InvalidSpec(
+                f"dataset.mix: each part is {_FORMS}; {shown!r} {why}.{lookalike(shown)}",
+                field=field,
+            )
+        if not 0 < weight < math.inf:
+            raise InvalidSpec(
+                f"{field} must be a finite number above 0, not {weight}; leave a dataset out to have none of it.",
+                field=field,
+            )
+    if not math.isfinite(sum(dataset.mix.values())):
+        raise InvalidSpec(
+            "dataset.mix: the weights are too large to be added up; only their proportions count.",
+            field="dataset.mix",
+        )

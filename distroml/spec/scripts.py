@@ -1,0 +1,172 @@
+"""What a job specification may say of a script: its command line, and which other fields mean something beside it."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from collections.abc import Iterator, Mapping
+from typing import TYPE_CHECKING, Any, Final
+
+from msgspec import Struct
+
+from distroml.errors import InvalidSpec
+from distroml.spec.datasets import is_built_in
+
+if TYPE_CHECKING:
+    from distroml.spec import JobSpec
+
+_OPERATORS: Final = frozenset({"&&", "||", "|", ">", ">>", "<", "&", "2>&1", "2>"})
+_SECOND_COMMAND: Final = re.compile(r"\n[^\s-]")
+"""A line that is neither indented nor begins with an option."""
+_TOLD: Final = re.compile(
+    r"((LOCAL_|GROUP_|ROLE_)?(RANK|WORLD_SIZE)|MASTER_(ADDR|PORT)|TF_CONFIG|JAX_COORDINATOR_ADDRESS"
+    r"|TORCHELASTIC_(RUN_ID|RESTART_COUNT|MAX_RESTARTS|USE_AGENT_STORE|ERROR_FILE))\Z"
+)
+_FOR_SCRIPTS: Final = frozenset(
+    {"script", "on_restart", "standby", "keep", "environment", "continues"}
+)
+_FOR_ALL: Final = frozenset(
+    {"name", "code", "env", "secrets", "time_limit_s", "max_restarts", "priority", "preemptible"}
+    | {"project", "tags", "notes", "group", "params", "webhook", "tracking", "compression"}
+    | {"hang_limit_s", "after", "node_selector"}
+)
+_PARTS: Final = frozenset(
+    {
+        "resources.workers",
+        "resources.min_workers",
+        "resources.nodes",
+        "resources.one_node",
+        "resources.memory_bytes",
+        "resources.cpus",
+        "distributed.strategy",
+        "distributed.copies",
+        "checkpointing.store",
+        "checkpointing.replicas",
+    }
+)
+_ALWAYS_WRITTEN: Final = frozenset({"workers", "min_workers", "spares", "gpus_per_worker", "nodes"})
+"""What ``resources`` has wherever a version with ``nodes`` has encoded a whole specification."""
+MAY_SPREAD: Final = (
+    "This job asks for one node, but its workers may be spread over several: the cluster can keep them together only from "
+    "level 8 on. Upgrade all nodes, run 'distroml upgrade finish', and submit the job again."
+)
+
+
+def is_filled_in(resources: Mapping[str, Any]) -> bool:
+    """Whether a program wrote a document's ``resources`` with all defaults, as the API does. Those then express no wish."""
+    return resources.keys() >= _ALWAYS_WRITTEN
+
+
+def asks_for_one_node(document: Mapping[str, Any]) -> bool:
+    """Whether a valid document says ``one_node: true``, or has a ``nodes: 1`` that somebody chose."""
+    resources = document.get("resources", {})
+    if "one_node" in resources:
+        return bool(resources["one_node"])
+    return resources.get("nodes") == 1 and not is_filled_in(resources)
+
+
+def command_of(text: str, field: str = "script") -> list[str]:
+    """The words of a command line, as a shell would split them.
+
+    Raises:
+        InvalidSpec: a quote is not closed, or it needs a shell.
+    """
+    if "\0" in text:
+        raise InvalidSpec(f"{field} has a NUL character, which no command can hold.", field=field)
+    try:
+        words = shlex.split(re.sub(r"(?<=\s)\\\r?\n", "", text))
+    except ValueError as error:
+        raise InvalidSpec(f"{field} cannot be read: {error}.", field=field) from None
+    if _SECOND_COMMAND.search(re.sub(r"""'[^']*'|"[^"]*"|\\\r?\n""", "_", text.strip())):
+        raise InvalidSpec(
+            f"{field} is one command, and its lines look like several. Put them in a shell script and run 'bash run.sh', "
+            "or end a line that goes on with a backslash.",
+            field=field,
+        )
+    bare = _OPERATORS.intersection(text.split())  # in quotes it is meant as an argument
+    if operator := next((word for word in words if word in bare), None):
+        raise InvalidSpec(
+            f"{field} is one command that no shell reads, so {operator!r} would be an argument of it. Have a shell read "
+            f"it: bash -c {shlex.quote(text)}",
+            field=field,
+        )
+    return words
+
+
+def check_script(spec: JobSpec) -> None:
+    """Check the script fields and, for a script job, that no field is set that it would ignore.
+
+    Raises:
+        InvalidSpec: names the first field that is wrong.
+    """
+    default = type(spec)()
+    _check_variables(spec)
+    if spec.script is None:
+        for name in sorted(_FOR_SCRIPTS):
+            if getattr(spec, name) != getattr(default, name):
+                raise InvalidSpec(f"{name} is for jobs that have a script.", field=name)
+        if spec.resources.nodes != default.resources.nodes:
+            raise InvalidSpec(
+                "resources.nodes above 1 is for jobs that have a script; others are spread over all nodes.",
+                field="resources.nodes",
+            )
+        return
+    if spec.resources.one_node and spec.resources.nodes != 1:
+        raise InvalidSpec(
+            f"resources.nodes is {spec.resources.nodes}, but resources.one_node is true; leave one of the two out.",
+            field="resources.nodes",
+        )
+    if not command_of(spec.script):
+        raise InvalidSpec(
+            "script is empty; it is a command such as 'python train.py --lr 0.1'.", field="script"
+        )
+    command_of(spec.on_restart, "on_restart")
+    if spec.environment is not None and spec.code is None:
+        raise InvalidSpec(
+            "environment names a file in the job's code, and this job has no code.",
+            field="environment",
+        )
+    for path in _changed(spec, default, ""):
+        if path == "dataset" and not is_built_in(spec.dataset):
+            continue  # what ``distroml.dataset()`` gives the script
+        if path.partition(".")[0] not in _FOR_SCRIPTS | _FOR_ALL and path not in _PARTS:
+            raise InvalidSpec(_unheeded(path), field=path)
+
+
+def _check_variables(spec: JobSpec) -> None:
+    for name, value in variables_of(spec.env).items():
+        field = f"env.{name}"
+        if name in spec.secrets:
+            raise InvalidSpec(f"{name} is in both env and secrets; keep one of them.", field=field)
+        if "\0" in value:
+            raise InvalidSpec(
+                f"{field} has a NUL character, which no variable can hold.", field=field
+            )
+        if spec.script is not None and _TOLD.match(name):
+            raise InvalidSpec(
+                f"{field} is set for each rank by the cluster; leave it out.", field=field
+            )
+
+
+def _unheeded(path: str) -> str:
+    if path == "resources.spares":
+        return "resources.spares is not for scripts, whose workers keep a process ready each; see standby."
+    if path == "entrypoint":
+        return "A job has either an entrypoint or a script."
+    return f"{path} says nothing to a script, which decides on that itself; leave it out."
+
+
+def _changed(value: Struct, default: Struct, parent: str) -> Iterator[str]:
+    """Dotted paths of the fields that differ from their defaults."""
+    for name in value.__struct_fields__:
+        given, usual = getattr(value, name), getattr(default, name)
+        path = f"{parent}{name}"
+        if isinstance(given, Struct) and isinstance(usual, Struct):
+            yield from _changed(given, usual, f"{path}.")
+        elif given != usual:
+            yield path
+
+
+def variables_of(given: dict[str, Any]) -> dict[str, str]:
+    """Environment variables as text: a file may have numbers for them."""
+    return {name: str(value) for name, value in given.items()}

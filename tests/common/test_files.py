@@ -1,0 +1,43 @@
+"""What is said to be saved has its name on the disk too."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import pytest
+
+from distroml.common.files import make_directory, replace_durably
+from distroml.security.certificates import write_new
+
+
+@pytest.fixture
+def synced(monkeypatch: pytest.MonkeyPatch) -> list[tuple[Path, list[str]]]:
+    """Each file or directory that is synced, with the names that the latter has then."""
+    seen: list[tuple[Path, list[str]]] = []
+
+    def note(descriptor: int) -> None:
+        path = Path(f"/proc/self/fd/{descriptor}").readlink()
+        seen.append((path, os.listdir(path) if path.is_dir() else []))
+
+    monkeypatch.setattr(os, "fsync", note)
+    return seen
+
+
+@pytest.mark.parametrize("force", [False, True])
+def test_a_new_key(tmp_path: Path, synced: list[object], force: bool) -> None:
+    write_new(tmp_path / "key", b"x", mode=0o600, force=force)
+    assert synced[-1] == (tmp_path, ["key"])
+
+
+def test_a_file_in_new_directories(tmp_path: Path, synced: list[object]) -> None:
+    inner = tmp_path / "a/b"
+    make_directory(inner)
+    (inner / "draft").touch()
+    replace_durably(inner / "draft", inner / "state")
+    assert synced == [
+        (inner.parent, ["b"]),
+        (tmp_path, ["a"]),
+        (inner / "draft", []),
+        (inner, ["state"]),
+    ]

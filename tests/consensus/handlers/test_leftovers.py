@@ -1,0 +1,114 @@
+"""What forgotten jobs leave in stores goes on counting, until its deletion is asked for."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from distroml.consensus.audit import REMOVED
+from distroml.consensus.handlers import change, jobs, leftovers
+from distroml.model import commands as c
+from distroml.model.accounts import Actor
+from distroml.model.commands.housekeeping import ConfirmDeletions, DeleteLeftovers, PurgeJobs
+from distroml.model.commands.projects import RemoveProject
+from distroml.model.jobs.selection import Selection
+from distroml.runtime.coordinator.checkpoints.storage_quota import full_projects
+from distroml.spec import InitFrom
+from tests.builders import Log, checkpoint, commit, form, imports, members, node, submit
+from tests.consensus.handlers.test_projects import with_vision
+
+REMOVE = c.RemoveJob(job_id="job-1")
+DELETE = DeleteLeftovers(project="vision", job_ids=("job-1",), by=Actor(name="somebody"))
+
+
+def with_checkpoints(**fields: Any) -> Log:
+    """An ended job of ``vision`` with 200 bytes, which fill its quota."""
+    log = with_vision(quota={"stored_bytes": 200})
+    log.ok(node("b"))
+    log.ok(submit(project="vision", **fields))
+    log.ok(form("job-1", 1, members("a", "b")))
+    log.ok(commit(1))
+    log.ok(commit(2))
+    log.ok(c.CancelJob(job_id="job-1", reason="done"))
+    return log
+
+
+def confirm(name: str, index: int) -> ConfirmDeletions:
+    return ConfirmDeletions(node=name, deleted={"job-1": index})
+
+
+@pytest.mark.parametrize("how", ["removed", "purged", "too many", "too large"])
+def test_files_count_however_their_job_is_forgotten(
+    how: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    log = with_checkpoints()
+    if how == "too many":
+        monkeypatch.setattr(jobs, "MAX_JOBS", 1)
+    if how == "too large":
+        monkeypatch.setattr(change, "MAX_ENDED_BYTES", 1)
+    log.ok(submit("job-2", project="vision"))
+    log.ok(c.CancelJob(job_id="job-2", reason="done"))
+    log({"removed": REMOVE}.get(how, PurgeJobs(selection=Selection())))
+    assert log.state.leftovers.keys() == {"job-1"}
+    assert full_projects(log.state, log.state) == {"vision"}
+    log.ok(DELETE)
+    assert not full_projects(log.state, log.state)
+    assert (log.state.audit.latest[0].project, log.state.audit.latest[0].target) == (
+        "vision",
+        "job-1",
+    )
+
+
+def test_a_deletion_lasts_until_each_node_has_confirmed_that_one() -> None:
+    log = with_checkpoints()
+    log.ok(c.RemoveCheckpoint(job_id="job-1", step=1))
+    removal = log.ok(REMOVE).outcome.index
+    assert log.state.leftovers["job-1"].deletion.directories == (checkpoint(1).directory,)
+    deletion = log.ok(DELETE).outcome.index
+    log.ok(confirm("a", removal))
+    log.ok(confirm("b", deletion))
+    assert log.state.leftovers["job-1"].deletion.pending == ("a",)
+    assert log(imports("job-1", 2)).outcome.error == "conflict"
+    log.ok(confirm("a", deletion))
+    assert not log.state.leftovers
+
+
+def test_what_another_project_names_or_a_job_begins_with_is_not_deleted() -> None:
+    log = with_checkpoints()
+    log.ok(submit("job-2", project="vision", init_from=InitFrom(job="job-1")))
+    log.ok(REMOVE)
+    assert log(replace(DELETE, project="default")).outcome.error == "not-found"
+    assert "Job job-2 begins with" in log(DELETE).outcome.detail
+
+
+def test_imported_files_count_once_and_only_they_are_deleted() -> None:
+    log = with_checkpoints()
+    log.ok(REMOVE)
+    again = imports("job-1", 1, 2)
+    log.ok(replace(again, spec=replace(again.spec, project="vision")))
+    assert not log.state.leftovers
+    log.ok(REMOVE)
+    log.ok(DELETE)
+    directories = log.state.leftovers["job-1"].deletion.directories
+    assert directories == (checkpoint(1).directory, checkpoint(2).directory)
+
+
+def test_a_later_project_of_the_name_inherits_none() -> None:
+    log = with_checkpoints()
+    log.ok(REMOVE)
+    log.ok(RemoveProject(project="vision"))
+    assert log.state.leftovers["job-1"].project == REMOVED
+
+
+def test_at_the_limit_the_project_with_the_most_loses_its_smallest(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(leftovers, "MAX_LEFTOVERS", 3)
+    log = with_checkpoints()
+    log.ok(REMOVE)
+    for steps in (3, 1, 4):
+        log.ok(imports(f"of-{steps}", *range(1, steps + 1)))
+        log.ok(c.RemoveJob(job_id=f"of-{steps}"))
+    assert log.state.leftovers.keys() == {"job-1", "of-3", "of-4"}

@@ -1,0 +1,185 @@
+"""A Slurm site on this machine: munge, a controller and several slurmd, in namespaces that end with it."""
+
+import contextlib
+import os
+import re
+import shlex
+import signal
+import stat
+import subprocess
+import sys
+import time
+import uuid
+from pathlib import Path
+
+import pytest
+
+from tests.deployments.tools import ROOT, program
+
+HOSTS = {f"n{number}": f"10.77.0.{number}" for number in (1, 2, 3, 4)}
+WAIT_LIMIT_S = 400
+UNSHARE = ("unshare", "--net", "--uts", "--pid", "--mount-proc", "--fork", "--kill-child")
+CONFIGURATION = """
+ClusterName=test
+SlurmctldHost=login(127.0.0.1)
+AuthInfo=socket={root}/munge.socket
+StateSaveLocation={root}/controller
+SlurmctldPidFile={root}/controller.pid
+SlurmctldLogFile={root}/controller.log
+SlurmdSpoolDir={root}/%n
+SlurmdPidFile={root}/%n.pid
+SlurmdLogFile={root}/%n.log
+SlurmdParameters=config_overrides
+PlugStackConfig=/dev/null
+MailProg=/bin/true
+ProctrackType=proctrack/linuxproc
+SelectType=select/cons_tres
+SelectTypeParameters=CR_CPU
+GresTypes=gpu
+SchedulerParameters=batch_sched_delay=0,sched_interval=1
+MessageTimeout=60
+MinJobAge=36000
+ReturnToService=2
+{hosts}
+PartitionName=all Nodes=ALL Default=YES
+"""
+
+
+class Site:
+    """Commands run as on its login node, in the directory ``home``."""
+
+    def __init__(self, root):
+        for name in ("munged", "slurmctld", "slurmd", "sbatch", "ip", "nsenter", "unshare"):
+            program(name)
+        if subprocess.run([*UNSHARE, "true"], capture_output=True, check=False).returncode:
+            pytest.skip("namespaces cannot be made here")
+        self.root, self.home = root, root / "my project"
+        self.environ = {
+            "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}:/usr/sbin",
+            "PYTHONPATH": str(ROOT),
+            "HOME": str(root),
+            "TMPDIR": str(root),
+            "SLURM_CONF": str(root / "slurm.conf"),
+        }
+        self._write_files()
+        with (root / "daemons.log").open("w") as log:
+            self._unshare = subprocess.Popen(
+                [*UNSHARE, "bash", "-ec", self._boot_script()],
+                env=self.environ,
+                cwd=root,
+                stdin=subprocess.PIPE,
+                stdout=log,
+                stderr=log,
+            )
+
+    def _write_files(self):
+        self.home.mkdir()
+        (self.root / "munge.key").write_bytes(os.urandom(128))
+        (self.root / "munge.key").chmod(0o600)
+        hosts = "\n".join(
+            f"NodeName={host} NodeAddr={address} Port={port} CPUs=8 Gres=gpu:a100:4"
+            for port, (host, address) in enumerate(HOSTS.items(), 17001)
+        )
+        (self.root / "slurm.conf").write_text(CONFIGURATION.format(root=self.root, hosts=hosts))
+        (self.root / "gres.conf").write_text(f"Name=gpu Type=a100 File={self.root}/gpu[0-3]\n")
+        for number in range(4):
+            os.mknod(self.root / f"gpu{number}", stat.S_IFCHR, os.stat(os.devnull).st_rdev)
+        names = "".join(f"{address} {host}\n" for host, address in HOSTS.items())
+        (self.root / "hosts").write_text(f"127.0.0.1 localhost login\n{names}")
+        for host in HOSTS:
+            (self.root / host).mkdir()
+            (self.root / f"{host}.boot").write_text(f"{uuid.uuid4()}\n")
+
+    def _boot_script(self):
+        """Each host has its own name and boot id, by which a node knows that it has moved."""
+        munge_files = (f"--{kind}-file=$PWD/munge.{kind}" for kind in ("key", "pid", "seed", "log"))
+        lines = [
+            "hostname login; ip link set lo up; mount --bind hosts /etc/hosts",
+            "mount -t tmpfs tmpfs /dev/shm",
+            *(f"ip address add {address}/32 dev lo" for address in HOSTS.values()),
+            f"munged --force --socket=$PWD/munge.socket {' '.join(munge_files)}",
+            "slurmctld -D &",
+        ]
+        for host in HOSTS:
+            start = f"hostname {host}; mount --bind {host}.boot /proc/sys/kernel/random/boot_id; exec slurmd -D -N {host}"
+            lines.append(f"unshare --uts --mount sh -ec {shlex.quote(start)} &")
+        return "\n".join([*lines, "touch booted", "cat; exit"])
+
+    def wait_until_up(self):
+        self.until("the daemons", (self.root / "booted").exists)
+        idle = ("sinfo", "--noheader", "--Node", "--format=%T")
+        self.until("idle hosts", lambda: self.run(*idle).stdout.split() == ["idle"] * len(HOSTS))
+
+    def close(self):
+        """The first process of the namespace ends with its input, and all others with it."""
+        self._unshare.communicate(timeout=WAIT_LIMIT_S)
+
+    def run(self, *command, **variables):
+        spaces = f"/proc/{self._unshare.pid}/ns"
+        enter = [f"--net={spaces}/net", f"--uts={spaces}/uts", f"--mount={spaces}/mnt"]
+        enter.append(f"--pid={spaces}/pid_for_children")
+        return subprocess.run(
+            ["nsenter", *enter, "env", f"--chdir={self.home}", *map(str, command)],
+            env=self.environ | variables,
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            timeout=WAIT_LIMIT_S,
+            check=False,
+        )
+
+    def call(self, *command, **variables):
+        done = self.run(*command, **variables)
+        assert done.returncode == 0, done.stderr
+        return done.stdout
+
+    def sbatch(self, options, arguments, **variables):
+        """Returns the Slurm job's id."""
+        script = ROOT / "deploy/slurm/distroml.sbatch"
+        words = [*options.split(), script, *shlex.split(arguments)]
+        return self.call("sbatch", "--parsable", *words, **variables).strip()
+
+    def output(self, job):
+        path = self.home / f"slurm-{job}.out"
+        return path.read_text() if path.exists() else ""
+
+    def field(self, job, name):
+        return re.search(rf"\b{name}=(\S+)", self.call("scontrol", "show", "job", job))[1]
+
+    def has_ended(self, job):
+        return self.field(job, "JobState") in ("COMPLETED", "FAILED", "CANCELLED", "TIMEOUT")
+
+    def exit_code(self, job):
+        self.until(f"the end of job {job}", lambda: self.has_ended(job))
+        code, killed_by = map(int, self.field(job, "ExitCode").split(":"))
+        return code or -killed_by
+
+    def until(self, what, condition, job=None):
+        """Wait for a condition, but not beyond the end of ``job``."""
+        deadline = time.monotonic() + WAIT_LIMIT_S
+        while not condition():
+            is_over = self._unshare.poll() is not None or (job and self.has_ended(job))
+            if is_over or time.monotonic() > deadline:
+                logs = (self.root / "daemons.log", *sorted(self.home.glob("slurm-*.out")))
+                tails = "\n".join(f"--- {log.name}\n{log.read_text()[-2500:]}" for log in logs)
+                pytest.fail(f"waited in vain for {what}\n{tails}")
+            time.sleep(0.3)
+
+    def job_processes(self):
+        """The command lines of all processes of this site's batch jobs, by pid."""
+        own = os.readlink(f"/proc/{self._unshare.pid}/ns/pid_for_children")
+        found = {}
+        for process in Path("/proc").glob("[0-9]*"):
+            with contextlib.suppress(OSError):
+                is_ours = os.readlink(process / "ns/pid") == own
+                if is_ours and b"SLURM_SUBMIT_DIR=" in (process / "environ").read_bytes():
+                    found[int(process.name)] = (process / "cmdline").read_text()
+        return found
+
+    def kill_jobs(self):
+        """As a power cut: no process sees another one die."""
+        while processes := self.job_processes():
+            for number in (signal.SIGSTOP, signal.SIGKILL):
+                for pid in processes:
+                    with contextlib.suppress(ProcessLookupError):
+                        os.kill(pid, number)

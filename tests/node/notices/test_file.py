@@ -1,0 +1,142 @@
+"""What a notice file may say, and when that counts."""
+
+from __future__ import annotations
+
+import json
+import os
+import time
+from datetime import UTC, datetime
+from pathlib import Path
+
+import pytest
+
+from distroml.node.notices import file as notice_file
+from distroml.node.notices.file import LEAD_S, OVERDUE_S, WITHDRAWN_S, NoticeFile
+from distroml.node.notices.formats import USUAL_S, deadline_in
+
+WRITTEN = datetime(2030, 1, 31, 8, 20, tzinfo=UTC).timestamp()
+
+
+def azure(*events: tuple[str, str, str]) -> str:
+    listed = [{"EventType": kind, "Resources": [vm], "NotBefore": at} for kind, vm, at in events]
+    return json.dumps({"DocumentIncarnation": 2, "Events": listed})
+
+
+@pytest.mark.parametrize(
+    ("text", "left_s"),
+    [
+        ("120\n", 120),
+        ("2m", 120),
+        (f"{WRITTEN + 120}", 120),
+        ("2030-01-31T09:22:00+01:00", 120),
+        ("2030-01-31 08:22:00", 120),
+        ('{"action": "terminate", "time": "2030-01-31T08:22:00Z"}', 120),
+        ('{"noticeTime": "2030-01-31T08:20:00Z"}', None),
+        ('[{"NotBefore": "31 Jan 2030 08:22:00 GMT", "State": "active"}]', 120),
+        ('[{"NotBefore": "31 Jan 2030 08:22:00 GMT", "State": "canceled"}]', None),
+        ("TRUE", 30),
+        ("FALSE", None),
+        ('"TERMINATE_ON_HOST_MAINTENANCE"', 60),
+        ("MIGRATE_ON_HOST_MAINTENANCE", None),
+        ('{"windowStartTime": "2030-01-31T01:22:00.000-07:00"}', 120),
+        (azure(("Preempt", "VM_1", "Thu, 31 Jan 2030 08:22:00 GMT")), 120),
+        (azure(("Reboot", "vm_1", "Thu, 31 Jan 2030 08:35:00 GMT"), ("Preempt", "vm_1", "")), 30),
+        (azure(("Preempt", "vm_2", ""), ("Freeze", "vm_1", "")), None),
+        ("", None),
+    ],
+)
+def test_each_form_gives_its_deadline(text: str, left_s: float | None) -> None:
+    assert deadline_in(text, WRITTEN, "vm_1") == (left_s and WRITTEN + left_s)
+
+
+@pytest.mark.parametrize(
+    "text", ["<html>404</html>", "-5", "nan", '{"time": "20', '{"a": 1}', "[1]", '{"time": null}']
+)
+def test_anything_else_is_refused(text: str) -> None:
+    with pytest.raises(ValueError):
+        deadline_in(text, WRITTEN)
+
+
+class Host:
+    """A notice file, and clocks that move on request."""
+
+    def __init__(self, path: Path) -> None:
+        self.path, self.now, self.wall = path, 0.0, WRITTEN
+        self.file = NoticeFile(path, clock=lambda: self.now)
+
+    def time(self) -> float:
+        return self.wall + self.now
+
+    def write(self, text: str, ago_s: float = 0.0) -> None:
+        self.path.write_text(text)
+        os.utime(self.path, (self.time() - ago_s,) * 2)
+
+    def left_s(self, after_s: float = 0.0) -> float | None:
+        self.now += after_s
+        ends_at = self.file.look()
+        return None if ends_at is None else ends_at - self.now
+
+
+@pytest.fixture
+def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Host:
+    host = Host(tmp_path / "notice")
+    monkeypatch.setattr(notice_file, time.__name__, host)
+    monkeypatch.setattr(notice_file, "since_boot_s", lambda: 100 + host.now)
+    return host
+
+
+def test_neither_writing_it_again_nor_setting_the_clock_moves_the_deadline(host: Host) -> None:
+    host.write("120")
+    assert host.left_s() == 120
+    host.write("")
+    assert host.left_s(1) == 119
+    host.wall += 3600
+    host.write("120")
+    assert host.left_s(9) == 110
+    host.write("20")
+    assert host.left_s() == 20
+
+
+def test_it_is_withdrawn_by_removal_and_not_by_an_error_page(
+    host: Host, caplog: pytest.LogCaptureFixture
+) -> None:
+    host.write("120")
+    host.left_s()
+    host.write("401 - Unauthorized")
+    assert [host.left_s(10), host.left_s(10)] == [110, 100]
+    assert caplog.text.count("neither seconds nor a time") == 1
+    host.write("")
+    assert host.left_s(1) == 99
+    host.path.unlink()
+    assert host.left_s(WITHDRAWN_S) is None
+
+
+@pytest.mark.parametrize(("text", "ago_s"), [("600", 101), ("30", 31), (f"{WRITTEN - 1}", 0)])
+def test_one_from_before_the_start_is_passed_over(host: Host, text: str, ago_s: float) -> None:
+    host.write(text, ago_s)
+    assert host.left_s() is None
+
+
+def test_a_node_that_is_started_again_has_what_is_left(host: Host) -> None:
+    host.write("120", ago_s=50)
+    assert host.left_s() == 70
+
+
+def test_a_clock_that_is_ahead_does_not_take_all_time_to_save(host: Host) -> None:
+    host.left_s(600)
+    host.write(f"{host.time() - 60}")
+    assert host.left_s() == USUAL_S
+
+
+def test_it_counts_from_an_hour_before_until_the_host_has_evidently_stayed(host: Host) -> None:
+    host.write(f"{LEAD_S + 10}")
+    assert [host.left_s(), host.left_s(10), host.left_s(LEAD_S + 1)] == [None, LEAD_S, -1]
+    assert host.left_s(OVERDUE_S) is None
+
+
+def test_a_pipe_or_a_directory_holds_nothing_up(host: Host) -> None:
+    os.mkfifo(host.path)
+    assert host.left_s() is None
+    host.path.unlink()
+    host.path.mkdir()
+    assert host.left_s() is None

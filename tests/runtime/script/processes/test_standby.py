@@ -1,0 +1,231 @@
+"""A standby process does nothing that others could see, and goes on as if it had been started when it is released."""
+
+import os
+import signal
+import sys
+import textwrap
+import time
+from pathlib import Path
+
+import pytest
+
+from distroml.runtime.script.processes.descendants import send
+from distroml.runtime.script.processes.on_restart import restart_words
+from distroml.runtime.script.processes.program import Launch, Program
+
+LATE = {"MASTER_ADDR": "somewhere", "MASTER_PORT": "7"}
+
+
+def until(condition, what):
+    deadline_s = time.monotonic() + 90
+    while not condition():
+        assert time.monotonic() < deadline_s, f"waited in vain until {what}"
+        time.sleep(0.01)
+
+
+class Scene:
+    """A folder with a script, and a place for installed packages."""
+
+    def __init__(self, root):
+        self.root, self.folder, self.site = root, root / "files", root / "site-packages"
+        self.folder.mkdir()
+        self.site.mkdir()
+        self.programs = []
+
+    def program(self, source, command=(sys.executable, "train.py"), late_words=False):
+        (self.folder / "train.py").write_text(textwrap.dedent(source))
+        variables = {**os.environ, "PYTHONPATH": str(self.site), "PYTHONUNBUFFERED": "1"}
+        program = Program(
+            Launch(list(command), variables, self.folder, late_words), self.root / "programs"
+        )
+        self.programs.append(program)
+        return program
+
+    def run(self, program, words=()):
+        program.start(2, LATE, words)
+        until(lambda: program.exit_code() is not None, "the script ends")
+        program.listen()
+        return program
+
+    def standing_by(self, source, *, after="", code=(), late_words=False):
+        before = self.run(self.program(after))
+        program = self.program(source, late_words=late_words)
+        program.stand_by(before, ["train.py", *code])
+
+        def rests():
+            program.listen()
+            return program.waits_before or program.exit_code() is not None
+
+        until(rests, "the standby process waits")
+        assert program.waits_before, program.file("output").read_text()
+        return program
+
+
+@pytest.fixture
+def scene(tmp_path):
+    scene = Scene(tmp_path)
+    yield scene
+    for program in scene.programs:
+        if program.pid and program.exit_code() is None:
+            send([program.pid], signal.SIGKILL)
+            os.waitpid(program.pid, 0)
+        program.close()
+
+
+EFFECTS = {
+    "open('out', 'w')": "writes out",
+    "open('../elsewhere', 'a')": "elsewhere",
+    "os.makedirs('out/deep')": "reads out",
+    "os.remove('saved')": "writes saved",
+    "os.replace('saved', 'other')": "writes saved",
+    "open('saved').read()": "reads saved",
+    "os.path.exists('missing')": "reads missing",
+    "pathlib.Path('../elsewhere').is_file()": "elsewhere",
+    "glob.glob('*.pt')": "lists",
+    "list(pathlib.Path().iterdir())": "lists",
+    "tempfile.mkstemp(dir='.')": "writes tmp",
+    "subprocess.run(['touch', 'out'])": "subprocess.Popen",
+    "os.system('touch out')": "os.system",
+    "os.fork() or os._exit(0)": "os.fork",
+    "socket.socket().bind(('127.0.0.1', 0))": "socket.bind",
+    "assert os.getenv('MASTER_ADDR') == 'somewhere'": "asks for MASTER_ADDR",
+    "assert 'MASTER_PORT' in os.environ": "asks for MASTER_PORT",
+    "assert dict(os.environ)['MASTER_PORT'] == '7'": "reads its environment",
+    "os.environ['MASTER_PORT'] = '8'; assert os.environ['MASTER_PORT'] == '8'": "MASTER_PORT",
+    "t = threading.Thread(target=open, args=('out', 'w')); t.start(); t.join()": "writes out",
+}
+
+
+@pytest.mark.parametrize("effect", EFFECTS)
+def test_it_waits_before_its_first_effect(scene, capfd, effect):
+    (scene.folder / "saved").write_text("1")
+    program = scene.standing_by(
+        f"""
+        import argparse, glob, os, pathlib, socket, subprocess, tempfile, threading
+        argparse.ArgumentParser().parse_args()
+        pathlib.Path(__file__).resolve(), tempfile.gettempdir(), os.makedirs('.', exist_ok=True)
+        print('before')
+        {effect}
+        print('after')
+        """
+    )
+    assert EFFECTS[effect] in program.waits_before
+    assert sorted(os.listdir(scene.folder)) == ["saved", "train.py"]
+    assert capfd.readouterr().out == ""
+    assert scene.run(program).exit_code() == 0
+    assert capfd.readouterr().out == "before\nafter\n"
+
+
+@pytest.mark.slow
+def test_it_waits_before_torch_writes_past_python(scene):
+    program = scene.standing_by("import torch; torch.save(torch.nn.Linear(1, 1), 'model.pt')")
+    assert program.waits_before == "calls save"
+    assert not (scene.folder / "model.pt").exists()
+    assert scene.run(program).exit_code() == 0
+    assert (scene.folder / "model.pt").exists()
+
+
+@pytest.mark.parametrize(
+    "reading",
+    [
+        "sys.argv[1:]",
+        "' '.join(sys.argv)",
+        "[] + sys.argv",
+        "argparse.ArgumentParser().parse_known_args()",
+    ],
+)
+def test_it_gets_the_words_of_on_restart_when_it_is_released(scene, capfd, reading):
+    program = scene.standing_by(f"import argparse, sys; print({reading})", late_words=True)
+    for step in (90, 100):
+        (scene.folder / f"checkpoint-{step}").mkdir()
+    assert restart_words("--resume other-*", scene.folder) == []
+    assert restart_words("/seen/checkpoint-*", scene.folder, seen_as=Path("/seen")) == [
+        f"/seen/{restart_words('checkpoint-*', scene.folder)[0]}"
+    ]
+    scene.run(program, restart_words("--from=checkpoint-*", scene.folder))
+    assert "--from=checkpoint-100" in capfd.readouterr().out
+
+
+def test_it_starts_anew_where_submitted_files_that_it_read_have_changed(scene, capfd):
+    (scene.folder / "settings").write_text("old")
+    source = "import os; print(open('settings').read(), os.environ['MASTER_PORT'])"
+    program = scene.standing_by(source, code=["settings"])
+    assert program.waits_before == "asks for MASTER_PORT"
+    (scene.folder / "settings").write_text("newer")
+    scene.run(program)
+    told, printed = capfd.readouterr().out.splitlines()
+    assert "cold start" in told
+    assert printed == "newer 7"
+
+
+def test_it_imports_ahead_but_not_past_a_variable_that_the_script_sets(scene, capfd):
+    for place, name in ((scene.site, "early"), (scene.site, "tuned"), (scene.folder, "own")):
+        (place / f"{name}.py").write_text("import os; print(__name__, os.getenv('KNOB'))")
+    source = """
+        import os
+        os.environ['MASTER_ADDR']
+        import early, own
+        os.environ['KNOB'] = 'set'
+        import tuned
+        """
+    program = scene.standing_by(source, after=source)
+    first = capfd.readouterr().out
+    assert program.file("output").read_text() == "early None\n"
+    scene.run(program)
+    assert capfd.readouterr().out == first == "early None\nown None\ntuned set\n"
+
+
+@pytest.mark.parametrize(("library", "threshold"), [("", 123), ("gc.set_threshold(456)", 456)])
+def test_imports_ahead_leave_the_garbage_collector_as_it_would_be(scene, capfd, library, threshold):
+    (scene.site / "early.py").write_text(f"import gc; {library}")
+    source = """
+        import gc, os
+        gc.set_threshold(123)
+        os.environ['MASTER_ADDR']
+        import early
+        print(gc.get_threshold()[0])
+        """
+    scene.run(scene.standing_by(source, after=source))
+    assert capfd.readouterr().out == f"{threshold}\n" * 2
+
+
+def test_it_keeps_up_with_what_the_running_script_imports_later(scene):
+    (scene.site / "late.py").write_text("print('imported')")
+    running = scene.program(
+        "import os, time\nwhile not os.path.exists('go'): time.sleep(0.02)\nimport late"
+    )
+    running.start(1, LATE)
+    until(running.file("imports").exists, "the script runs")
+    program = Program(running.launch, scene.root / "programs")
+    scene.programs.append(program)
+    program.stand_by(running, ["train.py"])
+    until(lambda: program.listen() or program.waits_before, "the standby process waits")
+    (scene.folder / "go").touch()
+    until(lambda: program.file("output").read_text() == "imported\n", "it has imported that too")
+
+
+def test_one_that_is_released_on_its_way_is_heard_from_then_on(scene, capfd):
+    before = scene.run(scene.program(""))
+    program = scene.program("import time\nwhile True: print('here'); time.sleep(0.05)")
+    program.stand_by(before, [])
+    program.start(2, LATE)
+    assert program.is_cold
+    until(lambda: "here" in capfd.readouterr().out, "its output arrives")
+
+
+@pytest.mark.parametrize(
+    ("command", "can"),
+    [
+        ((sys.executable, "-m", "train"), True),
+        ((sys.executable, "-I", "train.py"), False),
+        (("sh", "-c", f"exec {sys.executable} train.py"), False),
+    ],
+)
+def test_only_what_is_python_from_the_start_can_be_held_back(scene, command, can):
+    assert scene.run(scene.program("", command)).can_be_fenced is can
+
+
+def test_the_interpreters_own_sitecustomize_runs_too(scene, capfd):
+    (scene.site / "sitecustomize.py").write_text("WORD = 'theirs'")
+    scene.run(scene.program("import sitecustomize; print(sitecustomize.WORD)"))
+    assert capfd.readouterr().out == "theirs\n"

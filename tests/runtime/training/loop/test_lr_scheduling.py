@@ -1,0 +1,217 @@
+"""A learning-rate scheduler is moved by the runtime or by the user's code, never by both."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+import torch
+from torch.optim import lr_scheduler
+
+from distroml.errors import DistroMLError
+from distroml.runtime.training.loop import lr_scheduling
+from distroml.runtime.training.state.train_state import TrainState
+from distroml.runtime.training.step.dist import Dist
+from distroml.spec import JobSpec
+from tests.runtime.worker.loops import Plain, Step, ranks_of, train
+
+STEPS = 6
+
+
+class Halves(Plain):
+    """Leaves it to the runtime."""
+
+    def build_scheduler(self, spec: JobSpec, optimizer: torch.optim.Optimizer) -> Any:
+        return lr_scheduler.ExponentialLR(optimizer, 0.5)
+
+
+class EachStep(Halves):
+    def train_step(self, state: TrainState, batch: Any, dist: Dist) -> Step:
+        state, _ = super().train_step(state, batch, dist)
+        state.scheduler.step()  # type: ignore[union-attr]
+        return state, {}
+
+
+class EachStepByAnotherName(Halves):
+    def train_step(self, state: TrainState, batch: Any, dist: Dist) -> Step:
+        state, _ = super().train_step(state, batch, dist)
+        schedule = state.scheduler
+        schedule.step()  # type: ignore[union-attr]
+        return state, {}
+
+
+class EverySecondStep(Halves):
+    def train_step(self, state: TrainState, batch: Any, dist: Dist) -> Step:
+        state, _ = super().train_step(state, batch, dist)
+        if dist.step % 2:
+            state.scheduler.step()  # type: ignore[union-attr]
+        return state, {}
+
+
+class EachEpoch(Halves):
+    def evaluate(self, state: TrainState, dist: Dist) -> dict[str, float]:
+        state.scheduler.step()  # type: ignore[union-attr]
+        return {}
+
+
+RATES = {
+    Halves: [1, 2, 4, 8, 16, 32],
+    EachStep: [1, 2, 4, 8, 16, 32],
+    EachStepByAnotherName: [1, 2, 4, 8, 16, 32],
+    EverySecondStep: [1, 1, 2, 2, 4, 4],
+    EachEpoch: [1, 1, 1, 1, 1, 2],
+}
+
+
+@pytest.mark.parametrize("adapter", RATES)
+def test_each_step_has_the_rate_that_the_script_means(adapter: type[Plain]) -> None:
+    ranks = ranks_of(adapter, 2)
+    train(ranks, STEPS)
+    assert ranks[0].link.series("lr") == {
+        step: 0.1 / part for step, part in enumerate(RATES[adapter], 1)
+    }
+
+
+def test_who_moves_it_is_known_after_a_resume() -> None:
+    (first,), (second,) = ranks_of(EachStepByAnotherName), ranks_of(EachStepByAnotherName)
+    train([first], 3)
+    first.copy_to(second)
+    train([second], STEPS)
+    assert second.link.series("lr") == {4: 0.1 / 8, 5: 0.1 / 16, 6: 0.1 / 32}
+
+
+class Late(Halves):
+    def train_step(self, state: TrainState, batch: Any, dist: Dist) -> Step:
+        state, _ = super().train_step(state, batch, dist)
+        schedule = state.scheduler
+        if dist.step == 3:
+            schedule.step()  # type: ignore[union-attr]
+        return state, {}
+
+
+class Early(Halves):
+    def train_step(self, state: TrainState, batch: Any, dist: Dist) -> Step:
+        state.scheduler.step()  # type: ignore[union-attr]
+        return super().train_step(state, batch, dist)
+
+
+class ByItsOwnLoss(Plain):
+    def build_scheduler(self, spec: JobSpec, optimizer: torch.optim.Optimizer) -> Any:
+        return lr_scheduler.ReduceLROnPlateau(optimizer)
+
+    def train_step(self, state: TrainState, batch: Any, dist: Dist) -> Step:
+        loss = self.loss(state.module(batch[0]), batch)
+        dist.backward(loss)
+        state.optimizer.step()
+        state.scheduler.step(loss.item())  # type: ignore[union-attr, arg-type]
+        return state, {}
+
+
+REFUSED = {
+    Late: "for the first time when 3 steps were done, and the runtime had moved it after each",
+    Early: "before dist.backward; call scheduler.step.. after optimizer.step",
+    ByItsOwnLoss: "a ReduceLROnPlateau by what it knows of its own part of the batch",
+}
+
+
+@pytest.mark.filterwarnings("ignore:Detected call of")
+@pytest.mark.parametrize("adapter", REFUSED)
+def test_what_cannot_be_right_is_refused(adapter: type[Plain]) -> None:
+    with pytest.raises(DistroMLError, match=REFUSED[adapter]):
+        train(ranks_of(adapter, 2), STEPS)
+
+
+def test_one_rank_knows_the_whole_loss() -> None:
+    train(ranks_of(ByItsOwnLoss), STEPS)
+
+
+class TwoNetworks(Plain):
+    """Each has an optimizer and a scheduler, which move before the other one has its gradients."""
+
+    def build_optimizer(self, spec: JobSpec, model: Any) -> Any:
+        return [torch.optim.SGD(model[place].parameters(), lr=0.1) for place in (0, 2)]
+
+    def build_scheduler(self, spec: JobSpec, optimizer: Any) -> Any:
+        return [lr_scheduler.ExponentialLR(one, 0.5) for one in optimizer]
+
+    def train_step(self, state: TrainState, batch: Any, dist: Dist) -> Step:
+        for optimizer, scheduler in zip(state.optimizer, state.scheduler, strict=True):
+            state.model.zero_grad()
+            dist.backward(self.loss(state.module(batch[0]), batch))
+            optimizer.step()
+            scheduler.step()
+        return state, {}
+
+
+def test_networks_that_take_turns_may_each_have_a_scheduler() -> None:
+    ranks = ranks_of(TwoNetworks, 2)
+    train(ranks, STEPS)
+    assert ranks[0].link.series("lr") == {step: 0.2 / 2**step for step in range(1, STEPS + 1)}
+
+
+class Mentions(Halves):
+    """Reads the scheduler and steps something else."""
+
+    def train_step(self, state: TrainState, batch: Any, dist: Dist) -> Step:
+        optimizer, _ = state.optimizer, state.scheduler
+        dist.backward(self.loss(state.module(batch[0]), batch))
+        optimizer.step()
+        return state, {"rate": state.scheduler.get_last_lr()[0]}  # type: ignore[union-attr]
+
+
+class InACallback(Halves):
+    def set_up(self, dist: Dist) -> None:
+        self.callbacks = [lambda state: state.scheduler.step()]
+
+
+class KeepsIt(Halves):
+    def build_scheduler(self, spec: JobSpec, optimizer: torch.optim.Optimizer) -> Any:
+        self.scheduler = super().build_scheduler(spec, optimizer)
+        return self.scheduler
+
+    def train_step(self, state: TrainState, batch: Any, dist: Dist) -> Step:
+        returned = super().train_step(state, batch, dist)
+        self.scheduler.step()
+        return returned
+
+
+class Denoises(KeepsIt):
+    """Its own one is for noise."""
+
+    def build_scheduler(self, spec: JobSpec, optimizer: torch.optim.Optimizer) -> Any:
+        self.scheduler = object()
+        return Halves.build_scheduler(self, spec, optimizer)
+
+
+@pytest.mark.parametrize(
+    ("adapter", "expected"),
+    [
+        (Plain, False),
+        (Halves, False),
+        (Mentions, False),
+        (EachStep, True),
+        (InACallback, True),
+        (KeepsIt, True),
+        (Denoises, False),
+    ],
+)
+def test_code_that_moves_the_scheduler_is_recognised(adapter: Any, expected: bool) -> None:
+    (rank,) = ranks_of(adapter)
+    assert lr_scheduling.calls_step(rank.adapter, rank.run.state.scheduler) is expected
+
+
+def test_a_move_is_seen_in_whatever_a_scheduler_is_part_of() -> None:
+    optimizer = torch.optim.SGD([torch.zeros(1, requires_grad=True)], lr=0.1)
+    inner = lr_scheduler.ConstantLR(optimizer)
+    for outer in (
+        lr_scheduler.ChainedScheduler([inner]),
+        lr_scheduler.SequentialLR(optimizer, [inner, lr_scheduler.ConstantLR(optimizer)], [9]),
+        {"encoder": inner},
+        [inner],
+    ):
+        before = lr_scheduling.places(outer)
+        assert lr_scheduling.places(outer) == before
+        optimizer.step()
+        inner.step()
+        assert lr_scheduling.places(outer) != before
+    assert lr_scheduling.places(None) == ()

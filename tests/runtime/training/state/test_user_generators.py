@@ -1,0 +1,76 @@
+from __future__ import annotations
+
+import random
+from collections.abc import Callable
+from types import SimpleNamespace
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+
+from distroml.runtime.training.state.seeding import key_unseeded_generators, seed_all
+from distroml.runtime.training.state.user_generators import MAX_SEARCHED, OwnGenerators
+
+KINDS: dict[str, tuple[Callable[[], Any], Callable[[Any], Any]]] = {
+    "torch": (torch.Generator, lambda one: torch.rand(3, generator=one).tolist()),
+    "numpy": (np.random.default_rng, lambda one: one.random(3).tolist()),
+    "numpy's older": (np.random.RandomState, lambda one: one.rand(3).tolist()),
+    "random": (random.Random, lambda one: [one.random() for _ in range(3)]),
+}
+
+
+@pytest.mark.parametrize(("make", "draw"), KINDS.values(), ids=list(KINDS))
+def test_a_kept_generator_is_seeded_and_put_back(
+    make: Callable[[], Any], draw: Callable[[Any], Any]
+) -> None:
+    one, other = make(), make()
+    holder = SimpleNamespace(transforms=[None, {"rng": one}])
+    own = OwnGenerators(dataset=holder)
+    elsewhere = OwnGenerators(dataset=SimpleNamespace(transforms=[None, {"rng": other}]))
+    own.rewind()
+    first = draw(one)
+    own.seed(b"step 1")
+    seeded = draw(one)
+    elsewhere.seed(b"step 1")
+    assert draw(other) == seeded, "whatever it went through before"
+    own.seed(b"step 2")
+    assert draw(one) != seeded
+    own.rewind()
+    assert draw(one) == first
+
+
+def test_two_generators_draw_differently() -> None:
+    first, second = np.random.default_rng(1), np.random.default_rng(1)
+    OwnGenerators(data=[first, second]).seed(b"step")
+    assert first.random() != second.random()
+
+
+def test_global_generators_are_left_to_seed_all() -> None:
+    seed_all(1)
+    expected = torch.rand(1)
+    holder = [torch.default_generator, np.random.mtrand._rand, random._inst]  # type: ignore[attr-defined]
+    seed_all(1)
+    OwnGenerators(data=holder).seed(b"other")
+    assert torch.rand(1) == expected
+
+
+def test_a_search_ends() -> None:
+    loop: dict[str, Any] = {"large": list(range(10**6))}
+    loop["again"] = loop
+    for _ in range(3 * MAX_SEARCHED):  # deeper than anybody looks
+        loop = {"next": loop}
+    OwnGenerators(data=loop)
+
+
+def test_numpys_generators_without_a_seed_take_it_from_random(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(np.random.bit_generator, "randbits", np.random.bit_generator.randbits)
+    key_unseeded_generators()
+    drawn = []
+    for _ in range(2):
+        seed_all(1)
+        drawn.append([np.random.default_rng().random() for _ in range(2)])
+    assert drawn[0] == drawn[1]
+    assert drawn[0][0] != drawn[0][1]

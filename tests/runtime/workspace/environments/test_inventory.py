@@ -1,0 +1,52 @@
+"""What a node reports that it has."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from distroml.runtime.workspace.environments.inventory import LOOK_S, InventoryCache, count_gpus
+from tests.builders import Log, node, submit
+
+
+def test_it_names_secrets_by_project_and_looks_again_only_when_jobs_may_need_them(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("DISTROML_SECRET_KEY", "hush")
+    (tmp_path / "projects/vision").mkdir(parents=True)
+    (tmp_path / "projects/vision/hf-token").write_text("hush")
+    log, now = Log(), [0.0]
+    log.ok(node("a"))
+    cache = InventoryCache({}, tmp_path, lambda: log.state, monotonic=lambda: now[0])
+    has = cache.current()
+    assert has.secrets == {"default": ("KEY",), "vision": ("hf-token",)}
+    assert not has.lacks_secret("vision", "HF_TOKEN")
+    assert has.lacks_secret("default", "HF_TOKEN")
+    assert b"hush" not in msgspec.json.encode(has)
+    now[0] += LOOK_S
+    assert cache.current() is has
+    log.ok(submit())
+    assert cache.current().lacks_secret("default", "LATE")
+    (tmp_path / "LATE").write_text("hush")
+    now[0] += LOOK_S
+    assert not cache.current().lacks_secret("default", "LATE")
+
+
+@pytest.mark.parametrize(
+    ("files", "environ", "gpus"),
+    [
+        ((), {}, 0),
+        (("nvidiactl", "nvidia0", "nvidia3"), {}, 2),
+        (("nvidia0",), {"CUDA_VISIBLE_DEVICES": ""}, 0),
+        (("kfd",), {}, None),
+    ],
+)
+def test_gpus_are_counted_by_the_files_of_their_driver(
+    tmp_path: Path, files: tuple[str, ...], environ: dict[str, str], gpus: int | None
+) -> None:
+    (tmp_path / "dev").mkdir()
+    for name in files:
+        (tmp_path / "dev" / name).touch()
+    assert count_gpus(tmp_path, environ | {"PATH": ""}) == gpus

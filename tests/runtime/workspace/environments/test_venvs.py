@@ -1,0 +1,270 @@
+"""Environments, made by the real pip and uv."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import shutil
+import socket
+import subprocess
+import sys
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from importlib.metadata import version
+from pathlib import Path
+
+import pytest
+
+import distroml
+from distroml.errors import InvalidSpec, Unavailable
+from distroml.runtime.workspace.environments import installing, venvs
+from tests.runtime.workspace.environments.plans import plan_of
+from tests.runtime.workspace.environments.wheels import build_wheel
+
+UV = installing.find_uv()
+OFFLINE = "--no-index\n--find-links wheels\n"
+TORCH = version("torch").partition("+")[0]
+needs_uv = pytest.mark.skipif(UV is None, reason="uv is not installed")
+
+
+class Node:
+    """A node's directory, and the code of a job."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder / "data of a nöde"
+        self.code = folder / "code"
+        self.wheels = self.code / "wheels"
+        self.wheels.mkdir(parents=True)
+
+    def python(
+        self, text: str | None, file: str = "requirements.txt", check: Callable[[], object] = int
+    ) -> str:
+        if text is not None:
+            (self.code / file).write_text(text)
+        return venvs.interpreter_for(plan_of(self.folder, environment=file), self.code, check)
+
+    def environments(self) -> list[Path]:
+        return [one for one in self.folder.glob("environments/*") if one.is_dir()]
+
+
+@pytest.fixture
+def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Node:
+    for name in [one for one in os.environ if one.startswith(("PIP_", "UV_", "PYTHONPATH"))]:
+        monkeypatch.delenv(name)
+    for name, value in {
+        "PIP_CONFIG_FILE": os.devnull,
+        "PIP_NO_INDEX": "1",
+        "PIP_RETRIES": "1",
+        "UV_NO_CONFIG": "1",
+        "UV_HTTP_RETRIES": "0",
+        "XDG_CACHE_HOME": str(tmp_path / "cache"),
+        "no_proxy": "127.0.0.1",
+    }.items():
+        monkeypatch.setenv(name, value)
+    return Node(tmp_path)
+
+
+@pytest.fixture(params=["pip", pytest.param("uv", marks=needs_uv)])
+def each_installer(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(installing, "find_uv", lambda: UV if request.param == "uv" else None)
+
+
+with_each_installer = pytest.mark.usefixtures("each_installer")
+
+
+def output_of(*command: str | Path) -> str:
+    return subprocess.check_output(command, text=True, cwd="/", timeout=120).strip()
+
+
+def version_in(python: str, module: str) -> str:
+    return output_of(python, "-c", f"import {module}; print({module}.VERSION)")
+
+
+def installed(python: str) -> set[str]:
+    return {one.stem for one in Path(python).parents[1].glob("lib/*/site-packages/*.dist-info")}
+
+
+def pylock(*wheels: Path) -> str:
+    text = 'lock-version = "1.0"\ncreated-by = "a test"\n'
+    for wheel in wheels:
+        name, release, *_ = wheel.name.split("-")
+        digest = hashlib.sha256(wheel.read_bytes()).hexdigest()
+        text += f'[[packages]]\nname = "{name}"\nversion = "{release}"\n'
+        text += f'wheels = [{{path = "wheels/{wheel.name}", hashes = {{sha256 = "{digest}"}}}}]\n'
+    return text
+
+
+def test_a_job_without_an_environment_has_the_nodes_python(node: Node) -> None:
+    assert venvs.interpreter_for(plan_of(node.folder), node.code, int) == sys.executable
+
+
+@pytest.mark.quick("uv")
+@with_each_installer
+def test_packages_lie_over_the_nodes_whose_torch_stays(
+    node: Node, capfd: pytest.CaptureFixture[str]
+) -> None:
+    for release in ("1.0", "2.0"):
+        build_wheel(node.wheels, "alpha", release, "torch>=2", "numpy")
+    for name in ("torch", "numpy", "zstandard"):
+        build_wheel(node.wheels, name, "99.0")
+    (node.code / "more").mkdir()
+    (node.code / "more/base.txt").write_text("-c pins.txt\r\nalpha  # ä\r\n", encoding="utf-16")
+    (node.code / "more/pins.txt").write_text("alpha<2\n", encoding="utf-8-sig")
+
+    python = node.python(f"{OFFLINE}-r more/base.txt\nzstandard==99.0\ntorch=={TORCH}\n")
+
+    assert installed(python) == {"alpha-1.0", "zstandard-99.0"}
+    assert version_in(python, "zstandard") == "99.0" != version("zstandard")
+    assert "alpha" in capfd.readouterr().out
+    ours = output_of(python, "-c", "import distroml.spec; print(distroml.__file__)")
+    assert Path(ours).samefile(distroml.__file__)
+    command_of_the_node = Path(python).with_name("py.test")
+    assert "pytest" in output_of(command_of_the_node, "--version")
+    assert python in command_of_the_node.read_text()
+
+
+def test_it_is_made_once_until_one_of_its_files_changes(
+    node: Node, capfd: pytest.CaptureFixture[str]
+) -> None:
+    build_wheel(node.wheels, "alpha")
+    (node.code / "requirements.txt").write_text(f"{OFFLINE}-r base.txt")
+    (node.code / "base.txt").write_text("alpha")
+    with ThreadPoolExecutor() as pool:
+        (first,) = set(pool.map(node.python, [None] * 3))
+    (node.code / "train.py").write_text("print('changed')")
+    assert node.python(None) == first
+    assert capfd.readouterr().out.count("installing requirements.txt on node a\n") == 1
+
+    build_wheel(node.wheels, "alpha", "2.0")
+    assert version_in(node.python(None), "alpha") == "2.0"
+    (node.code / "base.txt").write_text("alpha<2")
+    assert version_in(node.python(None), "alpha") == "1.0"
+
+
+def test_a_package_in_the_code_is_built_from_a_copy(node: Node) -> None:
+    wheel = build_wheel(node.code / "lib", "alpha")
+    system = 'requires = []\nbuild-backend = "backend"\nbackend-path = ["."]'
+    (node.code / "lib/pyproject.toml").write_text(f"[build-system]\n{system}")
+    (node.code / "lib/backend.py").write_text(
+        "import shutil\n"
+        "def build_wheel(folder, *_, **__):\n"
+        "    open('litter', 'w')\n"
+        f"    shutil.copy({wheel.name!r}, folder)\n"
+        f"    return {wheel.name!r}\n"
+    )
+    python = node.python("./lib ; python_version > '3'")
+    assert not (node.code / "lib/litter").exists()
+    shutil.rmtree(node.code)
+    assert version_in(python, "alpha") == "1.0"
+
+
+def test_a_projects_dependencies_come_from_where_pip_is_told_to_look(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PIP_FIND_LINKS", str(build_wheel(node.wheels, "alpha").parent))
+    project = '[project]\nname = "mine"\ndependencies = ["alpha", "torch"]'
+    assert installed(node.python(project, "pyproject.toml")) == {"alpha-1.0"}
+
+
+@pytest.mark.slow
+@with_each_installer
+def test_a_lock_file_is_installed_with_its_hashes(node: Node) -> None:
+    lock = pylock(build_wheel(node.wheels, "alpha"), build_wheel(node.wheels, "torch", TORCH))
+    assert installed(node.python(lock, "pylock.toml")) == {"alpha-1.0"}
+    build_wheel(node.wheels, "alpha", python=">=3.1")
+    with pytest.raises(InvalidSpec, match="a hash that a package does not match"):
+        node.python(lock, "pylock.toml")
+    with pytest.raises(InvalidSpec, match="needs another torch"):
+        node.python(pylock(build_wheel(node.wheels, "torch")), "pylock.toml")
+
+
+@needs_uv
+def test_uvs_own_lock_file_needs_uv(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    build_wheel(node.wheels, "alpha", "1.0", "torch")
+    build_wheel(node.wheels, "torch", TORCH)
+    project = '[project]\nname = "mine"\nversion = "1"\ndependencies = ["alpha"]'
+    (node.code / "pyproject.toml").write_text(project)
+    where = ("--directory", node.code, "--python", sys.executable)
+    output_of(str(UV), "lock", *where, "--no-index", "--find-links", "wheels")
+    build_wheel(node.wheels, "alpha", "2.0")
+    with monkeypatch.context() as patch:
+        patch.setattr(installing, "find_uv", lambda: None)
+        with pytest.raises(InvalidSpec, match="needs uv, which the node lacks"):
+            node.python(None, "uv.lock")
+    assert installed(node.python(None, "uv.lock")) == {"alpha-1.0"}
+
+
+@pytest.mark.slow
+@with_each_installer
+@pytest.mark.parametrize(
+    ("wanted", "told"),
+    [
+        ("alhpa", "needs alhpa, and there is no such package"),
+        ("alpha>=7", "needs alpha>=7, and there is no such package or version"),
+        ("alpha==1.0\nbeta", "has requirements in conflict.*beta"),
+        ("future", r"needs another Python version \(for future"),
+        ("dated", "needs another torch than the node's"),
+        ("alpha = 1", "cannot be installed: .*(Invalid|parse) requirement"),
+    ],
+)
+def test_a_failure_is_named_and_leaves_nothing(node: Node, wanted: str, told: str) -> None:
+    for wheel in ("alpha 1.0", "alpha 2.0", "beta 1.0 alpha>=2", "dated 1.0 torch<2", "torch 1.0"):
+        build_wheel(node.wheels, *wheel.split())
+    build_wheel(node.wheels, "future", python=">=3.99")
+    with pytest.raises(InvalidSpec, match=f"requirements.txt on node 'a' {told}"):
+        node.python(OFFLINE + wanted)
+    assert not node.environments()
+
+
+@pytest.mark.slow
+@with_each_installer
+def test_an_index_that_is_down_is_not_taken_for_a_missing_package(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delenv("PIP_NO_INDEX")
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        with pytest.raises(Unavailable, match="index that cannot be reached"):
+            node.python(f"--index-url http://127.0.0.1:{closed.getsockname()[1]}/\nalpha")
+
+
+def test_an_installer_that_hangs_is_ended(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("PIP_NO_INDEX")
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        wanted = f"--index-url http://127.0.0.1:{silent.getsockname()[1]}/\nalpha"
+        with pytest.raises(ZeroDivisionError):
+            node.python(wanted, check=lambda: 1 / 0)
+        monkeypatch.setattr(venvs, "INSTALL_TIMEOUT_S", 0.5)
+        with pytest.raises(InvalidSpec, match=r"not installed within 0\.5 s"):
+            node.python(wanted)
+    assert not node.environments()
+
+
+@pytest.mark.parametrize(
+    ("file", "text", "told"),
+    [
+        ("absent.txt", None, "is not a file in the job's code"),
+        ("../outside.txt", "", "is not a file in the job's code"),
+        ("r.txt", "-r base.txt", "needs base.txt, which is not a file"),
+        ("r.txt", "--requirement=./r.txt", "include each other"),
+        ("r.txt", "torch @ file:///torch.whl", "the node's torch is used"),
+        ("poetry.lock", "", "not supported.*poetry export"),
+        ("environment.yml", "", "not supported"),
+        ("pyproject.toml", "[project", "cannot be read"),
+        ("pyproject.toml", "[tool.poetry]", "no list of dependencies"),
+        ("pyproject.toml", "project.dependencies = []\ntool.uv.sources.a = {}", "name uv.lock"),
+        (
+            "pyproject.toml",
+            "[project]\ndependencies = []\nrequires-python = '<3'",
+            "another Python",
+        ),
+        ("pylock.toml", "requires-python = '>=3.99'", r"another Python version \(>=3.99\)"),
+        ("pylock.toml", "packages = 1", "not a valid lock file"),
+        ("uv.lock", "version = 1", "needs pyproject.toml"),
+    ],
+)
+def test_a_file_that_cannot_be_used_is_refused_by_name(
+    node: Node, file: str, text: str | None, told: str
+) -> None:
+    with pytest.raises(InvalidSpec, match=f"environment: {file} on node 'a' .*{told}"):
+        node.python(text, file)

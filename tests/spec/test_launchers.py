@@ -1,0 +1,153 @@
+"""Each option of a launcher is followed, named as needless, or refused."""
+
+from __future__ import annotations
+
+import importlib.util
+import re
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+
+from distroml.errors import InvalidSpec
+from distroml.spec import JobSpec, Resources, parse_spec
+from distroml.spec.launchers import without_launcher
+
+ON_ONE = {"resources": {"nodes": 1}}
+FOUR = {"resources": {"workers": 4, "nodes": 1}}
+ON_TWO = {"resources": {"workers": 4, "nodes": 2}}
+
+
+@pytest.mark.parametrize(
+    ("typed", "script", "fields"),
+    [
+        ('python  t.py "a b" torchrun', 'python  t.py "a b" torchrun', {}),
+        ("torchrun t.py --nnodes 9", "python t.py --nnodes 9", ON_ONE),
+        ("torchrun --nproc_per_node=2 --nnodes 2 -- t.py 'a b'", "python t.py 'a b'", ON_TWO),
+        ("/opt/v/bin/torchrun --nproc 4 -m pkg.t", "/opt/v/bin/python -m pkg.t", FOUR),
+        ("torchrun --no-python --max-restarts 0 ./t.sh", "./t.sh", ON_ONE | {"max_restarts": 0}),
+        (
+            "torchrun --nnodes 1:3 --nproc 2 t.py",
+            "python t.py",
+            {"resources": {"workers": 6, "min_workers": 2, "nodes": 3}},
+        ),
+        (
+            "A=1 python3 -W ignore -um torch.distributed.run t.py",
+            "python3 -W ignore -u t.py",
+            ON_ONE | {"env": {"A": "1"}},
+        ),
+        (
+            "python -m torch.distributed.launch t.py x",
+            "python t.py '--local-rank=${local_rank}' x",
+            ON_ONE,
+        ),
+        ("python -m torch.distributed.launch --use_env t.py", "python t.py", ON_ONE),
+        ("deepspeed --num_gpus 4 t.py", "python t.py '--local_rank=${local_rank}'", FOUR),
+        (
+            "accelerate launch --num_machines 2 --num_processes 4 --cpu --mixed_precision bf16 t.py",
+            "python t.py",
+            ON_TWO | {"env": {"ACCELERATE_USE_CPU": "true", "ACCELERATE_MIXED_PRECISION": "bf16"}},
+        ),
+    ],
+)
+def test_a_command_becomes_fields_once(typed: str, script: str, fields: dict[str, Any]) -> None:
+    document, _ = without_launcher({"script": typed})
+    assert document == {"script": script, **fields}
+    assert without_launcher(document) == (document, [])
+
+
+def test_what_is_dropped_is_named() -> None:
+    document, notes = without_launcher(
+        {
+            "script": "torchrun --rdzv-id 7 -r3 --log_line_prefix_template x --nproc-per-node gpu t.py",
+            **FOUR,
+        }
+    )
+    assert document == {"script": "python t.py", **FOUR}
+    assert re.search(
+        r"--rdzv-id.*\n.* -r, --log-line-prefix-template .*\n.*4 ranks", "\n".join(notes)
+    )
+
+
+@pytest.mark.parametrize(
+    ("typed", "told"),
+    [
+        ("torchrun --nprocs-per-node 2 t.py", "perhaps --nproc-per-node"),
+        ("torchrun --nproc-per-node two t.py", "whole number, not 'two'"),
+        ("torchrun --nproc-per-node gpu t.py", "--workers"),
+        ("accelerate launch t.py", "--workers"),
+        ("torchrun --nnodes --standalone t.py", "needs a value"),
+        ("torchrun --standalone=1 t.py", "takes no value"),
+        ("torchrun --standalone", "no script"),
+        ("torchrun -m --no-python t", "either"),
+        ("deepspeed --include localhost:1 t.py", "CUDA_VISIBLE_DEVICES"),
+        ("torchrun --max-restarts 1 t.py", "max_restarts is 5, but the command makes it 1"),
+    ],
+)
+def test_what_cannot_be_followed_is_refused(typed: str, told: str) -> None:
+    with pytest.raises(InvalidSpec, match=told):
+        without_launcher({"script": typed, "max_restarts": 5})
+
+
+def parsed(script: str | None, resources: object) -> JobSpec:
+    return parse_spec(msgspec.json.encode({"script": script, "resources": resources}))
+
+
+@pytest.mark.parametrize(
+    ("script", "resources", "one_node"),
+    [
+        ("torchrun --standalone --nproc-per-node 2 t.py", {}, True),
+        ("torchrun --nnodes 1:1 --nproc-per-node 2 t.py", {}, True),
+        ("torchrun --nproc-per-node 2 t.py", {}, True),
+        ("torchrun --nproc-per-node 2 t.py", {"nodes": 2}, False),
+        ("torchrun --nproc-per-node 2 t.py", {"one_node": False}, False),
+        ("torchrun --nproc-per-node 2 t.py", Resources(workers=2), True),
+        ("torchrun --nnodes 1:2 t.py", {}, False),
+        ("accelerate launch --num_processes 2 t.py", {}, True),
+        ("deepspeed --num_gpus 2 --hostfile hosts t.py", {}, False),
+        ("deepspeed --num_gpus 2 --hostfile hosts --num_nodes 1 t.py", {}, True),
+        ("python t.py", {"workers": 2}, False),
+        ("python t.py", {"nodes": 1}, True),
+        ("python t.py", {"nodes": 1.0}, True),
+        ("python t.py", {"nodes": 1, "one_node": False}, False),
+        (None, {"nodes": 1}, True),
+        (None, {}, False),
+    ],
+)
+def test_what_means_one_node_and_that_the_whole_specification_means_the_same(
+    script: str | None, resources: object, one_node: bool
+) -> None:
+    spec = parsed(script, resources)
+    assert spec.resources.one_node is one_node
+    assert parse_spec(msgspec.json.encode(spec)) == spec
+
+
+def test_the_defaults_that_an_earlier_version_filled_in_ask_for_nothing() -> None:
+    written = {"workers": 4, "min_workers": None, "spares": 0, "gpus_per_worker": 0, "nodes": 1}
+    assert not parsed("python t.py", written).resources.one_node
+
+
+@pytest.mark.parametrize(
+    ("script", "resources"),
+    [
+        ("torchrun --standalone --nnodes 2 t.py", {}),
+        ("torchrun --standalone t.py", {"one_node": False}),
+        ("torchrun --nnodes 1 t.py", {"nodes": 2}),
+        ("torchrun --nnodes 2 t.py", {"one_node": True}),
+        ("python t.py", {"nodes": 2, "one_node": True}),
+    ],
+)
+def test_one_node_and_several_are_refused_together(script: str, resources: object) -> None:
+    with pytest.raises(InvalidSpec, match=r"resources\..*leave one of the two out"):
+        parsed(script, resources)
+
+
+def test_every_option_of_the_installed_torchrun_is_known() -> None:
+    torch = importlib.util.find_spec("torch")  # its text is enough, and importing it is slow
+    source = (Path(torch.origin).parent / "distributed" / "run.py").read_text()
+    options = re.findall(r'^ {8}"(--?[a-z][\w-]*)",$', source, re.MULTILINE)
+    assert "--nnodes" in options
+    for option in options:
+        with pytest.raises(InvalidSpec, match=r"needs a value|no script|cannot be followed"):
+            without_launcher({"script": f"torchrun {option}"})

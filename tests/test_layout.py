@@ -1,0 +1,60 @@
+"""The package stays easy to find one's way in. Its layers are import contracts in pyproject.toml."""
+
+from __future__ import annotations
+
+import ast
+import graphlib
+from pathlib import Path
+
+import grimp
+
+ROOT = Path(__file__).parent.parent
+PACKAGE = ROOT / "distroml"
+FOLDERS = sorted(one.parent for one in PACKAGE.rglob("__init__.py"))
+MAX_ENTRIES = 14
+LISTS = {
+    "cli/commands",
+    "client/calls",
+    "consensus/handlers",
+    "http/routes",
+    "http/views",
+    "model/commands",
+    "runtime/datasets/formats",
+}
+"""They have one file for each noun or format, and may be of any length."""
+
+
+def name_of(folder: Path) -> str:
+    return folder.relative_to(PACKAGE).as_posix()
+
+
+def test_no_folder_outgrows_a_glance() -> None:
+    def entries(folder: Path) -> int:
+        modules = [one for one in folder.glob("*.py") if not one.name.startswith("_")]
+        return len(modules) + len(list(folder.glob("*/__init__.py")))
+
+    sizes = {name_of(folder): entries(folder) for folder in FOLDERS}
+    assert {name for name, size in sizes.items() if size > MAX_ENTRIES} == LISTS
+
+
+def test_each_folder_says_what_belongs_in_it() -> None:
+    sources = {name_of(folder): (folder / "__init__.py").read_text() for folder in FOLDERS}
+    assert not [name for name, text in sources.items() if not ast.get_docstring(ast.parse(text))]
+
+
+def test_no_import_runs_in_a_circle() -> None:
+    """Imports within functions count too; those for type checkers do not."""
+    graph = grimp.build_graph("distroml", exclude_type_checking_imports=True, cache_dir=None)
+    imports = {name: graph.find_modules_directly_imported_by(name) for name in graph.modules}
+    assert len(list(graphlib.TopologicalSorter(imports).static_order())) == len(imports)
+
+
+def test_the_tests_of_the_package_mirror_its_folders() -> None:
+    """``generated`` holds a generator of cases, and the others test what spans several folders."""
+    across = {"http/access", "http/conformance"}
+    tested = {
+        one.parent.relative_to(ROOT / "tests").as_posix().removesuffix("/generated")
+        for top in PACKAGE.glob("*/__init__.py")
+        for one in (ROOT / "tests" / top.parent.name).rglob("test_*.py")
+    }
+    assert tested - set(map(name_of, FOLDERS)) == across
