@@ -33,11 +33,25 @@ _PICKLED: Final = {
     "runtime.training.group.launched": "runtime.training.communication.launched",
     "runtime.training.group.rendezvous": "runtime.training.communication.rendezvous",
     "runtime.training.state.checkpoint_manager": "runtime.training.checkpointing.manager",
+    "spec_checks": "spec.checks",
     "spec_datasets": "spec.datasets",
     "spec_strategies": "spec.strategies",
     "tracking": "spec.tracking",
 }
 """They define public names or parts of a ``JobSpec``, which pickles refer to by their module."""
+_MENTIONED: Final = (
+    "accounts client.answers client.authorization client.causes client.failover client.logins client.oidc "
+    "client.python.call client.python.connections client.python.functions client.python.searches client.responses "
+    "client.sizes client.streams client.target client.trace_headers commands commands.accounts commands.base "
+    "commands.checkpoints commands.cluster commands.datasets commands.generations commands.housekeeping commands.jobs "
+    "commands.pausing commands.projects commands.tracking commands.webhooks commands.worker_groups dataset_tasks "
+    "datasets host.sandbox_plan lacking launchers levels misspelt model.dataset_tasks model.events model.generations "
+    "model.incidents model.owners model.roster model.saved model.statuses model.timesheets model.traces printable "
+    "projects reports runtime.training.metrics selection spec_errors spec_scripts store_urls text text.causes "
+    "text.decoding text.json_text text.lookalikes text.values tokens trees webhooks worker_groups"
+)
+"""An older ``submit`` has these loaded. cloudpickle makes a function that uses ``distroml`` import each of them whose
+name it mentions, as in ``torchvision.datasets`` or ``row.text``. Nothing in them is used, so they import as empty."""
 
 MOVED: Final = {
     f"distroml.{former}": f"distroml.{present}"
@@ -47,7 +61,9 @@ PICKLED_AS: Final = {
     f"distroml.{present}": f"distroml.{former}" for former, present in _PICKLED.items()
 }
 """The name that nodes of every version can import, by the present one."""
-_PACKAGES: Final = frozenset(name.rpartition(".")[0] for name in MOVED)
+_EMPTY: Final = {name.rpartition(".")[0] for name in MOVED} | {
+    f"distroml.{name}" for name in _MENTIONED.split()
+}
 
 
 class Finder:
@@ -58,7 +74,7 @@ class Finder:
         if name in MOVED and (present := importlib.util.find_spec(MOVED[name])):
             alias: Any = _Alias(present)
             return ModuleSpec(name, alias, origin=present.origin)
-        return ModuleSpec(name, None, is_package=True) if name in _PACKAGES else None
+        return ModuleSpec(name, None, is_package=True) if name in _EMPTY else None
 
 
 class _Alias:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import importlib
 import inspect
 import io
 import json
@@ -89,7 +90,9 @@ def with_call(
 
 class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
     def reducer_override(self, value: object) -> Any:
-        """Our own classes and functions are named so that nodes of older versions find them too."""
+        """Our own modules, classes and functions are named so that nodes of older versions can load them."""
+        if isinstance(value, ModuleType) and value.__name__.startswith("distroml."):
+            return _importer(), (value.__name__,)
         if (
             isinstance(value, (type, FunctionType))
             and "<" not in value.__qualname__
@@ -97,6 +100,25 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         ):
             return pkgutil.resolve_name, (f"{module}:{value.__qualname__}",)
         return super().reducer_override(value)
+
+
+@functools.cache
+def _importer() -> Callable[[str], ModuleType]:
+    """A local function, since those are pickled by value and so need nothing of ours on the node.
+
+    cloudpickle makes a function that uses ``distroml`` import each loaded submodule whose name it mentions:
+    ``self.model`` and ``torchvision.datasets`` are enough for ``distroml.model.datasets``, which older versions lack.
+    """
+
+    def import_or_empty(name: str) -> ModuleType:
+        try:
+            return importlib.import_module(name)
+        except ModuleNotFoundError as error:
+            if not (error.name or "").startswith("distroml."):
+                raise
+            return ModuleType(name)
+
+    return import_or_empty
 
 
 def dumps(value: object) -> bytes:
