@@ -16,7 +16,7 @@ def parse_duration(text: str, option: str) -> float:
     """Seconds of a text such as ``90d`` or ``1h30m``. Raises InvalidRequest, which names ``option``."""
     if not re.fullmatch(f"({_PART})+", text.strip()):
         raise InvalidRequest(
-            f"{option} '{text}' is not a length of time such as 30m, 12h or 7d; the units are {', '.join(_UNITS_S)}."
+            f"{option} '{text}' is not a duration such as 30m, 12h or 7d; the units are {', '.join(_UNITS_S)}."
         )
     seconds = sum(float(number) * _UNITS_S[unit] for number, unit in re.findall(_PART, text))
     if seconds > MAX_YEARS * _UNITS_S["y"]:

@@ -33,11 +33,11 @@ _UNWRITABLE = {errno.EPIPE, errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO}
 EPILOGUE = """Exit codes:
   0    done; a job that was followed is COMPLETED
   1    a job that was followed is FAILED, CANCELLED or STOPPED,
-       the work on a dataset has failed, or doctor has found an error
-  2    wrong usage, or an invalid job specification
-  3    no such job, project or the like
+       a dataset operation failed, or doctor found an error
+  2    invalid usage, or an invalid job specification
+  3    no such job, project or other resource
   4    the job's state does not allow it
-  5    no node answered in time
+  5    no node responded before the timeout
   70   an internal error (please report it)
   74   the checkpoint store failed, or the output cannot be written
   75   too many requests
@@ -45,14 +45,14 @@ EPILOGUE = """Exit codes:
   130  interrupted
 
 Environment:
-  DISTROML_URL         nodes to talk to, separated by commas; when one dies,
-                       the next is asked (default: those of the latest
+  DISTROML_URL         nodes to connect to, separated by commas; if one fails,
+                       the next is tried (default: those of the latest
                        login, else http://127.0.0.1:8101)
-  DISTROML_TOKEN       your token, in place of the one that login saved
-  DISTROML_TOKEN_FILE  a file with it
-  DISTROML_CA_FILE     the authority of the nodes' certificates
+  DISTROML_TOKEN       your token; overrides the one that login saved
+  DISTROML_TOKEN_FILE  a file that contains your token
+  DISTROML_CA_FILE     the CA certificate for verifying the nodes
   DISTROML_PROJECT     the project to submit to, list and look names up in
-  NO_COLOR             set: no colours"""
+  NO_COLOR             if set, disables colours"""
 
 
 app = App(
@@ -71,55 +71,55 @@ _GROUPS = {
         "resubmit:resubmit": "Submit a script again with its files, and changed code or arguments.",
         "specdoc:spec": "Show the fields of a job specification with defaults and ranges.",
         "pausing:pause": "Save a job's state and free its slots.",
-        "pausing:resume": "Let a paused job go on.",
-        "jobs:stop": "End an active job after a final checkpoint.",
-        "jobs:cancel": "End an active job now.",
-        "jobs:rm": "Forget a finished job.",
-        "housekeeping:purge": "Forget many finished jobs, by status, age or name.",
+        "pausing:resume": "Resume a paused job.",
+        "jobs:stop": "Stop an active job after a final checkpoint.",
+        "jobs:cancel": "Cancel an active job immediately.",
+        "jobs:rm": "Delete a finished job.",
+        "housekeeping:purge": "Delete finished jobs by status, age or name.",
     },
     "Follow jobs": {
-        "jobs:jobs": "List jobs, the newest first.",
+        "jobs:jobs": "List jobs, newest first.",
         "jobs:job": "Show a job, its workers and its result.",
         "summaries:summary": "Show steps, rate, time left and loss of jobs.",
-        "watch:watch": "Watch a job until it is finished.",
+        "watch:watch": "Watch a job until it finishes.",
         "logs:logs": "Print the output of a job's workers.",
         "incidents:incidents": "List a job's failures and recoveries.",
-        "stacks:stacks": "Show where the ranks of a job are in their Python code.",
+        "stacks:stacks": "Show the Python stack traces of a job's ranks.",
         "execute:exec": "Run a command in a job's directory and environment.",
-        "webhooks:webhook": "Have other programs told when jobs end or recover.",
+        "webhooks:webhook": "Notify other services when jobs end or recover.",
     },
     "Data": {
         "datasets.commands:dataset": "Register, list, show, verify and prepare datasets.",
     },
     "Results": {
-        "files:files": "List or fetch the files that a script has written.",
+        "files:files": "List or download the files that a script has written.",
         "checkpoints:checkpoint": "List, show, verify, save, export, import and remove checkpoints.",
         "experiments:experiments": "Search runs by metrics, parameters and tags.",
         "experiments:experiment": "Show a run with its parameters, metrics and artifacts.",
         "experiments:compare": "Show runs side by side.",
-        "archive:archive": "List, show and erase runs in the database, also forgotten ones.",
+        "archive:archive": "List, show and erase runs in the database, including deleted jobs.",
         "housekeeping:label": "Change tags, notes or group of a job.",
     },
     "Accounts and projects": {
         "login:login": "Save a cluster's address and your token for later commands.",
-        "login:logout": "Forget a saved login.",
-        "accounts:whoami": "Show who you are to the cluster, and your roles.",
+        "login:logout": "Delete a saved login.",
+        "accounts:whoami": "Show your identity and roles in the cluster.",
         "accounts:token": "Create, list and revoke tokens.",
         "projects:project": "List, show, create, change and remove projects with their quotas.",
-        "accounts:audit": "Show who did what.",
+        "accounts:audit": "Show the audit trail.",
     },
     "Cluster": {
         "hosts:up": "Start a secured cluster on the hosts in a file, over ssh.",
         "hosts:down": "Stop the nodes that 'up' has started.",
-        "cluster:cluster": "Show the leader, the nodes and how much is in use.",
-        "cluster:nodes": "List the nodes and what each offers.",
-        "doctor:doctor": "Check the cluster, and say what to do.",
-        "cluster:leader": "Show the leader, or hand leadership to another node.",
+        "cluster:cluster": "Show the leader, the nodes and resource usage.",
+        "cluster:nodes": "List the nodes and their resources.",
+        "doctor:doctor": "Check the cluster's health and suggest fixes.",
+        "cluster:leader": "Show the leader, or transfer leadership to another node.",
         "voters:voter": "List the voters, add one or remove one.",
-        "cluster:drain": "Move a node's workers elsewhere after a whole step.",
-        "upgrade:upgrade": "Show how far the cluster is upgraded, or finish that.",
+        "cluster:drain": "Move a node's workers elsewhere at a step boundary.",
+        "upgrade:upgrade": "Show the status of a rolling upgrade, or finish it.",
         "backups:backup": "Write a backup of the cluster, or verify one.",
-        "certs:certs": "Make and show a cluster's certificates and keys.",
+        "certs:certs": "Create and show a cluster's certificates and keys.",
         "slurm:slurm": "Run a job within a Slurm allocation, and resume it in the next.",
         "workers:workers": "Coordinate processes that Slurm, Kubernetes or torchrun start.",
     },
@@ -170,9 +170,9 @@ def _launch(
     """Bind the global options and run the command.
 
     Args:
-        url: nodes to talk to, separated by commas; default: DISTROML_URL.
-        json: print the API's JSON; one document per line where something is followed.
-        timeout: seconds that a request may take, all retries included.
+        url: nodes to connect to, separated by commas; default: DISTROML_URL.
+        json: print the API's JSON; one document per line for streams.
+        timeout: request timeout in seconds, including all retries.
     """
     command, bound, ignored = app.parse_args(tokens, exit_on_error=False, print_error=False)
     if "ctx" in ignored:

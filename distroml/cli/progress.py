@@ -98,7 +98,7 @@ class JobProgress:
         steps = [one["step"] for one in self.job["workers"] if one["phase"] == _TRAINING]
         if generation > self._reached_in and steps and max(steps) < self.job["step"]:
             self._reached_in, self.job["step"] = generation, max(steps)
-            reason = f"generation {generation} goes on from an earlier step"
+            reason = f"generation {generation} resumes from an earlier step"
             self.changes.append((self.status, reason))
 
     def facts(self) -> dict[str, str]:

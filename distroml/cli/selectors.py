@@ -27,8 +27,8 @@ class Choice:
     """Conditions that a job has to meet.
 
     Args:
-        status: only jobs in this state, such as FAILED, or in one of a comma list.
-        name: only jobs of this name; * stands for any text.
+        status: only jobs in this state, such as FAILED, or in any of a comma-separated list.
+        name: only jobs with this name; * matches any text.
         project: only jobs of this project; default: DISTROML_PROJECT.
         group: only jobs of this group.
         tag: only jobs with this tag, as NAME or NAME=VALUE; may be repeated.

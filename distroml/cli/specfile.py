@@ -79,7 +79,7 @@ def read_spec(
         raise type(error)(f"{where}{error.detail}", field=error.field) from None
     except UnicodeEncodeError as error:  # a lone surrogate, or typed in another encoding
         raise InvalidSpec(
-            f"{where}{error.object!a} has a character that UTF-8 cannot have; type it as UTF-8."
+            f"{where}{error.object!a} has a character that UTF-8 cannot encode; type it as UTF-8."
         ) from None
     return document
 

@@ -97,7 +97,7 @@ async def perform(cluster: LocalCluster, mark: Mark, facts: Facts, screen: Scree
     except TimeoutError as error:
         if str(error):
             return str(error)
-        return f"Nothing new for {STANDSTILL_S:.0f} s; it was waiting for {story.awaited}."
+        return f"No progress for {STANDSTILL_S:.0f} s; it was waiting for {story.awaited}."
     except DemoFailed as error:
         return f"{error}."
     except DistroMLError as error:
@@ -164,11 +164,15 @@ def _options() -> argparse.Namespace:
     parser.add_argument(
         "--steps", type=int, default=DEFAULT_STEPS, help="training steps (default %(default)s)"
     )
-    parser.add_argument("--seed", type=int, default=0, help="of the training (default %(default)s)")
-    parser.add_argument("--json", type=Path, metavar="FILE", help="write the numbers here")
+    parser.add_argument(
+        "--seed", type=int, default=0, help="random seed for training (default %(default)s)"
+    )
+    parser.add_argument("--json", type=Path, metavar="FILE", help="write the results to this file")
     options = parser.parse_args()
     if options.steps < LEAST_STEPS:
-        parser.error(f"--steps must be at least {LEAST_STEPS}: both faults must fall into training")
+        parser.error(
+            f"--steps must be at least {LEAST_STEPS}: both faults must occur during training"
+        )
     return options
 
 

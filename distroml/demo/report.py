@@ -54,7 +54,7 @@ def judge(facts: Facts, copies: Copies) -> list[Verdict]:
             "-" if reached is None else f"{reached:.4f}",
         ),
         Verdict(
-            "checkpoints are committed, their manifests whole on disk",
+            "checkpoints are committed, their manifests intact on disk",
             0 < len(whole) == len(facts.checkpoints),
             f"{len(whole)} of {len(facts.checkpoints)}",
         ),

@@ -258,7 +258,9 @@ class Story:
         while True:
             for node in self._cluster.nodes.values():
                 if not node.running and node.name not in self._killed:
-                    raise DemoFailed(f"Node {node.name} ended by itself, exit {node.exit_code}")
+                    raise DemoFailed(
+                        f"Node {node.name} exited unexpectedly, exit code {node.exit_code}"
+                    )
             # an election may be on: the client has then tried all nodes already
             with suppress(Unavailable):
                 if answer := await condition():

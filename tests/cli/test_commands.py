@@ -46,7 +46,7 @@ def lines(text: str) -> list[object]:
         (["checkpoint", "show", "job-1"], ["model.weight", "[2, 2]", "worker_0", "next batch 5"]),
         (["checkpoint", "verify", "job-1"], ["as committed"]),
         (["checkpoint", "now", "job-1"], ["Step 5 is committed", "2.0 KiB"]),
-        (["checkpoint", "now", "job-1", "--no-wait"], ["Asked", "5 steps"]),
+        (["checkpoint", "now", "job-1", "--no-wait"], ["Requested", "5 steps"]),
         (["checkpoint", "rm", "job-1", "--step", "5"], ["step 5", "is removed"]),
         (["checkpoint", "show", "job-1", "5"], ["model.weight"]),
         (["checkpoint", "import", "local"], ["job-7", "run-7", "20"]),

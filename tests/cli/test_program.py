@@ -63,7 +63,7 @@ def test_ctrl_c_ends_a_watch_at_once_and_leaves_the_job(serve: Serve) -> None:
     process.send_signal(signal.SIGINT)
     result = finish(process)
     assert result.code == 130
-    assert "The job goes on" in result.err
+    assert "The job keeps running" in result.err
     assert "Traceback" not in result.err
     assert {asked[0] for asked in node.asked} == {"GET"}
 

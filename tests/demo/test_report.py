@@ -79,9 +79,9 @@ def _set(name: str, value: Any) -> Callable[[Facts, Path], None]:
         (lambda f, _: f.incidents.pop(0), "the worker's death was recovered from"),
         (lambda f, _: f.incidents[0].update(recovered_at=None), "the worker's death was recovered from"),
         (lambda f, _: f.incidents.pop(1), "the leader's death was recovered from"),
-        (_set("checkpoints", []), "checkpoints are committed, their manifests whole on disk"),
-        (lambda _, d: (d / "x/manifest.json").unlink(), "checkpoints are committed, their manifests whole on disk"),
-        (lambda _, d: (d / "x/manifest.json").write_bytes(b"[]"), "checkpoints are committed, their manifests whole on disk"),
+        (_set("checkpoints", []), "checkpoints are committed, their manifests intact on disk"),
+        (lambda _, d: (d / "x/manifest.json").unlink(), "checkpoints are committed, their manifests intact on disk"),
+        (lambda _, d: (d / "x/manifest.json").write_bytes(b"[]"), "checkpoints are committed, their manifests intact on disk"),
     ],
 )  # fmt: skip
 def test_each_expectation_fails_on_its_own(

@@ -120,7 +120,7 @@ def found(*harms: Harm) -> list[str]:
         (reports("c", version="2"), "warning versions None: the nodes run different versions"),
         (state(level=levels.NEWEST - 1), "warning versions None: the upgrade from level"),
         (reports("c", condition=None), "warning versions None: disks, certificates and clocks of"),
-        (finds("a", copies_missing=3), "warning copies None: copies that"),
+        (finds("a", copies_missing=3), "warning copies None: missing copies of"),
         (finds("a", files_lost=1), "error copies None: files of"),
         (state(last_backup=None), "warning backup None: no backup was ever made"),
         (

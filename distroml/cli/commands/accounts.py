@@ -32,14 +32,14 @@ def create(
     expires: str | None = None,
     ctx: Ctx,
 ) -> int:
-    """Create a token and print it, this one time.
+    """Create a token and print it; it is shown only once.
 
     Args:
         name: who or what uses it; jobs and the audit trail show this.
-        role: what it may do.
-        project: where it has the role; may be repeated. PROJECT=ROLE or PROJECT:ROLE gives another role there.
-        all_projects: it has the role in all projects, also later ones.
-        expires: how long it lasts, such as 12h or 90d; default: as long as you may grant.
+        role: the role that it grants.
+        project: a project in which it has the role; may be repeated. PROJECT=ROLE or PROJECT:ROLE sets a different role there.
+        all_projects: grant the role in all projects, including future ones.
+        expires: its lifetime, such as 12h or 90d; default: the longest that you may grant.
     """
     roles = _roles(role, project, all_projects)
     expires_in_s = None if expires is None else math.ceil(parse_duration(expires, "--expires"))
@@ -65,18 +65,18 @@ def _roles(role: Role, projects: tuple[str, ...], all_projects: bool) -> dict[st
         roles[name] = own or role
     if not roles:
         raise InvalidRequest(
-            "Say where the token has its role: --project NAME (such as 'default'), or --all-projects."
+            "Specify where the token has its role: --project NAME (such as 'default'), or --all-projects."
         )
     return roles
 
 
 @token.command(sort_key=1, alias="list")
 def ls(*, project: str | None = None, all: bool = False, ctx: Ctx) -> int:
-    """List the tokens that you manage, the newest first.
+    """List the tokens that you manage, newest first.
 
     Args:
-        project: only those that open this project.
-        all: also revoked and expired ones.
+        project: only tokens with access to this project.
+        all: include revoked and expired tokens.
     """
     answer = ctx.run(lambda client: client.tokens(project=project, ended=all))
     if ctx.json:
@@ -105,10 +105,10 @@ def ls(*, project: str | None = None, all: bool = False, ctx: Ctx) -> int:
 def revoke(
     reference: Annotated[str, Parameter(name="ID")], /, *, force: bool = False, ctx: Ctx
 ) -> int:
-    """End a token at all nodes. Jobs that it has submitted go on.
+    """Revoke a token on all nodes. Jobs that it submitted keep running.
 
     Args:
-        reference: its id, or its name if only one active token has that.
+        reference: its id, or its name if that is unique among active tokens.
         force: even if it is the last admin token of the cluster.
     """
 
@@ -144,11 +144,11 @@ def _id_of(reference: str, rows: list[Json]) -> str:
 
 @token.command(sort_key=3)
 def generate(*, out: Path | None = None, force: bool = False, ctx: Ctx) -> int:
-    """Make a token for a node's --admin-token-file. No node is asked.
+    """Generate a token for a node's --admin-token-file. Needs no cluster.
 
     Args:
         out: the file to write, with mode 0600; default: standard output.
-        force: replace that file if it exists.
+        force: overwrite that file if it exists.
     """
     text = tokens.new_token()
     token_id = tokens.id_of(tokens.hash_of(text))
@@ -164,7 +164,7 @@ def generate(*, out: Path | None = None, force: bool = False, ctx: Ctx) -> int:
 
 
 def whoami(*, ctx: Ctx) -> int:
-    """Show who you are to the cluster, and your roles."""
+    """Show your identity and roles in the cluster."""
     caller = ctx.run(AsyncClient.whoami)
     if ctx.json:
         print_json(caller)
@@ -187,17 +187,17 @@ def audit(
     cursor: str | None = None,
     ctx: Ctx,
 ) -> int:
-    """Show who did what, the newest first.
+    """Show the audit trail, newest first.
 
     Args:
         project: only in this project.
         who: a name, or the id of a token.
         action: such as submit-job or revoke-token.
         target: the id of a job or token, or a name.
-        outcome: only what was done, or only what was refused.
+        outcome: only completed actions, or only refused ones.
         since: how far back, such as 30m or 7d.
-        limit: how many records, up to 1000.
-        cursor: go on after an earlier page.
+        limit: maximum number of records, up to 1000.
+        cursor: continue from an earlier page.
     """
     back = None if since is None else timedelta(seconds=parse_duration(since, "--since"))
     page = ctx.run(

@@ -17,7 +17,7 @@ from distroml.client import AsyncClient, Json
 
 RUNS_PER_PAGE = 200
 
-RunId = Annotated[str, Parameter(name="ID", help="the whole id of a job or its run")]
+RunId = Annotated[str, Parameter(name="ID", help="the full id of a job or its run")]
 
 archive = with_subcommands("archive")
 
@@ -31,13 +31,13 @@ def ls(
     limit: int = 50,
     ctx: Ctx,
 ) -> int:
-    """List archived runs, the newest first.
+    """List archived runs, newest first.
 
     Args:
-        project: only those of this project.
-        name: only those of this name; * stands for any text.
-        forgotten: only those that the cluster has forgotten.
-        limit: at most so many, 1 to 10000.
+        project: only runs in this project.
+        name: only runs with this name; * matches any text.
+        forgotten: only runs whose jobs were deleted from the cluster.
+        limit: maximum number of results, 1 to 10000.
     """
     check_limit(limit, MAX_LISTED)
 
@@ -71,7 +71,7 @@ def metrics(run_id: RunId, /, *, name: str | None = None, max_points: int = 20, 
 
     Args:
         name: only this metric.
-        max_points: of each metric, 1 to 10000; its lowest and highest values are kept.
+        max_points: maximum points per metric, 1 to 10000; its lowest and highest values are kept.
     """
     return _answer(
         ctx,
@@ -94,13 +94,13 @@ def incidents(run_id: RunId, /, *, ctx: Ctx) -> int:
 
 @archive.command(sort_key=4)
 def checkpoints(run_id: RunId, /, *, ctx: Ctx) -> int:
-    """List the checkpoints that an archived run had last."""
+    """List the last known checkpoints of an archived run."""
     return _answer(ctx, lambda client: client.archived_checkpoints(run_id), show_checkpoints)
 
 
 @archive.command(sort_key=5)
 def erase(run_id: RunId, /, *, ctx: Ctx) -> int:
-    """Delete a forgotten run from the database for good."""
+    """Permanently delete a run from the database, once its job is deleted."""
     ctx.run(lambda client: client.erase_run(run_id))
     ctx.show({"erased": run_id}, f"{run_id} is erased.")
     return 0

@@ -12,7 +12,7 @@ from distroml.common.text.quantities import counted
 from distroml.common.text.sizes import size
 from distroml.errors import Conflict, InvalidRequest, NotFound, StoreError
 
-NEVER_IN_IT = "the values of secrets, certificates and keys, the nodes' settings, files of forgotten jobs, and what is in buckets or databases"
+NEVER_IN_IT = "the values of secrets, certificates and keys, the nodes' settings, files of deleted jobs, and what is in buckets or databases"
 
 
 def backup(
@@ -20,12 +20,12 @@ def backup(
 ) -> int:
     """Write a backup of the cluster, or verify one.
 
-    It has all jobs, projects, datasets and accounts as of one moment. "distroml-node --restore FILE" founds a cluster from it.
+    It is a consistent snapshot of all jobs, projects, datasets and accounts. "distroml-node --restore FILE" creates a cluster from it.
 
     Args:
-        file: a tar archive. Keep it private: it has the hashes of tokens, the keys that sign webhooks, and all jobs' variables.
-        files: with the files on the nodes' disks: checkpoints, code, what scripts wrote, indexes of datasets, metrics and logs.
-        force: replace FILE where it exists.
+        file: a tar archive. Keep it private: it contains token hashes, webhook signing keys and all jobs' environment variables.
+        files: include the files on the nodes' disks: checkpoints, code, script outputs, dataset indexes, metrics and logs.
+        force: overwrite FILE if it exists.
         verify: only read FILE and check all of it; needs no cluster.
     """
     if verify and (files or force):
@@ -37,13 +37,13 @@ def backup(
             made = ctx.run(lambda client: client.backup(file, files=files, force=force))
     except NotFound:
         raise Conflict(
-            "The node that answered is too old to make backups; ask an upgraded one, with --url."
+            "The node that responded is too old to make backups; ask an upgraded one, with --url."
         ) from None
     ctx.show(made, *_lines(file, made))
     if count := made["missing"]["count"]:
         raise StoreError(
-            f"{file} can be restored, but lacks files that no node gave ({counted(count, 'case')}). "
-            "Bring back the nodes that are away, or remove what is lost, and make another one."
+            f"{file} can be restored, but lacks files that no node provided ({counted(count, 'case')}). "
+            "Bring back the nodes that are unavailable, or remove what is lost, and make another one."
         )
     return 0
 
@@ -60,6 +60,6 @@ def _lines(file: Path, made: Json) -> list[str]:
     ]
     if made.get("noted") is False:
         lines.append(
-            "The cluster could not note this backup: it is being upgraded, or has no leader."
+            "The cluster could not record this backup: it is being upgraded, or has no leader."
         )
     return lines

@@ -34,13 +34,13 @@ def init(
     force: bool = False,
     ctx: Ctx,
 ) -> int:
-    """Make the cluster's certificate authority.
+    """Create the cluster's certificate authority (CA).
 
     Args:
-        dir: where ca.crt and ca.key go; keep ca.key on one safe machine.
+        dir: output directory for ca.crt and ca.key; keep ca.key on one secure machine.
         cluster: the nodes' --cluster-id.
-        days: how long the authority is valid.
-        force: replace an existing authority; all node certificates must then be made anew.
+        days: how long the CA is valid.
+        force: replace an existing CA; all node certificates must then be reissued.
     """
     made = certificates.make_authority(dir, cluster=cluster, days=days, force=force)
     _say_made(ctx.json, made, f"CA of cluster '{cluster}'", "Give ca.crt to every node as --tls-ca")
@@ -58,14 +58,14 @@ def node(
     force: bool = False,
     ctx: Ctx,
 ) -> int:
-    """Make a node's certificate, signed by the authority in --dir.
+    """Create a node's certificate, signed by the CA in --dir.
 
     Args:
         name: the node's name, as in --peers.
         dir: the directory with ca.crt and ca.key.
-        host: name or address at which clients reach the node's API; may be given several times. Default: those of the
+        host: name or address at which clients reach the node's API; may be repeated. Default: those of the
             certificate that --force replaces, else localhost.
-        days: how long the certificate is valid (never longer than the authority).
+        days: how long the certificate is valid (never longer than the CA).
         force: replace an existing certificate and key of this node.
     """
     made, said = certificates.make_node(dir, name, hosts=host or (), days=days, force=force)
@@ -82,12 +82,12 @@ def node(
 
 @certs.command(sort_key=2)
 def cluster(*nodes: str, dir: Dir, host: Host = None, cluster: str = "distroml", ctx: Ctx) -> int:
-    """Make an authority, the nodes' certificates and an admin token; what exists is kept.
+    """Create a CA, node certificates and an admin token; existing files are kept.
 
     Args:
         nodes: each as NAME=HOST,HOST,... with the hosts at which clients reach it, or as NAME if that is its host.
-        dir: where ca.crt, ca.key, NAME.crt, NAME.key and admin-token go.
-        host: one more host for all nodes, such as a load balancer; may be given several times.
+        dir: output directory for ca.crt, ca.key, NAME.crt, NAME.key and admin-token.
+        host: an additional host for all nodes, such as a load balancer; may be repeated.
         cluster: the nodes' --cluster-id.
     """
     if not nodes:
@@ -101,13 +101,13 @@ def cluster(*nodes: str, dir: Dir, host: Host = None, cluster: str = "distroml",
         print_json(msgspec.to_builtins(files, enc_hook=str))
     else:
         print(f"{dir} has a CA, an admin token and certificates for {', '.join(hosts)}.")
-        print("Give each node ca.crt, admin-token and its own two files. Keep ca.key to yourself.")
+        print("Give each node ca.crt, admin-token and its own two files. Keep ca.key private.")
     return 0
 
 
 @certs.command(sort_key=3)
 def key(*, out: Path, force: bool = False, ctx: Ctx) -> int:
-    """Make a random cluster key, by which nodes know each other where there are no certificates.
+    """Generate a random cluster key, which authenticates nodes that have no certificates.
 
     Args:
         out: file to write, readable by you only; copy it to every node.
@@ -119,13 +119,13 @@ def key(*, out: Path, force: bool = False, ctx: Ctx) -> int:
         print_json({"file": str(out), "key_id": key_id(made)})
     else:
         print(f"Wrote {out}: cluster key {key_id(made)}.")
-        print("Give it to every node as --cluster-key-file, in a safe way.")
+        print("Give it to every node as --cluster-key-file, over a secure channel.")
     return 0
 
 
 @certs.command(sort_key=4)
 def show(file: Path, /, *, ctx: Ctx) -> int:
-    """Show what a certificate or cluster key file holds; never a secret.
+    """Describe a certificate or cluster key file, without printing secrets.
 
     Args:
         file: a certificate (PEM) or a cluster key file.

@@ -38,7 +38,7 @@ Step = Annotated[int | None, Parameter(name="--step")]
 
 @checkpoint.command(name="list", sort_key=0)
 def list_(job_id: JobReference, /, *, ctx: Ctx) -> int:
-    """List a job's committed checkpoints that are kept."""
+    """List a job's retained, committed checkpoints."""
 
     async def work(client: AsyncClient) -> Json:
         return await client.checkpoints((await find_job(client, job_id))["job_id"])
@@ -83,10 +83,10 @@ def show_checkpoints(page: Json) -> None:
 
 @checkpoint.command(sort_key=1)
 def show(job_id: JobReference, /, step: Step = None, *, ctx: Ctx) -> int:
-    """Show a checkpoint's place in the data, its files and its tensors.
+    """Show a checkpoint's position in the data, its files and its tensors.
 
     Args:
-        step: of the checkpoint; default: the newest committed.
+        step: the checkpoint's step; default: the newest committed one.
     """
 
     found = ctx.run(_with_step(job_id, step, AsyncClient.checkpoint))
@@ -135,7 +135,7 @@ def verify(job_id: JobReference, /, step: Step = None, *, ctx: Ctx) -> int:
     """Have a node read every byte and compare it with what was committed; exits 74 if something differs.
 
     Args:
-        step: of one checkpoint; default: all that are listed, but for those known to be corrupt.
+        step: verify only this step; default: all listed checkpoints, except those known to be corrupt.
     """
 
     async def work(client: AsyncClient) -> list[Json]:
@@ -182,8 +182,8 @@ def now(
     """Have a running job save a checkpoint at its next step boundary.
 
     Args:
-        wait: wait until it is committed (the default), or only ask for it.
-        wait_s: how long to wait.
+        wait: wait until it is committed (the default), or only request it.
+        wait_s: timeout for waiting, in seconds.
     """
 
     async def work(client: AsyncClient) -> Json:
@@ -203,7 +203,7 @@ def now(
             f"Step {answer['step']} is committed: {size(answer['size_bytes'])} in {answer['directory']}."
         )
     else:
-        say(f"Asked for a checkpoint; the job had done {answer['step']} steps.")
+        say(f"Requested a checkpoint; the job had done {answer['step']} steps.")
     return 0
 
 
@@ -222,13 +222,13 @@ def export(
 
     Args:
         output: FILE.safetensors, or FILE.pt for torch.load(FILE, weights_only=True).
-        step: of the checkpoint; default: the newest committed.
-        all: the optimizer's tensors too, under names that begin with 'optimizer.'.
-        force: replace FILE where it exists.
+        step: the checkpoint's step; default: the newest committed one.
+        all: include the optimizer's tensors, under names that begin with 'optimizer.'.
+        force: overwrite FILE if it exists.
     """
     if output.suffix not in (SAFETENSORS, TORCH):
         raise InvalidRequest(
-            f"{output} must end in {SAFETENSORS} or {TORCH}, which says what to write.",
+            f"{output} must end in {SAFETENSORS} or {TORCH}, which selects the format.",
             field="--output",
         )
     if output.exists() and not force:
@@ -282,13 +282,13 @@ def import_(
     from_project: str | None = None,
     ctx: Ctx,
 ) -> int:
-    """Register the checkpoints that a store has, as those of jobs which have ended; for when a cluster is lost.
+    """Import the checkpoints in a store as those of finished jobs, to recover from a lost cluster.
 
     Args:
-        job: only those of the job with this id.
-        verify: read every byte first, and leave out what does not match.
-        project: only this project's jobs; it also gets those of which the store names none.
-        from_project: give the jobs of this project, and no others, to --project.
+        job: only checkpoints of the job with this id.
+        verify: read every byte first, and skip checkpoints that fail verification.
+        project: only this project's jobs; jobs with no project recorded in the store are assigned to it.
+        from_project: import only the jobs of this project, and assign them to --project.
     """
     answer = ctx.run(
         lambda client: client.import_checkpoints(
@@ -326,7 +326,7 @@ def import_(
 
 @checkpoint.command(sort_key=7)
 def leftovers(*, project: Project = None, ctx: Ctx) -> int:
-    """List the files that removed jobs have left in stores. They count against their project's quota."""
+    """List the files that deleted jobs left in stores. They count against their project's quota."""
     answer = ctx.run(lambda client: client.leftovers(project=chosen_project(project)))
     if ctx.json:
         print_json(answer)
@@ -358,14 +358,14 @@ def free(
     project: Project = None,
     ctx: Ctx,
 ) -> int:
-    """Delete the files that removed jobs have left, for good.
+    """Permanently delete the files that deleted jobs left.
 
     Args:
-        everything: those of all removed jobs, in the projects where you may submit.
+        everything: the files of all deleted jobs, in the projects where you may submit.
     """
     if bool(job_ids) == everything:
         raise InvalidRequest(
-            "Name removed jobs, or say --all; 'distroml checkpoint leftovers' lists them."
+            "Name removed jobs, or pass --all; 'distroml checkpoint leftovers' lists them."
         )
     within = chosen_project(project)
     answer = ctx.run(lambda client: client.free_leftovers(*job_ids, all=everything, project=within))
@@ -373,10 +373,10 @@ def free(
         print_json(answer)
         return 0
     for job_id in answer["in_use"]:
-        note(f"{job_id} stays: a job that has not ended begins with its checkpoint")
+        note(f"{job_id} is kept: an active job starts from its checkpoint")
     count = len(answer["jobs"])
     say(
-        f"Freed {size(answer['size_bytes'])} of {count} job{'' if count == 1 else 's'}; the files go soon."
+        f"Freed {size(answer['size_bytes'])} of {count} job{'' if count == 1 else 's'}; the files will be deleted shortly."
     )
     return 0
 
@@ -389,10 +389,10 @@ def rm(
     *,
     ctx: Ctx,
 ) -> int:
-    """Forget a checkpoint and delete its files.
+    """Delete a checkpoint and its files.
 
     Args:
-        step: of the checkpoint. The newest of a job that goes on stays, and what others need.
+        step: the checkpoint's step. An active job's newest checkpoint, and any that other jobs need, cannot be deleted.
     """
 
     async def work(client: AsyncClient) -> Json:
@@ -403,7 +403,7 @@ def rm(
     removed = ctx.run(work)
     ctx.show(
         removed,
-        f"The checkpoint of step {step} of job {removed['job_id']} is removed; its files go soon.",
+        f"The checkpoint of step {step} of job {removed['job_id']} is removed; its files will be deleted shortly.",
     )
     return 0
 

@@ -13,7 +13,7 @@ from distroml.model import GONE, NodeStatus
 
 
 def nodes(*, ctx: Ctx) -> int:
-    """List the nodes and what each offers."""
+    """List the nodes and their resources."""
     page = ctx.run(AsyncClient.nodes)
     if ctx.json:
         print_json(page)
@@ -23,9 +23,9 @@ def nodes(*, ctx: Ctx) -> int:
 
 
 def cluster(*, ctx: Ctx) -> int:
-    """Show the leader, the nodes and how much is in use.
+    """Show the leader, the nodes and resource usage.
 
-    With --json: the answers of the API under "leader", "nodes" and "resources".
+    With --json: the API's responses under "leader", "nodes" and "resources".
     """
 
     async def work(client: AsyncClient) -> dict[str, Json]:
@@ -50,10 +50,10 @@ def cluster(*, ctx: Ctx) -> int:
 
 
 def leader(node: str | None = None, /, *, ctx: Ctx) -> int:
-    """Show the leader, or hand leadership to another node.
+    """Show the leader, or transfer leadership to another node.
 
     Args:
-        node: voter that shall lead from now on; training goes on meanwhile.
+        node: voter to make the leader; training continues meanwhile.
     """
     if node is None:
         answer = ctx.run(AsyncClient.leader)
@@ -70,12 +70,12 @@ def leader(node: str | None = None, /, *, ctx: Ctx) -> int:
 
 
 def drain(node: str, /, *, undo: bool = False, deadline: str | None = None, ctx: Ctx) -> int:
-    """Move a node's workers elsewhere after a whole step; it gets no new ones, also after a restart, until --undo.
+    """Move a node's workers elsewhere at a step boundary; it gets no new ones, even after a restart, until --undo.
 
     Args:
         node: name of the node; it may be down.
-        undo: let it have workers again, also if it was set aside.
-        deadline: such as 2m. Workers get that time to save, and end also if they have nowhere to go.
+        undo: schedule workers on it again, even if it was set aside.
+        deadline: such as 2m. Workers get that time to save, and stop even if no other node can take them.
     """
     deadline_s = None if deadline is None else parse_duration(deadline, "--deadline")
     page = ctx.run(lambda client: client.drain(node, undo=undo, deadline_s=deadline_s))
@@ -152,7 +152,7 @@ def _reason(row: Json) -> str:
         return f"cannot start workers: {unfit}"
     left = f"{row['notice_s']:.0f} s left" if row.get("notice_s") else ""
     is_down = row["status"] in GONE
-    drained = "drained, also when it comes back" if row.get("drained") and is_down else ""
+    drained = "drained, even after it comes back" if row.get("drained") and is_down else ""
     aside = (row.get("set_aside") or {}).get("reason")
     return "; ".join(filter(None, (aside, row["reason"], drained, left, warning)))
 

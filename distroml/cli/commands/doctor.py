@@ -9,7 +9,7 @@ from distroml.client import AsyncClient, Json
 
 
 def doctor(*, strict: bool = False, ctx: Ctx) -> int:
-    """Check voters, nodes, links, disks, certificates, clocks, versions, copies and backups, and say what to do.
+    """Check voters, nodes, links, disks, certificates, clocks, versions, copies and backups, and suggest fixes.
 
     It changes nothing, and needs no leader. The exit code is 1 if it finds an error.
 

@@ -27,10 +27,10 @@ def exec(
 ) -> int:
     """Run a command in a job's directory and environment, as in 'distroml exec ID -- ls -l'.
 
-    It gets this standard input but no terminal, and its exit code becomes this one.
+    Standard input is forwarded, without a terminal, and the command's exit code is returned.
 
     Args:
-        rank: the rank beside which it runs.
+        rank: the rank on whose node it runs.
     """
     try:
         words = shlex.split(command)

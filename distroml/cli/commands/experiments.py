@@ -37,8 +37,8 @@ def experiments(
 
     Args:
         filter: such as "metrics.loss < 0.5 and params.lr in (0.1, 0.01) and tags.data = 'v2'".
-        sort: such as metrics.loss or "metrics.accuracy desc"; default: the newest first.
-        limit: at most so many, 1 to 1000.
+        sort: such as metrics.loss or "metrics.accuracy desc"; default: newest first.
+        limit: maximum number of results, 1 to 1000.
     """
     check_limit(limit, MAX_LISTED)
     page = ctx.run(

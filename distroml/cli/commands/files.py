@@ -29,13 +29,13 @@ def files(
     force: Annotated[bool, Parameter(show_default=False)] = False,
     ctx: Ctx,
 ) -> int:
-    """List or fetch the files that a script has written.
+    """List or download the files that a script has written.
 
     Args:
         action: list or get.
         path: a file or directory of the job; . is all of them.
-        output: where to put it, or - for standard output; default: the current directory.
-        force: replace files that exist.
+        output: destination, or - for standard output; default: the current directory.
+        force: overwrite existing files.
     """
     if action not in ("list", "get") or (action == "get" and path is None):
         raise InvalidRequest(

@@ -54,17 +54,17 @@ def up(
     Run it again to start nodes that are down and to add hosts; it remembers the cluster's options.
 
     Args:
-        hosts_file: one host a line: [USER@]HOST[:PORT] [slots=N] [name=NAME] [address=HOST].
-        cluster: a name, if you have several.
+        hosts_file: one host per line: [USER@]HOST[:PORT] [slots=N] [name=NAME] [address=HOST].
+        cluster: a name, if you have several clusters.
         install: a checkout or wheel of DistroML to install on the hosts, with extras as in '.[s3]'.
         python: the interpreter on the hosts that has DistroML, or that --install builds on.
-        config: TOML file with more settings for all nodes.
-        voters: how many of the first hosts vote; default: 1, from three hosts 3, from ten 5.
-        dir: where hosts keep data and logs; default: ~/.local/state/distroml.
-        peer_port: for the links between nodes; default: 7101.
-        http_port: of the API; default: 8101.
-        ssh_config: a file in place of ~/.ssh/config.
-        wait: seconds for the nodes to become ready.
+        config: TOML file with additional settings for all nodes.
+        voters: how many of the first hosts vote; default: 1; 3 with three or more hosts; 5 with ten or more.
+        dir: directory for data and logs on the hosts; default: ~/.local/state/distroml.
+        peer_port: port for the links between nodes; default: 7101.
+        http_port: port of the API; default: 8101.
+        ssh_config: a file to use instead of ~/.ssh/config.
+        wait: timeout for the nodes to become ready, in seconds.
     """
     require_extra()
     saved, hosts = _saved(cluster, ctx), read_hosts(hosts_file)
@@ -101,12 +101,12 @@ def down(
 
     Args:
         nodes: their names; default: all.
-        cluster: as it was given to 'distroml up'.
-        delete: also delete their data and keys, for good.
-        force: with --delete: forget hosts that cannot be reached.
+        cluster: the cluster name given to 'distroml up'.
+        delete: also permanently delete their data and keys.
+        force: with --delete: drop unreachable hosts from the saved host list.
     """
     if force and not delete:
-        raise ConfigError("--force goes with --delete only.")
+        raise ConfigError("--force requires --delete.")
     saved = _saved(cluster, ctx)
     if cluster not in (known := saved.all_names()):
         others = f" Give --cluster with one of {', '.join(known)}." if known else ""
@@ -120,11 +120,11 @@ def down(
     ctx.show({"nodes": states, "failed": failures}, *(f"{name}: {states[name]}" for name in states))
     if failures and not force:
         raise Unavailable(
-            "These nodes may still run. Try again, or forget a lost host with "
+            "These nodes may still run. Try again, or drop a lost host with "
             f"'{down_command(cluster)} NODE --delete --force'.{listed(failures)}"
         )
     if failures:
-        note(f"Forgotten, but neither stopped nor deleted: {', '.join(failures)}.")
+        note(f"Dropped from the host list, but neither stopped nor deleted: {', '.join(failures)}.")
     return 0
 
 
@@ -155,7 +155,7 @@ async def _registered(
                 page = await client.nodes()
             except Unavailable as error:
                 raise Unavailable(
-                    "The cluster runs, but this machine does not reach its API. Open that port, or "
+                    "The cluster runs, but this machine cannot reach its API. Open that port, or "
                     f"forward it with 'ssh -L' and log in with the files in {saved.pki}.\n{error.detail}"
                 ) from None
             alive = {node["name"] for node in page["nodes"] if node["status"] not in GONE}

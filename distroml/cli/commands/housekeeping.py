@@ -27,10 +27,10 @@ def label(
     group: str | None = None,
     ctx: Ctx,
 ) -> int:
-    """Change tags, notes or group of a job, also after it has ended.
+    """Change tags, notes or group of a job, even after it has ended.
 
     Args:
-        tag: NAME or NAME=VALUE to set; may be repeated. Other tags stay.
+        tag: NAME or NAME=VALUE to set; may be repeated. Other tags are kept.
         untag: name of a tag to remove; may be repeated.
         notes: replaces the notes; '' removes them.
         group: replaces the group; '' removes it.
@@ -41,7 +41,7 @@ def label(
     tags = dict.fromkeys(removed) | plain_tags(tag or ())
     if not tags and notes is None and group is None:
         raise InvalidRequest(
-            "Say what to change: --tag, --untag, --notes or --group. 'distroml job' shows them."
+            "Specify what to change: --tag, --untag, --notes or --group. 'distroml job' shows them."
         )
 
     async def work(client: AsyncClient) -> Json:
@@ -65,17 +65,17 @@ def purge(
     dry_run: Switch = False,
     ctx: Ctx,
 ) -> int:
-    """Forget the ended jobs that meet all given conditions. Active jobs stay; so do files, see 'checkpoint free'.
+    """Delete the finished jobs that match all given filters. Active jobs are kept; so are files, see 'checkpoint free'.
 
     Args:
-        older_than: only jobs that ended at least so long ago, such as 12h or 30d.
-        everything: all ended jobs; needed where no condition is given.
-        dry_run: only say what would be removed.
+        older_than: only jobs that ended at least this long ago, such as 12h or 30d.
+        everything: all finished jobs; required if no filter is given.
+        dry_run: only show what would be deleted.
     """
     # DISTROML_PROJECT narrows a purge, and is no reason for one.
     if choice == EVERY_JOB and older_than is None and not everything:
         raise InvalidRequest(
-            "Say which ended jobs to remove: --status, --older-than, --name, --project, --group, --tag, or --all."
+            "Specify which finished jobs to delete: --status, --older-than, --name, --project, --group, --tag, or --all."
         )
     age_s = None if older_than is None else parse_duration(older_than, "--older-than")
     chosen = choice.keywords()

@@ -26,10 +26,10 @@ MAX_LISTED = 10_000
 
 
 def jobs(*, choice: Choice = EVERY_JOB, limit: int = 50, ctx: Ctx) -> int:
-    """List jobs, the newest first.
+    """List jobs, newest first.
 
     Args:
-        limit: at most so many, 1 to 10000.
+        limit: maximum number of results, 1 to 10000.
     """
     check_limit(limit, MAX_LISTED)
     chosen = choice.keywords()
@@ -178,12 +178,12 @@ def _platform(one: Json) -> str:
 
 
 def cancel(job_id: JobReference, /, *, ctx: Ctx) -> int:
-    """End an active job now."""
+    """Cancel an active job immediately."""
     return _write(ctx, job_id, AsyncClient.cancel, "is cancelled")
 
 
 def stop(job_id: JobReference, /, *, ctx: Ctx) -> int:
-    """End an active job after a final checkpoint."""
+    """Stop an active job after a final checkpoint."""
     unsaved = "stops after this step; checkpoints are off, so its state is not kept"
     return _write(
         ctx, job_id, AsyncClient.stop, "stops after a final checkpoint", without_checkpoints=unsaved
@@ -191,7 +191,7 @@ def stop(job_id: JobReference, /, *, ctx: Ctx) -> int:
 
 
 def rm(job_id: JobReference, /, *, ctx: Ctx) -> int:
-    """Forget a finished job."""
+    """Delete a finished job."""
     return _write(ctx, job_id, AsyncClient.remove, "is removed", use=Use.DELETE)
 
 

@@ -46,13 +46,13 @@ def login(
 ) -> int:
     """Check a token and save it, so that later commands need no options.
 
-    The token is asked for, or read from standard input.
+    The token is read from a prompt, or from standard input.
 
     Args:
         oidc: sign in at the cluster's identity provider instead, with a browser on any device.
-        browser: sign in there with a browser on this machine, where the device flow is blocked.
-        port: of this machine, to which that browser comes back; implies --browser; default: any.
-        ca_file: the authority of the nodes' certificates (ca.crt); a copy is saved.
+        browser: sign in there with a browser on this machine, if the device flow is blocked.
+        port: local port for the browser's redirect; implies --browser; default: any.
+        ca_file: the CA certificate for verifying the nodes (ca.crt); a copy is saved.
         allow_http: send the token without TLS, on a network that you trust.
     """
     if not 0 <= port <= MAX_PORT:
@@ -93,10 +93,10 @@ def login(
 
 
 def logout(urls: Urls = None, /, *, all: bool = False, ctx: Ctx) -> int:
-    """Forget a saved login. A token of the cluster stays valid until it is revoked.
+    """Delete a saved login. A token of the cluster stays valid until it is revoked.
 
     Args:
-        all: forget every cluster.
+        all: log out of every cluster.
     """
     named = _named(urls, ctx)
     if all and named:
@@ -210,7 +210,7 @@ def warn_of_variables(made: Login) -> None:
     if not set(used.urls) <= set(made.urls):
         note("DISTROML_URL names other nodes; unset it to use this login.")
     if used.token and not isinstance(used.token, SavedToken):
-        note(f"The token from {used.token.origin} counts first; unset it to use this login.")
+        note(f"The token from {used.token.origin} takes precedence; unset it to use this login.")
 
 
 def note(text: str) -> None:

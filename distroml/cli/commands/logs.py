@@ -33,9 +33,9 @@ def logs(
     """Print the output of a job's workers.
 
     Args:
-        follow: go on until the job is finished; exits 0 if it is COMPLETED, else 1.
-        rank: only this rank's.
-        tail: start with so many lines.
+        follow: stream output until the job finishes; exits 0 if it is COMPLETED, else 1.
+        rank: only this rank's output.
+        tail: start with this many of the most recent lines.
     """
 
     async def work(client: AsyncClient) -> int:
@@ -102,7 +102,7 @@ async def follow_script(client: AsyncClient, job: Json, *, as_json: bool) -> int
                     note(f"{status}: {told}")
     except (KeyboardInterrupt, asyncio.CancelledError, Unavailable):
         note(
-            f"The job goes on; see 'distroml logs -f {job_id}', or end it with 'distroml stop {job_id}'."
+            f"The job keeps running; see 'distroml logs -f {job_id}', or end it with 'distroml stop {job_id}'."
         )
         raise
     job = await client.job(job_id)

@@ -38,7 +38,7 @@ def pause(job_id: JobReference, /, *, wait: bool = False, ctx: Ctx) -> int:
 
 
 def resume(job_id: JobReference, /, *, ctx: Ctx) -> int:
-    """Let a paused job go on, from its place in the queue."""
+    """Resume a paused job; it keeps its place in the queue."""
 
     async def work(client: AsyncClient) -> tuple[Json, Json]:
         found = await find_job(client, job_id, Use.STEER)
@@ -47,7 +47,7 @@ def resume(job_id: JobReference, /, *, ctx: Ctx) -> int:
     found, job = ctx.run(work)
     if not found["pause_requested"]:
         return _tell(ctx, job, f"was not paused; it is {job['status']}")
-    return _tell(ctx, job, "goes on as soon as it has slots")
+    return _tell(ctx, job, "resumes as soon as it has slots")
 
 
 def _tell(ctx: Ctx, job: Json, what: str) -> int:

@@ -39,18 +39,18 @@ class Settings:
     """The options of ``create`` and ``set``.
 
     Args:
-        description: what it is for.
-        weight: its part of a busy cluster, relative to other projects; 1 at first.
-        slots: most slots that its jobs use together; 'none' lifts this limit, like each of the others.
-        gpus: most GPUs that its jobs use together.
-        running_jobs: most jobs that run at once.
-        storage: most that it stores in checkpoints, files and code, such as 500GB or 2TiB.
-        preempt: when its jobs make room: for a higher priority, for another project's fair share, or both.
-        opt_out: whether a job may say 'preemptible: false'.
-        min_run: seconds for which a job is not preempted after it started; 60 at first.
-        store: URL at or below which its members may keep checkpoints and register datasets; repeat it for several, or say 'none'.
-        worker_memory: most memory of one worker, such as 16GiB.
-        worker_cpus: most processors of one worker.
+        description: what the project is for.
+        weight: its share of a busy cluster, relative to other projects; initially 1.
+        slots: maximum slots for all its jobs; 'none' removes this or any other limit.
+        gpus: maximum GPUs for all its jobs.
+        running_jobs: maximum number of jobs running at once.
+        storage: storage quota for checkpoints, files and code, such as 500GB or 2TiB.
+        preempt: when its jobs are preempted: for a higher priority, for another project's fair share, or both.
+        opt_out: whether a job may set 'preemptible: false'.
+        min_run: seconds for which a job is not preempted after it started; initially 60.
+        store: URL at or below which its members may keep checkpoints and register datasets; may be repeated, or 'none'.
+        worker_memory: maximum memory per worker, such as 16GiB.
+        worker_cpus: maximum CPUs per worker.
     """
 
     description: str | None = None
@@ -109,7 +109,7 @@ def _limit(field: str, option: str, text: str | None, read: Callable[[str], floa
 
 @project.command(name="ls", alias="list", sort_key=0)
 def list_(*, ctx: Ctx) -> int:
-    """List your projects, with what they use of their quotas."""
+    """List your projects, with their quota usage."""
     page = ctx.run(lambda client: client.projects())
     if ctx.json:
         print_json(page)
@@ -132,13 +132,13 @@ def list_(*, ctx: Ctx) -> int:
 
 @project.command(sort_key=1)
 def show(name: str, /, *, ctx: Ctx) -> int:
-    """Show a project's settings and what it uses."""
+    """Show a project's settings and usage."""
     return _show(ctx, ctx.run(lambda client: client.project(name)))
 
 
 @project.command(sort_key=2)
 def create(name: str, /, *, settings: Settings | None = None, ctx: Ctx) -> int:
-    """Make a project; without options it has no limits."""
+    """Create a project; without options it has no limits."""
     document = (settings or Settings()).document()
     return _show(ctx, ctx.run(lambda client: client.create_project(name, **document)))
 
@@ -149,14 +149,14 @@ def set_(name: str, /, *, settings: Settings | None = None, ctx: Ctx) -> int:
     document = (settings or Settings()).document()
     if not document:
         raise InvalidRequest(
-            "Say what to change, such as --slots 8; see 'distroml project set --help'."
+            "Specify what to change, such as --slots 8; see 'distroml project set --help'."
         )
     return _show(ctx, ctx.run(lambda client: client.change_project(name, **document)))
 
 
 @project.command(sort_key=4)
 def rm(name: str, /, *, ctx: Ctx) -> int:
-    """Remove a project that has no jobs; tokens lose their roles in it."""
+    """Delete a project that has no jobs; tokens lose their roles in it."""
     ctx.run(lambda client: client.remove_project(name))
     ctx.show({"name": name, "removed": True}, f"Project {name} is removed.")
     return 0

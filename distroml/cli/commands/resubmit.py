@@ -24,12 +24,12 @@ def resubmit(
     options: Options = NO_OPTIONS,
     ctx: Ctx,
 ) -> int:
-    """Submit an ended script again as a new job, which begins with its files and resumes from them.
+    """Resubmit a finished script as a new job, which starts with its files and resumes from them.
 
     Args:
-        job_id: id, id prefix or name of an ended job. What no option changes stays as it was; after -- may come
+        job_id: id, id prefix or name of a finished job. Its settings are kept unless an option overrides them; after --, give
             another command, or arguments to add to the old one.
-        same_code: run the code that the job had, in place of the current directory.
+        same_code: run the job's original code instead of the current directory.
     """
     names_code = options.code is not None or options.no_code
     if same_code and names_code:

@@ -31,10 +31,10 @@ def slurm(
     """Run a job on a cluster within a Slurm allocation, and resume the runs of the last one.
 
     Args:
-        state_dir: where the cluster is kept between allocations, on a file system that all hosts share.
-        job: the arguments of 'distroml submit'; without any, the cluster stays until the allocation ends.
+        state_dir: directory for the cluster's state between allocations, on a file system that all hosts share.
+        job: the arguments of 'distroml submit'; without any, the cluster runs until the allocation ends.
         save_timeout: seconds that runs get to save after the warning signal.
-        max_requeues: how often the Slurm job may go back into the queue.
+        max_requeues: how many times the Slurm job may be requeued.
     """
     if ctx.url or ctx.json:
         raise InvalidRequest("'distroml slurm' starts its own cluster; leave out --url and --json.")

@@ -14,7 +14,7 @@ MAX_NAMED_NODES = 4
 
 
 def stacks(job_id: JobReference, /, *, ctx: Ctx) -> int:
-    """Show the Python stacks of all threads of all ranks, the most recent call last. The job goes on undisturbed."""
+    """Show the Python stacks of all threads of all ranks, the most recent call last. The job keeps running."""
 
     async def work(client: AsyncClient) -> Json:
         return await client.stacks((await find_job(client, job_id))["job_id"])

@@ -31,35 +31,35 @@ class Options:
     """What ``submit`` and ``resubmit`` take.
 
     Args:
-        script: the command that each worker runs, as one word; the same as writing it after --.
+        script: the command that each worker runs, as one argument; the same as writing it after --.
         workers: number of ranks.
-        min_workers: fewest ranks to run with while slots are missing.
-        nodes: over how many nodes the ranks of a script are spread; 1: never more than one; default: as few as possible.
+        min_workers: minimum number of ranks to run with when slots are scarce.
+        nodes: number of nodes to spread a script's ranks over; 1: never more than one; default: as few as possible.
         node_selector: labels that its nodes must have, such as gpu=a100 or 'zone in (a,b)'; may be repeated.
-        memory: limit of each worker, such as 8GiB.
-        cpus: limit of each worker's processor time, in processors.
-        name: of the job; default: that of the script.
-        project: that the job belongs to; default: DISTROML_PROJECT.
+        memory: memory limit per worker, such as 8GiB.
+        cpus: CPU time limit per worker, in CPUs.
+        name: job name; default: the script's name.
+        project: the job's project; default: DISTROML_PROJECT.
         tag: NAME or NAME=VALUE to find the job by; may be repeated.
         group: a name that related jobs share.
         notes: free text about the job.
-        webhook: URL that is told when the job ends, fails or recovers.
-        track: mlflow=URL, wandb=PROJECT or tensorboard=DIRECTORY, which follows the job; may be repeated.
-        code: directory that goes along; default for a script: the current one.
-        no_code: send no files; the nodes have the script.
-        env: NAME=value for the workers, or NAME for the value that it has here; may be repeated.
+        webhook: URL to notify when the job ends, fails or recovers.
+        track: mlflow=URL, wandb=PROJECT or tensorboard=DIRECTORY, to report the job to; may be repeated.
+        code: directory to upload; default for a script: the current one.
+        no_code: upload no files; the script is already on the nodes.
+        env: NAME=value for the workers, or NAME to pass its local value; may be repeated.
         secret: name of a secret that the nodes have; may be repeated.
         environment: requirements or lock file whose packages the nodes install.
         on_restart: arguments that are added once the script has saved something, such as --resume.
-        max_restarts: failures in a row without progress before the job fails.
+        max_restarts: consecutive failures without progress before the job fails.
         hang_limit: time without progress after which the job restarts, such as 30m; default: the nodes decide.
-        after: id, id prefix or name of a job that has to complete first; a script begins with its files.
-        keep: pattern of the written files that survive their node; may be repeated; default: all.
-        standby: keep a second process of each rank ready for a failure (the default); it costs memory.
+        after: id, id prefix or name of a job that has to complete first; a script starts with its files.
+        keep: pattern of the output files that survive the loss of their node; may be repeated; default: all.
+        standby: keep a standby process for each rank, ready for a failure (the default); uses more memory.
         overrides: field=value, such as hyperparameters.lr=0.01; may be repeated.
-        follow: stay until it is finished (the default for a command); Ctrl-C leaves it running.
+        follow: follow the job until it finishes (the default for a command); Ctrl-C leaves it running.
         detach: return once it is submitted (the default for a file).
-        dry_run: check it on this machine and print its specification; submit nothing.
+        dry_run: validate it locally and print its specification; submit nothing.
     """
 
     script: str | None = None
@@ -139,11 +139,11 @@ def submit(
     """Submit a job.
 
     Args:
-        spec: file (.json, .yaml, .toml) or - for stdin; options count more than its fields.
+        spec: file (.json, .yaml, .toml) or - for stdin; options override its fields.
     """
     if spec is None and options.script is None:
         raise InvalidRequest(
-            "Say what to submit: 'distroml submit -- python train.py', or 'distroml submit job.yaml'."
+            "Specify what to submit: 'distroml submit -- python train.py', or 'distroml submit job.yaml'."
         )
     submission = prepare(options.applied_to(spec, {}), Path(spec or "").parent)
     return send(submission, options, ctx, is_command=options.script is not None)

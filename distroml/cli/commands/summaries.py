@@ -31,11 +31,11 @@ def summary(
 
     Args:
         job_id: job id, a unique prefix of one, or a name.
-        limit: at most so many, 1 to 10000.
+        limit: maximum number of results, 1 to 10000.
     """
     check_limit(limit, MAX_LISTED)
     if job_id is not None and choice != EVERY_JOB:
-        raise InvalidRequest("Give either a job, or options that choose among jobs.")
+        raise InvalidRequest("Give either a job, or options that filter jobs.")
 
     async def work(client: AsyncClient) -> Json:
         if job_id is None:

@@ -11,19 +11,19 @@ from distroml.errors import Conflict, NotFound
 
 
 def upgrade(what: Literal["finish"] | None = None, /, *, ctx: Ctx) -> int:
-    """Show how far the cluster is upgraded, or finish that.
+    """Show the status of a rolling upgrade, or finish it.
 
-    Install the new version on one node after the other and restart each; jobs go on. What is new is not used before
-    "distroml upgrade finish", and until then you can go back.
+    Install the new version on one node at a time and restart each; jobs keep running. New features are disabled until
+    "distroml upgrade finish", and until then you can roll back.
 
     Args:
-        what: "finish" begins to use what is new. There is no way back.
+        what: "finish" enables the new features. This cannot be undone.
     """
     try:
         answer = ctx.run(AsyncClient.cluster if what is None else AsyncClient.finish_upgrade)
     except NotFound:
         raise Conflict(
-            "The node that answered has not been upgraded yet; ask one that has, with --url, or upgrade it."
+            "The node that responded has not been upgraded yet; ask one that has, with --url, or upgrade it."
         ) from None
     if ctx.json:
         print_json(answer)
@@ -41,9 +41,9 @@ def upgrade(what: Literal["finish"] | None = None, /, *, ctx: Ctx) -> int:
 def _summary(answer: Json) -> str:
     level, newest = answer["level"], answer["newest_level"]
     if level == newest:
-        return f"The cluster is at level {level}, the newest that its nodes know."
+        return f"The cluster is at level {level}, the newest that its nodes support."
     if answer["can_finish"]:
-        return f"The cluster is at level {level}; all nodes know level {newest}: distroml upgrade finish"
+        return f"The cluster is at level {level}; all nodes support level {newest}: distroml upgrade finish"
     return f"The cluster is at level {level}; these nodes hold level {newest} back:"
 
 

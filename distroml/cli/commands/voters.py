@@ -11,13 +11,13 @@ voter = with_subcommands("voter")
 
 @voter.command(name="ls", sort_key=0)
 def list_voters(*, ctx: Ctx) -> int:
-    """List the voters, and say how many more may fail."""
+    """List the voters, and show how many more may fail."""
     return _show(ctx.run(AsyncClient.voters), ctx)
 
 
 @voter.command(name="add", sort_key=1)
 def add(node: str, /, *, ctx: Ctx) -> int:
-    """Make a learner a voter, while everything runs.
+    """Promote a learner to a voter, without downtime.
 
     Args:
         node: name of a node that has joined with "distroml-node --join".
@@ -27,10 +27,10 @@ def add(node: str, /, *, ctx: Ctx) -> int:
 
 @voter.command(name=["remove", "rm"], sort_key=2)
 def remove(node: str, /, *, ctx: Ctx) -> int:
-    """Take a node's vote, unless that would cost the majority.
+    """Remove a node from the voters, unless the cluster would lose its majority.
 
     Args:
-        node: one that runs goes on as a learner; one that is down is forgotten.
+        node: a running node becomes a learner; one that is down is removed from the cluster.
     """
     return _show(ctx.run(lambda client: client.remove_voter(node)), ctx)
 

@@ -29,7 +29,7 @@ Show = Callable[[JobProgress, Json], None]
 
 
 def watch(job_id: JobReference, /, *, ctx: Ctx) -> int:
-    """Watch a job until it is finished; exits 0 if it is COMPLETED, else 1."""
+    """Watch a job until it finishes; exits 0 if it is COMPLETED, else 1."""
 
     async def work(client: AsyncClient) -> int:
         return await watch_job(client, await find_job(client, job_id), as_json=ctx.json)
@@ -48,7 +48,7 @@ async def watch_job(client: AsyncClient, job: Json, *, as_json: bool) -> int:
         else:
             await follow(client, progress, PlainLines().show)
     except (KeyboardInterrupt, asyncio.CancelledError):
-        note(f"The job goes on; see 'distroml watch {job['job_id']}'.")
+        note(f"The job keeps running; see 'distroml watch {job['job_id']}'.")
         raise
     if not as_json:
         say(ending(progress.job))

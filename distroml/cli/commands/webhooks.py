@@ -37,7 +37,7 @@ def add(
 
     Args:
         receiver: the URL to post to; for Teams or Mattermost, end it with '#chat=teams' or '#chat=mattermost'.
-        on: an event to tell of; may be repeated; default: all.
+        on: an event to send; may be repeated; default: all.
     """
 
     async def work(client: AsyncClient) -> Json:
@@ -76,13 +76,13 @@ def ls(*, project: Project = None, ctx: Ctx) -> None:
 
 @webhook.command(sort_key=2)
 def rm(webhook_id: WebhookId, /, *, ctx: Ctx) -> None:
-    """Remove a webhook with what is pending for it."""
+    """Delete a webhook and its pending notifications."""
     ctx.show(ctx.run(lambda client: client.remove_webhook(webhook_id)), f"{webhook_id} is removed.")
 
 
 @webhook.command(name="test", sort_key=3)
 def ping(webhook_id: WebhookId, /, *, ctx: Ctx) -> int:
-    """Send a test notification; exits with 1 unless the receiver takes it."""
+    """Send a test notification; exits with 1 unless the receiver accepts it."""
 
     async def work(client: AsyncClient) -> Json:
         name = (await client.test_webhook(webhook_id))["delivery_id"]
@@ -101,7 +101,7 @@ def ping(webhook_id: WebhookId, /, *, ctx: Ctx) -> int:
 
 @webhook.command(sort_key=4)
 def deliveries(*, project: Project = None, job: Job = None, ctx: Ctx) -> None:
-    """List the newest notifications and what came of them."""
+    """List the newest notifications and their delivery status."""
 
     async def work(client: AsyncClient) -> Json:
         return await client.deliveries(**await _scope(client, project, job))
@@ -131,7 +131,7 @@ def secret(*, project: Project = None, rotate: bool = False, ctx: Ctx) -> None:
     """Print the secret that signs a project's notifications.
 
     Args:
-        rotate: make a new one; the old one signs beside it for a day.
+        rotate: generate a new secret; notifications are signed with both for a day.
     """
     found = ctx.run(
         lambda client: client.webhook_secret(project=chosen_project(project), rotate=rotate)
@@ -141,11 +141,11 @@ def secret(*, project: Project = None, rotate: bool = False, ctx: Ctx) -> None:
 
 @webhook.command(sort_key=6)
 def allow(*destinations: str, undo: bool = False, ctx: Ctx) -> None:
-    """Let notifications go to some hosts; without any, show where they may go.
+    """Add hosts to the allowlist for notifications; without arguments, show the list.
 
     Args:
         destinations: such as hooks.example.com, '*.example.com', 10.0.0.0/24 or 10.0.0.7:9000.
-        undo: take them off the list.
+        undo: remove them from the list.
     """
     if destinations:
         page = ctx.run(lambda client: client.allow_destinations(*destinations, undo=undo))

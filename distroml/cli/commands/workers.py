@@ -88,7 +88,7 @@ def show(group: str, /, *, project: Project = None, ctx: Ctx) -> None:
 
 @workers.command(sort_key=2)
 def rm(group: str, /, *, project: Project = None, ctx: Ctx) -> None:
-    """Forget a group in which no worker lives, so that its name starts afresh. Its files stay."""
+    """Delete a group that has no live workers, so that its name can be reused. Its files are kept."""
     ctx.run(lambda client: client.remove_worker_group(group, project=chosen_project(project)))
     ctx.show({"name": group, "removed": True}, f"Group {group} is removed.")
 
@@ -108,15 +108,15 @@ def register(
     project: Project = None,
     ctx: Ctx,
 ) -> None:
-    """Take a rank, and print the value for DISTROML_WORKER.
+    """Register as a rank, and print the value for DISTROML_WORKER.
 
     Args:
         group: default: from the launcher's variables.
-        worker_id: what errors call this worker; default: host name and rank.
-        ip: where other workers reach it.
-        port: where other workers reach it.
-        heartbeat_timeout: seconds without 'heartbeat' after which it is dead.
-        damaged_step: of the newest checkpoint, if it cannot be read; all go back to the one before.
+        worker_id: this worker's name in error messages; default: host name and rank.
+        ip: address at which other workers reach it.
+        port: port at which other workers reach it.
+        heartbeat_timeout: seconds without 'heartbeat' after which it is considered dead.
+        damaged_step: step of the newest checkpoint, if it is unreadable; all ranks fall back to the previous one.
     """
     place = placement(os.environ, group, rank, world_size)
     answer = ctx.run(
@@ -137,7 +137,7 @@ def register(
 
 @workers.command(sort_key=4)
 def heartbeat(*, worker: Worker, ctx: Ctx) -> None:
-    """Say once that a worker lives."""
+    """Send one heartbeat for a worker."""
     ctx.show(ctx.run(lambda client: client.heartbeat(_parsed(worker))))
 
 
@@ -145,7 +145,7 @@ def heartbeat(*, worker: Worker, ctx: Ctx) -> None:
 def barrier(
     name: str, /, *, round: Round, worker: Worker, wait: Wait = WAIT_TIMEOUT_S, ctx: Ctx
 ) -> None:
-    """Wait until all ranks are here."""
+    """Wait until all ranks reach the barrier."""
     answer = ctx.run(
         lambda client: client.barrier(_parsed(worker), name, round=round, timeout_s=wait)
     )
@@ -168,7 +168,7 @@ def agree(
 
     Args:
         value: JSON; anything else is taken as text.
-        rule: the first one proposed, a list of all by rank, or the least or greatest number.
+        rule: the first one proposed, a list of all by rank, or the minimum or maximum number.
     """
     answer = ctx.run(
         lambda client: client.agree(
@@ -216,11 +216,11 @@ def shards(
     world_size: FromLauncher = None,
     ctx: Ctx,
 ) -> None:
-    """Print a rank's shards of an epoch, one on each line: index, first sample, end.
+    """Print a rank's shards of an epoch, one per line: index, first sample, end.
 
     Args:
         in_order: do not shuffle the shards.
-        dataset: each name has an order of its own.
+        dataset: dataset name; each name is shuffled differently.
     """
     place = placement(os.environ, None, rank, world_size)
     answer = ctx.run(
@@ -240,7 +240,7 @@ def shards(
 
 @workers.command(sort_key=9)
 def leave(*, worker: Worker, ctx: Ctx) -> None:
-    """Say that a worker ends."""
+    """Report that a worker is exiting."""
     ctx.show(ctx.run(lambda client: client.leave_worker_group(_parsed(worker))))
 
 
@@ -256,7 +256,7 @@ def _parsed(worker: str) -> Json:
 def _done(answer: Json, wait_s: float) -> Json:
     if not answer["done"]:
         raise Conflict(
-            f"Waited {wait_s:g} s for {name_ranks(answer['missing'])}. Repeat the command to go on waiting."
+            f"Waited {wait_s:g} s for {name_ranks(answer['missing'])}. Repeat the command to keep waiting."
         )
     return answer
 

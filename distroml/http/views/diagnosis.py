@@ -107,16 +107,16 @@ def _voters(facts: _Facts) -> Iterator[Finding]:
             "error",
             None,
             f"{facts.name} knows no leader; {counting} of {len(voters)} voters count, and {majority} must",
-            "Mend the voters and their links. Delete no data directory. If most are lost for good, see docs/operations/backup.md."
+            "Fix the voters and their links. Do not delete any data directory. If most are permanently lost, see docs/operations/backup.md."
             if counting < majority
-            else "An election takes seconds. If this lasts, mend what the checks of links and disks show.",
+            else "An election takes seconds. If this persists, fix what the link and disk checks report.",
         )
     yield from unusable
     if not facts.caught_up:
         yield Finding(
             "warning",
             facts.name,
-            "it has not caught up since its start, so what it knows of nodes, upgrade and backups is old",
+            "it has not caught up since its start, so its view of nodes, upgrade and backups is stale",
             "Check again once it is ready.",
         )
     if len(voters) % 2 == 0:
@@ -143,10 +143,10 @@ def _unusable_voters(facts: _Facts) -> Iterator[Finding]:
                 "error",
                 name,
                 f"this voter is down, or cut off from {facts.name}",
-                f"Start it, and stop no other voter until then. If it is lost for good: 'distroml voter remove {name}'.",
+                f"Start it, and stop no other voter until then. If it is permanently lost: 'distroml voter remove {name}'.",
             )
         elif condition.awaits:
-            advice = "Stop no voter until it does, and mend its disk if that is the cause."
+            advice = "Stop no voter until it does, and fix its disk if that is the cause."
             yield Finding("error", name, f"its vote does not count: {condition.awaits}", advice)
 
 
@@ -156,20 +156,22 @@ def _nodes(facts: _Facts) -> Iterator[Finding]:
         if name not in facts.heard:
             if name not in facts.raft.voters and node.status is not NodeStatus.LEFT:
                 problem = f"this learner is down, or cut off from {facts.name}"
-                yield Finding("warning", name, problem, "Start it, unless it is gone for good.")
+                yield Finding("warning", name, problem, "Start it, unless it is permanently gone.")
         elif node.drained:
-            yield Finding("note", name, "it is drained", f"When it is to get ranks again: {undo}.")
+            yield Finding("note", name, "it is drained", f"To schedule ranks on it again: {undo}.")
         if projects := node.failures.aside_for:
             whose = "all jobs" if ALL_PROJECTS in projects else f"the jobs of {', '.join(projects)}"
             yield Finding(
                 "warning",
                 name,
                 f"it is set aside for {whose}, since different jobs failed there and not elsewhere",
-                f"'distroml nodes' names them. Mend the host, then {undo}.",
+                f"'distroml nodes' names them. Fix the host, then {undo}.",
             )
     for name, seen in facts.heard.items():
         if unfit := seen.report.unfit:
-            yield Finding("error", name, f"it cannot start workers: {unfit}", "Its log has more.")
+            yield Finding(
+                "error", name, f"it cannot start workers: {unfit}", "See its log for details."
+            )
         if warning := seen.report.torch_warning:
             yield Finding("warning", name, warning, "Restart it once torch is replaced.")
 
@@ -189,7 +191,7 @@ def _links(facts: _Facts) -> Iterator[Finding]:
             yield Finding(
                 "warning",
                 name,
-                f"its ranks cannot connect with those of {others}, so no job gets both",
+                f"its ranks cannot connect with those of {others}, so no job is placed on both",
                 "Open the firewall between them; see 'Addresses' in docs/operations.md.",
             )
 
@@ -240,7 +242,7 @@ def _certificates(facts: _Facts) -> Iterator[Finding]:
             yield Finding("warning" if one.expires_at > facts.now else "error", name, ends, renew)
         if one.refused and one.use != "links_ca":  # which is refused together with the certificate
             problem = f"it keeps {TITLES[one.use]} that it had, since {one.refused}"
-            yield Finding("warning", name, problem, "Mend that before the node is restarted.")
+            yield Finding("warning", name, problem, "Fix that before the node is restarted.")
         refusing = [
             other
             for (use, accepted), names in acceptors.items()
@@ -251,7 +253,7 @@ def _certificates(facts: _Facts) -> Iterator[Finding]:
             yield Finding(
                 "error",
                 name,
-                f"{TITLES[one.use]} that it uses is unknown to {', '.join(sorted(refusing))}, so no new link comes about",
+                f"{TITLES[one.use]} that it uses is unknown to {', '.join(sorted(refusing))}, so new connections fail",
                 "Put both the old and the new one into that file on all nodes, and restart none until then.",
             )
 
@@ -270,7 +272,7 @@ def _clocks(facts: _Facts) -> Iterator[Finding]:
                 "warning",
                 name,
                 f"its clock is {abs(ahead_s):.0f} s {'ahead of' if ahead_s > 0 else 'behind'} that of {other}",
-                "Run NTP on all hosts: certificates, tokens and time limits go by their clocks.",
+                "Run NTP on all hosts: certificates, tokens and timeouts depend on their clocks.",
             )
 
 
@@ -289,7 +291,7 @@ def _versions(facts: _Facts) -> Iterator[Finding]:
         )
     elif len(versions) > 1:
         problem = f"the nodes run different versions: {', '.join(versions)}"
-        yield Finding("warning", None, problem, "'distroml upgrade' shows which runs which.")
+        yield Finding("warning", None, problem, "'distroml upgrade' shows each node's version.")
     if older := [name for name in facts.heard if name not in facts.conditions]:
         problem = f"disks, certificates and clocks of {', '.join(older)} were not checked"
         yield Finding("warning", None, problem, "Their version does not report them: upgrade it.")
@@ -311,13 +313,13 @@ def _copies(facts: _Facts) -> Iterator[Finding]:
         yield Finding(
             "warning",
             None,
-            f"copies that checkpoints, code or files of scripts lack: {counted.copies_missing}",
-            "They are made within minutes if enough nodes have room. Take no node out until then.",
+            f"missing copies of checkpoints, code or script files: {counted.copies_missing}",
+            "They are made within minutes if enough nodes have disk space. Do not remove a node until then.",
         )
 
 
 def _backup(facts: _Facts) -> Iterator[Finding]:
-    last, advice = facts.state.last_backup, "Run 'distroml backup FILE', best every day."
+    last, advice = facts.state.last_backup, "Run 'distroml backup FILE', preferably daily."
     if not facts.caught_up:
         yield Finding("note", None, "not checked")
     elif not levels.knows(facts.state.level, RecordBackup):
@@ -328,7 +330,9 @@ def _backup(facts: _Facts) -> Iterator[Finding]:
         yield Finding("warning", None, f"the last one is {age_s / 86_400:.0f} days old", advice)
     else:
         files = "with" if last.with_files else "without"
-        yield Finding("note", None, f"the last one is of {utc(last.at)}, {files} the nodes' files")
+        yield Finding(
+            "note", None, f"the last one is from {utc(last.at)}, {files} the nodes' files"
+        )
 
 
 _CHECKS: Final[dict[str, Callable[[_Facts], Iterator[Finding]]]] = {

@@ -108,7 +108,7 @@ def test_a_variable_that_hides_the_login_is_named(
     login: Cli, serve: Serve, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("DISTROML_TOKEN", "other")
-    assert "DISTROML_TOKEN counts first" in login(serve(accepting("secret")), "secret").err
+    assert "DISTROML_TOKEN takes precedence" in login(serve(accepting("secret")), "secret").err
 
 
 def test_without_accounts_only_the_address_is_saved(cli: Cli, serve: Serve, file: Path) -> None:

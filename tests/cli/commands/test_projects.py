@@ -61,7 +61,7 @@ async def test_the_life_of_a_project(run: Run) -> None:
         ("create vision --worker-cpus nan", 2, "--worker-cpus must be a number"),
         ("create vision --weight 0", 2, "weight"),
         ("create vision --store bucket", 2, "stores[0]"),
-        ("set default", 2, "Say what to change"),
+        ("set default", 2, "Specify what to change"),
         ("set vision --slots 1", 3, "no project 'vision'"),
         ("rm default", 4, "cannot be removed"),
     ],
@@ -78,7 +78,7 @@ async def test_pause_and_resume_may_be_repeated(run: Run, node: MemoryNode) -> N
     node.submit("job-1")
     for _ in range(2):
         assert "is paused on request" in (await run("pause job-1")).out
-    assert "goes on" in (await run("resume job-1")).out
+    assert "resumes" in (await run("resume job-1")).out
     assert "was not paused" in (await run("resume job-1")).out
 
 

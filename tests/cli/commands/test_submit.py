@@ -135,7 +135,7 @@ def test_an_adapter_without_code_is_sent_as_older_clusters_know_it(sent: Sent) -
 @pytest.mark.parametrize(
     ("line", "told"),
     [
-        ("--", "Say what to submit"),
+        ("--", "Specify what to submit"),
         ("train.py", "distroml submit -- python train.py"),
         ("python train.py --lr 1", "goes after --"),
         ("-- python", "nothing to run"),

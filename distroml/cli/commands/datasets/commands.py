@@ -39,7 +39,9 @@ dataset = with_subcommands("dataset")
 Reference = Annotated[
     str, Parameter(name="DATASET", help="such as wiki@3, or wiki for its newest version")
 ]
-Workers = Annotated[int | None, Parameter(help="of its job; default: one on each node")]
+Workers = Annotated[
+    int | None, Parameter(help="number of workers for the job; default: one per node")
+]
 NoWait = Annotated[Switch, Parameter(help="return once the job is submitted")]
 
 
@@ -49,31 +51,31 @@ class Reading:
     """How files are read.
 
     Args:
-        format: default: found out from the files, like all of the following.
-        include: only these files, as a pattern of .gitignore's kind; may be repeated.
-        exclude: not these files; may be repeated.
-        on_error: what a broken line does: end the registration (refuse, the default), or be left out.
-        encoding: of text, such as utf-16 or latin-1.
-        delimiter: of CSV: one character, or 'tab'.
-        decimal: of numbers in CSV.
-        header_line: of CSV, from 1; 0: there is none.
-        quote: around values of CSV; none: quotes are ordinary characters.
-        escape: in which values of CSV a backslash escapes: quoted (Spark), all (MySQL, PostgreSQL) or none.
-        orient: how a JSON file holds its samples: one on each line, or as pandas' to_json names it.
+        format: file format; default: detected from the files, like all of the following.
+        include: only these files, as a .gitignore-style pattern; may be repeated.
+        exclude: skip these files; may be repeated.
+        on_error: how to handle a malformed line: fail the registration (refuse, the default), or skip it.
+        encoding: text encoding, such as utf-16 or latin-1.
+        delimiter: CSV delimiter: one character, or 'tab'.
+        decimal: decimal separator in CSV.
+        header_line: line number of the CSV header, from 1; 0: no header.
+        quote: CSV quote character; none: quotes are ordinary characters.
+        escape: which CSV values use backslash escapes: quoted (Spark), all (MySQL, PostgreSQL) or none.
+        orient: layout of a JSON file: one sample per line, or an orient of pandas' to_json.
         records_key: the key under which a JSON file has its samples, such as data.
-        partitions: the fields that folders such as year=2024 add; typed: whole numbers are integers.
-        missing_shards: what happens where the names of files show that some are missing; default: warn.
-        dtype: of tokens in .bin files, such as uint16.
+        partitions: the fields that directories such as year=2024 add; typed: whole numbers are integers.
+        missing_shards: what to do if the file names show that shards are missing; default: warn.
+        dtype: data type of tokens in .bin files, such as uint16.
         context: tokens that a sample predicts.
-        chunk_bytes: size of the parts in which files are fetched and mixed; default: 1MiB.
-        images: rgb (default); stored: with their own channels and values, as masks need it; bytes: not decoded.
+        chunk_bytes: size of the chunks in which files are fetched and shuffled; default: 1MiB.
+        images: rgb (default); stored: with their own channels and values, as needed for masks; bytes: not decoded.
         audio: decoded (default): as waveforms; bytes: not decoded.
         sample_by: what a sample of a text file is; default: a line.
         split: only the files of this split, such as train.
-        subset: the configuration of a hub dataset that has several.
-        columns: only these fields, with commas between them; may be repeated.
+        subset: the configuration to use, if a hub dataset has several.
+        columns: only these fields, separated by commas; may be repeated.
         cast: FIELD=TYPE, such as score=float32; may be repeated.
-        filter: only the samples for which this holds, such as "lang == 'en' and score > 0.5".
+        filter: only samples that match this expression, such as "lang == 'en' and score > 0.5".
     """
 
     format: FormatName | None = None
@@ -150,14 +152,14 @@ def add(
     project: Project = None,
     ctx: Ctx,
 ) -> int:
-    """Register files as the next version of a dataset. They stay where they are.
+    """Register files as the next version of a dataset. The files are not copied.
 
     Args:
-        name: of the dataset.
-        place: a directory or file that all nodes see, or a URL: s3://, gs://, az://, hf://.
-        shuffle: whether each epoch has an order of its own (the default).
-        total_samples: fail unless there are exactly so many.
-        reread: read all files, also those that seem unchanged since the last version.
+        name: name of the dataset.
+        place: a directory or file that all nodes can read, or a URL: s3://, gs://, az://, hf://.
+        shuffle: reshuffle in every epoch (the default).
+        total_samples: fail unless the dataset has exactly this many samples.
+        reread: read all files, even those that seem unchanged since the last version.
     """
     parsing = reading.keywords()
     return run_task(
@@ -178,7 +180,7 @@ def add(
 
 @dataset.command(alias="list", sort_key=1)
 def ls(*, project: Project = None, ctx: Ctx) -> None:
-    """List the versions of all datasets, and what is under way."""
+    """List the versions of all datasets, and operations in progress."""
     page = ctx.run(lambda client: client.datasets(project=chosen_project(project)))
     if ctx.json:
         print_json(page)
@@ -199,13 +201,13 @@ def ls(*, project: Project = None, ctx: Ctx) -> None:
         right=("FILES", "SAMPLES", "SIZE"),
     )
     for task in text.open_tasks(page["tasks"], datetime.now(UTC)):
-        state = "is under way" if task["status"] == RUNNING else f"has failed: {task['reason']}"
+        state = "is in progress" if task["status"] == RUNNING else f"has failed: {task['reason']}"
         note(f"{text.DOING[task['kind']]} {task['name']} (job {task['job_id']}) {state}")
 
 
 @dataset.command(sort_key=2)
 def show(reference: Reference, /, *, project: Project = None, ctx: Ctx) -> None:
-    """Show a version with its fields, and what was left out of it."""
+    """Show a version with its fields, and what was skipped."""
     version = ctx.run(lambda client: client.dataset(reference, project=chosen_project(project)))
     ctx.show(version, *text.described(version))
 
@@ -226,11 +228,11 @@ def sample(
     """Print some samples, by default the first.
 
     Args:
-        n: how many.
-        at: begin with the sample of this id, from 0.
-        random: take any.
-        seed: with --random: take the same ones each time.
-        longest: take the largest.
+        n: number of samples.
+        at: start at the sample with this id, from 0.
+        random: pick random samples.
+        seed: with --random: pick the same samples each time.
+        longest: pick the largest samples.
     """
     if random + longest + (at is not None) > 1:
         raise InvalidRequest("Give only one of --at, --random and --longest.")
@@ -292,22 +294,22 @@ def prepare(
     project: Project = None,
     ctx: Ctx,
 ) -> int:
-    """Make another dataset of one: tokenized and packed, filtered, split, or just as plain JSON Lines.
+    """Derive a new dataset: tokenized and packed, filtered, split, or just as plain JSON Lines.
 
     Args:
-        name: of the new dataset.
+        name: name of the new dataset.
         tokenizer: a tokenizer.json on this machine, or its directory.
         context: tokens that a sample predicts, or has with --chat or --isolate; default: 1024.
-        field: that has the text or the messages; default: text, or the usual fields of chats.
+        field: the field that contains the text or the messages; default: text, or the usual fields of chats.
         eos: the token that ends each document; default: the tokenizer's own.
-        chat: samples are chats: apply the chat template, learn only the answers, and pack as --isolate does.
+        chat: samples are chats: apply the chat template, train only on the responses, and pack as --isolate does.
         chat_template: a file, or the name of one of the tokenizer's templates; implies --chat.
-        chat_date: what the template takes for today, such as 2026-01-31.
-        split_turns: where the template rewrites earlier turns, make several documents of a chat.
+        chat_date: the date that the template uses as today, such as 2026-01-31.
+        split_turns: if the template rewrites earlier turns, split a chat into several documents.
         isolate: pack whole documents, with position_ids that keep attention within each.
-        too_long: what happens to a document that exceeds the context; default: refuse a chat, split a text.
+        too_long: what to do with a document that exceeds the context; default: refuse a chat, split a text.
         transform: module:function that returns None, a sample or several for each sample.
-        code: directory that goes along; default: the current one, if it has the transform.
+        code: directory to upload; default: the current one, if it contains the transform.
         to: an empty directory or prefix for the new files; default: below those of the source.
         lot_bytes: how much of the source a worker takes at a time; default: 32MiB.
     """
@@ -349,7 +351,7 @@ def placement(
     project: Project = None,
     ctx: Ctx,
 ) -> None:
-    """Show how a dataset's files are shared out among the hosts.
+    """Show how a dataset's files are distributed across the hosts.
 
     Args:
         job: as this job reads them: its id, a prefix of it, or its name.
@@ -391,7 +393,7 @@ def rm(
     project: Project = None,
     ctx: Ctx,
 ) -> None:
-    """Forget a version. Its files stay.
+    """Unregister a dataset version. Its files are kept.
 
     Args:
         every: all versions of this name.

@@ -35,7 +35,7 @@ def print_samples(page: Json) -> None:
             for line in picture(value["thumbnail"]) if draws and value["thumbnail"] else ():
                 sys.stdout.write(f"{indent}{line}\n")
     if page["truncated"]:
-        note("Further samples did not fit into the answer; --at goes on from any id.")
+        note("Further samples did not fit into the response; use --at to continue from any id.")
 
 
 def picture(data_url: str) -> Iterator[str]:

@@ -32,7 +32,7 @@ def run_task(ctx: Context, begin: Callable[[AsyncClient], Awaitable[Json]], *, w
 
     task = ctx.run(work)
     if not waits:
-        ctx.show(task, f"{_title(task)}; 'distroml dataset ls' shows what comes of it.")
+        ctx.show(task, f"{_title(task)}; 'distroml dataset ls' shows the result.")
         return 0
     if ctx.json:
         print_json(task)
@@ -66,7 +66,7 @@ async def _follow(client: AsyncClient, task: Json) -> Json:
         return await client.wait_for_dataset(job_id)
     except asyncio.CancelledError:  # Ctrl-C
         line.clear()
-        note(f"The job goes on; 'distroml cancel {job_id}' ends it.")
+        note(f"The job keeps running; 'distroml cancel {job_id}' ends it.")
         raise
     finally:
         showing.cancel()
@@ -80,7 +80,7 @@ async def _keep_showing(client: AsyncClient, job_id: str, line: _ProgressLine) -
             try:
                 line.show(text.standing(await client.job(job_id)))
             except Unavailable:
-                line.show("no node answers; still trying")
+                line.show("no node responds; retrying")
 
 
 class _ProgressLine:

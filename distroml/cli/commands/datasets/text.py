@@ -74,7 +74,7 @@ def open_tasks(tasks: Sequence[Json], now: datetime) -> list[Json]:
 def standing(job: Json) -> str:
     """How far the job of a running task is, or what it waits for."""
     if job["outcome"]:
-        return "putting the results together"
+        return "merging the results"
     if job["status"] != "RUNNING":
         return f"{job['status']}, {job['reason']}"
     workers = job["workers"]
