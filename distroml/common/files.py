@@ -1,9 +1,14 @@
-"""Names that survive a loss of power. Syncing a file keeps its contents; its name is in its directory. All raise ``OSError``."""
+"""Atomic replacement of files, and names that survive a loss of power. All raise ``OSError``.
+
+Syncing a file keeps its contents; its name is in its directory.
+"""
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import os
+from collections.abc import Iterator
 from pathlib import Path
 
 
@@ -28,6 +33,21 @@ def make_directory(path: Path, mode: int = 0o777) -> None:
     path.mkdir(mode, parents=True, exist_ok=True)
     for made in missing:
         sync_directory(made.parent)
+
+
+@contextlib.contextmanager
+def replacing(path: Path, draft: Path) -> Iterator[Path]:
+    """The block writes ``draft``, which then replaces ``path`` atomically. On failure the draft is removed. Syncs nothing.
+
+    The caller names the draft, since whatever lists the directory or cleans up after a crash must recognize it.
+    """
+    try:
+        yield draft
+        draft.replace(path)
+    except BaseException:
+        with contextlib.suppress(OSError):
+            draft.unlink()
+        raise
 
 
 def replace_durably(draft: Path, path: Path) -> None:

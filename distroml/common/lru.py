@@ -1,4 +1,4 @@
-"""What was used last, within a limit in bytes. Pure."""
+"""Bounded dictionaries: by number of entries, or by size in bytes. Pure."""
 
 from __future__ import annotations
 
@@ -7,6 +7,19 @@ from typing import Generic, TypeVar
 
 _K = TypeVar("_K")
 _V = TypeVar("_V")
+
+
+def trim(entries: dict[_K, _V], limit: int) -> None:
+    """Evict the entries that were inserted first, until at most ``limit`` are left."""
+    while len(entries) > limit:
+        del entries[next(iter(entries))]
+
+
+def put_newest(entries: dict[_K, _V], key: _K, value: _V, limit: int) -> None:
+    """Store an entry as the last to be evicted, even if its key was there before, and ``trim``."""
+    entries.pop(key, None)
+    entries[key] = value
+    trim(entries, limit)
 
 
 class Recent(Generic[_K, _V]):

@@ -12,6 +12,8 @@ from collections import Counter
 from collections.abc import Collection, Mapping
 from typing import Final, NamedTuple
 
+from distroml.common.lru import trim
+
 EVERY_S: Final = 30.0
 """Interval between comparisons, by the log's timestamps. A digest of many jobs takes a second."""
 REST_S: Final = 2.0
@@ -79,8 +81,7 @@ class Comparison:
     def made(self, index: int, sha256: str) -> None:
         """Record the digest of this node's state at ``index``."""
         self._own[index] = sha256
-        while len(self._own) > _KEPT:
-            del self._own[next(iter(self._own))]
+        trim(self._own, _KEPT)
         for node in self._heard:
             self._compare(node)
 

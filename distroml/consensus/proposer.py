@@ -16,6 +16,7 @@ import time
 from collections.abc import Callable
 from typing import Protocol
 
+from distroml.common.backoff import Backoff
 from distroml.common.host.reserve import Reserve
 from distroml.consensus.transport.peers import Channel
 from distroml.errors import (
@@ -245,7 +246,7 @@ class Proposer:
         here = taken and self._raft.is_leader
         wait_s = RETRY_MOST_S if here else proposal.pause_s
         proposal.due_s = min(now_s + wait_s, proposal.deadline)
-        proposal.pause_s = min(proposal.pause_s * 2, RETRY_MOST_S)
+        proposal.pause_s = Backoff(RETRY_FIRST_S, RETRY_MOST_S).after(proposal.pause_s)
         self._wake_by(proposal.due_s)
 
     def _wake_by(self, due_s: float) -> None:

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from distroml.common.files import make_directory, replace_durably
+from distroml.common.files import make_directory, replace_durably, replacing
 from distroml.security.certificates import write_new
 
 
@@ -41,3 +41,23 @@ def test_a_file_in_new_directories(tmp_path: Path, synced: list[object]) -> None
         (inner / "draft", []),
         (inner, ["state"]),
     ]
+
+
+def test_a_file_is_replaced_only_when_the_draft_is_whole(
+    tmp_path: Path, synced: list[object]
+) -> None:
+    path = tmp_path / "state"
+    path.write_text("old")
+    with replacing(path, tmp_path / "draft") as draft:
+        draft.write_text("new")
+        assert path.read_text() == "old"
+    assert (path.read_text(), os.listdir(tmp_path), synced) == ("new", ["state"], [])
+
+
+def test_a_failed_write_leaves_the_old_file_and_no_draft(tmp_path: Path) -> None:
+    path = tmp_path / "state"
+    path.write_text("old")
+    (tmp_path / "draft").write_text("half")
+    with pytest.raises(OSError, match="full"), replacing(path, tmp_path / "draft"):
+        raise OSError("full")
+    assert (path.read_text(), os.listdir(tmp_path)) == ("old", ["state"])

@@ -8,7 +8,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-from pathlib import Path
+
+from distroml.common.host.process_tree import all_stats
 
 SWEEP_S = 1.0
 """Time between sweeps. A zombie that is still there at the second sweep is an orphan, because this
@@ -44,12 +45,4 @@ def ended_children() -> set[int]:
             return set()
     except ChildProcessError:
         return set()
-    return {int(stat.parent.name) for stat in Path("/proc").glob("[0-9]*/stat") if _has_ended(stat)}
-
-
-def _has_ended(stat: Path) -> bool:
-    try:
-        state, parent, *_ = stat.read_text().rpartition(") ")[2].split()
-    except (OSError, ValueError):  # it is gone
-        return False
-    return state == "Z" and int(parent) == os.getpid()
+    return {pid for pid, stat in all_stats() if stat.state == "Z" and stat.parent == os.getpid()}

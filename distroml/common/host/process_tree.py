@@ -1,10 +1,23 @@
-"""The processes below a process, from ``/proc``."""
+"""The state of a process and the processes below it, from ``/proc``."""
 
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Iterator
 from pathlib import Path
+from typing import NamedTuple
+
+
+class ProcessStat(NamedTuple):
+    """From ``/proc/PID/stat`` (proc_pid_stat(5))."""
+
+    name: bytes
+    state: str
+    """One letter, such as D (uninterruptible sleep), T (stopped) or Z (zombie)."""
+    parent: int
+    flags: int
+    cpu_ticks: int
+    """User and system time, including that of the children that it has waited for."""
 
 
 def descendants_of(root: int, but_for: Collection[int] = ()) -> list[int]:
@@ -18,9 +31,31 @@ def descendants_of(root: int, but_for: Collection[int] = ()) -> list[int]:
     return found
 
 
-def status_of(pid: int) -> list[bytes]:
-    """The fields of ``/proc/PID/stat`` after the name; empty if the process is gone."""
-    return read_proc(Path(f"/proc/{pid}/stat")).rpartition(b") ")[2].split()
+def stat_of(pid: int) -> ProcessStat | None:
+    """None if the process is gone."""
+    # The name may itself hold spaces and parentheses.
+    head, _, tail = read_proc(Path(f"/proc/{pid}/stat")).rpartition(b") ")
+    if not (fields := tail.split()):
+        return None
+    return ProcessStat(
+        name=head.partition(b"(")[2],
+        state=fields[0].decode(),
+        parent=int(fields[1]),
+        flags=int(fields[6]),
+        cpu_ticks=sum(map(int, fields[11:15])),
+    )
+
+
+def state_of(pid: int) -> str:
+    """The letter of its state; empty if the process is gone."""
+    return stat.state if (stat := stat_of(pid)) else ""
+
+
+def all_stats() -> Iterator[tuple[int, ProcessStat]]:
+    """Every process of the machine, with its id."""
+    for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):
+        if stat := stat_of(pid):
+            yield pid, stat
 
 
 def threads_of(pid: int) -> list[Path]:
@@ -44,9 +79,8 @@ def _children_finder() -> Callable[[int], Iterable[int]]:
     if os.path.exists("/proc/thread-self/children"):
         return _listed_children
     children: dict[int, list[int]] = {}
-    for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):
-        if fields := status_of(pid):
-            children.setdefault(int(fields[1]), []).append(pid)
+    for pid, stat in all_stats():
+        children.setdefault(stat.parent, []).append(pid)
     return lambda pid: children.get(pid, ())
 
 

@@ -18,6 +18,8 @@ import secrets
 from collections.abc import Callable, Mapping
 from typing import Final
 
+from distroml.common.backoff import Backoff
+from distroml.common.tasks import cancel_all
 from distroml.consensus.raft.membership import FOUNDERS, Membership, Voter
 from distroml.consensus.transport.address_book import AddressBook
 from distroml.consensus.transport.authentication import LinkSecurity
@@ -204,9 +206,7 @@ class PeerLinks:
         if self._server is not None:
             self._server.close()
         tasks = [*self._tasks.values(), *([self._watching] if self._watching else [])]
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_all(tasks)
         connections = [*self._pending, *self._inbound.values(), *self._outbound.values()]
         for connection in connections:
             connection.abort()
@@ -307,11 +307,12 @@ class PeerLinks:
 
     async def _dial_always(self, peer: str, lane: Lane) -> None:
         nudge = self._nudges[peer, lane]
-        backoff_s = self.limits.backoff_min_s
+        backoff = Backoff(self.limits.backoff_min_s, self.limits.backoff_max_s)
+        backoff_s = backoff.first_s
         while True:
             connection = await self._dial(peer, lane)
             if connection is not None:
-                backoff_s = self.limits.backoff_min_s
+                backoff_s = backoff.first_s
                 self._outbound[peer, lane] = connection
                 if connection.hello.membership != self.membership:
                     self._tell_membership(connection)
@@ -326,7 +327,7 @@ class PeerLinks:
                 async with asyncio.timeout(pause_s):
                     await nudge.wait()
             except TimeoutError:
-                backoff_s = min(backoff_s * 2, self.limits.backoff_max_s)
+                backoff_s = backoff.after(backoff_s)
 
     async def _dial(self, peer: str, lane: Lane) -> Outbound | None:
         """One attempt: an established connection, or None."""

@@ -5,6 +5,8 @@ from __future__ import annotations
 import math
 from typing import Final
 
+from distroml.common.lru import trim
+
 MAX_FAILURES: Final = 10
 WINDOW_S: Final = 60.0
 MAX_ADDRESSES: Final = 10_000
@@ -29,5 +31,4 @@ class Attempts:
             self._windows.pop(address, None)
             ends_s, failures = now_s + WINDOW_S, 0
         self._windows[address] = (ends_s, failures + 1)
-        if len(self._windows) > MAX_ADDRESSES:
-            del self._windows[next(iter(self._windows))]
+        trim(self._windows, MAX_ADDRESSES)

@@ -14,6 +14,7 @@ from typing import Any
 import msgspec
 from aiohttp import web
 
+from distroml.common.tasks import cancel_all
 from distroml.errors import DistroMLError
 from distroml.http.handling.table import Call, json_response
 from distroml.http.server import limits, problems
@@ -33,8 +34,7 @@ async def patient_answer(call: Call, work: Coroutine[Any, Any, Any]) -> web.Stre
             return json_response(doing.result())
         return await _beating(call, doing)
     finally:
-        doing.cancel()
-        await asyncio.gather(doing, return_exceptions=True)
+        await cancel_all([doing])
 
 
 async def _beating(call: Call, doing: asyncio.Task[Any]) -> web.StreamResponse:

@@ -7,6 +7,7 @@ from collections import OrderedDict
 
 from msgspec import Struct
 
+from distroml.common.lru import trim
 from distroml.errors import TooManyRequests
 
 BURST_S = 10.0
@@ -55,8 +56,7 @@ class RateLimit:
         bucket.left, bucket.at_s = (left if left < self._burst else self._burst) - 1, now_s
 
     def _add(self, key: str, now_s: float) -> _Bucket:
-        if len(self._buckets) == MAX_BUCKETS:
-            self._buckets.popitem(last=False)
+        trim(self._buckets, MAX_BUCKETS - 1)
         return self._buckets.setdefault(key, _Bucket(self._burst, now_s))
 
 

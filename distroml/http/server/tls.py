@@ -13,6 +13,7 @@ import socket
 from collections.abc import Callable
 from typing import Final
 
+from distroml.common.tasks import cancel_all
 from distroml.errors import InvalidRequest
 from distroml.http.server.crowd import raw_response
 from distroml.http.server.limits import HttpSettings
@@ -68,9 +69,7 @@ class TlsListener:
     async def stop(self) -> None:
         """Stop listening and end all handshakes. Connections that were handed over stay."""
         tasks = [*self._tasks, *self._handshakes]
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_all(tasks)
         for listening in self._sockets:
             listening.close()
 

@@ -16,6 +16,7 @@ from typing import Annotated
 from aiohttp import WSCloseCode, WSMsgType, web
 from msgspec import Meta
 
+from distroml.common.tasks import cancel_all
 from distroml.errors import InvalidRequest, Unavailable
 from distroml.http.handling.table import Call, job_of
 from distroml.http.server.limits import Read
@@ -152,9 +153,7 @@ async def _until_over(
         _log.exception("stream of job %s failed", call.request.match_info["job_id"])
         return WSCloseCode.INTERNAL_ERROR, "a defect of this node"
     finally:
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_all(tasks)
     return WSCloseCode.OK, "end of stream"
 
 

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from distroml.common.files import sync_directory
+from distroml.common.files import replacing, sync_directory
 from distroml.consensus.state import ClusterState, decode_state
 from distroml.errors import ConfigError, StoreError
 from distroml.model import backup_file
@@ -120,14 +120,13 @@ def _unpack(config: NodeConfig, path: Path, backup: Backup) -> None:
         target = root / rest
         if top == HISTORY and target.exists():
             return  # this node was in the lost cluster, and may have later records
-        temporary = target.with_name(f"{TEMPORARY_PREFIX}restore")
+        draft = target.with_name(f"{TEMPORARY_PREFIX}restore")
         try:
             target.parent.mkdir(parents=True, exist_ok=True)
-            with temporary.open("wb") as file:
+            with replacing(target, draft), draft.open("wb") as file:
                 file.writelines(chunks)
                 file.flush()
                 os.fsync(file.fileno())
-            temporary.replace(target)
         except OSError as error:
             raise _refused(f"{path} cannot be unpacked into {root}: {error}.") from None
         directories.update(root / above for above in Path(rest).parents)

@@ -8,6 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
+from distroml.common.tasks import cancel_all
 from distroml.errors import TooManyRequests
 from distroml.model.datasets.dataset import DatasetVersion
 from distroml.runtime.datasets.previews.documents import Preview, Wanted
@@ -53,9 +54,7 @@ class Previews:
         return await asyncio.shield(self._tasks[key])
 
     async def stop(self) -> None:
-        for task in self._tasks.values():
-            task.cancel()
-        await asyncio.gather(*self._tasks.values(), return_exceptions=True)
+        await cancel_all(self._tasks.values())
         self._threads.shutdown(wait=False, cancel_futures=True)
 
     async def _made(self, version: DatasetVersion, wanted: Wanted) -> Preview:

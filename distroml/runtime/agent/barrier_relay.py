@@ -19,6 +19,7 @@ from typing import Protocol
 
 import msgspec
 
+from distroml.common.backoff import Backoff
 from distroml.consensus.state import ClusterState
 from distroml.consensus.transport.frames import Channel
 from distroml.errors import UNDECODABLE
@@ -213,7 +214,9 @@ class BarrierWire:
             self._pause_s = REPEAT_S
             return
         overdue = self._standing.repeat()
-        self._pause_s = min(self._pause_s * 2, REPEAT_MOST_S) if overdue else REPEAT_S
+        self._pause_s = (
+            Backoff(REPEAT_S, REPEAT_MOST_S).after(self._pause_s) if overdue else REPEAT_S
+        )
         self._arm()
         self._say_again(overdue)
 

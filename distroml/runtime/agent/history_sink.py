@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 
+from distroml.common.lru import trim
 from distroml.model.reports import WorkerFact
 from distroml.runtime.control.messages import MetricRecord
 from distroml.runtime.history.records import (
@@ -58,8 +59,7 @@ class HistoryWriter:
         fitting = [record for record in records if len(record) <= MAX_RECORD_BYTES]
         self.dropped += len(records) - len(fitting)
         self._own[key] = None
-        while len(self._own) > MAX_OWN_STREAMS:
-            del self._own[next(iter(self._own))]
+        trim(self._own, MAX_OWN_STREAMS)
         first = self._store.next_seq(key)
         wanted = self._store.append(key, first, fitting)
         self.dropped += max(0, first + len(fitting) - wanted)

@@ -17,10 +17,11 @@ import time
 from collections.abc import Callable, Mapping
 from typing import Protocol
 
+from distroml.common.tasks import cancel_all
 from distroml.consensus.transport.frames import Address
 from distroml.model import GONE, Node
 from distroml.model.reports import NodeReport, Reach
-from distroml.runtime.agent.reachability import RETRY_MOST_S, Other, ReachTable, names_of
+from distroml.runtime.agent.reachability import RETRY, Other, ReachTable, names_of
 from distroml.runtime.wakeups import wait_and_clear
 
 TRY_TIMEOUT_S = 2.0
@@ -82,9 +83,7 @@ class Doors:
     async def stop(self) -> None:
         """Close all doors."""
         tasks = [*self._tries, *([self.task] if self.task else [])]
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_all(tasks)
         for server in self._servers.values():
             server.close()
 
@@ -139,7 +138,7 @@ class Doors:
             except OSError as error:
                 if host not in self._unusable:
                     _log.warning("ranks cannot listen at %s: %s", host, error.strerror or error)
-                self._unusable[host] = now_s + RETRY_MOST_S
+                self._unusable[host] = now_s + RETRY.limit_s
                 continue
             self._changed()
 

@@ -10,6 +10,8 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 
 from msgspec import Struct, field
 
+from distroml.common.backoff import Backoff
+from distroml.common.lru import trim
 from distroml.model.reports import ALL_NODES, NodeReport, Reach
 
 PATIENCE_S = 5.0
@@ -19,8 +21,7 @@ RELAYED_PATIENCE_S = 30.0
 periodic relay."""
 SETTLE_MOST_S = 10.0
 """After this time a node can get ranks even if a linked peer has not responded."""
-RETRY_S = 1.0
-RETRY_MOST_S = 15.0
+RETRY = Backoff(first_s=1.0, limit_s=15.0)
 MAX_CAME = 4096
 """Limit on remembered nodes, known or not, that have probed this one."""
 MAX_APART = 64
@@ -115,8 +116,8 @@ class ReachTable:
             if (other.again or not other.is_reached) and not other.trying and other.due_s <= now_s
         ]
         for _, other in found:
-            other.due_s = now_s + min(RETRY_S * 2.0 ** min(other.tries, 8), RETRY_MOST_S)
             other.tries += 1
+            other.due_s = now_s + RETRY.pause_s(other.tries)
             other.again = False
         return found
 
@@ -127,8 +128,7 @@ class ReachTable:
             newest, hosts = incarnation, set()
         if incarnation == newest:
             self._came[name] = (newest, hosts | {host})
-        while len(self._came) > MAX_CAME:
-            del self._came[next(iter(self._came))]
+        trim(self._came, MAX_CAME)
 
     def best(self, candidates: Sequence[str]) -> str:
         """The address at which most others have reached this node; of several, the first."""

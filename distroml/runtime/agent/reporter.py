@@ -13,6 +13,7 @@ from msgspec import Struct
 from distroml import __version__
 from distroml.common.host.capacity import capacity
 from distroml.common.host.usage import Usage
+from distroml.common.tasks import cancel_all
 from distroml.consensus.transport.peers import Channel
 from distroml.model import levels
 from distroml.model.nodes.inventory import Inventory
@@ -100,8 +101,7 @@ class Reporter:
     async def stop(self) -> None:
         """Stop reporting."""
         if self.task is not None:
-            self.task.cancel()
-            await asyncio.gather(self.task, return_exceptions=True)
+            await cancel_all([self.task])
 
     def kick(self) -> None:
         """Something changed: report soon."""

@@ -19,6 +19,7 @@ from pathlib import Path
 
 import msgspec
 
+from distroml.common.tasks import cancel_all
 from distroml.consensus.state import ClusterState
 from distroml.model import CheckpointStatus, Job
 from distroml.model.reports import NodeReport, ProgramEnd, WorkerFact, WorkerPhase
@@ -177,8 +178,7 @@ class Supervisor:
         """Kill all workers and the forkserver; what they wrote last still goes into history."""
         self._stopping = True
         if self._tending is not None:
-            self._tending.cancel()
-            await asyncio.gather(self._tending, return_exceptions=True)
+            await cancel_all([self._tending])
         for local in self._workers.values():
             self._exits.kill(local)
         await self._spawner.stop()

@@ -16,6 +16,7 @@ from typing import Any
 
 from msgspec import UNSET, Struct
 
+from distroml.common.backoff import Backoff
 from distroml.errors import StoreError
 from distroml.model.reports import DataCursor, ShardFact
 from distroml.runtime.checkpoint.assembly import Assembly, Base
@@ -34,8 +35,7 @@ from distroml.runtime.storage.stores.interface import CheckpointStore, StagingSt
 from distroml.runtime.storage.thread_priority import give_way
 
 MAX_ATTEMPTS = 5
-FIRST_BACKOFF_S = 0.2
-MAX_BACKOFF_S = 5.0
+RETRY = Backoff(first_s=0.2, limit_s=5.0)
 SMALL_BYTES = 1024 * 1024
 """Smaller shards are written at once and at normal priority: that takes less time than starting threads."""
 WRITE_THREADS = 2
@@ -212,7 +212,6 @@ class ShardWriter:
         self._on_durable(me, fact)
 
     def _store_shard(self, me: ShardIdentity, step: int, shard: Assembly) -> str:
-        backoff_s = FIRST_BACKOFF_S
         own = _own_name(me.rank)  # shared by all attempts: an earlier one may have made the file
         for attempt in range(1, MAX_ATTEMPTS + 1):
             try:
@@ -222,8 +221,7 @@ class ShardWriter:
                     raise StoreError(
                         f"{error.detail} Given up after {attempt} attempts."
                     ) from error
-                self._wait_s(backoff_s)
-                backoff_s = min(2 * backoff_s, MAX_BACKOFF_S)
+                self._wait_s(RETRY.pause_s(attempt))
         raise AssertionError("unreachable")
 
     def _put(self, me: ShardIdentity, step: int, shard: Assembly, own: str) -> str:

@@ -20,6 +20,7 @@ from typing import Annotated, Final
 import msgspec
 from msgspec import Struct
 
+from distroml.common.lru import trim
 from distroml.consensus.state import ClusterState
 from distroml.model import TERMINAL, Job
 from distroml.spec import MAX_WORKERS
@@ -325,8 +326,7 @@ class _Passed:
     def add(self, barrier: Barrier, value: int) -> None:
         values = self._values.setdefault(barrier.generation, {})
         values[barrier.name] = value
-        if len(values) > MAX_KEPT:
-            del values[next(iter(values))]
+        trim(values, MAX_KEPT)
 
     def value(self, barrier: Barrier) -> int | None:
         return self._values.get(barrier.generation, {}).get(barrier.name)

@@ -19,6 +19,7 @@ from typing import Protocol
 
 from msgspec import Struct
 
+from distroml.common.tasks import cancel_all
 from distroml.consensus.replica import Replica
 from distroml.consensus.state import ClusterState
 from distroml.errors import DistroMLError
@@ -197,9 +198,7 @@ class Coordinator:
     async def stop(self) -> None:
         """End the loop; manifests that are being written are left to the next leader."""
         tasks = [task for task in (self.task, *self._background) if task is not None]
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_all(tasks)
         await self._committer.stop()
 
     def kick(self) -> None:

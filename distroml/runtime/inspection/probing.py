@@ -14,7 +14,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from distroml.common.host.process_tree import read_proc, status_of, threads_of
+from distroml.common.host.process_tree import read_proc, state_of, threads_of
 
 ASK, FORCE = 58, 59
 THREAD_NAME, FILE_NAME, END = "dml-stacks", "distroml-stacks", "End of stacks\n"
@@ -68,10 +68,10 @@ def dumps_of(pids: Sequence[int]) -> dict[int, Dump]:
 
 def why_silent(pid: int) -> str:
     """For a process that ``dumps_of`` leaves out, as ``Dump.problem``."""
-    state = status_of(pid)[:1]
-    if state in ([], [b"Z"]):
+    state = state_of(pid)
+    if state in ("", "Z"):
         return "has ended"
-    if state in ([b"T"], [b"t"]):
+    if state in ("T", "t"):
         return _STOPPED
     name = read_proc(Path(f"/proc/{pid}/comm")).decode(errors="replace").strip()
     if name.startswith("python"):
@@ -118,9 +118,7 @@ class _Question:
             return Dump(problem=_STOPPED)
         waited_s = time.monotonic() - self._began_s
         if waited_s >= LIMIT_S:
-            disk = (
-                ", and waits for a disk or a driver" if status_of(self._pid)[:1] == [b"D"] else ""
-            )
+            disk = ", and waits for a disk or a driver" if state_of(self._pid) == "D" else ""
             return Dump(problem=f"did not answer within {LIMIT_S:g} s{disk}")
         is_stuck = waited_s >= GIL_WAIT_S and _wakeups(status) - self._wakeups >= GIL_TRIES
         if is_stuck and not self._forced and not text and _has(status, FORCE, "SigCgt"):

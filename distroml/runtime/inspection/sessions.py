@@ -17,6 +17,7 @@ from pathlib import Path
 
 import msgspec
 
+from distroml.common.tasks import cancel_all
 from distroml.errors import UNDECODABLE, Conflict, NotFound, Unavailable
 from distroml.runtime.agent.processes.local_worker import LocalWorker
 from distroml.runtime.control.messages import Exec, ExecReply
@@ -62,9 +63,7 @@ class Sessions:
         if self._server is not None:
             self._server.close()
             exec_path(self._control_path).unlink(missing_ok=True)
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_all(self._tasks)
 
     async def begin(self, asked: StartExec) -> None:
         """Return once the command has been started, now or by an earlier request."""

@@ -8,6 +8,8 @@ import time
 from pathlib import Path
 from typing import Final
 
+from distroml.common.files import replacing
+
 VARIABLE: Final = "DISTROML_DEADLINE_FILE"
 GRACE_S: Final = 30.0
 """For a run that ends; torchrun gives as much."""
@@ -32,9 +34,8 @@ def announce(file: Path, left_s: float | None) -> None:
         if left_s is None:
             file.unlink(missing_ok=True)
             return
-        draft = file.with_suffix(".new")
-        draft.write_text(f"{time.time() + left_s:.1f}\n")
-        draft.replace(file)
+        with replacing(file, file.with_suffix(".new")) as draft:
+            draft.write_text(f"{time.time() + left_s:.1f}\n")
 
 
 def time_left() -> float | None:

@@ -16,6 +16,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Final
 
+from distroml.common.backoff import Backoff
 from distroml.consensus.raft.log import DiskOp
 from distroml.consensus.raft.storage.directory import Recovered, Storage, open_storage
 from distroml.consensus.raft.storage.disk import Disk
@@ -23,8 +24,7 @@ from distroml.consensus.raft.storage.wal import Identity
 
 logger = logging.getLogger(__name__)
 
-RETRY_MIN_S: Final = 0.05
-RETRY_MAX_S: Final = 1.0
+RETRY: Final = Backoff(first_s=0.05, limit_s=1.0)
 CLOSE_LIMIT_S: Final = 5.0
 """A hung disk must not keep the process from exiting: nothing unsynced was acknowledged."""
 
@@ -66,7 +66,7 @@ class SyncThread:
         """Performs the operations in order. False if the node stopped before all were durable."""
         loop = asyncio.get_running_loop()
         waiting = deque(ops)
-        retry_s = RETRY_MIN_S
+        retry_s = RETRY.first_s
         self.busy = True  # stays set if the node stops before they are durable
         while not self._stopping.is_set():
             alarm = loop.call_later(self._hang_s, self._hangs)
@@ -76,7 +76,7 @@ class SyncThread:
             except OSError as error:
                 self._set_trouble(f"disk: {error}; nothing is acknowledged until it works")
                 await self._pause(self._rng.uniform(0.5, 1.0) * retry_s)
-                retry_s = min(retry_s * 2, RETRY_MAX_S)
+                retry_s = RETRY.after(retry_s)
             else:
                 self.last_sync_ms = (time.perf_counter() - started) * 1e3
                 self.syncs += 1

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import msgspec
 
+from distroml.common.lru import trim
 from distroml.model import Checkpoint
 from distroml.model.reports import Former, WorkerFact, WorkerPhase
 from distroml.runtime.agent.assignment import Process
@@ -272,8 +273,7 @@ class LocalWorker:
         self._keys_sent.clear()
         self.stopped_since_s = None  # that may have been its script of the generation before
         self._ranks[join.generation] = join.rank
-        while len(self._ranks) > KEPT_RANKS:
-            del self._ranks[next(iter(self._ranks))]
+        trim(self._ranks, KEPT_RANKS)
         self.fact = worker_facts.joined(self.fact, join, self._leaving)
 
     # --- what it is told ---

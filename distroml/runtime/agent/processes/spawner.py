@@ -21,8 +21,10 @@ from pathlib import Path
 
 import msgspec
 
+from distroml.common.backoff import Backoff
 from distroml.common.host import open_files
 from distroml.common.host.memory import huge_pages
+from distroml.common.tasks import cancel_all
 from distroml.model.jobs.traces import TRACEPARENT
 from distroml.model.levels import FIRST, NEWEST, as_of, beyond, sparing
 from distroml.runtime.agent.processes.other_versions import end_other_versions
@@ -47,8 +49,7 @@ from distroml.runtime.workspace.secrets import without_secrets
 from distroml.spec import JobSpec
 from distroml.spec.scripts import variables_of
 
-RESTART_FIRST_S = 0.2
-RESTART_MOST_S = 10.0
+RESTART = Backoff(first_s=0.2, limit_s=10.0)
 READY_TIMEOUT_S = 120.0
 """A forkserver that imports for longer hangs (a dead network file system under site-packages, say)."""
 MAX_LOG_BYTES = 1024 * 1024
@@ -160,8 +161,7 @@ class Spawner:
     async def stop(self) -> None:
         """End the forkserver and with it all workers; no later agent is to look for it."""
         if self.task is not None:
-            self.task.cancel()
-            await asyncio.gather(self.task, return_exceptions=True)
+            await cancel_all([self.task])
             self._listen.unlink(missing_ok=True)
 
     def ready_for(self, spec: JobSpec) -> bool:
@@ -193,7 +193,7 @@ class Spawner:
         self._workers += 1
 
     async def _keep_running(self) -> None:
-        pause_s = RESTART_FIRST_S
+        pause_s = RESTART.first_s
         try:
             await end_other_versions(self._listen)
             await self._adopt()
@@ -210,7 +210,7 @@ class Spawner:
             else:
                 self._give_up(why or self._told or f"its forkserver {_end_of(self._exit_code)}")
             self._events.lost()
-            pause_s = RESTART_FIRST_S if was_ready else min(pause_s * 2, RESTART_MOST_S)
+            pause_s = RESTART.first_s if was_ready else RESTART.after(pause_s)
             await asyncio.sleep(pause_s)
 
     def _give_up(self, why: str) -> None:

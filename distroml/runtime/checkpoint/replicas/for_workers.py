@@ -20,6 +20,7 @@ from typing import Any, NamedTuple, Protocol
 
 from msgspec.structs import replace
 
+from distroml.common.tasks import cancel_all
 from distroml.consensus.state import ClusterState
 from distroml.errors import DistroMLError, StoreError
 from distroml.model import Checkpoint, Job
@@ -130,9 +131,7 @@ class ForWorkers:
     async def stop(self) -> None:
         """Leave it to the next agent, which hears of all shards again."""
         self._stopped = True
-        for task in tuple(self._tasks):
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_all(self._tasks)
 
     def takes(self, local: Saver, message: FromWorker, changed: Callable[[], None]) -> bool:
         """Take a message of a worker if it is for this part.

@@ -13,6 +13,7 @@ import logging
 from collections.abc import Callable, Iterable
 from functools import partial
 
+from distroml.common.tasks import cancel_all
 from distroml.errors import CheckpointAway, CorruptCheckpoint, StoreError
 from distroml.model import Checkpoint
 from distroml.runtime.checkpoint.format.manifest import Manifest, path_of
@@ -110,9 +111,7 @@ class Bringer:
         try:
             await asyncio.gather(*having)
         finally:
-            for one in having:
-                one.cancel()
-            await asyncio.gather(*having, return_exceptions=True)
+            await cancel_all(having)
 
     async def _have(
         self, checkpoint: Checkpoint, file: File, *, mend: bool, patience_s: float

@@ -27,6 +27,8 @@ from typing import TypeVar
 from msgspec import Struct
 from msgspec.structs import replace
 
+from distroml.common.backoff import Backoff
+from distroml.common.tasks import cancel_all
 from distroml.consensus.state import ClusterState
 from distroml.errors import DistroMLError, OutcomeUnknown, StoreError, TooManyRequests, Unavailable
 from distroml.model import Event, Job
@@ -146,9 +148,7 @@ class Collector:
     async def stop(self) -> None:
         """Stop the rounds; remaining garbage is found again later."""
         tasks = [task for task in (self.task, *self._at_work.values()) if task is not None]
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_all(tasks)
         self._threads.close()
 
     def on_events(self, events: tuple[Event, ...]) -> None:
@@ -388,7 +388,7 @@ class Collector:
         self.counts["failed"] += 1
         before = self._troubles.get(name)
         failures = 1 if before is None else before.failures + 1
-        pause_s = min(RETRY_LIMIT_S, RETRY_S * 2.0 ** min(failures - 1, 16))
+        pause_s = Backoff(RETRY_S, RETRY_LIMIT_S).pause_s(failures)
         self._troubles[name] = _Trouble(failures, self._monotonic() + pause_s)
 
     def _is_garbage(self, job_id: str, directory: str, step: int) -> bool:

@@ -16,6 +16,9 @@ from typing import TypeVar
 
 from msgspec import Struct
 
+from distroml.common.backoff import Backoff
+from distroml.common.lru import trim
+from distroml.common.tasks import cancel_all
 from distroml.consensus.state import ClusterState
 from distroml.errors import DistroMLError, StoreError, TooManyRequests, Unavailable
 from distroml.model.commands import AnyCommand, CommitCheckpoint, Outcome
@@ -109,9 +112,7 @@ class Committer:
 
     async def stop(self) -> None:
         """Leave what is under way to the next leader."""
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_all(self._tasks)
         self._threads.close()
 
     def commit(self, effect: WriteManifest) -> None:
@@ -224,11 +225,10 @@ class Committer:
 
 def pause_s(failures: int) -> float:
     """The backoff after this many failed attempts."""
-    return min(RETRY_LIMIT_S, RETRY_PAUSE_S * 2.0 ** min(failures - 1, 16))
+    return Backoff(RETRY_PAUSE_S, RETRY_LIMIT_S).pause_s(failures)
 
 
 def _remember(known: dict[CheckpointKey, _T], key: CheckpointKey, value: _T) -> None:
     """Store an entry, evicting the oldest beyond the limit."""
-    while len(known) >= MAX_WRITE_FAILURES:
-        del known[next(iter(known))]
+    trim(known, MAX_WRITE_FAILURES - 1)
     known[key] = value

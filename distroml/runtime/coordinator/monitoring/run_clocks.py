@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from distroml.common.lru import trim
 from distroml.model import Event, Job, JobStatus
 from distroml.runtime.coordinator.monitoring.facts import Now
 
@@ -48,6 +49,5 @@ class RunClocks:
         return began_s
 
     def _remember(self, job_id: str, generation: int, began_s: float | None) -> None:
-        while len(self._began) >= MAX_NOTED:
-            del self._began[next(iter(self._began))]
+        trim(self._began, MAX_NOTED - 1)
         self._began[job_id] = (generation, began_s)

@@ -18,6 +18,7 @@ import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
+from distroml.common.files import replacing
 from distroml.common.host.disk_space import spare_bytes
 from distroml.runtime.datasets.cache.eviction import NOBODY, Ledger
 from distroml.runtime.datasets.stores.direct import has_hash
@@ -102,11 +103,9 @@ class DiskCache:
                 self._make_room(0, room_bytes)
                 return
             self._make_room(len(data), room_bytes)
-            aside.write_bytes(data)
-            aside.replace(path)
+            with replacing(path, aside):
+                aside.write_bytes(data)
         except OSError as error:
-            with contextlib.suppress(OSError):
-                aside.unlink()
             self._not_written(str(error))
             return
         with self._lock:

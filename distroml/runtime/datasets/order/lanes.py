@@ -17,6 +17,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from distroml.common.lru import trim
 from distroml.errors import NotBuilt
 from distroml.model.datasets.dataset import Lanes
 from distroml.runtime.datasets.order import paging
@@ -198,8 +199,7 @@ class LaneOrder:
 
     def _table_of(self, epoch: int) -> _Pieces:
         if (table := self._epochs.get(epoch)) is None:
-            if len(self._epochs) >= KEPT_EPOCHS:
-                del self._epochs[next(iter(self._epochs))]
+            trim(self._epochs, KEPT_EPOCHS - 1)
             begins = np.repeat(self._lane_begins[:-1], self._kept)
             table = self._epochs[epoch] = _Pieces(begins, *np.zeros((4, len(begins)), np.int64))
         return table

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -10,6 +9,7 @@ from pathlib import Path
 import msgspec
 
 import distroml
+from distroml.common.files import replacing
 from distroml.model.datasets.task_jobs import LOT_SUFFIX, TOTAL_BYTES, TOTAL_FILES, Lot
 from distroml.runtime.datasets.tasks.lots import dealt
 
@@ -56,9 +56,8 @@ class Rank:
 
     def leave(self, name: str, data: bytes) -> None:
         """Write a file that is kept whole or not at all."""
-        temporary = self.results / f"{name}.{self.number}.tmp"
-        temporary.write_bytes(data)
-        os.replace(temporary, self.results / name)
+        with replacing(self.results / name, self.results / f"{name}.{self.number}.tmp") as draft:
+            draft.write_bytes(data)
 
     def _reached(self, size_bytes: int) -> None:
         if time.monotonic() - self._told_s >= TELL_S:

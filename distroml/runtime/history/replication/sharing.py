@@ -12,6 +12,7 @@ import asyncio
 import contextlib
 from collections.abc import Callable, Iterable
 
+from distroml.common.lru import trim
 from distroml.runtime.history.records import StreamKey
 from distroml.runtime.history.replication.sync import MAX_SPANS, Span
 from distroml.runtime.history.storage.store import HistoryStore
@@ -48,8 +49,7 @@ class Sharing:
         while self._others() and (lacking := self._lacking(due)):
             for key in lacking:
                 self._held.setdefault(key, 0)
-            while len(self._held) > MAX_HELD:
-                del self._held[next(iter(self._held))]
+            trim(self._held, MAX_HELD)
             self._store.hurry()
             self._told.clear()
             self._ask(tuple(lacking[:MAX_SPANS]))

@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from distroml.common.lru import trim
 from distroml.runtime.control.messages import MetricRecord
 from distroml.runtime.history.queries import MAX_NAMES
 from distroml.runtime.history.records import StreamKey, UndecodableRecord, decode_metric
@@ -48,8 +49,7 @@ class Points:
     def add(self, name: str, step: int) -> None:
         block, bit = divmod(step, BLOCK_STEPS)
         self._blocks[name, block] = self._blocks.get((name, block), 0) | 1 << bit
-        if len(self._blocks) > MAX_BLOCKS:
-            self._blocks.popitem(last=False)
+        trim(self._blocks, MAX_BLOCKS)
 
     def has(self, name: str, step: int) -> bool:
         block, bit = divmod(step, BLOCK_STEPS)

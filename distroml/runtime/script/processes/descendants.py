@@ -16,7 +16,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 
-from distroml.common.host.process_tree import descendants_of, read_proc, status_of
+from distroml.common.host.process_tree import descendants_of, read_proc, stat_of, state_of
 
 PR_SET_PDEATHSIG = 1
 PR_SET_CHILD_SUBREAPER = 36
@@ -99,7 +99,7 @@ def end_all(but_for: Iterable[int] = ()) -> None:
 
 def processor_s(pids: Iterable[int]) -> float:
     """Processor time that these processes have used, with their children that have ended."""
-    ticks = sum(int(field) for pid in pids for field in status_of(pid)[11:15])
+    ticks = sum(stat.cpu_ticks for pid in pids if (stat := stat_of(pid)))
     return ticks / os.sysconf("SC_CLK_TCK")
 
 
@@ -111,7 +111,7 @@ def moved_bytes(pids: Iterable[int]) -> int:
 
 
 def waits_for_disk(pid: int) -> bool:
-    return status_of(pid)[:1] == [b"D"]
+    return state_of(pid) == "D"
 
 
 def set_expendable(pid: int, expendable: bool) -> None:

@@ -11,6 +11,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 
+from distroml.common.tasks import cancel_all
 from distroml.consensus.state import ClusterState
 from distroml.errors import DistroMLError, FilesLost, Unavailable
 from distroml.model import Job
@@ -63,9 +64,7 @@ class Collector:
         ]
 
     async def stop(self) -> None:
-        for task in self.tasks:
-            task.cancel()
-        await asyncio.gather(*self.tasks, return_exceptions=True)
+        await cancel_all(self.tasks)
 
     async def _repeat(self, clean: Callable[[], Awaitable[None]]) -> None:
         took_s = 0.0

@@ -12,6 +12,7 @@ from collections.abc import Iterable
 
 from msgspec import Struct
 
+from distroml.common.lru import put_newest
 from distroml.model import trees
 
 MAX_PROOFS = 3 * trees.MAX_ENTRIES
@@ -36,10 +37,7 @@ class Proofs:
         if sender is None:
             return
         for blob in blobs:
-            self._known[sender.subject, blob] = None
-            self._known.move_to_end((sender.subject, blob))
-            if len(self._known) > MAX_PROOFS:
-                self._known.popitem(last=False)
+            put_newest(self._known, (sender.subject, blob), None, MAX_PROOFS)
 
     def lacking(self, sender: Sender | None, tree: str, blobs: Iterable[str] = ()) -> set[str]:
         """What the sender has yet to show, of a tree and these blobs of it. No sender: anybody's may be used."""

@@ -7,6 +7,7 @@ from itertools import chain
 
 from msgspec import Struct
 
+from distroml.common.lru import put_newest
 from distroml.consensus.state import ClusterState
 from distroml.model import Job, trees
 from distroml.runtime.storage.peers.placement import DEFAULT_COPIES
@@ -92,10 +93,7 @@ class Roots:
 
     def lease(self, tree: str, now_s: float) -> None:
         """Keep a tree until a job names it."""
-        self._leases.pop(tree, None)
-        self._leases[tree] = now_s + LEASE_S
-        if len(self._leases) > MAX_LEASES:
-            del self._leases[next(iter(self._leases))]
+        put_newest(self._leases, tree, now_s + LEASE_S, MAX_LEASES)
 
     def leased(self, now_s: float) -> set[str]:
         return {tree for tree, until_s in self._leases.items() if until_s > now_s}

@@ -17,6 +17,7 @@ from typing import Generic, TypeVar
 
 from msgspec import Struct
 
+from distroml.common.tasks import cancel_all
 from distroml.consensus.state import ClusterState
 from distroml.model import Node, NodeStatus
 
@@ -98,8 +99,7 @@ class Rounds(ABC, Generic[_Item]):
     async def stop(self) -> None:
         """End them."""
         if self.task is not None:
-            self.task.cancel()
-            await asyncio.gather(self.task, return_exceptions=True)
+            await cancel_all([self.task])
 
     async def _run(self) -> None:
         while True:

@@ -16,6 +16,7 @@ from typing import ClassVar, Generic, Protocol, TypeVar
 
 from msgspec import Struct
 
+from distroml.common.tasks import cancel_all
 from distroml.consensus.transport.frames import Channel
 from distroml.errors import DistroMLError
 from distroml.runtime.storage.peers import messages
@@ -85,9 +86,7 @@ class Questions(ABC, Generic[_Q, _S]):
         self._answers = None
         for asked in self._asked.values():
             asked.answer.cancel()
-        for task in tuple(self._answering):
-            task.cancel()
-        await asyncio.gather(*self._answering, return_exceptions=True)
+        await cancel_all(self._answering)
 
     def connected(self) -> list[str]:
         """Peers that can be asked now."""

@@ -20,7 +20,7 @@ from distroml.runtime.checkpoint.format.manifest import checkpoints_directory
 from distroml.runtime.checkpoint.reader import read_manifest
 from distroml.runtime.checkpoint.replicas.gathering import manifest_file, shard_files
 from distroml.runtime.checkpoint.replicas.wire import File
-from distroml.runtime.checkpoint.writer import FIRST_BACKOFF_S, MAX_ATTEMPTS
+from distroml.runtime.checkpoint.writer import MAX_ATTEMPTS, RETRY
 from distroml.runtime.control.messages import NeedCheckpoint
 from distroml.runtime.storage.stores.interface import (
     READ_BYTES,
@@ -55,11 +55,11 @@ class CheckpointHandover:
         copy = partial(
             self._run, job, job.spec.checkpointing.store, partial(self._take, job, shard)
         )
-        for attempt in range(MAX_ATTEMPTS - 1):
+        for attempt in range(1, MAX_ATTEMPTS):
             with contextlib.suppress(StoreError):
                 await copy()
                 return
-            await asyncio.sleep(FIRST_BACKOFF_S * 2**attempt)
+            await asyncio.sleep(RETRY.pause_s(attempt))
         await copy()
 
     async def give(self, job: Job, need: NeedCheckpoint) -> None:

@@ -13,8 +13,10 @@ from typing import Any, Protocol
 
 from msgspec.structs import replace
 
+from distroml.common.backoff import Backoff
 from distroml.common.host.isolation.user_directory import remove_tree
 from distroml.common.host.marked_processes import kill_marked
+from distroml.common.tasks import cancel_all
 from distroml.consensus.state import ClusterState
 from distroml.errors import DistroMLError, FilesAway, NotFound, Unavailable
 from distroml.model import Job, KeptFolder
@@ -31,7 +33,7 @@ from distroml.runtime.workspace.workdir.layout import RunDirectory, remove
 
 CATCH_UP_S = 30.0
 """How long a request waits for this node's copy of the log."""
-FIRST_LOOK_S, LAST_LOOK_S = 0.001, 0.05
+CATCH_UP_POLL = Backoff(first_s=0.001, limit_s=0.05)
 AWAY_ATTEMPTS, AWAY_PAUSE_S = 60, 0.5
 """For files whose nodes do not answer, as when a whole cluster starts again."""
 SWEEP_S = 1.0
@@ -84,9 +86,7 @@ class FolderService:
         self._vacated: set[str] = set()
 
     async def stop(self) -> None:
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_all(self._tasks)
 
     def take(self, job_id: str, request: FilesRequest, answer: Callable[[FilesDone], None]) -> None:
         """Start on a worker's request; it is answered whatever happens."""
@@ -181,14 +181,14 @@ class FolderService:
 
     async def _job(self, job_id: str, index: int) -> Job:
         """The job, once this node has applied the log up to ``index``."""
-        ends_s, pause_s = time.monotonic() + CATCH_UP_S, FIRST_LOOK_S
+        ends_s, pause_s = time.monotonic() + CATCH_UP_S, CATCH_UP_POLL.first_s
         while not self._current() or self._state().index < index:
             if time.monotonic() >= ends_s:
                 raise Unavailable(
                     f"this node has not caught up with the others in {CATCH_UP_S:g} s"
                 )
             await asyncio.sleep(pause_s)
-            pause_s = min(2 * pause_s, LAST_LOOK_S)
+            pause_s = CATCH_UP_POLL.after(pause_s)
         if (job := self._state().jobs.get(job_id)) is None:
             raise NotFound(f"There is no job '{job_id}'.")
         return job

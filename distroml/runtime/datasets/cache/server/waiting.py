@@ -9,6 +9,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Protocol, TypeVar
 from weakref import WeakValueDictionary
 
+from distroml.common.tasks import cancel_all
 from distroml.errors import DataAway
 from distroml.model.datasets.dataset import DatasetVersion
 
@@ -40,9 +41,7 @@ class NodeLoop:
 
     async def close(self) -> None:
         self._loop = None
-        for call in self._calls:
-            call.cancel()
-        await asyncio.gather(*self._calls, return_exceptions=True)
+        await cancel_all(self._calls)
 
     def run(self, work: Callable[[], Awaitable[_T]]) -> _T:
         """Raises ``DataAway`` where the node is not running, or it takes too long."""

@@ -13,6 +13,7 @@ from collections.abc import Iterator, Mapping, Sequence
 import torch
 from torch import Tensor
 
+from distroml.common.lru import trim
 from distroml.runtime.training.communication.logical_shards import LogicalShards
 from distroml.runtime.training.strategies.sharding.sums import Sums
 from distroml.runtime.training.strategies.sharding.transport import MAX_PLANS, Delivery, Shipment
@@ -67,8 +68,7 @@ class Gathering:
     def _shipment_of(self, wishes: tuple[int, ...]) -> Shipment:
         known = self._shipments
         known[wishes] = known.pop(wishes) if wishes in known else self._plan(wishes)
-        if len(known) > MAX_PLANS * len(self._units):
-            del known[next(iter(known))]
+        trim(known, MAX_PLANS * len(self._units))
         return known[wishes]
 
     def _plan(self, wishes: tuple[int, ...]) -> Shipment:

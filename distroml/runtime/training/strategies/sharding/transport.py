@@ -15,6 +15,7 @@ from weakref import WeakKeyDictionary
 import torch
 from torch import Tensor
 
+from distroml.common.lru import trim
 from distroml.errors import DistroMLError
 from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.communication.backends.same_host import HostLine
@@ -112,8 +113,7 @@ class Transport:
         """
         known = self._plans.setdefault(make.__qualname__, {})
         known[names] = known.pop(names) if names in known else make(names).rounds
-        if len(known) > MAX_PLANS:
-            del known[next(iter(known))]
+        trim(known, MAX_PLANS)
         return Shipment(self, known[names])
 
     def all_gather(self, values: Tensor) -> Tensor:

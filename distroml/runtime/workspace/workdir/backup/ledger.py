@@ -12,6 +12,7 @@ from pathlib import Path
 import msgspec
 from msgspec import Struct, field
 
+from distroml.common.files import replacing
 from distroml.errors import UNDECODABLE
 from distroml.model import Basis, Moment, Pattern
 from distroml.runtime.workspace.workdir.detection.scanning import Stamps
@@ -116,8 +117,7 @@ def load(run: RunDirectory) -> Ledger:
 def store(run: RunDirectory, ledger: Ledger) -> None:
     """Replace the ledger atomically."""
     data, following = msgspec.msgpack.encode(ledger), run.ledger.with_suffix(".next")
-    with following.open("wb") as file:
+    with replacing(run.ledger, following), following.open("wb") as file:
         # Or else ext4 writes the contents out before it renames.
         os.posix_fallocate(file.fileno(), 0, len(data))
         file.write(data)
-    following.replace(run.ledger)

@@ -11,6 +11,7 @@ import threading
 import time
 from collections.abc import Callable
 
+from distroml.common.backoff import Backoff
 from distroml.errors import DistroMLError
 from distroml.runtime.workspace.workdir.backup.copier import Keeper
 from distroml.runtime.workspace.workdir.backup.ledger import Ledger, load, store
@@ -191,6 +192,7 @@ class Watch:
             self._confirm_at_s, self._confirm_every_s = now_s, COMMIT_EVERY_S
         if awaited is None or now_s < self._confirm_at_s or self._newest is self._committed:
             return False
-        self._confirm_every_s = min(2 * self._confirm_every_s, MAX_CONFIRMATION_S)
+        backoff = Backoff(COMMIT_EVERY_S, MAX_CONFIRMATION_S)
+        self._confirm_every_s = backoff.after(self._confirm_every_s)
         self._confirm_at_s = now_s + self._confirm_every_s
         return True

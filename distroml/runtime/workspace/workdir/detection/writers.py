@@ -15,6 +15,7 @@ from enum import Enum, IntEnum, auto
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from distroml.common.host.process_tree import stat_of
 from distroml.runtime.control.messages import Join
 
 _RECORD: Final = struct.Struct("<3q")
@@ -120,14 +121,10 @@ class Writers:
 
 
 def runs(pid: int) -> bool:
-    try:
-        head, _, tail = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b") ")
-    except OSError:
+    stat = stat_of(pid)
+    if stat is None or stat.state in "ZXT" or stat.flags & _PF_EXITING:
         return False
-    fields = tail.split()
-    if not fields or fields[0] in b"ZXT" or int(fields[6]) & _PF_EXITING:
-        return False
-    if head.partition(b"(")[2] in _WRAPPERS:  # which outlives the process that writes by a moment
+    if stat.name in _WRAPPERS:  # which outlives the process that writes by a moment
         with contextlib.suppress(OSError):
             children = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
             return bool(children) and all(runs(int(child)) for child in children)
