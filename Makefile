@@ -3,7 +3,7 @@
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help venv demo test test-quick test-all test-slow test-deploy test-chaos deploy-tools check sim soak chaos golden fuzz format bench clean network-tools chromium etcd kubernetes-tools container-tools
+.PHONY: help venv demo docs test test-quick test-all test-slow test-deploy test-chaos deploy-tools check sim soak chaos golden fuzz format bench clean network-tools chromium etcd kubernetes-tools container-tools
 
 # pyenv builds Python without optimizations, which makes everything a fifth slower. The system's Python is then used in its
 # place, if that has the same version, can make environments, and has the headers that torch.compile needs.
@@ -26,6 +26,7 @@ CONTAINER_TOOLS := aardvark-dns buildah catatonit curl iptables mmdebstrap netav
 BIN := $(VENV)/bin
 STAMP := $(VENV)/.installed
 FRAMEWORKS_STAMP := $(VENV)/.frameworks-installed
+DOCS_STAMP := $(VENV)/.docs-installed
 TOOLS_STAMP := $(VENV)/tools/.installed
 OWN_APISERVER := $(abspath $(VENV))/kubernetes/bin/kube-apiserver
 # Tests, demo and chaos start hundreds of processes: without byte code each would compile the product again.
@@ -44,6 +45,11 @@ venv: $(STAMP) ## make the environment in .venv with all pinned packages
 
 demo: $(STAMP) ## three nodes train a model, lose a worker and their leader, and finish
 	@$(BIN)/python -m distroml.demo $(ARGS)
+
+docs: $(DOCS_STAMP) ## build the manual as a searchable site in build/docs; fails on a broken link
+	@rm -rf build/docs
+	@$(BIN)/python -m sphinx --quiet --fail-on-warning docs build/docs
+	@echo "Open build/docs/index.html"
 
 test: $(FRAMEWORKS_STAMP) network-tools chromium ## checks, the tests in process, and one real case of each matrix
 	@$(MAKE) --no-print-directory --jobs=2 check test-quick
@@ -97,7 +103,7 @@ bench: $(STAMP) ## run benchmarks, such as ARGS='spine --quick'
 
 clean: ## remove what runs and tools left (the environment stays)
 	@rm -rf .demo .fuzz chaos-runs .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache bench-results build *.egg-info
-	@find distroml tests bench chaos examples -name __pycache__ -type d -prune -exec rm -rf {} + 2>/dev/null || true
+	@find distroml tests bench chaos docs examples -name __pycache__ -type d -prune -exec rm -rf {} + 2>/dev/null || true
 
 # $(call apt-install,PACKAGES,TEST): as root with apt, installs the packages unless the test finds them.
 define apt-install
@@ -178,8 +184,13 @@ $(STAMP): pyproject.toml constraints.txt
 	@$(BIN)/python -W ignore -m compileall -qq -j 0 -x '/tests?/' $(VENV)/lib || true
 	@touch $@
 
+$(DOCS_STAMP): $(STAMP)
+	@echo "Installing Sphinx, which builds the manual ..."
+	@$(INSTALL) -e '.[docs]'
+	@touch $@
+
 # Only tests need these, so the demo does not wait for them.
-$(FRAMEWORKS_STAMP): $(STAMP)
+$(FRAMEWORKS_STAMP): $(STAMP) | $(DOCS_STAMP)
 	@echo "Installing the frameworks whose scripts are tested (Transformers, Accelerate, Datasets, PEFT, Lightning, Polars) ..."
 	@$(INSTALL) -e '.[frameworks]'
 	@touch $@

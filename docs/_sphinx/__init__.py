@@ -1,0 +1,1 @@
+"""Sphinx extensions that let the manual stay plain Markdown, readable without a build."""
