@@ -48,15 +48,15 @@ async def download(
 
 async def _listed(client: AsyncClient, job_id: str, path: str) -> list[Json]:
     """What is at or below ``path``. If that is a link, such as ``last.ckpt``, it is followed."""
-    files: list[Json] = (await client.files(job_id, path or None))["files"]
+    files = (await client.files(job_id, path or None))["files"]
     source = path
     if files and files[0]["path"] == path and files[0]["type"] == "link":
-        source = folder_path(posixpath.join(posixpath.dirname(path), files[0]["link"]))
+        source = folder_path(posixpath.join(posixpath.dirname(path), files[0]["link"] or ""))
         files = (await client.files(job_id, source or None))["files"]
     if not files:
         what = f"no file {source!r}" if source else "no files"
         raise NotFound(f"Job {job_id} has {what}; see 'distroml files {job_id}'.")
-    return [file | {"below": file["path"].removeprefix(source).lstrip("/")} for file in files]
+    return [{**file, "below": file["path"].removeprefix(source).lstrip("/")} for file in files]
 
 
 def _places(files: list[Json], path: str, to: str, *, force: bool) -> tuple[Path, dict[Path, Json]]:

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import Any
 
-from distroml.client.transport.session import Json
 from distroml.spec.tracking import TrackerStatus
 
 NOT_FINITE = "not_finite"
@@ -24,36 +24,36 @@ def numbers(values: Mapping[str, float | None], named: object) -> dict[str, floa
     }
 
 
-def figures(answer: Json, form: str) -> dict[str, str]:
+def figures(answer: Mapping[str, Any], form: str) -> dict[str, str]:
     """The metrics of a job, or of its result, for people."""
     shown = numbers(answer.get("metrics") or {}, answer.get(NOT_FINITE))
     return {name: format(value, form) for name, value in shown.items()}
 
 
-def shown_status(job: Json) -> str:
+def shown_status(job: Mapping[str, Any]) -> str:
     """How a job ended, such as STOPPED, or its status while it is active. Takes events of its stream too."""
     return str(job.get("outcome") or job["status"])
 
 
-def steps(job: Json) -> str:
+def steps(job: Mapping[str, Any]) -> str:
     """Completed and total steps, such as ``120/400``."""
     total = job.get("total_steps")
     return f"{job.get('step', 0)}/{total}" if total else str(job.get("step", 0))
 
 
-def figure(answer: Json, name: str, form: str) -> str | None:
+def figure(answer: Mapping[str, Any], name: str, form: str) -> str | None:
     """One number of an answer for people; None if it has no value."""
     value = answer[NOT_FINITE].get(name, answer[name])
     return None if value is None else format(float(value), form)
 
 
-def shown_tags(job: Json) -> str:
+def shown_tags(job: Mapping[str, Any]) -> str:
     """Such as ``baseline, data=v2``."""
     tags = job.get("tags", {})  # older nodes have none
     return ", ".join(f"{name}={value}" if value else name for name, value in tags.items())
 
 
-def unfinished_trackers(job: Json) -> list[str]:
+def unfinished_trackers(job: Mapping[str, Any]) -> list[str]:
     """The trackers that are still to be sent something."""
     trackers = job.get("trackers", {})
     return [name for name, one in trackers.items() if not TrackerStatus(one["status"]).is_terminal]

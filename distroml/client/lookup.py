@@ -4,11 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from enum import Enum, auto
+from typing import TYPE_CHECKING
 
 from distroml.client.asynchronous import AsyncClient, Json
 from distroml.errors import InvalidRequest, NotFound
 from distroml.model import TERMINAL
 from distroml.model.jobs.lineage import Link, not_continued
+
+if TYPE_CHECKING:
+    from distroml.client import types
 
 PAGE = 1000
 MAX_NAME = 63
@@ -37,7 +41,9 @@ class Use(Enum):
 Tell = Callable[[str], None]
 
 
-def choose(reference: str, jobs: Iterable[Json], use: Use, project: str | None, tell: Tell) -> Json:
+def choose(
+    reference: str, jobs: Iterable[types.JobView], use: Use, project: str | None, tell: Tell
+) -> types.JobView:
     """The one job that ``reference`` means: whole ids and names first, then the beginning of an id.
 
     Args:
@@ -65,7 +71,9 @@ def choose(reference: str, jobs: Iterable[Json], use: Use, project: str | None, 
     return begun[0]
 
 
-def _in_project(name: str, named: Sequence[Json], project: str | None) -> list[Json]:
+def _in_project(
+    name: str, named: Sequence[types.JobView], project: str | None
+) -> list[types.JobView]:
     if own := [job for job in named if project in (None, job.get("project", project))]:
         return own
     raise NotFound(
@@ -74,7 +82,7 @@ def _in_project(name: str, named: Sequence[Json], project: str | None) -> list[J
     )
 
 
-def _of_name(name: str, named: Sequence[Json], use: Use, tell: Tell) -> Json:
+def _of_name(name: str, named: Sequence[types.JobView], use: Use, tell: Tell) -> types.JobView:
     """Among jobs with the same name, pick the active one, else the one that continues the others; none to be deleted."""
     if len(named) == 1:
         return named[0]
@@ -92,13 +100,13 @@ def _of_name(name: str, named: Sequence[Json], use: Use, tell: Tell) -> Json:
     return active[0]
 
 
-def _link(job: Json) -> Link:
+def _link(job: types.JobView) -> Link:
     """Nodes of earlier versions do not say whether a job has files."""
     spec, has_files = job.get("spec", {}), job.get("has_files", True)
     return Link(job["job_id"], spec.get("continues"), bool(spec.get("script")), has_files)
 
 
-def _check_prefix(reference: str, found: Json, known: Iterable[Json]) -> None:
+def _check_prefix(reference: str, found: types.JobView, known: Iterable[types.JobView]) -> None:
     """Refuse to change a job by an id prefix if a name may have been meant."""
     whole = f"To change job {found['job_id']} ({found.get('name')}), give its whole id."
     others = [job for job in known if job is not found and reference in str(job.get("name"))]
@@ -110,13 +118,13 @@ def _check_prefix(reference: str, found: Json, known: Iterable[Json]) -> None:
         raise InvalidRequest(f"No job has the id or name {reference!r}; one id begins so. {whole}")
 
 
-def _ambiguous(reference: str, fitting: Sequence[Json]) -> InvalidRequest:
+def _ambiguous(reference: str, fitting: Sequence[types.JobView]) -> InvalidRequest:
     return InvalidRequest(
         f"{reference!r} is ambiguous; it fits {len(fitting)} jobs: {_listed(fitting)}. Give the id."
     )
 
 
-def _listed(jobs: Sequence[Json]) -> str:
+def _listed(jobs: Sequence[types.JobView]) -> str:
     shown = ", ".join(
         f"{job['job_id']} ({job.get('name')}, {job.get('status')})" for job in jobs[:MAX_SHOWN]
     )
@@ -131,18 +139,18 @@ async def find_job(
     if not reference:
         raise InvalidRequest("The job id is empty; see 'distroml jobs'.")
     try:
-        return await client.job(reference)
+        return dict(await client.job(reference))
     except (NotFound, InvalidRequest):
         pass
     named = await _jobs(client, reference) if len(reference) <= MAX_NAME else []
     found = choose(reference, named or await _jobs(client), use, project, tell)
-    return await client.job(found["job_id"])
+    return dict(await client.job(found["job_id"]))
 
 
-async def _jobs(client: AsyncClient, name: str | None = None) -> list[Json]:
+async def _jobs(client: AsyncClient, name: str | None = None) -> list[types.JobView]:
     """All jobs, or those with a name."""
     page = await client.jobs(name=name, limit=PAGE)
-    jobs: list[Json] = page["jobs"]
+    jobs: list[types.JobView] = page["jobs"]
     while (cursor := page.get("next_cursor")) is not None:
         page = await client.jobs(name=name, limit=PAGE, cursor=cursor)
         jobs += page["jobs"]

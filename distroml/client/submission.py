@@ -65,14 +65,14 @@ class Submission:
     async def _send_once(self, client: AsyncClient) -> Json:
         code = {"code": await client.upload_code(self.package)} if self.package else {}
         try:
-            return await client.submit(self.document | code)
+            return dict(await client.submit(self.document | code))
         except InvalidSpec as error:
             if error.field != "resources.one_node" or not self._has_nodes_1:
                 raise
         # A cluster below level 8 has always taken ``nodes: 1``. ``notes_on`` tells what it cannot promise.
         resources = dict(self.document["resources"])
         resources.pop("one_node", None)
-        return await client.submit(self.document | code | {"resources": resources})
+        return dict(await client.submit(self.document | code | {"resources": resources}))
 
     @property
     def _has_nodes_1(self) -> bool:

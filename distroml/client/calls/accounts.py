@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from datetime import datetime
-from typing import Literal
+from typing import TYPE_CHECKING, Literal
 from urllib.parse import quote
 
 import msgspec
@@ -14,13 +14,16 @@ from distroml.client.transport.session import Json
 from distroml.errors import InvalidRequest
 from distroml.security.tokens import ID_DIGITS, hash_of, new_token
 
+if TYPE_CHECKING:
+    from distroml.client import types
+
 
 class AccountCalls(Calls):
     """The methods of ``AsyncClient`` for accounts."""
 
-    async def whoami(self) -> Json:
+    async def whoami(self) -> types.CallerView:
         """The name and roles that this client's token has."""
-        return await self._transport.call("GET", "/api/whoami")
+        return await self._call("GET", "/api/whoami")
 
     async def create_token(
         self, name: str, roles: Mapping[str, str], *, expires_in_s: int | None = None
@@ -45,12 +48,12 @@ class AccountCalls(Calls):
         )
         return {**created, "token": token}
 
-    async def tokens(self, *, project: str | None = None, ended: bool = False) -> Json:
+    async def tokens(self, *, project: str | None = None, ended: bool = False) -> types.TokenList:
         """The tokens that you manage; with ``ended`` also revoked and expired ones."""
         params = {"project": project, "all": "true" if ended else None}
-        return await self._transport.call("GET", "/api/tokens", params=params)
+        return await self._call("GET", "/api/tokens", params=params)
 
-    async def revoke_token(self, token_id: str, *, force: bool = False) -> Json:
+    async def revoke_token(self, token_id: str, *, force: bool = False) -> types.RevokedToken:
         """End a token at all nodes.
 
         Raises:
@@ -61,9 +64,7 @@ class AccountCalls(Calls):
                 f"Give the token's id: the {ID_DIGITS} characters between its underscores."
             )
         path = f"/api/tokens/{quote(token_id, safe='')}"
-        return await self._transport.call(
-            "DELETE", path, params={"force": "true" if force else None}
-        )
+        return await self._call("DELETE", path, params={"force": "true" if force else None})
 
     async def audit(
         self,
@@ -76,7 +77,7 @@ class AccountCalls(Calls):
         since: datetime | None = None,
         limit: int | None = None,
         cursor: str | None = None,
-    ) -> Json:
+    ) -> types.AuditPage:
         """A page of the audit trail, newest first: ``{"records": [...], "next_cursor": ...}``."""
         params = {
             "project": project,
@@ -88,7 +89,7 @@ class AccountCalls(Calls):
             "limit": limit,
             "cursor": cursor,
         }
-        return await self._transport.call("GET", "/api/audit", params=params)
+        return await self._call("GET", "/api/audit", params=params)
 
 
 class BlockingAccountCalls:

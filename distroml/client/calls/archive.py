@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
 from urllib.parse import quote
 
 from distroml.client.calls.base import Calls, blocking, new_key
 from distroml.client.transport.session import Json
 from distroml.errors import InvalidRequest
+
+if TYPE_CHECKING:
+    from distroml.client import types
 
 _RUNS = "/api/archive/runs"
 
@@ -26,11 +30,11 @@ class ArchiveCalls(Calls):
         """A page of runs, newest first, including those that the cluster has forgotten."""
         params = {"project": project, "name": name, "limit": limit, "cursor": cursor}
         params["forgotten"] = None if forgotten is None else str(forgotten).lower()
-        return await self._transport.call("GET", _RUNS, params=params)
+        return await self._call("GET", _RUNS, params=params)
 
     async def archived_run(self, run_id: str) -> Json:
         """The document of ``job`` as the cluster last had it, with ``forgotten_at``."""
-        return await self._transport.call("GET", _path(run_id))
+        return await self._call("GET", _path(run_id))
 
     async def archived_metrics(
         self,
@@ -40,19 +44,19 @@ class ArchiveCalls(Calls):
         from_step: int | None = None,
         to_step: int | None = None,
         max_points: int | None = None,
-    ) -> Json:
+    ) -> types.MetricsView:
         """As ``metrics``."""
         steps = {"from_step": from_step, "to_step": to_step, "max_points": max_points}
         path = f"{_path(run_id)}/metrics"
-        return await self._transport.call("GET", path, params={"name": name, **steps})
+        return await self._call("GET", path, params={"name": name, **steps})
 
-    async def archived_incidents(self, run_id: str) -> Json:
+    async def archived_incidents(self, run_id: str) -> types.IncidentList:
         """As ``incidents``."""
-        return await self._transport.call("GET", f"{_path(run_id)}/incidents")
+        return await self._call("GET", f"{_path(run_id)}/incidents")
 
-    async def archived_checkpoints(self, run_id: str) -> Json:
+    async def archived_checkpoints(self, run_id: str) -> types.CheckpointList:
         """As ``checkpoints``. Their files may be gone."""
-        return await self._transport.call("GET", f"{_path(run_id)}/checkpoints")
+        return await self._call("GET", f"{_path(run_id)}/checkpoints")
 
     async def erase_run(self, run_id: str) -> None:
         """Delete a run from the database for good.

@@ -4,23 +4,40 @@ from __future__ import annotations
 
 import functools
 import secrets
-from collections.abc import Callable, Coroutine
-from typing import Any, Concatenate, ParamSpec, TypeVar
+from collections.abc import Callable, Coroutine, Mapping
+from typing import Any, Concatenate, ParamSpec, TypeVar, cast
 from urllib.parse import quote
 
-from distroml.client.transport.session import Transport
+from distroml.client.transport.session import Params, Transport
 
 LONG_TIMEOUT_S = 4 * 3600.0
 """Timeout of calls that read whole checkpoints; a silent node is abandoned much earlier."""
 
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
+_Response = TypeVar("_Response", bound=Mapping[str, object])
 
 
 class Calls:
     """A part of ``AsyncClient``."""
 
     _transport: Transport
+
+    async def _call(
+        self,
+        method: str,
+        path: str,
+        *,
+        params: Params | None = None,
+        body: bytes | None = None,
+        key: str | None = None,
+        timeout_s: float | None = None,
+    ) -> _Response:
+        """``Transport.call`` with the type that the caller declares. It is not validated: nodes may be older or newer."""
+        response = await self._transport.call(
+            method, path, params=params, body=body, key=key, timeout_s=timeout_s
+        )
+        return cast(_Response, response)
 
 
 def blocking(

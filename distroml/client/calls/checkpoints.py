@@ -5,13 +5,16 @@ from __future__ import annotations
 import asyncio
 import time
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import msgspec
 
 from distroml.client.calls.base import LONG_TIMEOUT_S, blocking, job_path, new_key
 from distroml.client.calls.jobs import TERMINAL_NAMES, WAIT_POLL_S, JobCalls
-from distroml.client.transport.session import Json
 from distroml.errors import Conflict, Unavailable
+
+if TYPE_CHECKING:
+    from distroml.client import types
 
 SAVE_TIMEOUT_S = 300.0
 """How long a checkpoint that was asked for is waited for."""
@@ -20,25 +23,27 @@ SAVE_TIMEOUT_S = 300.0
 class CheckpointCalls(JobCalls):
     """A part of ``AsyncClient``."""
 
-    async def checkpoints(self, job_id: str) -> Json:
+    async def checkpoints(self, job_id: str) -> types.CheckpointList:
         """The checkpoints of a job that are in the log and kept."""
-        return await self._transport.call("GET", job_path(job_id, "checkpoints"))
+        return await self._call("GET", job_path(job_id, "checkpoints"))
 
-    async def checkpoint(self, job_id: str, step: int) -> Json:
+    async def checkpoint(self, job_id: str, step: int) -> types.CheckpointDetail:
         """One checkpoint with its files and tensors."""
-        return await self._transport.call("GET", job_path(job_id, "checkpoints", str(step)))
+        return await self._call("GET", job_path(job_id, "checkpoints", str(step)))
 
-    async def request_checkpoint(self, job_id: str, *, key: str | None = None) -> Json:
+    async def request_checkpoint(
+        self, job_id: str, *, key: str | None = None
+    ) -> types.SaveRequestView:
         """Have a running job save a checkpoint at the next step boundary; does not wait for it.
 
         Raises:
             Conflict: the job does not run, or saves no checkpoints.
         """
-        return await self._transport.call(
-            "POST", job_path(job_id, "checkpoint"), key=key or new_key()
-        )
+        return await self._call("POST", job_path(job_id, "checkpoint"), key=key or new_key())
 
-    async def checkpoint_now(self, job_id: str, timeout_s: float = SAVE_TIMEOUT_S) -> Json:
+    async def checkpoint_now(
+        self, job_id: str, timeout_s: float = SAVE_TIMEOUT_S
+    ) -> types.CheckpointView:
         """Have a running job save a checkpoint, and wait for its commit. Returns the checkpoint.
 
         If the job ends meanwhile, its final checkpoint is returned.
@@ -80,10 +85,10 @@ class CheckpointCalls(JobCalls):
 
     async def verify_checkpoint(
         self, job_id: str, step: int, timeout_s: float = LONG_TIMEOUT_S
-    ) -> Json:
+    ) -> types.VerificationView:
         """Have a node compare every byte with what was committed: ``{"ok": …, "files": […]}``."""
         path = job_path(job_id, "checkpoints", str(step), "verify")
-        return await self._transport.call("POST", path, timeout_s=timeout_s)
+        return await self._call("POST", path, timeout_s=timeout_s)
 
     async def export_checkpoint(
         self,
@@ -117,7 +122,7 @@ class CheckpointCalls(JobCalls):
         project: str | None = None,
         from_project: str | None = None,
         timeout_s: float = LONG_TIMEOUT_S,
-    ) -> Json:
+    ) -> types.ImportView:
         """Register the checkpoints that a store has, as those of jobs which have ended; may be repeated.
 
         Args:
@@ -130,18 +135,16 @@ class CheckpointCalls(JobCalls):
         given = {"project": project, "from_project": from_project}  # older nodes know neither
         named = {name: value for name, value in given.items() if value is not None}
         body = msgspec.json.encode({"store": store, "job": job, "verify": verify, **named})
-        return await self._transport.call(
-            "POST", "/api/checkpoints/import", body=body, timeout_s=timeout_s
-        )
+        return await self._call("POST", "/api/checkpoints/import", body=body, timeout_s=timeout_s)
 
-    async def leftovers(self, *, project: str | None = None) -> Json:
+    async def leftovers(self, *, project: str | None = None) -> types.LeftoverList:
         """The files that forgotten jobs have left in stores; they count against their project's quota."""
         query = {"project": project}
-        return await self._transport.call("GET", "/api/checkpoints/leftovers", params=query)
+        return await self._call("GET", "/api/checkpoints/leftovers", params=query)
 
     async def free_leftovers(
         self, *job_ids: str, all: bool = False, project: str | None = None
-    ) -> Json:
+    ) -> types.FreedView:
         """Delete the files of these forgotten jobs for good, or of ``all``.
 
         Raises:
@@ -149,7 +152,7 @@ class CheckpointCalls(JobCalls):
             Conflict: a job begins with one of its checkpoints.
         """
         body = msgspec.json.encode({"jobs": job_ids, "all": all, "project": project})
-        return await self._transport.call("POST", "/api/checkpoints/free", body=body)
+        return await self._call("POST", "/api/checkpoints/free", body=body)
 
 
 class BlockingCheckpointCalls:
@@ -167,10 +170,13 @@ class BlockingCheckpointCalls:
     free_leftovers = blocking(CheckpointCalls.free_leftovers)
 
 
-def _answering(page: Json, job: Json, request: int, *, ended: bool) -> Json | None:
+def _answering(
+    page: types.CheckpointList, job: types.JobView, request: int, *, ended: bool
+) -> types.CheckpointView | None:
     """The first checkpoint that satisfies a checkpoint request; for an ended job, its final one."""
-    rows: list[Json] = [row for row in page["checkpoints"] if row["status"] == "COMMITTED"]
+    rows = [row for row in page["checkpoints"] if row["status"] == "COMMITTED"]
     if page["saved_request"] >= request:
         return next((row for row in rows if row["save_request"] >= request), rows[-1])
-    final = (job.get("result") or {}).get("checkpoint_step")
+    result = job.get("result")
+    final = result.get("checkpoint_step") if result else None
     return next((row for row in rows if ended and row["step"] == final), None)

@@ -2,48 +2,51 @@
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
 from urllib.parse import quote
 
 import msgspec
 
 from distroml.client.calls.base import Calls, blocking
-from distroml.client.transport.session import Json
+
+if TYPE_CHECKING:
+    from distroml.client import types
 
 
 class ClusterCalls(Calls):
     """A part of ``AsyncClient``."""
 
-    async def nodes(self) -> Json:
+    async def nodes(self) -> types.NodeList:
         """All nodes that the cluster knows."""
-        return await self._transport.call("GET", "/api/cluster/nodes")
+        return await self._call("GET", "/api/cluster/nodes")
 
-    async def workers(self) -> Json:
+    async def workers(self) -> types.WorkerList:
         """All worker processes."""
-        return await self._transport.call("GET", "/api/cluster/workers")
+        return await self._call("GET", "/api/cluster/workers")
 
-    async def resources(self) -> Json:
+    async def resources(self) -> types.ResourcesView:
         """Slots, memory and processor use of each node."""
-        return await self._transport.call("GET", "/api/cluster/resources")
+        return await self._call("GET", "/api/cluster/resources")
 
     async def demand(
         self,
         max_slots: int | None = None,
         node_slots: int | None = None,
         node_prefix: str | None = None,
-    ) -> Json:
+    ) -> types.DemandView:
         """The slots that jobs would use if the cluster could grow to ``max_slots``, by nodes of ``node_slots``.
 
         Args:
             node_prefix: new nodes have the labels, secrets and packages of those whose names begin so.
         """
         params = {"max_slots": max_slots, "node_slots": node_slots, "node_prefix": node_prefix}
-        return await self._transport.call("GET", "/api/cluster/demand", params=params)
+        return await self._call("GET", "/api/cluster/demand", params=params)
 
-    async def leader(self) -> Json:
+    async def leader(self) -> types.LeaderView:
         """Who leads: ``{"leader": name or None, "term": ...}``."""
-        return await self._transport.call("GET", "/api/cluster/leader")
+        return await self._call("GET", "/api/cluster/leader")
 
-    async def transfer_leadership(self, node: str | None = None) -> Json:
+    async def transfer_leadership(self, node: str | None = None) -> types.LeaderView:
         """Hand leadership to ``node``, by default to any other voter; answers like ``leader``.
 
         Raises:
@@ -51,11 +54,11 @@ class ClusterCalls(Calls):
             Conflict: it does not vote, or did not take over in time.
         """
         body = msgspec.json.encode({"node": node})
-        return await self._transport.call("POST", "/api/cluster/leader", body=body)
+        return await self._call("POST", "/api/cluster/leader", body=body)
 
     async def drain(
         self, node: str, *, undo: bool = False, deadline_s: float | None = None
-    ) -> Json:
+    ) -> types.NodeList:
         """Move the ranks of ``node`` elsewhere at a step boundary, or undo the drain. Returns all
         nodes.
 
@@ -69,28 +72,28 @@ class ClusterCalls(Calls):
             {"drain": not undo} | ({} if deadline_s is None else {"deadline_s": deadline_s})
         )
         path = f"/api/cluster/nodes/{quote(node, safe='')}/drain"
-        return await self._transport.call("POST", path, body=body)
+        return await self._call("POST", path, body=body)
 
-    async def cluster(self) -> Json:
+    async def cluster(self) -> types.ClusterView:
         """The level that the cluster works at, what each node knows, and whether an upgrade can be finished."""
-        return await self._transport.call("GET", "/api/cluster")
+        return await self._call("GET", "/api/cluster")
 
-    async def finish_upgrade(self) -> Json:
+    async def finish_upgrade(self) -> types.ClusterView:
         """Begin to use what is new in the version that all nodes run by now; answers like ``cluster``.
 
         Raises:
             Conflict: some node is not upgraded or not reachable; the message names each, and what
                 to do.
         """
-        return await self._transport.call("POST", "/api/cluster/upgrade")
+        return await self._call("POST", "/api/cluster/upgrade")
 
-    async def health(self) -> Json:
+    async def health(self) -> types.HealthView:
         """Health of the node that answers."""
-        return await self._transport.call("GET", "/health")
+        return await self._call("GET", "/health")
 
-    async def ready(self) -> Json:
+    async def ready(self) -> types.ReadyView:
         """Readiness of the first node that is ready; Unavailable while none is."""
-        return await self._transport.call("GET", "/ready")
+        return await self._call("GET", "/ready")
 
 
 class BlockingClusterCalls:

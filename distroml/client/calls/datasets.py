@@ -8,7 +8,7 @@ import tempfile
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 
 import msgspec
@@ -20,6 +20,9 @@ from distroml.client.code.upload import upload
 from distroml.client.transport.session import Json
 from distroml.errors import InvalidRequest, Unavailable
 from distroml.model.datasets.task_jobs import TooLong
+
+if TYPE_CHECKING:
+    from distroml.client import types
 
 RUNNING, DONE = "running", "done"
 """Statuses of a task; the third is ``failed``."""
@@ -55,7 +58,7 @@ class DatasetCalls(Calls):
         key: str | None = None,
         reread: bool | None = None,
         **parsing: Any,
-    ) -> Json:
+    ) -> types.TaskView:
         """Begin to register the files at a place as the next version of ``name``. Returns the task.
 
         Args:
@@ -80,13 +83,13 @@ class DatasetCalls(Calls):
             reread=reread,
         )
 
-    async def datasets(self, *, project: str | None = None) -> Json:
+    async def datasets(self, *, project: str | None = None) -> types.DatasetList:
         """``{"datasets": [...], "tasks": [...]}``."""
-        return await self._transport.call("GET", _PATH, params={"project": project})
+        return await self._call("GET", _PATH, params={"project": project})
 
-    async def dataset(self, reference: str, *, project: str | None = None) -> Json:
+    async def dataset(self, reference: str, *, project: str | None = None) -> types.DatasetDetails:
         """One version, with its fields and what was left out of it."""
-        return await self._transport.call("GET", _path(reference), params={"project": project})
+        return await self._call("GET", _path(reference), params={"project": project})
 
     async def remove_dataset(
         self,
@@ -111,10 +114,10 @@ class DatasetCalls(Calls):
         at: int | None = None,
         n: int | None = None,
         seed: int | None = None,
-    ) -> Json:
+    ) -> types.Preview:
         """A preview of ``n`` samples: the ``first`` from the id ``at`` on, ``random`` ones by ``seed``, or the ``longest``."""
         params = {"project": project, "which": which, "at": at, "n": n, "seed": seed}
-        return await self._transport.call("GET", _path(reference, "samples"), params=params)
+        return await self._call("GET", _path(reference, "samples"), params=params)
 
     async def dataset_placement(
         self,
@@ -123,13 +126,15 @@ class DatasetCalls(Calls):
         project: str | None = None,
         job_id: str | None = None,
         host: str | None = None,
-    ) -> Json:
+    ) -> types.DatasetPlacement:
         """How many files each host has, in the cluster or in one job; with ``host`` also its ``files``, all pages in one."""
-        files: list[Json] = []
+        files: list[types.PlacedFile] = []
         params: Json = {"project": project, "job": job_id, "host": host}
         params |= {"n": FILES_PER_PAGE} if host else {}
         while True:
-            page = await self._transport.call("GET", _path(reference, "placement"), params=params)
+            page: types.DatasetPlacement = await self._call(
+                "GET", _path(reference, "placement"), params=params
+            )
             files += page["files"]
             if page["next_at"] is None:
                 return {**page, "files": files}
@@ -157,7 +162,7 @@ class DatasetCalls(Calls):
         project: str | None = None,
         workers: int | None = None,
         key: str | None = None,
-    ) -> Json:
+    ) -> types.TaskView:
         """Begin to read all files again. Returns the task, which fails if one was replaced or is missing."""
         return await self._begin(_path(reference, "verify"), key, project, workers=workers)
 
@@ -184,7 +189,7 @@ class DatasetCalls(Calls):
         workers: int | None = None,
         key: str | None = None,
         tell: Callable[[str], object] = lambda line: None,
-    ) -> Json:
+    ) -> types.TaskView:
         """Begin to make the next version of ``name`` of a dataset's samples. Returns the task.
 
         Args:
@@ -222,11 +227,11 @@ class DatasetCalls(Calls):
         }
         return await self._begin(_path(reference, "prepare"), key, project, **wish)
 
-    async def dataset_task(self, job_id: str) -> Json:
+    async def dataset_task(self, job_id: str) -> types.TaskView:
         """How it stands with the task of this job."""
-        return await self._transport.call("GET", f"/api/dataset-tasks/{quote(job_id, safe='')}")
+        return await self._call("GET", f"/api/dataset-tasks/{quote(job_id, safe='')}")
 
-    async def wait_for_dataset(self, job_id: str, timeout_s: float | None = None) -> Json:
+    async def wait_for_dataset(self, job_id: str, timeout_s: float | None = None) -> types.TaskView:
         """Wait, through any outages, until a task is ``done`` and has its ``dataset``, or has ``failed`` for a ``reason``.
 
         Raises:
@@ -247,9 +252,9 @@ class DatasetCalls(Calls):
 
     async def _begin(
         self, path: str, key: str | None, of_project: str | None = None, /, **wish: Any
-    ) -> Json:
+    ) -> types.TaskView:
         given = {name: value for name, value in wish.items() if value is not None}
-        return await self._transport.call(
+        return await self._call(
             "POST",
             path,
             params={"project": of_project},

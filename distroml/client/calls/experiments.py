@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from typing import Literal
+from typing import TYPE_CHECKING, Literal
 from urllib.parse import quote
 
 import msgspec
 
 from distroml.client.calls.base import Calls, blocking, job_path, new_key
-from distroml.client.transport.session import Json, Params
+from distroml.client.transport.session import Params
 from distroml.errors import InvalidRequest
 from distroml.spec.labels import plain_tags
+
+if TYPE_CHECKING:
+    from distroml.client import types
 
 TagsLike = str | Sequence[str] | Mapping[str, str | int | float | None]
 """``name`` or ``name=value``, several of these, or values by name."""
@@ -21,9 +24,9 @@ TagsLike = str | Sequence[str] | Mapping[str, str | int | float | None]
 class ExperimentCalls(Calls):
     """Wherever jobs are chosen, ``name`` may have ``*`` and ``?``, and a tag without a value means any value."""
 
-    async def summary(self, job_id: str) -> Json:
+    async def summary(self, job_id: str) -> types.JobSummary:
         """Steps, rate, time left and loss of a job."""
-        return await self._transport.call("GET", job_path(job_id, "summary"))
+        return await self._call("GET", job_path(job_id, "summary"))
 
     async def summaries(
         self,
@@ -35,10 +38,10 @@ class ExperimentCalls(Calls):
         tags: TagsLike = (),
         limit: int | None = None,
         cursor: str | None = None,
-    ) -> Json:
+    ) -> types.JobSummaryList:
         """One page of summaries, newest first: ``{"summaries": [...], "next_cursor": ...}``."""
         params = {**choosing(status, name, project, group, tags), "limit": limit, "cursor": cursor}
-        return await self._transport.call("GET", "/api/jobs/summaries", params=params)
+        return await self._call("GET", "/api/jobs/summaries", params=params)
 
     async def experiments(
         self,
@@ -52,7 +55,7 @@ class ExperimentCalls(Calls):
         tags: TagsLike = (),
         limit: int | None = None,
         cursor: str | None = None,
-    ) -> Json:
+    ) -> types.RunList:
         """One page of runs: ``{"runs": [...], "total": ..., "next_cursor": ...}``.
 
         Args:
@@ -61,11 +64,11 @@ class ExperimentCalls(Calls):
         """
         page = {"filter": filter, "sort": sort, "limit": limit, "cursor": cursor}
         params = {**choosing(status, name, project, group, tags), **page}
-        return await self._transport.call("GET", "/api/experiments", params=params)
+        return await self._call("GET", "/api/experiments", params=params)
 
-    async def experiment(self, run_id: str) -> Json:
+    async def experiment(self, run_id: str) -> types.RunDetail:
         """One run, by its id or that of its job, with parameters, metrics and artifacts."""
-        return await self._transport.call("GET", f"/api/experiments/{quote(run_id, safe='')}")
+        return await self._call("GET", f"/api/experiments/{quote(run_id, safe='')}")
 
     async def compare(
         self,
@@ -74,11 +77,11 @@ class ExperimentCalls(Calls):
         metrics: Sequence[str] | None = None,
         best_is: Mapping[str, Literal["min", "max"]] | None = None,
         max_points: int | None = None,
-    ) -> Json:
+    ) -> types.Comparison:
         """Runs (or jobs) side by side: parameters that differ, and final value, best value and curve of each metric."""
         names = [metrics] if isinstance(metrics, str) else metrics
         body = _body(run_ids=run_ids, metrics=names, best_is=best_is, max_points=max_points)
-        return await self._transport.call("POST", "/api/experiments/compare", body=body)
+        return await self._call("POST", "/api/experiments/compare", body=body)
 
     async def label(
         self,
@@ -88,12 +91,10 @@ class ExperimentCalls(Calls):
         notes: str | None = None,
         group: str | None = None,
         key: str | None = None,
-    ) -> Json:
+    ) -> types.JobView:
         """Change tags, notes or group, and return the job. Other tags stay; one with the value None is removed."""
         body = _body(tags=plain_tags(tags), notes=notes, group=group)
-        return await self._transport.call(
-            "PATCH", job_path(job_id), body=body, key=key or new_key()
-        )
+        return await self._call("PATCH", job_path(job_id), body=body, key=key or new_key())
 
     async def purge(
         self,
@@ -107,7 +108,7 @@ class ExperimentCalls(Calls):
         all: bool = False,
         dry_run: bool = False,
         key: str | None = None,
-    ) -> Json:
+    ) -> types.PurgeView:
         """Forget the ended jobs that meet all given conditions: ``{"removed": [ids], "count": ...}``.
 
         Args:
@@ -129,9 +130,7 @@ class ExperimentCalls(Calls):
             all=all,
             dry_run=dry_run,
         )
-        return await self._transport.call(
-            "POST", "/api/jobs/purge", body=body, key=key or new_key()
-        )
+        return await self._call("POST", "/api/jobs/purge", body=body, key=key or new_key())
 
 
 class BlockingExperimentCalls:

@@ -8,18 +8,18 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from distroml.client.calls.base import Calls, blocking, job_path
-from distroml.client.transport.responses import Json
 
 if TYPE_CHECKING:
+    from distroml.client import types
     from distroml.client.remote_command import Sink, Source
 
 
 class InspectionCalls(Calls):
     """Both calls raise ``Conflict`` for a job that has no ranks now."""
 
-    async def stacks(self, job_id: str) -> Json:
+    async def stacks(self, job_id: str) -> types.StacksView:
         """The Python stacks of all threads of all ranks, equal ones in groups, and why some could not be had."""
-        return await self._transport.call("GET", job_path(job_id, "stacks"))
+        return await self._call("GET", job_path(job_id, "stacks"))
 
     async def exec(
         self,

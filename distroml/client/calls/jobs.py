@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import time
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -18,6 +19,9 @@ from distroml.model import TERMINAL, levels
 from distroml.spec import JobSpec
 from distroml.spec.names import DEFAULT_PROJECT
 
+if TYPE_CHECKING:
+    from distroml.client import types
+
 WAIT_POLL_S = 0.25
 
 TERMINAL_NAMES = frozenset(status.value for status in TERMINAL)
@@ -26,7 +30,9 @@ TERMINAL_NAMES = frozenset(status.value for status in TERMINAL)
 class JobCalls(Calls):
     """A part of ``AsyncClient``."""
 
-    async def submit(self, spec: JobSpec | Json | bytes, *, key: str | None = None) -> Json:
+    async def submit(
+        self, spec: JobSpec | Json | bytes, *, key: str | None = None
+    ) -> types.JobView:
         """Submit a job; the answer is the new job.
 
         Args:
@@ -38,7 +44,7 @@ class JobCalls(Calls):
             if spec.project == DEFAULT_PROJECT:
                 spec = msgspec.structs.replace(spec, project=msgspec.UNSET)
         body = spec if isinstance(spec, bytes) else msgspec.json.encode(spec)
-        return await self._transport.call("POST", "/api/jobs", body=body, key=key or new_key())
+        return await self._call("POST", "/api/jobs", body=body, key=key or new_key())
 
     async def upload_code(self, directory: str | os.PathLike[str] | Package) -> str:
         """Send those files of a directory that the cluster lacks. Returns the name to give as a
@@ -64,14 +70,14 @@ class JobCalls(Calls):
         tags: TagsLike = (),
         limit: int | None = None,
         cursor: str | None = None,
-    ) -> Json:
+    ) -> types.JobList:
         """One page of jobs: ``{"jobs": [...], "next_cursor": ...}``."""
         params = {**choosing(status, name, project, group, tags), "limit": limit, "cursor": cursor}
-        return await self._transport.call("GET", "/api/jobs", params=params)
+        return await self._call("GET", "/api/jobs", params=params)
 
-    async def job(self, job_id: str) -> Json:
+    async def job(self, job_id: str) -> types.JobView:
         """One job with its workers and result."""
-        return await self._transport.call("GET", job_path(job_id))
+        return await self._call("GET", job_path(job_id))
 
     async def cancel(self, job_id: str, *, key: str | None = None) -> Json:
         """End an active job now.
@@ -89,11 +95,11 @@ class JobCalls(Calls):
         """
         return await self._delete(job_id, "remove", key)
 
-    async def stop(self, job_id: str, *, key: str | None = None) -> Json:
+    async def stop(self, job_id: str, *, key: str | None = None) -> types.JobView:
         """End an active job after a final checkpoint."""
-        return await self._transport.call("POST", job_path(job_id, "stop"), key=key or new_key())
+        return await self._call("POST", job_path(job_id, "stop"), key=key or new_key())
 
-    async def wait(self, job_id: str, timeout_s: float | None = None) -> Json:
+    async def wait(self, job_id: str, timeout_s: float | None = None) -> types.JobView:
         """Wait until the job is COMPLETED, FAILED or CANCELLED, through any outages, and return it.
 
         Raises:
@@ -117,7 +123,7 @@ class JobCalls(Calls):
 
     async def _delete(self, job_id: str, only: str, key: str | None) -> Json:
         """Send DELETE with an explicit intent; a bare one cancels or removes depending on the job's
-        state."""
+        state. The response is empty where the job is gone, so it has no type."""
         return await self._transport.call(
             "DELETE", job_path(job_id), params={"only": only}, key=key or new_key()
         )

@@ -2,42 +2,46 @@
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 import msgspec
 
 from distroml.client.calls.base import Calls, blocking, new_key
-from distroml.client.transport.responses import Json
 from distroml.errors import InvalidRequest
 from distroml.model.projects import NAME_RULE, ProjectName
+
+if TYPE_CHECKING:
+    from distroml.client import types
 
 
 class ProjectCalls(Calls):
     """Settings are named as in the API, such as ``weight=2, quota={"slots": 8}``."""
 
-    async def projects(self) -> Json:
+    async def projects(self) -> types.ProjectList:
         """The projects that you are a member of, with quotas and usage: ``{"projects": [...]}``."""
-        return await self._transport.call("GET", "/api/projects")
+        return await self._call("GET", "/api/projects")
 
-    async def project(self, name: str) -> Json:
+    async def project(self, name: str) -> types.ProjectView:
         """One project with its quota and usage."""
-        return await self._transport.call("GET", _path(name))
+        return await self._call("GET", _path(name))
 
     async def create_project(
         self, /, name: str, *, key: str | None = None, **settings: object
-    ) -> Json:
+    ) -> types.ProjectView:
         """Make a project.
 
         Raises:
             Conflict: the name is taken.
         """
         body = msgspec.json.encode({"name": _checked(name), **settings})
-        return await self._transport.call("POST", "/api/projects", body=body, key=key or new_key())
+        return await self._call("POST", "/api/projects", body=body, key=key or new_key())
 
     async def change_project(
         self, /, name: str, *, key: str | None = None, **settings: object
-    ) -> Json:
+    ) -> types.ProjectView:
         """Change these settings and no others; None lifts a limit."""
         body = msgspec.json.encode(settings)
-        return await self._transport.call("PATCH", _path(name), body=body, key=key or new_key())
+        return await self._call("PATCH", _path(name), body=body, key=key or new_key())
 
     async def remove_project(self, name: str, *, key: str | None = None) -> None:
         """Remove a project.

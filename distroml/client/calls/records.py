@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import TYPE_CHECKING
 from urllib.parse import quote
 
 from distroml.client.calls.base import LONG_TIMEOUT_S, Calls, blocking, job_path
-from distroml.client.transport.session import Json
+
+if TYPE_CHECKING:
+    from distroml.client import types
 
 FILES_PER_PAGE = 10_000
 
@@ -22,24 +25,28 @@ class RecordCalls(Calls):
         from_step: int | None = None,
         to_step: int | None = None,
         max_points: int | None = None,
-    ) -> Json:
+    ) -> types.MetricsView:
         """Series of a job's metrics, thinned to ``max_points``."""
         params = {
             "name": name, "from_step": from_step, "to_step": to_step, "max_points": max_points,
         }  # fmt: skip
-        return await self._transport.call("GET", job_path(job_id, "metrics"), params=params)
+        return await self._call("GET", job_path(job_id, "metrics"), params=params)
 
-    async def logs(self, job_id: str, *, rank: int | None = None, tail: int | None = None) -> Json:
+    async def logs(
+        self, job_id: str, *, rank: int | None = None, tail: int | None = None
+    ) -> types.LogsView:
         """The last ``tail`` lines that the workers (or one rank) wrote."""
         params = {"rank": rank, "tail": tail}
-        return await self._transport.call("GET", job_path(job_id, "logs"), params=params)
+        return await self._call("GET", job_path(job_id, "logs"), params=params)
 
-    async def files(self, job_id: str, path: str | None = None) -> Json:
+    async def files(self, job_id: str, path: str | None = None) -> types.JobFileList:
         """What a script has written, or the part of it at or below ``path``: ``{"files": [...], ...}``, all pages in one."""
-        files: list[Json] = []
+        files: list[types.JobFile] = []
         params: dict[str, str | int | None] = {"path": path, "limit": FILES_PER_PAGE}
         while True:
-            page = await self._transport.call("GET", job_path(job_id, "files"), params=params)
+            page: types.JobFileList = await self._call(
+                "GET", job_path(job_id, "files"), params=params
+            )
             files += page["files"]
             if page["next_cursor"] is None:
                 return {**page, "files": files}
@@ -53,9 +60,9 @@ class RecordCalls(Calls):
         source = job_path(job_id, "files", quote(path))
         return await self._transport.download(source, Path(target), timeout_s=timeout_s)
 
-    async def incidents(self, job_id: str) -> Json:
+    async def incidents(self, job_id: str) -> types.IncidentList:
         """What failed, why, and how long each recovery took."""
-        return await self._transport.call("GET", job_path(job_id, "incidents"))
+        return await self._call("GET", job_path(job_id, "incidents"))
 
 
 class BlockingRecordCalls:

@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 from distroml.client.calls.base import Calls, blocking
-from distroml.client.transport.session import Json
+
+if TYPE_CHECKING:
+    from distroml.client import types
 
 
 class SignInCalls(Calls):
     """A part of ``AsyncClient``."""
 
-    async def sign_in_options(self) -> Json:
+    async def sign_in_options(self) -> types.SignInView:
         """Whether a token is needed, and which identity provider gives one: ``{"accounts": ..., "oidc": ...}``."""
-        return await self._transport.call("GET", "/api/sign-in")
+        return await self._call("GET", "/api/sign-in")
 
 
 class BlockingSignInCalls:

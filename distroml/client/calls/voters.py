@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
 from urllib.parse import quote
 
 from distroml.client.calls.base import Calls, blocking
-from distroml.client.transport.session import Json
+
+if TYPE_CHECKING:
+    from distroml.client import types
 
 _PATH = "/api/cluster/voters"
 
@@ -13,27 +16,27 @@ _PATH = "/api/cluster/voters"
 class VoterCalls(Calls):
     """A part of ``AsyncClient``."""
 
-    async def voters(self) -> Json:
+    async def voters(self) -> types.VoterList:
         """The voters, and how many more of them may fail."""
-        return await self._transport.call("GET", _PATH)
+        return await self._call("GET", _PATH)
 
-    async def add_voter(self, node: str) -> Json:
+    async def add_voter(self, node: str) -> types.VoterList:
         """Make a learner a voter; returns like ``voters``.
 
         Raises:
             NotFound: there is no such node.
             Conflict: that would cost the majority, or make too many voters.
         """
-        return await self._transport.call("PUT", f"{_PATH}/{quote(node, safe='')}")
+        return await self._call("PUT", f"{_PATH}/{quote(node, safe='')}")
 
-    async def remove_voter(self, node: str) -> Json:
+    async def remove_voter(self, node: str) -> types.VoterList:
         """Take a node's vote, and forget the node if it is gone; returns like ``voters``.
 
         Raises:
             NotFound: there is no such node.
             Conflict: that would cost the majority.
         """
-        return await self._transport.call("DELETE", f"{_PATH}/{quote(node, safe='')}")
+        return await self._call("DELETE", f"{_PATH}/{quote(node, safe='')}")
 
 
 class BlockingVoterCalls:

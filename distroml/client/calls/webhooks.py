@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import TYPE_CHECKING
 from urllib.parse import quote
 
 import msgspec
 
 from distroml.client.calls.base import Calls, blocking, new_key
 from distroml.client.transport.session import Json
+
+if TYPE_CHECKING:
+    from distroml.client import types
 
 _PATH = "/api/webhooks"
 
@@ -24,7 +28,7 @@ class WebhookCalls(Calls):
         job_id: str | None = None,
         events: Sequence[str] = (),
         key: str | None = None,
-    ) -> Json:
+    ) -> types.WebhookView:
         """Have ``url`` told about one job, or about all jobs of a project; of all events unless some are named."""
         wish = {
             "url": url,
@@ -32,23 +36,21 @@ class WebhookCalls(Calls):
             "job_id": job_id,
             **({"events": events} if events else {}),
         }
-        return await self._transport.call(
-            "POST", _PATH, body=msgspec.json.encode(wish), key=key or new_key()
-        )
+        return await self._call("POST", _PATH, body=msgspec.json.encode(wish), key=key or new_key())
 
-    async def webhooks(self, *, project: str | None = None) -> Json:
+    async def webhooks(self, *, project: str | None = None) -> types.WebhookList:
         """``{"webhooks": [...]}``."""
-        return await self._transport.call("GET", _PATH, params={"project": project})
+        return await self._call("GET", _PATH, params={"project": project})
 
     async def remove_webhook(self, webhook_id: str, *, key: str | None = None) -> Json:
         """Remove a webhook with what is pending for it."""
         path = f"{_PATH}/{quote(webhook_id, safe='')}"
         return await self._transport.call("DELETE", path, key=key or new_key())
 
-    async def test_webhook(self, webhook_id: str) -> Json:
+    async def test_webhook(self, webhook_id: str) -> types.QueuedPing:
         """Queue a test notification; ``deliveries`` tells what came of it."""
         path = f"{_PATH}/{quote(webhook_id, safe='')}/test"
-        return await self._transport.call("POST", path, key=new_key())
+        return await self._call("POST", path, key=new_key())
 
     async def deliveries(
         self,
@@ -57,24 +59,28 @@ class WebhookCalls(Calls):
         job_id: str | None = None,
         webhook_id: str | None = None,
         limit: int | None = None,
-    ) -> Json:
+    ) -> types.DeliveryList:
         """Notifications, the newest first: ``{"deliveries": [...]}``."""
         params = {"project": project, "job_id": job_id, "webhook_id": webhook_id, "limit": limit}
-        return await self._transport.call("GET", f"{_PATH}/deliveries", params=params)
+        return await self._call("GET", f"{_PATH}/deliveries", params=params)
 
-    async def webhook_secret(self, *, project: str | None = None, rotate: bool = False) -> Json:
+    async def webhook_secret(
+        self, *, project: str | None = None, rotate: bool = False
+    ) -> types.WebhookSecret:
         """The secret that signs a project's notifications; with ``rotate`` a new one."""
         body = msgspec.json.encode({"project": project, "rotate": rotate})
-        return await self._transport.call("POST", f"{_PATH}/secret", body=body, key=new_key())
+        return await self._call("POST", f"{_PATH}/secret", body=body, key=new_key())
 
-    async def allowed_destinations(self) -> Json:
+    async def allowed_destinations(self) -> types.AllowedDestinations:
         """Where notifications may go: ``{"allowed": [...]}``."""
-        return await self._transport.call("GET", f"{_PATH}/allowed")
+        return await self._call("GET", f"{_PATH}/allowed")
 
-    async def allow_destinations(self, *destinations: str, undo: bool = False) -> Json:
+    async def allow_destinations(
+        self, *destinations: str, undo: bool = False
+    ) -> types.AllowedDestinations:
         """Let notifications go to these names, addresses or networks; with ``undo`` no longer."""
         body = msgspec.json.encode({"remove" if undo else "add": destinations})
-        return await self._transport.call("PATCH", f"{_PATH}/allowed", body=body, key=new_key())
+        return await self._call("PATCH", f"{_PATH}/allowed", body=body, key=new_key())
 
 
 class BlockingWebhookCalls:

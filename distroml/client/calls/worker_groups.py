@@ -9,13 +9,16 @@ from __future__ import annotations
 import asyncio
 import json
 import time
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 
 from distroml.client.calls.base import Calls, blocking, new_key
 from distroml.client.transport.session import Json
 from distroml.errors import InvalidRequest, TooManyRequests, Unavailable
 from distroml.model.worker_groups import HEARTBEAT_TIMEOUT_S, Rule
+
+if TYPE_CHECKING:
+    from distroml.client import types
 
 WAIT_TIMEOUT_S = 600.0
 POLL_S = 3.0
@@ -130,15 +133,15 @@ class WorkerGroupCalls(Calls):
         seed: int = 0,
         shuffle: bool = True,
         dataset: str = "",
-    ) -> Json:
+    ) -> types.DataShardPage:
         """The shards of a dataset that a rank reads in an epoch, all pages in one."""
         params: dict[str, str | int | None] = {
             "samples": samples, "shard_size": shard_size, "rank": rank, "world_size": world_size,
             "epoch": epoch, "seed": seed, "shuffle": str(shuffle).lower(), "dataset": dataset,
         }  # fmt: skip
-        shards: list[Json] = []
+        shards: list[types.DataShard] = []
         while True:
-            page = await self._transport.call("GET", "/api/shards", params=params)
+            page: types.DataShardPage = await self._call("GET", "/api/shards", params=params)
             shards += page["shards"]
             if page["next_offset"] is None:
                 return {**page, "shards": shards}

@@ -1,0 +1,1253 @@
+# Generated from the API's OpenAPI document. Do not edit; run: python -m tests.client.generate_types
+# fmt: off
+"""The responses of the HTTP API, for type checkers and editors. At run time each is a plain ``dict``.
+
+A key is ``NotRequired`` where the document does not require it: it has a default, and a node may leave it out.
+"""
+
+from typing import Any, Literal, NotRequired, TypedDict
+
+
+class AllowedDestinations(TypedDict):
+    allowed: list[str]
+
+
+JobStatus = Literal["CANCELLED", "CHECKPOINTING", "COMPLETED", "FAILED", "PAUSED", "QUEUED", "RECOVERING", "RUNNING", "STARTING", "STOPPING"]
+
+
+class StepTiming(TypedDict):
+    step_s: float
+    data_s: float
+    compute_s: float
+    communication_s: float
+    idle_s: float
+    slowest_s: NotRequired[float]
+    bytes_sent: NotRequired[int | None]
+    bytes_uncompressed: NotRequired[int | None]
+    data_wait_s: NotRequired[float | None]
+
+
+class Standby(TypedDict):
+    pid: int
+    ready: bool
+    memory_bytes: NotRequired[int]
+
+
+class WorkerView(TypedDict):
+    rank: int
+    node: str
+    pid: int | None
+    phase: str
+    step: int
+    worker: NotRequired[int | None]
+    timing: NotRequired[StepTiming | None]
+    worker_pid: NotRequired[int | None]
+    standby: NotRequired[Standby | None]
+    data_waiting_s: NotRequired[float]
+    data_problem: NotRequired[str]
+
+
+class GenerationView(TypedDict):
+    number: int
+    reason: str
+    formed_at: str
+    running_at: str | None
+    resume_step: int
+    checkpoint_step: int | None
+    world_size: NotRequired[int]
+    planned: NotRequired[bool]
+    joining: NotRequired[list[int]]
+    spares: NotRequired[list[str]]
+
+
+class CheckpointSummary(TypedDict):
+    count: int
+    newest_step: int | None
+    newest_finite: NotRequired[bool | None]
+
+
+class PlatformView(TypedDict):
+    processor: str
+    instructions: str
+    gpu: str
+    torch: str
+    threads: int
+    rounding: str
+    first_step: int
+    last_step: int
+
+
+class ResultView(TypedDict):
+    state_digest: str
+    sample_digest: str
+    step: int
+    epoch: int
+    metrics: dict[str, float | None]
+    not_finite: NotRequired[dict[str, str]]
+    checkpoint_step: int | None
+    duration_s: float
+    platforms: NotRequired[list[PlatformView]]
+    not_finite_step: NotRequired[int | None]
+
+
+TrackerStatus = Literal["ABANDONED", "FINISHED", "FOLLOWING", "PENDING", "RETRYING"]
+
+
+class TrackerView(TypedDict):
+    status: TrackerStatus
+    link: str | None
+    step: int | None
+    incomplete: bool
+    last_error: str | None
+    last_error_at: str | None
+
+
+class LayoutView(TypedDict):
+    strategy: str
+    compression: str | None
+    mesh: dict[str, int]
+    holders: list[list[int]]
+    warning: str
+
+
+class Lanes(TypedDict):
+    order: NotRequired[str]
+    count: int
+    window_chunks: int
+
+
+class PinView(TypedDict):
+    dataset: str
+    digest: str
+    samples: int
+    weight: float
+    lanes: Lanes
+
+
+class ArchivedRunView(TypedDict):
+    job_id: str
+    run_id: str
+    name: str
+    project: str
+    submitted_by: str
+    tags: dict[str, str]
+    notes: str
+    group: str
+    world_size: int
+    status: JobStatus
+    outcome: str | None
+    reason: str
+    generation: int
+    restarts: int
+    step: int
+    total_steps: int | None
+    epoch: int
+    eta_s: float | None
+    created_at: str
+    changed_at: str
+    started_at: str | None
+    finished_at: str | None
+    stop_requested: bool
+    pause_requested: bool
+    workers: list[WorkerView]
+    current_generation: GenerationView | None
+    checkpoints: CheckpointSummary
+    incidents: int
+    metrics: dict[str, float | None]
+    not_finite: NotRequired[dict[str, str]]
+    not_finite_step: NotRequired[int | None]
+    result: ResultView | None
+    trackers: NotRequired[dict[str, TrackerView]]
+    trace_id: NotRequired[str | None]
+    layout: NotRequired[LayoutView | None]
+    datasets: NotRequired[list[PinView]]
+    has_files: NotRequired[bool]
+    arithmetic: NotRequired[int | None]
+    spec: dict[str, Any]
+    forgotten_at: str | None
+
+
+class ArchivedRunList(TypedDict):
+    runs: list[ArchivedRunView]
+    next_cursor: int | None
+
+
+class AuditRow(TypedDict):
+    index: int
+    at: str
+    who: str
+    token_id: str
+    address: str
+    action: str
+    project: str
+    target: str
+    outcome: str
+
+
+class AuditPage(TypedDict):
+    records: list[AuditRow]
+    next_cursor: str | None
+
+
+Role = Literal["admin", "read", "submit"]
+
+
+class CallerView(TypedDict):
+    accounts: bool
+    name: str
+    roles: dict[str, Role]
+    token_id: str | None
+    expires_at: str | None
+
+
+class DataCursor(TypedDict):
+    epoch: int
+    batch: int
+
+
+class ShardView(TypedDict):
+    rank: int
+    file: str
+    size_bytes: int
+    header_sha256: str
+
+
+class Region(TypedDict):
+    shape: list[int]
+    offsets: list[int]
+    sizes: list[int]
+
+
+class TensorView(TypedDict):
+    name: str
+    dtype: str
+    shape: list[int]
+    file: str
+    offset: int
+    length: int
+    codec: str
+    blake3: list[str]
+    region: NotRequired[Region]
+
+
+class DatasetRead(TypedDict):
+    dataset: str
+    digest: str
+    samples: int
+    weight: float
+    lanes: int
+    samples_consumed: int
+
+
+class NextSample(TypedDict):
+    shard: int
+    dataset: str
+    epoch: int
+    file: str
+    sample: int
+    id: int
+
+
+class DataPosition(TypedDict):
+    datasets: list[DatasetRead]
+    samples_consumed: int
+    batches_per_epoch: int
+    shards: int
+    places: list[NextSample]
+
+
+class CheckpointDetail(TypedDict):
+    step: int
+    epoch: int
+    generation: int
+    status: str
+    reason: str
+    committed_at: str
+    directory: str
+    manifest: str
+    manifest_sha256: str
+    size_bytes: int
+    shards: int
+    store: NotRequired[str]
+    refers_to: NotRequired[list[str]]
+    metric: NotRequired[float | None]
+    metric_not_finite: NotRequired[str | None]
+    save_request: NotRequired[int]
+    finite: NotRequired[bool | None]
+    job_id: str
+    run_id: str
+    world_size: int
+    strategy: str
+    backend: str
+    cursor: DataCursor
+    has_optimizer: bool
+    sample_digest: str
+    files: list[ShardView]
+    tensors: list[TensorView]
+    data: NotRequired[DataPosition | None]
+
+
+class CheckpointView(TypedDict):
+    step: int
+    epoch: int
+    generation: int
+    status: str
+    reason: str
+    committed_at: str
+    directory: str
+    manifest: str
+    manifest_sha256: str
+    size_bytes: int
+    shards: int
+    store: NotRequired[str]
+    refers_to: NotRequired[list[str]]
+    metric: NotRequired[float | None]
+    metric_not_finite: NotRequired[str | None]
+    save_request: NotRequired[int]
+    finite: NotRequired[bool | None]
+
+
+class CheckpointList(TypedDict):
+    job_id: str
+    checkpoints: list[CheckpointView]
+    save_request: NotRequired[int]
+    saved_request: NotRequired[int]
+
+
+class NodeVersion(TypedDict):
+    name: str
+    role: str
+    version: str | None
+    newest_level: int | None
+    holds_back: str
+
+
+class Difference(TypedDict):
+    node: str
+    index: int
+
+
+class ClusterView(TypedDict):
+    level: int
+    newest_level: int
+    can_finish: bool
+    nodes: list[NodeVersion]
+    differing: list[Difference]
+
+
+class RunView(TypedDict):
+    run_id: str
+    job_id: str
+    name: str
+    project: str
+    submitted_by: str
+    status: JobStatus
+    outcome: str | None
+    created_at: str
+    started_at: str | None
+    finished_at: str | None
+    duration_s: float | None
+    step: int
+    restarts: int
+    tags: dict[str, str]
+    notes: str
+    group: str
+    params: dict[str, bool | int | float | str]
+    metrics: dict[str, float | None]
+    not_finite: dict[str, str]
+
+
+class SeriesView(TypedDict):
+    name: str
+    steps: list[int]
+    values: list[float | None]
+    not_finite: NotRequired[dict[str, str]]
+    total: int
+    whole_from_step: NotRequired[int]
+
+
+class RunMetric(TypedDict):
+    run_id: str
+    final: float | None
+    best: float | None
+    best_step: int | None
+    not_finite: dict[str, str]
+    curve: SeriesView
+
+
+class ComparedMetric(TypedDict):
+    name: str
+    best_is: Literal["max", "min"]
+    best_run: str | None
+    runs: list[RunMetric | None]
+
+
+class Comparison(TypedDict):
+    runs: list[RunView]
+    differing_params: dict[str, list[bool | int | float | str | None]]
+    common_params: dict[str, bool | int | float | str]
+    metric_names: list[str]
+    metrics: list[ComparedMetric]
+
+
+TokenStatus = Literal["active", "expired", "revoked"]
+
+
+class CreatedToken(TypedDict):
+    token_id: str
+    name: str
+    roles: dict[str, Role]
+    status: TokenStatus
+    created_at: str
+    created_by: str
+    expires_at: str | None
+    last_used_at: str | None
+    revoked_at: str | None
+    token: str | None
+
+
+class DataShard(TypedDict):
+    index: int
+    start: int
+    end: int
+
+
+class DataShardPage(TypedDict):
+    shards: list[DataShard]
+    total: int
+    next_offset: int | None
+
+
+class FieldView(TypedDict):
+    name: str
+    type: str
+
+
+class FindingView(TypedDict):
+    file: str
+    line: int
+    reason: str
+
+
+class DatasetDetails(TypedDict):
+    reference: str
+    project: str
+    name: str
+    version: int
+    url: str
+    format: str
+    digest: str
+    index: str
+    files: int
+    chunks: int
+    samples: int
+    size_bytes: int
+    largest_chunk_bytes: int
+    skipped: int
+    shuffle: bool
+    shard_size: int | None
+    created_at: str
+    created_by: str
+    log_index: int
+    fields: list[FieldView]
+    classes: list[str]
+    findings: list[FindingView]
+    warnings: list[str]
+    lanes: Lanes
+
+
+class DatasetView(TypedDict):
+    reference: str
+    project: str
+    name: str
+    version: int
+    url: str
+    format: str
+    digest: str
+    index: str
+    files: int
+    chunks: int
+    samples: int
+    size_bytes: int
+    largest_chunk_bytes: int
+    skipped: int
+    shuffle: bool
+    shard_size: int | None
+    created_at: str
+    created_by: str
+    log_index: int
+
+
+TaskStatus = Literal["done", "failed", "running"]
+
+
+class TaskView(TypedDict):
+    job_id: str
+    kind: Literal["index", "prepare", "verify"]
+    name: str
+    project: str
+    url: str
+    status: TaskStatus
+    dataset: DatasetView | None
+    reason: str
+    notes: list[str]
+    created_at: str
+    finished_at: str | None
+
+
+class DatasetList(TypedDict):
+    datasets: list[DatasetView]
+    tasks: list[TaskView]
+
+
+class HostShare(TypedDict):
+    node: str
+    files: int
+    size_bytes: int
+    shards: list[int]
+
+
+class PlacedFile(TypedDict):
+    number: int
+    name: str
+    size_bytes: int
+    samples: int
+
+
+class DatasetPlacement(TypedDict):
+    dataset: str
+    job_id: str | None
+    generation: int | None
+    total_files: int
+    hosts: list[HostShare]
+    host: str | None
+    files: list[PlacedFile]
+    next_at: int | None
+
+
+DeliveryStatus = Literal["DELIVERED", "FAILED", "PENDING"]
+
+
+class DeliveryView(TypedDict):
+    delivery_id: str
+    project: str
+    webhook_id: str | None
+    job_id: str | None
+    event: str
+    url: str
+    status: DeliveryStatus
+    attempts: int
+    result: str
+    created_at: str
+    next_attempt_at: str | None
+
+
+class DeliveryList(TypedDict):
+    deliveries: list[DeliveryView]
+
+
+class DemandView(TypedDict):
+    slots: int
+    one_node: NotRequired[list[int]]
+    pool_slots: NotRequired[int]
+    unsuited: NotRequired[int]
+
+
+class Finding(TypedDict):
+    severity: Literal["error", "note", "warning"]
+    node: str | None
+    problem: str
+    advice: NotRequired[str]
+
+
+class Diagnosis(TypedDict):
+    self: str
+    leader: str | None
+    urls: dict[str, str]
+    heard: list[str]
+    checks: dict[str, list[Finding]]
+
+
+class DigestView(TypedDict):
+    self: str
+    index: int
+    sha256: str
+
+
+class ExecView(TypedDict):
+    job_id: str
+    exec_id: str
+    rank: int
+    node: str
+    lease_s: float
+
+
+class Explanation(TypedDict):
+    slug: str
+    title: str
+    status: int
+    meaning: str
+
+
+class FreedView(TypedDict):
+    jobs: list[str]
+    size_bytes: int
+    in_use: list[str]
+
+
+class HealthView(TypedDict):
+    status: str
+    reason: str
+    ready: bool
+    node: str
+    version: str
+    leader: str | None
+    role: str
+    term: int
+    commit_index: int
+    applied_index: int
+    details: dict[str, Any]
+
+
+class HeartbeatView(TypedDict):
+    generation: int
+    lost: list[int]
+
+
+class ImportedJobView(TypedDict):
+    job_id: str
+    run_id: str
+    steps: list[int]
+    problem: str
+
+
+class UnusableView(TypedDict):
+    directory: str
+    reason: str
+
+
+class ImportView(TypedDict):
+    store: str
+    jobs: list[ImportedJobView]
+    unusable: list[UnusableView]
+    projects: dict[str, str]
+    assumed: list[str]
+
+
+FailureKind = Literal["checkpoint_away", "corrupt_checkpoint", "diverged", "error", "exit", "hang", "node_left", "node_lost", "node_restarted", "start_timeout", "state_gone"]
+
+
+class Stack(TypedDict):
+    ranks: list[int]
+    thread: str
+    frames: list[str]
+    in_child: NotRequired[bool]
+    gil_held: NotRequired[bool]
+    count: NotRequired[int]
+
+
+class Unanswered(TypedDict):
+    ranks: list[int]
+    reason: str
+
+
+class Stacks(TypedDict):
+    stacks: NotRequired[list[Stack]]
+    unanswered: NotRequired[list[Unanswered]]
+    left_out: NotRequired[int]
+
+
+class Cause(TypedDict):
+    kind: FailureKind
+    rank: NotRequired[int | None]
+    node: NotRequired[str | None]
+    pid: NotRequired[int | None]
+    exit_code: NotRequired[int | None]
+    signal: NotRequired[str | None]
+    error: NotRequired[str | None]
+    step: NotRequired[int | None]
+    traceback: NotRequired[str | None]
+    last_lines: NotRequired[list[str]]
+    stacks: NotRequired[Stacks | None]
+
+
+class IncidentView(TypedDict):
+    number: int
+    generation: int
+    next_generation: int | None
+    reason: str
+    cause: Cause
+    collateral: list[int]
+    observed_at: str
+    decided_at: str
+    formed_at: str | None
+    recovered_at: str | None
+    first_step_at: str | None
+    highest_step: int
+    resume_step: int | None
+    steps_lost: int | None
+    source: str
+    phases_ms: dict[str, float]
+
+
+class IncidentList(TypedDict):
+    job_id: str
+    incidents: list[IncidentView]
+
+
+class InputView(TypedDict):
+    offset: int
+    closed: bool
+
+
+class JobFile(TypedDict):
+    path: str
+    type: Literal["directory", "file", "link"]
+    size_bytes: int
+    modified_at: str | None
+    executable: bool
+    blake3: str | None
+    link: str | None
+
+
+class JobFileList(TypedDict):
+    job_id: str
+    files: list[JobFile]
+    total_files: int
+    size_bytes: int
+    next_cursor: str | None
+    set_aside: NotRequired[list[JobFile]]
+
+
+class JobView(TypedDict):
+    job_id: str
+    run_id: str
+    name: str
+    project: str
+    submitted_by: str
+    tags: dict[str, str]
+    notes: str
+    group: str
+    world_size: int
+    status: JobStatus
+    outcome: str | None
+    reason: str
+    generation: int
+    restarts: int
+    step: int
+    total_steps: int | None
+    epoch: int
+    eta_s: float | None
+    created_at: str
+    changed_at: str
+    started_at: str | None
+    finished_at: str | None
+    stop_requested: bool
+    pause_requested: bool
+    workers: list[WorkerView]
+    current_generation: GenerationView | None
+    checkpoints: CheckpointSummary
+    incidents: int
+    metrics: dict[str, float | None]
+    not_finite: NotRequired[dict[str, str]]
+    not_finite_step: NotRequired[int | None]
+    result: ResultView | None
+    trackers: NotRequired[dict[str, TrackerView]]
+    trace_id: NotRequired[str | None]
+    layout: NotRequired[LayoutView | None]
+    datasets: NotRequired[list[PinView]]
+    has_files: NotRequired[bool]
+    arithmetic: NotRequired[int | None]
+    spec: dict[str, Any]
+
+
+class JobList(TypedDict):
+    jobs: list[JobView]
+    next_cursor: str | None
+
+
+class JobSummary(TypedDict):
+    job_id: str
+    run_id: str
+    name: str
+    project: str
+    status: JobStatus
+    outcome: str | None
+    reason: str
+    world_size: int
+    step: int
+    total_steps: int | None
+    progress: float | None
+    steps_per_s: float | None
+    eta_s: float | None
+    elapsed_s: float | None
+    loss: float | None
+    not_finite: dict[str, str]
+    restarts: int
+    created_at: str
+
+
+class JobSummaryList(TypedDict):
+    summaries: list[JobSummary]
+    next_cursor: str | None
+
+
+class LeaderView(TypedDict):
+    leader: str | None
+    term: int
+    url: str | None
+    self: str
+    is_self: bool
+    commit_index: int
+    applied_index: int
+
+
+class LeftoverView(TypedDict):
+    job_id: str
+    name: str
+    project: str
+    store: str
+    size_bytes: int
+    forgotten_at: str
+    deleting: bool
+
+
+class LeftoverList(TypedDict):
+    leftovers: list[LeftoverView]
+
+
+class LogLineView(TypedDict):
+    generation: int
+    rank: int
+    at: str
+    line: str
+
+
+class LogsView(TypedDict):
+    job_id: str
+    lines: list[LogLineView]
+
+
+class MetricsView(TypedDict):
+    job_id: str
+    names: list[str]
+    names_complete: bool
+    latest: dict[str, float | None]
+    not_finite: NotRequired[dict[str, str]]
+    series: list[SeriesView]
+
+
+NodeStatus = Literal["ALIVE", "DRAINING", "LEFT", "LOST"]
+
+
+class SetAsideView(TypedDict):
+    reason: str
+    projects: list[str]
+    jobs: list[str]
+
+
+class NodeView(TypedDict):
+    name: str
+    status: NodeStatus
+    reason: str
+    http: str
+    incarnation: int
+    slots: int
+    slots_used: int
+    role: str
+    leader: bool
+    self: bool
+    connected: bool
+    heartbeat_age_s: float | None
+    ready: bool
+    unfit: NotRequired[str]
+    torch_warning: NotRequired[str]
+    drained: NotRequired[bool]
+    set_aside: NotRequired[SetAsideView | None]
+    labels: NotRequired[dict[str, str]]
+    gpus: NotRequired[int | None]
+    packages: NotRequired[dict[str, bool]]
+    secrets: NotRequired[dict[str, list[str]] | None]
+    draining: bool
+    notice_s: NotRequired[float | None]
+    applied_index: int | None
+    memory_bytes: int | None
+    memory_limit_bytes: int | None
+    cpu_percent: float | None
+    cpus: float | None
+    ranks_at: str | None
+    apart_from: list[str]
+    registered_at: str
+    changed_at: str
+
+
+class NodeList(TypedDict):
+    nodes: list[NodeView]
+
+
+class OutputView(TypedDict):
+    stdout: str
+    stderr: str
+    exit_code: int | None
+
+
+class PreviewField(TypedDict):
+    name: str
+    type: str
+
+
+class PreviewValue(TypedDict):
+    kind: Literal["array", "bytes", "image", "json", "text"]
+    text: str
+    truncated: NotRequired[bool]
+    thumbnail: NotRequired[str | None]
+
+
+class PreviewSample(TypedDict):
+    id: int
+    file: str
+    number: int
+    size_bytes: int
+    values: dict[str, PreviewValue]
+
+
+class Preview(TypedDict):
+    dataset: str
+    fields: list[PreviewField]
+    samples: list[PreviewSample]
+    truncated: bool
+
+
+class Quota(TypedDict):
+    slots: NotRequired[int | None]
+    gpus: NotRequired[int | None]
+    running_jobs: NotRequired[int | None]
+    stored_bytes: NotRequired[int | None]
+
+
+class PreemptionPolicy(TypedDict):
+    by_priority: NotRequired[bool]
+    over_share: NotRequired[bool]
+    may_opt_out: NotRequired[bool]
+    min_run_s: NotRequired[int]
+
+
+class UsageView(TypedDict):
+    slots: int
+    gpus: int
+    running_jobs: int
+    stored_bytes: int
+    leftover_bytes: int
+    queued_jobs: int
+    paused_jobs: int
+    jobs: int
+
+
+class ProjectView(TypedDict):
+    name: str
+    description: NotRequired[str]
+    weight: NotRequired[int]
+    quota: NotRequired[Quota]
+    preemption: NotRequired[PreemptionPolicy]
+    stores: NotRequired[list[str]]
+    worker_memory_bytes: NotRequired[int | None]
+    worker_cpus: NotRequired[float | None]
+    uid: NotRequired[str]
+    usage: UsageView
+
+
+class ProjectList(TypedDict):
+    projects: list[ProjectView]
+
+
+class PurgeView(TypedDict):
+    removed: list[str]
+    count: int
+    dry_run: bool
+
+
+class QueuedPing(TypedDict):
+    delivery_id: str
+
+
+class ReadyView(TypedDict):
+    ready: bool
+    node: str
+    leader: str | None
+    applied_index: int
+
+
+class RegistrationView(TypedDict):
+    project: str
+    group: str
+    rank: int
+    session: str
+    generation: int
+    checkpoint_step: int | None
+
+
+class Slots(TypedDict):
+    total: int
+    used: int
+    free: int
+
+
+class NodeResources(TypedDict):
+    name: str
+    status: NodeStatus
+    slots: Slots
+    memory_bytes: int | None
+    memory_limit_bytes: int | None
+    cpu_percent: float | None
+    cpus: float | None
+
+
+class ResourcesView(TypedDict):
+    slots: Slots
+    nodes: list[NodeResources]
+    jobs: dict[str, int]
+    workers: int
+
+
+class RevokedToken(TypedDict):
+    token_id: str
+    name: str
+    roles: dict[str, Role]
+    status: TokenStatus
+    created_at: str
+    created_by: str
+    expires_at: str | None
+    last_used_at: str | None
+    revoked_at: str | None
+    unconfirmed_nodes: list[str]
+
+
+class Artifact(TypedDict):
+    type: Literal["checkpoint", "file"]
+    name: str
+    size_bytes: int
+    step: int | None
+    url: str
+
+
+class RunDetail(TypedDict):
+    run_id: str
+    job_id: str
+    name: str
+    project: str
+    submitted_by: str
+    status: JobStatus
+    outcome: str | None
+    created_at: str
+    started_at: str | None
+    finished_at: str | None
+    duration_s: float | None
+    step: int
+    restarts: int
+    tags: dict[str, str]
+    notes: str
+    group: str
+    params: dict[str, bool | int | float | str]
+    metrics: dict[str, float | None]
+    not_finite: dict[str, str]
+    spec: dict[str, Any]
+    artifacts: list[Artifact]
+    artifacts_total: int
+    artifacts_problem: str | None
+    links: dict[str, str]
+
+
+class RunList(TypedDict):
+    runs: list[RunView]
+    total: int
+    next_cursor: str | None
+
+
+class SaveRequestView(TypedDict):
+    job_id: str
+    save_request: int
+    saved_request: int
+    step: int
+    status: JobStatus
+
+
+class SessionView(TypedDict):
+    accounts: bool
+    caller: CallerView | None
+
+
+class OidcView(TypedDict):
+    issuer: str
+    client_id: str | None
+    audience: str
+    scopes: str
+    roles_claim: str
+    public_client_secret: str | None
+
+
+class SignInView(TypedDict):
+    accounts: bool
+    oidc: OidcView | None
+
+
+class StacksView(TypedDict):
+    job_id: str
+    generation: int
+    taken_at: str
+    nodes: list[str]
+    stacks: list[Stack]
+    unanswered: list[Unanswered]
+    left_out: int
+
+
+class TokenView(TypedDict):
+    token_id: str
+    name: str
+    roles: dict[str, Role]
+    status: TokenStatus
+    created_at: str
+    created_by: str
+    expires_at: str | None
+    last_used_at: str | None
+    revoked_at: str | None
+
+
+class TokenList(TypedDict):
+    tokens: list[TokenView]
+
+
+class Upload(TypedDict):
+    name: str
+    files: int
+    size_bytes: int
+    missing: list[str]
+
+
+class FileView(TypedDict):
+    path: str
+    size_bytes: int
+    problem: str
+
+
+class VerificationView(TypedDict):
+    job_id: str
+    step: int
+    ok: bool
+    files: list[FileView]
+
+
+class VoterView(TypedDict):
+    name: str
+    leads: bool
+    trouble: str
+
+
+class VoterList(TypedDict):
+    voters: list[VoterView]
+    majority: int
+    may_fail: int
+
+
+class WaitView(TypedDict):
+    done: bool
+    missing: NotRequired[list[int]]
+    value: NotRequired[Any]
+
+
+Occasion = Literal["job.cancelled", "job.completed", "job.failed", "job.recovered"]
+
+
+class WebhookView(TypedDict):
+    webhook_id: str
+    project: str
+    job_id: str | None
+    url: str
+    events: list[Occasion]
+
+
+class WebhookList(TypedDict):
+    webhooks: list[WebhookView]
+
+
+class WebhookSecret(TypedDict):
+    project: str
+    secret: str
+
+
+class WorkerGroupRow(TypedDict):
+    project: str
+    name: str
+    world_size: int
+    alive: int
+    generation: int
+    checkpoint_step: int | None
+    changed_at: str
+
+
+class WorkerGroupList(TypedDict):
+    groups: list[WorkerGroupRow]
+
+
+WorkerStatus = Literal["ALIVE", "DEAD", "LEFT"]
+
+
+class ExternalWorkerView(TypedDict):
+    rank: int
+    worker_id: str
+    status: WorkerStatus
+    member: bool
+    ip: str
+    port: int
+    registered_by: str
+
+
+class RankFileView(TypedDict):
+    rank: int
+    path: str
+    sha256: str
+    size_bytes: int
+
+
+class GroupCheckpointView(TypedDict):
+    step: int
+    world_size: int
+    files: list[RankFileView]
+
+
+class WorkerGroupView(TypedDict):
+    project: str
+    name: str
+    world_size: int
+    alive: int
+    generation: int
+    checkpoint_step: int | None
+    changed_at: str
+    reason: str
+    rounds: int
+    waiting_at: str | None
+    missing: list[int]
+    workers: list[ExternalWorkerView]
+    checkpoint: GroupCheckpointView | None
+    previous_checkpoint: GroupCheckpointView | None
+
+
+class ClusterWorker(TypedDict):
+    job_id: str
+    job_name: str | None
+    run_id: str
+    generation: int
+    current: bool
+    rank: int
+    worker: int
+    node: str
+    pid: int | None
+    worker_pid: int | None
+    phase: str
+    step: int
+    epoch: int
+    started_at: str | None
+    timing: StepTiming | None
+
+
+class WorkerList(TypedDict):
+    workers: list[ClusterWorker]
