@@ -60,8 +60,7 @@ class LiveJob:
 
     async def view(self) -> dict[str, Any]:
         """``GET /api/jobs/ID``."""
-        view: dict[str, Any] = await self.client.job(self.job_id)
-        return view
+        return dict(await self.client.job(self.job_id))
 
     async def until_steady(self, steps: int = STEPS_BETWEEN) -> dict[str, Any]:
         """Wait until its newest generation has done some steps since now, and show each rank's process."""

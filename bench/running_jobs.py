@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
+from typing import Any
 
 from msgspec import Struct
 
@@ -66,6 +67,6 @@ async def _start_all(client: AsyncClient, crowd: Player, count: int) -> None:
                 ranks: dict[str, list[int]] = {}
                 for worker in job["workers"]:
                     ranks.setdefault(worker["node"], []).append(worker["rank"])
-                ids = {key: job[key] for key in ("job_id", "run_id", "generation")}
+                ids: dict[str, Any] = {key: job[key] for key in ("job_id", "run_id", "generation")}
                 await crowd.ask("train", ranks=ranks, **ids)
             await asyncio.sleep(POLL_S)

@@ -19,7 +19,7 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 from types import TracebackType
-from typing import Any
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -34,6 +34,9 @@ from chaos.under_test import edits, failpoints
 from distroml.client.asynchronous import AsyncClient
 from distroml.errors import DistroMLError
 from distroml.security.credentials import new_key
+
+if TYPE_CHECKING:
+    from distroml.client import types
 
 PEER_PORT, HTTP_PORT = 7101, 8101
 NODE_DISK_MIB, STORE_DISK_MIB = 192, 1024
@@ -400,7 +403,7 @@ class Cluster:
         found = await self.health(name)
         return found is not None and bool(found["ready"] and found["details"]["warm"])
 
-    async def health(self, name: str) -> dict[str, Any] | None:
+    async def health(self, name: str) -> types.HealthView | None:
         """What a node says of itself; None where it says nothing soon."""
         if not self.nodes[name].running:
             return None

@@ -58,6 +58,6 @@ async def register(client: AsyncClient, name: str, url: str, **parsing: Any) -> 
     """
     task = await client.add_dataset(name, url, **parsing)
     task = await client.wait_for_dataset(task["job_id"], RUN_TIMEOUT_S)
-    if task["status"] != "done":
+    if task["status"] != "done" or task["dataset"] is None:
         raise Broken(f"{url} was not registered: {task['reason']}")
     return str(task["dataset"]["reference"])

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, cast
 
 from bench.parts import Bench
 from bench.processes import Broken
@@ -39,7 +39,7 @@ async def measure(bench: Bench[Scale]) -> list[Row]:
             incidents = (await client.incidents(job["job_id"]))["incidents"]
             if len(incidents) != len(kill_steps):
                 raise Broken(f"{side} had {len(incidents)} incidents for {len(kill_steps)} kills")
-            lost = sum(one["steps_lost"] for one in incidents)
+            lost = sum(cast(int, one["steps_lost"]) for one in incidents)
             rows += [
                 _loss_row(side, str(model), job["result"], reference["result"]),
                 alone(

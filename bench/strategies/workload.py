@@ -91,7 +91,8 @@ async def completed(client: AsyncClient, spec: JobSpec) -> dict[str, Any]:
     Raises:
         Broken: it did not.
     """
-    job: dict[str, Any] = await client.wait((await client.submit(spec))["job_id"], RUN_TIMEOUT_S)
+    submitted = await client.submit(spec)
+    job: dict[str, Any] = dict(await client.wait(submitted["job_id"], RUN_TIMEOUT_S))
     if job["status"] != "COMPLETED":
         raise Broken(
             f"the job with {spec.distributed.strategy} is {job['status']}: {job['reason']}"

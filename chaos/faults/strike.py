@@ -128,7 +128,7 @@ class Strike:
             async with self.cluster.client(timeout_s=2.0) as client:
                 jobs = (await client.jobs(limit=100))["jobs"]
                 active = [job for job in jobs if job["status"] not in _FINAL]
-                return [await client.job(job["job_id"]) for job in active]
+                return [dict(await client.job(job["job_id"])) for job in active]
         except (DistroMLError, OSError):
             return []
 

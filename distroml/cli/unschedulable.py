@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
@@ -12,6 +12,9 @@ from distroml.client import AsyncClient, Json
 from distroml.errors import DistroMLError
 from distroml.model.nodes.inventory import Inventory
 from distroml.spec.node_labels import NAME_LABEL, selector_text, terms_of
+
+if TYPE_CHECKING:
+    from distroml.client import types
 
 SECRET_WAIT_S: Final = 3.0
 """An idle node looks for new secrets only when a job comes, and then has to report them."""
@@ -31,7 +34,7 @@ async def warning_for(client: AsyncClient, job: Json) -> str:
     return ""
 
 
-def _unmet(job: Json, nodes: list[Json]) -> str:
+def _unmet(job: Json, nodes: list[types.NodeView]) -> str:
     has = {one["name"]: msgspec.convert(one, Inventory) for one in nodes if one["slots"]}
     selector = selector_text(job["spec"].get("node_selector") or "")
     suited: dict[tuple[str, str], set[str]] = {}

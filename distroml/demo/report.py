@@ -3,18 +3,20 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 from msgspec import Struct
 
 from distroml.cli.commands.incidents import print_incidents
 from distroml.cli.context import print_table
-from distroml.client import Json
 from distroml.common.text.sizes import size
 from distroml.demo.story import Facts
+
+if TYPE_CHECKING:
+    from distroml.client import types
 
 LEAST_ACCURACY = 0.85
 
@@ -113,27 +115,27 @@ def write_json(file: Path, facts: Facts, verdicts: list[Verdict]) -> None:
     file.write_bytes(msgspec.json.format(msgspec.json.encode(document), indent=2) + b"\n")
 
 
-def accuracy(job: Json) -> float | None:
+def accuracy(job: Mapping[str, Any]) -> float | None:
     """The final accuracy on held-out data, None where the job left none."""
     metrics = (job.get("result") or {}).get("metrics", {})
     return next((float(v) for name, v in metrics.items() if "accuracy" in name), None)
 
 
-def _caused_by_worker(facts: Facts) -> Json | None:
+def _caused_by_worker(facts: Facts) -> types.IncidentView | None:
     victim = facts.killed_worker or {}
     return next(
         (one for one in facts.incidents if one["cause"].get("pid") == victim.get("pid", -1)), None
     )
 
 
-def _caused_by_leader(facts: Facts) -> Json | None:
+def _caused_by_leader(facts: Facts) -> types.IncidentView | None:
     # the first sign of it may be the node's silence or its worker's end
     worker = _caused_by_worker(facts)
     others = [one for one in facts.incidents if one is not worker]
     return next((one for one in others if one["cause"].get("node") == facts.killed_leader), None)
 
 
-def _manifest_is_whole(copies: Copies, checkpoint: Json) -> bool:
+def _manifest_is_whole(copies: Copies, checkpoint: types.CheckpointView) -> bool:
     """Whether at least one node has the manifest, and every copy is intact."""
     files = copies(f"{checkpoint['directory']}/{checkpoint['manifest']}")
     try:
@@ -147,11 +149,11 @@ def _sha256(file: Path) -> str:
     return hashlib.sha256(file.read_bytes()).hexdigest()
 
 
-def _over(incident: Json | None) -> bool:
+def _over(incident: types.IncidentView | None) -> bool:
     return incident is not None and incident["recovered_at"] is not None
 
 
-def _told(incident: Json | None) -> str:
+def _told(incident: types.IncidentView | None) -> str:
     if incident is None:
         return "no such incident"
     total = incident["phases_ms"].get("total")
@@ -159,7 +161,7 @@ def _told(incident: Json | None) -> str:
     return f"{took}: {incident['reason']}"
 
 
-def _status(job: Json) -> str:
+def _status(job: Mapping[str, Any]) -> str:
     return f"{job.get('status', 'never submitted')}: {job.get('reason', '')}"
 
 

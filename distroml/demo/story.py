@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from msgspec import Struct, field
 
@@ -18,6 +18,9 @@ from distroml.demo.patience import Patience
 from distroml.errors import DistroMLError, Unavailable
 from distroml.local_cluster import LocalCluster
 from distroml.model import TERMINAL, NodeStatus
+
+if TYPE_CHECKING:
+    from distroml.client import types
 
 WORKERS = 4
 EVERY_N_STEPS = 50
@@ -40,9 +43,9 @@ class Facts(Struct):
     started_at: float
     seed: int
     steps: int
-    job: Json = field(default_factory=dict)
-    checkpoints: list[Json] = field(default_factory=list)
-    incidents: list[Json] = field(default_factory=list)
+    job: Mapping[str, Any] = field(default_factory=dict)
+    checkpoints: list[types.CheckpointView] = field(default_factory=list)
+    incidents: list[types.IncidentView] = field(default_factory=list)
     killed_worker: Json | None = None
     killed_leader: str | None = None
     new_leader: str | None = None
@@ -119,18 +122,18 @@ class Story:
         self._say(f"Submitted job {job['job_id']}: {WORKERS} workers, {self._facts.steps} steps")
         job_id = job["job_id"]
 
-        async def training() -> Json | None:
+        async def training() -> types.JobView | None:
             now = await self._client.job(job_id)
             return now if now["step"] > 0 else None
 
-        running: Json = await self._until("the first step", training)
+        running: types.JobView = await self._until("the first step", training)
         self._took("submit_to_first_step", begun)
-        return running
+        return dict(running)
 
     async def _hurt_worker(self, progress: JobProgress) -> None:
         await self._reach(WORKER_FAULT_AT, progress, saved_after=0)
         leader = await self._leader()
-        job = await self._client.job(progress.job["job_id"])
+        job: Mapping[str, Any] = await self._client.job(progress.job["job_id"])
         # Not on the leader, so that the two faults are independent.
         victim = next(
             (w for w in reversed(job["workers"]) if w["pid"] and w["node"] != leader), None
@@ -152,7 +155,7 @@ class Story:
         newest = (await self._client.job(progress.job["job_id"]))["checkpoints"]["newest_step"]
         await self._reach(LEADER_FAULT_AT, progress, saved_after=newest or 0)
         leader = await self._until("a leader", self._leader)
-        job = await self._client.job(progress.job["job_id"])
+        job: Mapping[str, Any] = await self._client.job(progress.job["job_id"])
         ranks = [w for w in job["workers"] if w["node"] == leader and w["pid"]]
         self._facts.killed_leader = leader
         self._say(
@@ -210,8 +213,8 @@ class Story:
         answer = await self._client.leader()
         return str(answer["leader"]) if answer["leader"] else None
 
-    async def _node(self, name: str) -> Json:
-        nodes: list[Json] = (await self._client.nodes())["nodes"]
+    async def _node(self, name: str) -> types.NodeView:
+        nodes = (await self._client.nodes())["nodes"]
         return next(node for node in nodes if node["name"] == name)
 
     async def _recovered(self, count: int, progress: JobProgress) -> bool:
@@ -233,7 +236,7 @@ class Story:
 
         await self._until(f"step {step} and a checkpoint after step {saved_after}", reached)
 
-    async def _still_active(self, progress: JobProgress) -> Json:
+    async def _still_active(self, progress: JobProgress) -> Mapping[str, Any]:
         job = await self._client.job(progress.job["job_id"])
         self._patience.reached(job["step"])
         if job["status"] in TERMINAL:

@@ -10,11 +10,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from numbers import Real
 from pathlib import Path
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 import msgspec
 
-from distroml.client import Client, Json
+from distroml.client import Client
 from distroml.client.calls.datasets import absolute, parsing_document
 from distroml.client.code.preparing import Place
 from distroml.client.transport.target import default_project
@@ -32,6 +32,9 @@ from distroml.runtime.datasets.reading.transforms import Transform
 from distroml.runtime.datasets.reading.waits import patiently
 from distroml.runtime.datasets.schema import labels
 from distroml.runtime.datasets.stores.opening import at_commit, open_store
+
+if TYPE_CHECKING:
+    from distroml.client import types
 
 REMEMBERED_DATASETS = 16
 _opened: deque[tuple[str, labels.Classes]] = deque(maxlen=REMEMBERED_DATASETS)
@@ -93,7 +96,9 @@ def _tell_of_classes(found: Dataset) -> None:
     _opened.append((repr(found), found.classes))
 
 
-def fetched(client: Client, reference: str, project: str | None) -> tuple[Json, Index]:
+def fetched(
+    client: Client, reference: str, project: str | None
+) -> tuple[types.DatasetDetails, Index]:
     """A version and its index, from a cluster."""
     version = client.dataset(reference, project=project or default_project())
     with tempfile.TemporaryDirectory(prefix="distroml-") as directory:

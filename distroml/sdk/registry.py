@@ -6,7 +6,7 @@ import os
 import warnings
 from collections.abc import Sequence
 from itertools import pairwise
-from typing import Any
+from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 from blake3 import blake3
@@ -19,6 +19,9 @@ from distroml.errors import InvalidDataset, InvalidRequest
 from distroml.runtime.datasets.order.placement import place_files
 from distroml.sdk.datasets import fetched
 from distroml.spec.store_urls import parse_data_url
+
+if TYPE_CHECKING:
+    from distroml.client import types
 
 
 class DatasetRegistry:
@@ -82,8 +85,7 @@ class DatasetRegistry:
             task = client.wait_for_dataset(task["job_id"], timeout_s)
         if task["status"] != DONE:
             raise InvalidDataset(task["reason"])
-        version: Json = task["dataset"]
-        return version
+        return cast(Json, task["dataset"])
 
     def get_shard(
         self, name: str, worker_rank: int, epoch: int = 0, world_size: int | None = None
@@ -147,7 +149,7 @@ def _of_rank(groups: int, rank: int, ranks: int, counted_by: str) -> list[int]:
     return own
 
 
-def _of_host(client: Client, version: Json, groups: int, rank: int) -> list[int]:
+def _of_host(client: Client, version: types.DatasetDetails, groups: int, rank: int) -> list[int]:
     """The cluster places single files; groups of them are dealt out anew."""
     reference, project = version["reference"], version["project"]
     hosts = client.dataset_placement(reference, project=project)["hosts"]

@@ -3,20 +3,24 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from typing import Annotated, Literal
+from typing import TYPE_CHECKING, Annotated, Any, Final, Literal
 
 from cyclopts import Parameter
 
 from distroml.cli.context import Ctx, local_time, print_json, print_table, with_subcommands
 from distroml.cli.durations import parse_duration
 from distroml.cli.terminal import note, say
-from distroml.client import AsyncClient, Json
+from distroml.client import AsyncClient
 from distroml.errors import Conflict, InvalidRequest, NotFound
 from distroml.model.accounts import ALL_PROJECTS, Role
 from distroml.security import tokens
 from distroml.security.certificates import write_new
+
+if TYPE_CHECKING:
+    from distroml.client import types
 
 token = with_subcommands("token")
 
@@ -112,7 +116,7 @@ def revoke(
         force: even if it is the last admin token of the cluster.
     """
 
-    async def work(client: AsyncClient) -> Json:
+    async def work(client: AsyncClient) -> types.RevokedToken:
         rows = (await client.tokens(ended=True))["tokens"]
         return await client.revoke_token(_id_of(reference, rows), force=force)
 
@@ -128,7 +132,7 @@ def revoke(
     return 0
 
 
-def _id_of(reference: str, rows: list[Json]) -> str:
+def _id_of(reference: str, rows: list[types.TokenView]) -> str:
     named = [row for row in rows if row["name"] == reference]
     found = [row for row in named if row["status"] == "active"] or named[:1]
     # An id comes first: anybody who may create a token can give it another's id as its name.
@@ -215,7 +219,7 @@ def audit(
     if ctx.json:
         print_json(page)
         return 0
-    columns = ("who", "address", "action", "project", "target", "outcome")
+    columns: Final = ("who", "address", "action", "project", "target", "outcome")
     print_table(
         ("TIME", *map(str.upper, columns)),
         ((local_time(row["at"]), *(row[name] for name in columns)) for row in page["records"]),
@@ -226,14 +230,14 @@ def audit(
     return 0
 
 
-def _described(holder: Json) -> str:
+def _described(holder: Mapping[str, Any]) -> str:
     """A token or a caller, as a part of a sentence."""
     token_id = f" (token {holder['token_id']})" if holder["token_id"] else ""
     until = f", until {local_time(holder['expires_at'])}" if holder["expires_at"] else ""
     return f"'{holder['name']}'{token_id}: {_roles_text(holder['roles'])}{until}"
 
 
-def _roles_text(roles: dict[str, str]) -> str:
+def _roles_text(roles: Mapping[str, str]) -> str:
     """Roles by project, in words."""
     each = (
         f"{role} in {'all projects' if name == ALL_PROJECTS else name}"

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated, TypeVar
 
 from cyclopts import Parameter
 
@@ -14,6 +14,11 @@ from distroml.cli.context import Context, Ctx, local_time, print_json, print_tab
 from distroml.cli.selectors import Switch, check_limit, chosen_project
 from distroml.cli.terminal import note, say
 from distroml.client import AsyncClient, Json
+
+if TYPE_CHECKING:
+    from distroml.client import types
+
+_T = TypeVar("_T")
 
 RUNS_PER_PAGE = 200
 
@@ -107,7 +112,7 @@ def erase(run_id: RunId, /, *, ctx: Ctx) -> int:
 
 
 def _answer(
-    ctx: Context, work: Callable[[AsyncClient], Awaitable[Json]], for_people: Callable[[Json], None]
+    ctx: Context, work: Callable[[AsyncClient], Awaitable[_T]], for_people: Callable[[_T], None]
 ) -> int:
     document = ctx.run(work)
     if ctx.json:
@@ -128,7 +133,7 @@ def _show_run(run: Json) -> None:
     say(f"{'forgotten':<12} {local_time(run['forgotten_at'])}")
 
 
-def _show_metrics(page: Json) -> None:
+def _show_metrics(page: types.MetricsView) -> None:
     rows = (
         (series["name"], step, series["not_finite"][str(step)] if value is None else f"{value:.6g}")
         for series in page["series"]

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import importlib
 import secrets
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 
 from cyclopts import Parameter
 
@@ -26,6 +26,11 @@ from distroml.client import SAVE_TIMEOUT_S, AsyncClient, Json
 from distroml.common.text.sizes import size
 from distroml.errors import InvalidRequest, NotFound, StoreError, Unavailable
 
+if TYPE_CHECKING:
+    from distroml.client import types
+
+_T = TypeVar("_T")
+
 SAFETENSORS, TORCH = ".safetensors", ".pt"
 MAX_SHOWN_TENSORS = 200
 
@@ -40,7 +45,7 @@ Step = Annotated[int | None, Parameter(name="--step")]
 def list_(job_id: JobReference, /, *, ctx: Ctx) -> int:
     """List a job's retained, committed checkpoints."""
 
-    async def work(client: AsyncClient) -> Json:
+    async def work(client: AsyncClient) -> types.CheckpointList:
         return await client.checkpoints((await find_job(client, job_id))["job_id"])
 
     page = ctx.run(work)
@@ -51,7 +56,7 @@ def list_(job_id: JobReference, /, *, ctx: Ctx) -> int:
     return 0
 
 
-def show_checkpoints(page: Json) -> None:
+def show_checkpoints(page: types.CheckpointList) -> None:
     """Print the table of a job's checkpoints."""
     print_table(
         (
@@ -138,7 +143,7 @@ def verify(job_id: JobReference, /, step: Step = None, *, ctx: Ctx) -> int:
         step: verify only this step; default: all listed checkpoints, except those known to be corrupt.
     """
 
-    async def work(client: AsyncClient) -> list[Json]:
+    async def work(client: AsyncClient) -> list[types.VerificationView]:
         found = await find_job(client, job_id)
         page = await client.checkpoints(found["job_id"])
         steps = [r["step"] for r in page["checkpoints"] if r["status"] == "COMMITTED"]
@@ -186,7 +191,7 @@ def now(
         wait_s: timeout for waiting, in seconds.
     """
 
-    async def work(client: AsyncClient) -> Json:
+    async def work(client: AsyncClient) -> Mapping[str, Any]:
         found = await find_job(client, job_id, Use.STEER)
         if not wait:
             return await client.request_checkpoint(found["job_id"])
@@ -411,11 +416,11 @@ def rm(
 def _with_step(
     reference: str,
     step: int | None,
-    action: Callable[[AsyncClient, str, int], Awaitable[Json]],
-) -> Callable[[AsyncClient], Awaitable[Json]]:
+    action: Callable[[AsyncClient, str, int], Awaitable[_T]],
+) -> Callable[[AsyncClient], Awaitable[_T]]:
     """Run ``action`` on the checkpoint that was named, by default the newest committed one."""
 
-    async def work(client: AsyncClient) -> Json:
+    async def work(client: AsyncClient) -> _T:
         job_id = (await find_job(client, reference))["job_id"]
         if step is not None:
             return await action(client, job_id, step)
@@ -428,11 +433,11 @@ def _with_step(
     return work
 
 
-def _status(row: Json) -> str:
+def _status(row: Mapping[str, Any]) -> str:
     return f"{row.get('status')}{', not finite' if row.get('finite') is False else ''}"
 
 
-def _metric(row: Json) -> str:
+def _metric(row: Mapping[str, Any]) -> str:
     value = row.get("metric")
     if value is None:
         value = row.get("metric_not_finite")  # a text that float understands

@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any
 
 from distroml.cli.context import Ctx, print_json, print_table
 from distroml.cli.durations import parse_duration
 from distroml.cli.terminal import say
-from distroml.client import AsyncClient, Json
+from distroml.client import AsyncClient
 from distroml.common.text.sizes import size
 from distroml.model import GONE, NodeStatus
+
+if TYPE_CHECKING:
+    from distroml.client import types
 
 
 def nodes(*, ctx: Ctx) -> int:
@@ -28,7 +33,7 @@ def cluster(*, ctx: Ctx) -> int:
     With --json: the API's responses under "leader", "nodes" and "resources".
     """
 
-    async def work(client: AsyncClient) -> dict[str, Json]:
+    async def work(client: AsyncClient) -> dict[str, Any]:
         answers = await asyncio.gather(client.leader(), client.nodes(), client.resources())
         return dict(zip(("leader", "nodes", "resources"), answers, strict=True))
 
@@ -86,7 +91,7 @@ def drain(node: str, /, *, undo: bool = False, deadline: str | None = None, ctx:
     return 0
 
 
-def print_nodes(page: Json) -> None:
+def print_nodes(page: types.NodeList) -> None:
     """The table of nodes."""
     print_table(
         (
@@ -123,7 +128,7 @@ def print_nodes(page: Json) -> None:
     )
 
 
-def _ranks_at(row: Json) -> str | None:
+def _ranks_at(row: types.NodeView) -> str | None:
     """The address of a node's ranks; older nodes do not report it."""
     at, apart = row.get("ranks_at"), row.get("apart_from")
     if not apart:
@@ -131,18 +136,18 @@ def _ranks_at(row: Json) -> str | None:
     return f"{at}, cut off from {'all others' if apart == ['*'] else ', '.join(apart)}"
 
 
-def _labels(row: Json) -> str | None:
+def _labels(row: types.NodeView) -> str | None:
     labels = row.get("labels", {})
     return ",".join(f"{name}={value}" if value else name for name, value in labels.items()) or None
 
 
-def _memory(node: Json) -> str:
+def _memory(node: types.NodeView) -> str:
     """Used and total memory; older nodes do not report the total."""
     used, limit = size(node["memory_bytes"]), node.get("memory_limit_bytes")
     return f"{used} of {size(limit)}" if limit else used
 
 
-def _reason(row: Json) -> str:
+def _reason(row: Mapping[str, Any]) -> str:
     age_s = row.get("heartbeat_age_s")
     if row["status"] == NodeStatus.ALIVE and age_s is not None and not row["connected"]:
         # Without a majority nobody can change its status.

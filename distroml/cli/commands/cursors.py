@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from typing import Any
+
 from distroml.cli.context import print_table
 from distroml.cli.terminal import note, say
 from distroml.client import Json
@@ -9,7 +12,7 @@ from distroml.client import Json
 SHOWN_DIGEST_CHARACTERS = 12
 
 
-def cursor_lines(checkpoint: Json) -> list[tuple[str, str]]:
+def cursor_lines(checkpoint: Mapping[str, Any]) -> list[tuple[str, str]]:
     """Names and values. Of data that is not registered, only epoch and batch are known."""
     cursor, data = checkpoint["cursor"], checkpoint.get("data")  # older nodes do not say
     place = f"epoch {cursor['epoch']}, next batch {cursor['batch']}"
@@ -27,7 +30,7 @@ def _dataset(one: Json) -> str:
     )
 
 
-def show_places(checkpoint: Json) -> None:
+def show_places(checkpoint: Mapping[str, Any]) -> None:
     """Print what each logical shard reads next, if that is known."""
     if not (data := checkpoint.get("data")):
         return

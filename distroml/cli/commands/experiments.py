@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Iterator, Sequence
-from typing import Annotated
+from collections.abc import Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from cyclopts import Parameter
 
@@ -14,11 +14,14 @@ from distroml.cli.context import Ctx, JobReference, print_json, print_table
 from distroml.cli.lookup import find_job
 from distroml.cli.selectors import EVERY_JOB, Choice, Repeated, check_limit
 from distroml.cli.terminal import note, say
-from distroml.client import AsyncClient, Json
+from distroml.client import AsyncClient
 from distroml.client.job_document import figure, figures, shown_status, shown_tags
 from distroml.common.text.printable import printable
 from distroml.common.text.sizes import size
 from distroml.errors import InvalidRequest
+
+if TYPE_CHECKING:
+    from distroml.client import types
 
 MAX_LISTED = 1000
 COLUMNS = 3
@@ -53,7 +56,7 @@ def experiments(
     return 0
 
 
-def _show_runs(runs: Sequence[Json], asked: str) -> None:
+def _show_runs(runs: Sequence[types.RunView], asked: str) -> None:
     params, metrics = _columns(runs, "params", asked), _columns(runs, "metrics", asked)
     of_params = [printable(f"params.{name}") for name in params]
     of_metrics = [printable(f"metrics.{name}") for name in metrics]
@@ -73,7 +76,9 @@ def _show_runs(runs: Sequence[Json], asked: str) -> None:
     print_table(columns, rows, empty="No runs.", right=("STEP", *of_metrics))
 
 
-def _columns(runs: Sequence[Json], kind: str, asked: str) -> list[str]:
+def _columns(
+    runs: Sequence[types.RunView], kind: Literal["params", "metrics"], asked: str
+) -> list[str]:
     """The ``params`` or ``metrics`` worth a column: those that were asked about, then those that most runs have."""
     counts = Counter(name for run in runs for name in run[kind])
     names = sorted(counts, key=lambda name: (-counts[name], "loss" not in name, name))
@@ -88,7 +93,7 @@ def _columns(runs: Sequence[Json], kind: str, asked: str) -> list[str]:
 def experiment(job_id: JobReference, /, *, ctx: Ctx) -> int:
     """Show a run with its parameters, metrics and artifacts."""
 
-    async def work(client: AsyncClient) -> Json:
+    async def work(client: AsyncClient) -> types.RunDetail:
         return await client.experiment((await find_job(client, job_id))["job_id"])
 
     run = ctx.run(work)
@@ -121,7 +126,7 @@ def compare(*job_ids: JobReference, metric: Repeated = None, ctx: Ctx) -> int:
     if len(job_ids) < 2:
         raise InvalidRequest("Name at least two jobs, as in 'distroml compare baseline wider'.")
 
-    async def work(client: AsyncClient) -> Json:
+    async def work(client: AsyncClient) -> types.Comparison:
         found = [(await find_job(client, reference))["job_id"] for reference in job_ids]
         return await client.compare(found, metrics=metric, max_points=None if ctx.json else 0)
 
@@ -138,7 +143,7 @@ def compare(*job_ids: JobReference, metric: Repeated = None, ctx: Ctx) -> int:
     return 0
 
 
-def _rows(compared: Json) -> Iterator[Sequence[object]]:
+def _rows(compared: types.Comparison) -> Iterator[Sequence[object]]:
     runs = compared["runs"]
     yield "job", *(run["job_id"] for run in runs)
     yield "status", *map(shown_status, runs)
@@ -155,7 +160,7 @@ def _rows(compared: Json) -> Iterator[Sequence[object]]:
         yield f"  {metric['best_is']}", *_bests(metric)
 
 
-def _bests(metric: Json) -> Iterator[str | None]:
+def _bests(metric: Mapping[str, Any]) -> Iterator[str | None]:
     values = [one["best"] if one else None for one in metric["runs"]]
     for one, value in zip(metric["runs"], values, strict=True):
         if value is None:

@@ -6,17 +6,20 @@ import shutil
 import sys
 import tempfile
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 from cyclopts import Parameter
 
 from distroml.cli.context import STDIN, Ctx, JobReference, local_time, print_json, print_table
 from distroml.cli.lookup import find_job
 from distroml.cli.terminal import say
-from distroml.client import AsyncClient, Json
+from distroml.client import AsyncClient
 from distroml.client.downloads import download, folder_path
 from distroml.common.text.sizes import files_and_size, size
 from distroml.errors import InvalidRequest, NotFound
+
+if TYPE_CHECKING:
+    from distroml.client import types
 
 
 def files(
@@ -67,7 +70,7 @@ def files(
     return 0
 
 
-def _show(page: Json) -> None:
+def _show(page: types.JobFileList) -> None:
     columns = ("SIZE", "MODIFIED")
     print_table(("PATH", *columns), map(_row, page["files"]), empty="No files.", right=("SIZE",))
     if set_aside := page.get("set_aside"):
@@ -77,7 +80,7 @@ def _show(page: Json) -> None:
         )
 
 
-def _row(file: Json) -> tuple[str, str, str]:
+def _row(file: types.JobFile) -> tuple[str, str, str]:
     if file["type"] == "file":
         return file["path"], size(file["size_bytes"]), local_time(file["modified_at"])
     return file["path"] + (f" -> {file['link']}" if file["link"] else "/"), "", ""

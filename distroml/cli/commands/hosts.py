@@ -7,14 +7,14 @@ import os
 import time
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 from cyclopts import Parameter, validators
 
 from distroml.cli.commands.cluster import print_nodes
 from distroml.cli.commands.login import note, warn_of_variables
 from distroml.cli.context import Context, Ctx, print_json
-from distroml.client import AsyncClient, Json
+from distroml.client import AsyncClient
 from distroml.client.login.credentials_file import Login
 from distroml.common.text import documents
 from distroml.common.text.decoding import Unreadable, decode
@@ -29,6 +29,9 @@ from distroml.errors import ConfigError, NotFound, Unavailable
 from distroml.model.nodes.node import GONE
 from distroml.security.bootstrap import locked
 from distroml.security.certificates import require_extra
+
+if TYPE_CHECKING:
+    from distroml.client import types
 
 POLL_S = 0.2
 
@@ -143,7 +146,7 @@ def _settings(path: Path) -> dict[str, Any]:
 
 async def _registered(
     saved: SavedCluster, login: Login, names: Sequence[str], wait_s: float, ctx: Context
-) -> Json:
+) -> types.NodeList:
     """The table of nodes, once it has all of them: a node is ready a moment before it registers."""
     deadline = time.monotonic() + wait_s
     token = None if login.renewal else login.token  # the client renews a saved one

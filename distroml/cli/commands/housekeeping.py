@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 from cyclopts import Parameter
 
@@ -12,9 +12,12 @@ from distroml.cli.durations import parse_duration
 from distroml.cli.lookup import Use, find_job
 from distroml.cli.selectors import EVERY_JOB, Choice, Repeated, Switch
 from distroml.cli.terminal import say
-from distroml.client import AsyncClient, Json
+from distroml.client import AsyncClient
 from distroml.errors import InvalidRequest
 from distroml.spec.labels import plain_tags
+
+if TYPE_CHECKING:
+    from distroml.client import types
 
 
 def label(
@@ -44,7 +47,7 @@ def label(
             "Specify what to change: --tag, --untag, --notes or --group. 'distroml job' shows them."
         )
 
-    async def work(client: AsyncClient) -> Json:
+    async def work(client: AsyncClient) -> types.JobView:
         found = await find_job(client, job_id, Use.STEER)
         return await client.label(found["job_id"], tags=tags, notes=notes, group=group)
 

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
 
 from distroml.cli.commands.stacks import print_stacks
 from distroml.cli.context import Ctx, JobReference, print_json, print_table
@@ -23,7 +24,7 @@ def incidents(job_id: JobReference, /, *, stacks: int | None = None, ctx: Ctx) -
         stacks: show only the stacks of the incident with this number.
     """
 
-    async def work(client: AsyncClient) -> tuple[Json, Json]:
+    async def work(client: AsyncClient) -> tuple[Json, Mapping[str, Any]]:
         job = await find_job(client, job_id)
         return job, await client.incidents(job["job_id"])
 
@@ -49,7 +50,7 @@ def incidents(job_id: JobReference, /, *, stacks: int | None = None, ctx: Ctx) -
     return 0
 
 
-def print_incidents(rows: Iterable[Json], job: Json | None = None) -> None:
+def print_incidents(rows: Iterable[Mapping[str, Any]], job: Json | None = None) -> None:
     """The table of a job's incidents; a recovery that is not over shows ``-``."""
     trouble = _not_finite_text(job or {})
     print_table(

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from typing import TYPE_CHECKING, Any
 
 from distroml.cli.commands.tracking import show_trackers, wait_for_trackers
 from distroml.cli.context import (
@@ -21,6 +22,9 @@ from distroml.client.job_document import NOT_FINITE, figures, shown_status, show
 from distroml.common.text.sizes import size
 from distroml.model import STOPPED, Platform
 from distroml.spec.names import DEFAULT_PROJECT
+
+if TYPE_CHECKING:
+    from distroml.client import types
 
 MAX_LISTED = 10_000
 
@@ -43,7 +47,7 @@ def jobs(*, choice: Choice = EVERY_JOB, limit: int = 50, ctx: Ctx) -> int:
     return 0
 
 
-def show_jobs(listed: list[Json]) -> None:
+def show_jobs(listed: list[types.JobView]) -> None:
     """Project, group and tags have a column only where some job has one."""
     used = [
         name for name in ("project", "group", "tags") if any(name in _labels(job) for job in listed)
@@ -67,14 +71,14 @@ def show_jobs(listed: list[Json]) -> None:
     print_table(columns, rows, empty="No jobs.", right=counts)
 
 
-def show_labels(job: Json) -> None:
+def show_labels(job: Mapping[str, Any]) -> None:
     """Print whose a job is and what people have noted about it."""
     for name, value in _labels(job).items():
         for number, line in enumerate(value.splitlines()):
             say(f"{'' if number else name:<12} {line}")
 
 
-def _labels(job: Json) -> dict[str, str]:
+def _labels(job: Mapping[str, Any]) -> dict[str, str]:
     found = {
         "project": None if job.get("project") == DEFAULT_PROJECT else job.get("project"),
         "submitted_by": job.get("submitted_by"),
@@ -198,7 +202,7 @@ def rm(job_id: JobReference, /, *, ctx: Ctx) -> int:
 def _write(
     ctx: Ctx,
     reference: str,
-    action: Callable[[AsyncClient, str], Awaitable[Json]],
+    action: Callable[[AsyncClient, str], Awaitable[Mapping[str, Any]]],
     done: str,
     *,
     use: Use = Use.STEER,
@@ -206,7 +210,7 @@ def _write(
 ) -> int:
     """Change a job and print ``done``, or the alternative wording for a job without checkpoints."""
 
-    async def work(client: AsyncClient) -> tuple[Json, Json]:
+    async def work(client: AsyncClient) -> tuple[Json, Mapping[str, Any]]:
         found = await find_job(client, reference, use)
         if use is Use.DELETE:
             await wait_for_trackers(client, found)

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import sys
+from collections.abc import Mapping
 from contextlib import aclosing
-from typing import Annotated
+from typing import Annotated, Any
 
 from cyclopts import Parameter
 
@@ -89,7 +90,7 @@ async def follow_logs(
     return exit_code(await client.job(job_id))
 
 
-async def follow_script(client: AsyncClient, job: Json, *, as_json: bool) -> int:
+async def follow_script(client: AsyncClient, job: Mapping[str, Any], *, as_json: bool) -> int:
     """All output of a job from its first line, and on standard error what happens to it; returns the exit code."""
     job_id, status, told = job["job_id"], job["status"], ""
     try:
@@ -119,7 +120,7 @@ def _news(event: Json, status: str) -> str | None:
     return event.get("reason") if has_changed or waits else None
 
 
-def _identity(line: Json) -> tuple[object, ...]:
+def _identity(line: Mapping[str, Any]) -> tuple[object, ...]:
     return tuple(line.get(name) for name in ("generation", "rank", "at", "line"))
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from typing import TYPE_CHECKING
 
 from distroml.cli.context import Ctx, JobReference
 from distroml.cli.lookup import Use, find_job
@@ -10,6 +11,9 @@ from distroml.client import AsyncClient, Json
 from distroml.client.job_document import shown_status
 from distroml.errors import Conflict
 from distroml.model import ADMITTED, JobStatus
+
+if TYPE_CHECKING:
+    from distroml.client import types
 
 POLL_S = 0.25
 
@@ -21,7 +25,7 @@ def pause(job_id: JobReference, /, *, wait: bool = False, ctx: Ctx) -> int:
         wait: return only once it is PAUSED.
     """
 
-    async def work(client: AsyncClient) -> Json:
+    async def work(client: AsyncClient) -> types.JobView:
         job = await client.pause((await find_job(client, job_id, Use.STEER))["job_id"])
         while wait and job["status"] in ADMITTED and job["pause_requested"]:
             await asyncio.sleep(POLL_S)
@@ -40,7 +44,7 @@ def pause(job_id: JobReference, /, *, wait: bool = False, ctx: Ctx) -> int:
 def resume(job_id: JobReference, /, *, ctx: Ctx) -> int:
     """Resume a paused job; it keeps its place in the queue."""
 
-    async def work(client: AsyncClient) -> tuple[Json, Json]:
+    async def work(client: AsyncClient) -> tuple[Json, types.JobView]:
         found = await find_job(client, job_id, Use.STEER)
         return found, await client.resume(found["job_id"])
 
@@ -50,6 +54,6 @@ def resume(job_id: JobReference, /, *, ctx: Ctx) -> int:
     return _tell(ctx, job, "resumes as soon as it has slots")
 
 
-def _tell(ctx: Ctx, job: Json, what: str) -> int:
+def _tell(ctx: Ctx, job: types.JobView, what: str) -> int:
     ctx.show(job, f"Job {job['job_id']} ({job['name']}) {what}.")
     return 0

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
-from typing import Annotated, Final, Literal
+from typing import TYPE_CHECKING, Annotated, Any, Final, Literal
 
 from cyclopts import Parameter
 
@@ -15,6 +15,9 @@ from distroml.client import Json
 from distroml.common.text.quantities import parse_size
 from distroml.common.text.sizes import size
 from distroml.errors import InvalidRequest
+
+if TYPE_CHECKING:
+    from distroml.client import types
 
 _NONE: Final = ("none", "unlimited")
 _LIMITS: Final = {
@@ -162,13 +165,13 @@ def rm(name: str, /, *, ctx: Ctx) -> int:
     return 0
 
 
-def _used(found: Json, limit: str) -> str:
+def _used(found: Mapping[str, Any], limit: str) -> str:
     """Such as ``3 of 8``, or ``3`` where there is no limit."""
     amounts = (one for one in (found["usage"][limit], found["quota"][limit]) if one is not None)
     return " of ".join(size(one) if limit == "stored_bytes" else str(one) for one in amounts)
 
 
-def _show(ctx: Ctx, found: Json) -> int:
+def _show(ctx: Ctx, found: types.ProjectView) -> int:
     if ctx.json:
         print_json(found)
         return 0
@@ -178,7 +181,7 @@ def _show(ctx: Ctx, found: Json) -> int:
     return 0
 
 
-def _lines(found: Json) -> Iterator[tuple[str, object]]:
+def _lines(found: types.ProjectView) -> Iterator[tuple[str, object]]:
     yield from ((name, found[name]) for name in ("name", "description", "weight"))
     yield from ((label, _used(found, limit)) for limit, label in _LIMITS.items())
     yield (
@@ -191,7 +194,7 @@ def _lines(found: Json) -> Iterator[tuple[str, object]]:
     yield "worker cpus", found["worker_cpus"]
 
 
-def _policy(policy: Json) -> str:
+def _policy(policy: Mapping[str, Any]) -> str:
     cases = {"by_priority": "for a higher priority", "over_share": "above its fair share"}
     when = " and ".join(text for name, text in cases.items() if policy[name])
     unless = ", unless a job opts out" if policy["may_opt_out"] else ""

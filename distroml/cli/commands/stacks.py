@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from itertools import groupby
+from typing import TYPE_CHECKING, Any
 
 from distroml.cli.context import Ctx, JobReference, print_json
 from distroml.cli.lookup import find_job
 from distroml.cli.terminal import say
 from distroml.client import AsyncClient, Json
+
+if TYPE_CHECKING:
+    from distroml.client import types
 
 MAX_NAMED_NODES = 4
 
@@ -16,7 +20,7 @@ MAX_NAMED_NODES = 4
 def stacks(job_id: JobReference, /, *, ctx: Ctx) -> int:
     """Show the Python stacks of all threads of all ranks, the most recent call last. The job keeps running."""
 
-    async def work(client: AsyncClient) -> Json:
+    async def work(client: AsyncClient) -> types.StacksView:
         return await client.stacks((await find_job(client, job_id))["job_id"])
 
     taken = ctx.run(work)
@@ -28,7 +32,7 @@ def stacks(job_id: JobReference, /, *, ctx: Ctx) -> int:
     return 0
 
 
-def print_stacks(taken: Json, nodes: Sequence[str] = ()) -> None:
+def print_stacks(taken: Mapping[str, Any], nodes: Sequence[str] = ()) -> None:
     """Each group after an empty line. ``nodes`` has the node of each rank, if that is known."""
     for one in taken["unanswered"]:
         say()

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from datetime import timedelta
-from typing import Annotated
+from typing import Annotated, Any
 
 from cyclopts import Parameter
 
@@ -12,7 +13,7 @@ from distroml.cli.context import Ctx, print_json, print_table
 from distroml.cli.lookup import find_job
 from distroml.cli.selectors import EVERY_JOB, Choice, check_limit
 from distroml.cli.terminal import note
-from distroml.client import AsyncClient, Json
+from distroml.client import AsyncClient
 from distroml.client.job_document import figure, shown_status, steps
 from distroml.errors import InvalidRequest
 
@@ -37,7 +38,7 @@ def summary(
     if job_id is not None and choice != EVERY_JOB:
         raise InvalidRequest("Give either a job, or options that filter jobs.")
 
-    async def work(client: AsyncClient) -> Json:
+    async def work(client: AsyncClient) -> Mapping[str, Any]:
         if job_id is None:
             return await client.summaries(**choice.keywords(), limit=limit)
         return await client.summary((await find_job(client, job_id))["job_id"])
@@ -53,7 +54,7 @@ def summary(
     return 0
 
 
-def _row(job: Json) -> tuple[object, ...]:
+def _row(job: Mapping[str, Any]) -> tuple[object, ...]:
     times = [
         None if job[name] is None else timedelta(seconds=round(job[name]))
         for name in ("elapsed_s", "eta_s")

@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import os
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from typing import Any
 
 from distroml.cli.context import local_time
 from distroml.cli.terminal import note, say
@@ -44,7 +45,7 @@ def _fields(tracker: str, place: str) -> Json:
     )
 
 
-def show_trackers(job: Json) -> None:
+def show_trackers(job: Mapping[str, Any]) -> None:
     """Print where each tracker has the run, how far it is, and what last went wrong."""
     for name, one in job.get("trackers", {}).items():
         facts = (
@@ -58,7 +59,7 @@ def show_trackers(job: Json) -> None:
             say(f"{'':<12} last error, {local_time(one['last_error_at'])}: {one['last_error']}")
 
 
-async def wait_for_trackers(client: AsyncClient, job: Json) -> None:
+async def wait_for_trackers(client: AsyncClient, job: Mapping[str, Any]) -> None:
     """Give the trackers of an ended job time to get its last steps, and name those that did not."""
     if not unfinished_trackers(job) or job["status"] not in TERMINAL:
         return

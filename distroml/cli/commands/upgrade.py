@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import TYPE_CHECKING, Literal
 
 from distroml.cli.context import Ctx, print_json, print_table
 from distroml.cli.terminal import say
-from distroml.client import AsyncClient, Json
+from distroml.client import AsyncClient
 from distroml.errors import Conflict, NotFound
+
+if TYPE_CHECKING:
+    from distroml.client import types
 
 
 def upgrade(what: Literal["finish"] | None = None, /, *, ctx: Ctx) -> int:
@@ -38,7 +41,7 @@ def upgrade(what: Literal["finish"] | None = None, /, *, ctx: Ctx) -> int:
     return 0
 
 
-def _summary(answer: Json) -> str:
+def _summary(answer: types.ClusterView) -> str:
     level, newest = answer["level"], answer["newest_level"]
     if level == newest:
         return f"The cluster is at level {level}, the newest that its nodes support."
@@ -47,7 +50,7 @@ def _summary(answer: Json) -> str:
     return f"The cluster is at level {level}; these nodes hold level {newest} back:"
 
 
-def _print_versions(nodes: list[Json]) -> None:
+def _print_versions(nodes: list[types.NodeVersion]) -> None:
     print_table(
         ("NAME", "ROLE", "VERSION", "LEVEL", "HOLDS BACK"),
         (

@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 from distroml.cli.context import Ctx, print_json, print_table, with_subcommands
 from distroml.cli.terminal import say
-from distroml.client import AsyncClient, Json
+from distroml.client import AsyncClient
+
+if TYPE_CHECKING:
+    from distroml.client import types
 
 voter = with_subcommands("voter")
 
@@ -35,7 +40,7 @@ def remove(node: str, /, *, ctx: Ctx) -> int:
     return _show(ctx.run(lambda client: client.remove_voter(node)), ctx)
 
 
-def _show(response: Json, ctx: Ctx) -> int:
+def _show(response: types.VoterList, ctx: Ctx) -> int:
     if ctx.json:
         print_json(response)
         return 0

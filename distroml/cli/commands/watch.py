@@ -8,8 +8,9 @@ from __future__ import annotations
 import asyncio
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from datetime import datetime
+from typing import Any
 
 from distroml.cli.context import Ctx, JobReference, console, print_json_line
 from distroml.cli.lookup import find_job
@@ -61,7 +62,7 @@ async def follow(client: AsyncClient, progress: JobProgress, show: Show) -> None
     async for event in client.stream(job_id, NOW, types=TYPES):
         progress.apply(event)
         show(progress, event)
-    progress.refresh(await client.job(job_id))
+    progress.refresh(dict(await client.job(job_id)))
 
 
 def time_of_day(at: str | None) -> str:
@@ -111,7 +112,7 @@ async def _draw(client: AsyncClient, progress: JobProgress) -> None:
         await follow(client, progress, lambda _progress, _event: None)
 
 
-def ending(job: Json) -> str:
+def ending(job: Mapping[str, Any]) -> str:
     """One line on how a job ended; the reason was among the changes of state."""
     metrics = figures(job.get("result") or {}, ".4g")
     shown = ", ".join(f"{name} {value}" for name, value in metrics.items())
@@ -119,6 +120,6 @@ def ending(job: Json) -> str:
     return f"{status}: {shown}" if shown else status
 
 
-def exit_code(job: Json) -> int:
+def exit_code(job: Mapping[str, Any]) -> int:
     """The exit code of a command that followed ``job`` to its end."""
     return 0 if job["status"] == JobStatus.COMPLETED else 1

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Annotated, Literal
+from typing import TYPE_CHECKING, Annotated, Literal
 
 from cyclopts import Parameter
 
@@ -13,6 +13,9 @@ from distroml.cli.selectors import Project, chosen_project
 from distroml.client import AsyncClient, Json
 from distroml.errors import Unavailable
 from distroml.model.webhooks import LEASE_S, DeliveryStatus
+
+if TYPE_CHECKING:
+    from distroml.client import types
 
 POLL_S = 0.25
 
@@ -40,7 +43,7 @@ def add(
         on: an event to send; may be repeated; default: all.
     """
 
-    async def work(client: AsyncClient) -> Json:
+    async def work(client: AsyncClient) -> types.WebhookView:
         events = [f"job.{one}" for one in dict.fromkeys(on)]
         return await client.add_webhook(
             receiver, events=events, **await _scope(client, project, job)
@@ -84,11 +87,11 @@ def rm(webhook_id: WebhookId, /, *, ctx: Ctx) -> None:
 def ping(webhook_id: WebhookId, /, *, ctx: Ctx) -> int:
     """Send a test notification; exits with 1 unless the receiver accepts it."""
 
-    async def work(client: AsyncClient) -> Json:
+    async def work(client: AsyncClient) -> types.DeliveryView:
         name = (await client.test_webhook(webhook_id))["delivery_id"]
         for _ in range(int(LEASE_S / POLL_S)):
             await asyncio.sleep(POLL_S)
-            rows: list[Json] = (await client.deliveries(webhook_id=webhook_id))["deliveries"]
+            rows = (await client.deliveries(webhook_id=webhook_id))["deliveries"]
             for row in rows:
                 if row["delivery_id"] == name and row["status"] != DeliveryStatus.PENDING:
                     return row
@@ -103,7 +106,7 @@ def ping(webhook_id: WebhookId, /, *, ctx: Ctx) -> int:
 def deliveries(*, project: Project = None, job: Job = None, ctx: Ctx) -> None:
     """List the newest notifications and their delivery status."""
 
-    async def work(client: AsyncClient) -> Json:
+    async def work(client: AsyncClient) -> types.DeliveryList:
         return await client.deliveries(**await _scope(client, project, job))
 
     page = ctx.run(work)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -12,6 +13,9 @@ from distroml.client import Json
 from distroml.deploy.kubernetes import scaling
 from distroml.deploy.kubernetes.clients import Cluster, Kubernetes
 from distroml.errors import DistroMLError, InvalidRequest
+
+if TYPE_CHECKING:
+    from distroml.client import types
 
 _log = logging.getLogger(__name__)
 
@@ -65,7 +69,7 @@ class Autoscaler:
             bounds, replicas, demand["slots"], nodes, with_workers, one_node, own_slots
         )
 
-    async def _demand(self, max_slots: int) -> Json:
+    async def _demand(self, max_slots: int) -> types.DemandView:
         """Asked without the parameters that a node of an earlier version refuses."""
         asked: Json = {
             "node_slots": self._bounds.learner_slots,

@@ -11,10 +11,10 @@ import os
 import shlex
 import signal
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
-from typing import Final
+from typing import Any, Final
 
 from msgspec.structs import replace
 
@@ -147,7 +147,7 @@ class Batch:
     async def _own_job(self, cluster: Cluster, wanted: Request | str) -> Json:
         """The job that this allocation is for, submitted now unless an earlier one has done so."""
         if isinstance(wanted, str):
-            job = self._taken_over(cluster, await cluster.client.job(wanted))
+            job = self._taken_over(cluster, dict(await cluster.client.job(wanted)))
         else:
             tagged = await runs.listed(cluster.client, tags=[request.TAG])
             found = request.earlier_job(wanted, tagged)
@@ -244,9 +244,9 @@ def _check_fits(spec: Json, slots: int) -> None:
         )
 
 
-def _title(job: Json) -> str:
+def _title(job: Mapping[str, Any]) -> str:
     return f"Job {job['job_id']} ({job['name']})"
 
 
-def _progress(job: Json) -> str:
+def _progress(job: Mapping[str, Any]) -> str:
     return f"{_title(job)} is {shown_status(job)} at step {steps(job)}: {job['reason']}"

@@ -6,9 +6,9 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Mapping
 from dataclasses import dataclass
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
-from distroml.client import AsyncClient, Json
+from distroml.client import AsyncClient
 from distroml.client.login.credentials_file import CredentialsFile, Login
 from distroml.deploy.slurm import layout
 from distroml.deploy.slurm.layout import Node
@@ -17,6 +17,9 @@ from distroml.deploy.slurm.step import Step
 from distroml.errors import Unauthorized, Unavailable
 from distroml.model import NodeStatus
 from distroml.security.bootstrap import bootstrap
+
+if TYPE_CHECKING:
+    from distroml.client import types
 
 CALL_TIMEOUT_S: Final = 120.0
 """Generous, because a call that fails can cost an allocation that was long waited for."""
@@ -54,7 +57,7 @@ class Cluster:
 
         await self.step.wait_for(missing)
 
-    async def _alive(self) -> list[Json]:
+    async def _alive(self) -> list[types.NodeView]:
         urls = {node.url for node in self.nodes}  # the log also has those of the last allocation
         return [
             view
@@ -63,7 +66,7 @@ class Cluster:
         ]
 
 
-def _is_ready(view: Json) -> bool:
+def _is_ready(view: types.NodeView) -> bool:
     if view["unfit"]:
         raise Unavailable(f"{view['name']} cannot start workers: {view['unfit']}")
     return bool(view["ready"] or view["status"] == NodeStatus.DRAINING or not view["slots"])

@@ -35,7 +35,7 @@ async def listed(
     cursor = None
     while True:
         page = await client.jobs(status=status, tags=tags, cursor=cursor)
-        jobs += page["jobs"]
+        jobs += map(dict, page["jobs"])
         if not (cursor := page["next_cursor"]):
             return jobs
 

@@ -8,12 +8,12 @@ import html
 import os
 import pickle
 import tempfile
-from collections.abc import Generator, Sequence
+from collections.abc import Generator, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Final, Generic, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast, overload
 
 from distroml.client import downloads
-from distroml.client.asynchronous import AsyncClient, Json
+from distroml.client.asynchronous import AsyncClient
 from distroml.client.blocking import Client, run_on
 from distroml.client.calls.experiments import TagsLike
 from distroml.client.job_document import NOT_FINITE, figures, numbers, shown_status, steps
@@ -22,6 +22,9 @@ from distroml.model import TERMINAL, JobStatus
 from distroml.sdk.jobs import call
 from distroml.sdk.jobs.connections import client_for
 from distroml.sdk.jobs.functions import is_function
+
+if TYPE_CHECKING:
+    from distroml.client import types
 
 _Result = TypeVar("_Result", covariant=True)
 
@@ -59,7 +62,7 @@ class Job(Generic[_Result]):
     def _client(self) -> Client:
         return client_for(self._urls)
 
-    def describe(self) -> Json:
+    def describe(self) -> types.JobView:
         """The API's document of the job, with its workers, step and specification."""
         return self._client.job(self.id)
 
@@ -150,7 +153,7 @@ class Job(Generic[_Result]):
             lambda client: downloads.download(client, self.id, path, target, force=force),
         ).target
 
-    def summary(self) -> Json:
+    def summary(self) -> types.JobSummary:
         """Its step, rate (``steps_per_s``), time left (``eta_s``) and loss."""
         return self._client.summary(self.id)
 
@@ -199,7 +202,7 @@ class Job(Generic[_Result]):
         )
         return f'<table>{cells}</table><a href="{html.escape(self._urls[0])}/" target="_blank">dashboard</a>'
 
-    def _ended(self, timeout_s: float | None) -> Json:
+    def _ended(self, timeout_s: float | None) -> Mapping[str, Any]:
         if timeout_s is not None and timeout_s <= 0 and self.done():
             return self.describe()
         return self._client.wait(self.id, timeout_s)
@@ -223,7 +226,7 @@ class Job(Generic[_Result]):
             )
             raise
 
-    def _failure(self, job: Json) -> Exception:
+    def _failure(self, job: Mapping[str, Any]) -> Exception:
         told = f"Job {self.id} ({job['name']}) is {shown_status(job)}: {job['reason']}"
         has_failed = job["status"] == JobStatus.FAILED
         incidents = self._client.incidents(self.id)["incidents"] if has_failed else []
@@ -253,7 +256,7 @@ def urls_of(job: Job[Any]) -> Sequence[str]:
     return job._urls
 
 
-def _summary(job: Json) -> list[tuple[str, str]]:
+def _summary(job: Mapping[str, Any]) -> list[tuple[str, str]]:
     return [
         ("job", f"{job['name']} ({job['job_id']})"),
         ("status", f"{shown_status(job)}: {job['reason']}"),

@@ -10,11 +10,12 @@ import textwrap
 from collections.abc import Iterator
 from functools import cached_property
 from types import FunctionType, ModuleType
-from typing import Any, get_overloads, get_type_hints
+from typing import Any, get_overloads, get_type_hints, is_typeddict
 
 import msgspec
 
 import distroml
+from distroml.client import types
 from distroml.runtime.datasets.reading.batches import Batches
 from distroml.runtime.datasets.reading.dataset import Dataset
 
@@ -194,9 +195,15 @@ def _signature(function: Any, *, bound: bool = False) -> str:
     parameters = [_plain(one) for one in signature.parameters.values() if one.name not in hidden]
     returns = signature.return_annotation
     if isinstance(returns, str):
-        returns = _AsIs(returns)
+        returns = _AsIs("Json" if _is_response(returns) else returns)
     text = str(signature.replace(parameters=parameters[bound:], return_annotation=returns))
     return f"async {text}" if inspect.iscoroutinefunction(function) else text
+
+
+def _is_response(annotation: str) -> bool:
+    """Such a ``TypedDict`` is a ``dict`` to its callers; the record of the API has its keys, and its name may change."""
+    module, _, name = annotation.partition(".")
+    return module == "types" and is_typeddict(getattr(types, name, None))
 
 
 def _plain(one: inspect.Parameter) -> inspect.Parameter:

@@ -7,7 +7,7 @@ import secrets
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from datetime import UTC, datetime
-from typing import Annotated, Literal
+from typing import TYPE_CHECKING, Annotated, Literal
 
 from cyclopts import Parameter
 
@@ -33,6 +33,9 @@ from distroml.model.datasets.dataset import (
     SampleBy,
 )
 from distroml.model.datasets.task_jobs import TooLong
+
+if TYPE_CHECKING:
+    from distroml.client import types
 
 dataset = with_subcommands("dataset")
 
@@ -358,7 +361,7 @@ def placement(
         host: list the files of this node.
     """
 
-    async def work(client: AsyncClient) -> Json:
+    async def work(client: AsyncClient) -> types.DatasetPlacement:
         job_id = None if job is None else (await find_job(client, job, project=project))["job_id"]
         return await client.dataset_placement(
             reference, project=chosen_project(project), job_id=job_id, host=host

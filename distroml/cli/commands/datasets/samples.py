@@ -6,10 +6,13 @@ import base64
 import io
 import sys
 from collections.abc import Iterator
+from typing import TYPE_CHECKING
 
 from distroml.cli.terminal import has_colours, note, say
-from distroml.client import Json
 from distroml.common.text.sizes import size
+
+if TYPE_CHECKING:
+    from distroml.client import types
 
 THUMBNAIL_PIXELS = 24
 """Of its longer side. A character cell shows two pixels, one above the other."""
@@ -17,7 +20,7 @@ MAX_NAME_COLUMN = 24
 _UPPER_HALF = "\u2580"
 
 
-def print_samples(page: Json) -> None:
+def print_samples(page: types.Preview) -> None:
     """Print the answer of ``GET /api/datasets/{name}/samples``."""
     draws = has_colours() and (sys.stdout.encoding or "").lower().startswith("utf")
     for place, sample in enumerate(page["samples"]):

@@ -7,15 +7,19 @@ import contextlib
 import shutil
 import sys
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
+from typing import TYPE_CHECKING, Any
 
 from distroml.cli.commands.datasets import text
 from distroml.cli.context import Context, print_json
 from distroml.cli.terminal import note, say
-from distroml.client import AsyncClient, Json
+from distroml.client import AsyncClient
 from distroml.client.calls.datasets import DONE
 from distroml.common.text.printable import printable
 from distroml.errors import DistroMLError, Unavailable
+
+if TYPE_CHECKING:
+    from distroml.client import types
 
 EXIT_FAILED = 1
 LOOK_S = 0.5
@@ -23,10 +27,12 @@ LINE_S = 10.0
 """Between two lines of progress where there is no terminal."""
 
 
-def run_task(ctx: Context, begin: Callable[[AsyncClient], Awaitable[Json]], *, waits: bool) -> int:
+def run_task(
+    ctx: Context, begin: Callable[[AsyncClient], Awaitable[types.TaskView]], *, waits: bool
+) -> int:
     """Begin a task, and return the exit code for it."""
 
-    async def work(client: AsyncClient) -> Json:
+    async def work(client: AsyncClient) -> types.TaskView:
         task = await begin(client)
         return await _follow(client, task) if waits else task
 
@@ -43,11 +49,11 @@ def run_task(ctx: Context, begin: Callable[[AsyncClient], Awaitable[Json]], *, w
     return 0 if task["status"] == DONE else EXIT_FAILED
 
 
-def _title(task: Json) -> str:
+def _title(task: types.TaskView) -> str:
     return f"{text.DOING[task['kind']]} {task['name']} in job {task['job_id']}"
 
 
-def _tell_success(task: Json) -> None:
+def _tell_success(task: Mapping[str, Any]) -> None:
     if task["kind"] == "verify":
         for line in task["notes"]:
             say(line)
@@ -57,7 +63,7 @@ def _tell_success(task: Json) -> None:
         note(line)
 
 
-async def _follow(client: AsyncClient, task: Json) -> Json:
+async def _follow(client: AsyncClient, task: types.TaskView) -> types.TaskView:
     job_id = task["job_id"]
     note(_title(task))
     line = _ProgressLine()

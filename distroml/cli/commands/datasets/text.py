@@ -2,24 +2,26 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
-from typing import Final
+from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import unquote
 
 from distroml.cli.context import local_time
-from distroml.client import Json
 from distroml.client.calls.datasets import DONE, RUNNING
 from distroml.common.text.quantities import counted, first_of
 from distroml.common.text.sizes import size
 from distroml.model.datasets.task_jobs import progress_of
+
+if TYPE_CHECKING:
+    from distroml.client import types
 
 MAX_CLASSES = 20
 RECENT: Final = timedelta(days=1)
 DOING: Final = {"index": "Indexing", "verify": "Verifying", "prepare": "Preparing"}
 
 
-def headline(version: Json) -> str:
+def headline(version: types.DatasetView) -> str:
     """Such as ``wiki@1: 12 files, 3,400 samples, 5.6 MiB of jsonl``."""
     counts = f"{counted(version['files'], 'file')}, {counted(version['samples'], 'sample')}"
     return f"{version['reference']}: {counts}, {size(version['size_bytes'])} of {version['format']}"
@@ -31,7 +33,7 @@ def place(url: str) -> str:
     return path if url.startswith("file://") and path.isprintable() else url
 
 
-def described(version: Json) -> Iterator[str]:
+def described(version: types.DatasetDetails) -> Iterator[str]:
     yield headline(version)
     by = f" by {version['created_by']}" if version["created_by"] else ""
     facts = {
@@ -59,7 +61,7 @@ def described(version: Json) -> Iterator[str]:
     yield from (f"Warning: {one}" for one in version["warnings"])
 
 
-def open_tasks(tasks: Sequence[Json], now: datetime) -> list[Json]:
+def open_tasks(tasks: Sequence[Mapping[str, Any]], now: datetime) -> list[Mapping[str, Any]]:
     """Of tasks, the newest first: those under way, and recent failures that no later task of their kind has followed."""
     latest = {(one["project"], one["name"], one["kind"]): one for one in reversed(tasks)}
     failed = [
@@ -71,7 +73,7 @@ def open_tasks(tasks: Sequence[Json], now: datetime) -> list[Json]:
     return [*failed, *(one for one in tasks if one["status"] == RUNNING)]
 
 
-def standing(job: Json) -> str:
+def standing(job: types.JobView) -> str:
     """How far the job of a running task is, or what it waits for."""
     if job["outcome"]:
         return "merging the results"
