@@ -113,7 +113,7 @@ def test_a_wheel_has_the_library_that_is_published_as_source_only(tmp_path: Path
     with zipfile.ZipFile(client) as archive:
         archive.extractall(site)
     program = (
-        "from distroml.consensus import library as l; l.adopt_library(); print(l.syncobj.__file__)"
+        "from distroml.consensus.raft.library import adapter as l; l.adopt_library(); print(l.syncobj.__file__)"
     )
     done = subprocess.run(
         [sys.executable, "-c", program],

@@ -9,8 +9,8 @@ from collections.abc import Iterator
 from cyclopts import App, Argument
 
 from distroml.cli.main import app
-from distroml.cli.specdoc import _fields, _options
-from distroml.config.settings import build_parser
+from distroml.cli.commands.specdoc import _fields, _options
+from distroml.node.config.settings import build_parser
 from docs._sphinx.markdown import code, docstring, escaped, table
 
 

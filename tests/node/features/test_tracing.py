@@ -89,7 +89,7 @@ async def test_nobody_waits_for_a_collector_that_does_not_answer(
 
 def test_without_the_setting_there_is_no_export_and_nothing_is_imported() -> None:
     code = (
-        "import sys, distroml.node.features.tracing as t; from distroml.config.checked import load;"
+        "import sys, distroml.node.features.tracing as t; from distroml.node.config.checked import load;"
         "from distroml.consensus.replica import Replica;"
         "assert t.start_tracing(load([], {}), 1, Replica(), {}) is None;"
         "assert not [m for m in sys.modules if m.startswith('opentelemetry')]"

@@ -12,7 +12,7 @@ from distroml.common.host.memory import prefault
 PAGES = 4000
 SIBLINGS = f"""
 import mmap, os, resource
-from distroml.common.host import prefault
+from distroml.common.host.memory import prefault
 
 memory = mmap.mmap(-1, 2 * {PAGES} * mmap.PAGESIZE, mmap.MAP_PRIVATE)
 memory.madvise(mmap.MADV_NOHUGEPAGE)

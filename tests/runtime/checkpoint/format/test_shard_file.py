@@ -101,7 +101,7 @@ def test_header_is_aligned_and_small_reads_suffice() -> None:
 
 READ_SIDE_BY_SIDE = """
 import importlib, sys, threading
-from distroml.runtime.checkpoint import shard_file
+from distroml.runtime.checkpoint.format import shard_file
 sys.setswitchinterval(1e-6)
 data = sys.stdin.buffer.read()
 for _ in range(100):
