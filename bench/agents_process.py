@@ -30,7 +30,7 @@ from distroml.consensus.transport.peers import PeerLinks
 from distroml.local_cluster import free_ports
 from distroml.model.reports import NodeReport, WorkerFact, WorkerPhase
 from distroml.runtime.agent.assignment import SupervisorSettings
-from distroml.runtime.agent.barrier_relay import BarrierWire
+from distroml.runtime.agent.barrier_relay import BarrierRelay
 from distroml.runtime.agent.processes.spawner import SpawnEvents
 from distroml.runtime.agent.processes.worker_output import HistorySink
 from distroml.runtime.agent.supervisor import Supervisor
@@ -175,7 +175,7 @@ class Host:
 
     def __init__(self, agent: Agent, state: ClusterState, directory: Path) -> None:
         self._state = state
-        self.wire = BarrierWire(
+        self.wire = BarrierRelay(
             node=agent.name,
             links=agent.links,
             raft=agent,

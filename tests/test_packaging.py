@@ -112,9 +112,7 @@ def test_a_wheel_has_the_library_that_is_published_as_source_only(tmp_path: Path
     site = tmp_path / "site"
     with zipfile.ZipFile(client) as archive:
         archive.extractall(site)
-    program = (
-        "from distroml.consensus.raft.library import adapter as l; l.adopt_library(); print(l.syncobj.__file__)"
-    )
+    program = "from distroml.consensus.raft.library import adapter as l; l.adopt_library(); print(l.syncobj.__file__)"
     done = subprocess.run(
         [sys.executable, "-c", program],
         cwd=tmp_path,

@@ -47,7 +47,7 @@ AGENT_POINTS = {
         "distroml.runtime.checkpoint.replicas.for_workers", "ForWorkers._take_shard"
     ),
     "copies": Point("distroml.runtime.checkpoint.replicas.replication", "Keeper.keep"),
-    "copy arrives": Point("distroml.runtime.checkpoint.replicas.local", "OwnCopies.publish"),
+    "copy arrives": Point("distroml.runtime.checkpoint.replicas.local", "LocalReplicas.publish"),
     "report": Point("distroml.runtime.agent.processes.local_worker", "LocalWorker.end_copying"),
     "manifest put": Point("distroml.runtime.coordinator.checkpoints.committing", "write_manifest"),
     "proposal": Point("distroml.consensus.proposer", "Proposer.propose", "CommitCheckpoint"),

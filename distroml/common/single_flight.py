@@ -12,7 +12,7 @@ from distroml.errors import DataAway
 FOLLOW_LIMIT_S = 600.0
 
 
-class Flights:
+class SingleFlight:
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._under_way: dict[Hashable, Future[bytes]] = {}

@@ -29,7 +29,7 @@ def span_of(at: float) -> int:
     return int(at // EVERY_S)
 
 
-class Dissent(NamedTuple):
+class Divergence(NamedTuple):
     """Why a node must not answer from its state."""
 
     reason: str
@@ -98,7 +98,7 @@ class Comparison:
             self._differing.pop(name, None)
             self._agreeing.pop(name, None)
 
-    def dissent(self, name: str, voters: Collection[str]) -> Dissent | None:
+    def dissent(self, name: str, voters: Collection[str]) -> Divergence | None:
         """None while no voter differs from this node, which is called ``name``, or most voters agree with it."""
         against = sorted(node for node in self._differing if node in voters)
         if not against:
@@ -108,7 +108,7 @@ class Comparison:
         if 2 * backing > len(voters):
             return None
         theirs = Counter(self._heard[node] for node in against if self._heard[node][0] == index)
-        return Dissent(
+        return Divergence(
             f"The replicated state of node '{name}' differs from that of {', '.join(against)} after entry {index}.",
             outvoted=2 * max(theirs.values(), default=0) > len(voters),
         )

@@ -19,7 +19,7 @@ from distroml.model import ASSIGNED, TERMINAL, Job, JobStatus, Node, levels
 from distroml.model.accounts import Accounts
 from distroml.model.backups import LastBackup, Refounding
 from distroml.model.commands import Outcome
-from distroml.model.datasets.dataset import Shelf
+from distroml.model.datasets.dataset import Catalog
 from distroml.model.datasets.task import DatasetTask
 from distroml.model.jobs.leftovers import Leftover
 from distroml.model.jobs.timesheets import ProjectTotals
@@ -90,7 +90,7 @@ class ClusterState(Struct, frozen=True, kw_only=True):
     """By node: how many failures of jobs began there."""
     uid: str = ""
     """Random, unlike the setting ``cluster_id``: tells clusters apart in one database. Empty until one is used."""
-    datasets: dict[str, Shelf] = {}
+    datasets: dict[str, Catalog] = {}
     """By project."""
     dataset_tasks: dict[str, DatasetTask] = {}
     """By the id of their job. That of a running task is in ``jobs``."""

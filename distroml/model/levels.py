@@ -321,7 +321,7 @@ def beyond(level: int, spec: JobSpec) -> str | None:
     return None if unmet is None else unmet.field
 
 
-def sparing(spec: JobSpec) -> JobSpec:
+def oldest_encoding(spec: JobSpec) -> JobSpec:
     """The specification, to be encoded as by the oldest version that knows all the fields it sets.
 
     So its bytes stay the same when newer versions have more fields, and older ones read it whenever

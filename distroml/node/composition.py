@@ -47,9 +47,9 @@ from distroml.node.services.checkpoint_files import CheckpointFiles
 from distroml.node.services.datasets import NodeDatasets
 from distroml.node.services.parts import Parts
 from distroml.runtime.agent.assignment import SupervisorSettings
-from distroml.runtime.agent.barrier_relay import BarrierWire
+from distroml.runtime.agent.barrier_relay import BarrierRelay
 from distroml.runtime.agent.history_sink import HistoryWriter
-from distroml.runtime.agent.port_probes import Doors
+from distroml.runtime.agent.port_probes import PortProbes
 from distroml.runtime.agent.processes.worker_output import HistorySink
 from distroml.runtime.agent.reporter import Reporter, ReporterSources
 from distroml.runtime.agent.supervisor import Supervisor
@@ -153,7 +153,7 @@ class Composition:
             known_jobs=self._jobs_with_history,
         )
         self.archive = self._build_archive() if settings.database_url else None
-        self.barriers = BarrierWire(
+        self.barriers = BarrierRelay(
             node=config.name,
             links=self.links,
             raft=self.raft,
@@ -208,7 +208,7 @@ class Composition:
             leader=lambda: self.raft.leader,
             propose=self.proposer.propose,
         )
-        self.doors = Doors(
+        self.doors = PortProbes(
             node=config.name,
             incarnation=incarnation,
             links=self.links,

@@ -44,7 +44,7 @@ async def _serve(config: NodeConfig, json_log: JsonFormatter | None = None) -> N
     loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, ask_to_stop)
-    loop.set_exception_handler(open_files.Doorkeeper().handle)
+    loop.set_exception_handler(open_files.AcceptErrorHandler().handle)
     reaping = loop.create_task(reap_orphans()) if is_first_process() else None
     directory = DataDirectory(
         config.data_dir, name=config.name, cluster_id=config.settings.cluster_id

@@ -8,8 +8,8 @@ from collections.abc import Iterator
 
 from cyclopts import App, Argument
 
-from distroml.cli.main import app
 from distroml.cli.commands.specdoc import _fields, _options
+from distroml.cli.main import app
 from distroml.node.config.settings import build_parser
 from docs._sphinx.markdown import code, docstring, escaped, table
 

@@ -289,14 +289,15 @@ class TestSpecifications:
         # Equal to the defaults, and other objects: identity must not matter.
         given = b'{"precision":"fp32","hyperparameters":{"lr":0.5,"clip_norm":null},"init_from":{"job":"j"}}'
         spec = msgspec.json.decode(given, type=JobSpec)
-        written = msgspec.json.decode(msgspec.json.encode(levels.sparing(spec)))
+        written = msgspec.json.decode(msgspec.json.encode(levels.oldest_encoding(spec)))
         assert "precision" not in written
         assert written["hyperparameters"].keys() >= {"lr", "momentum"}
         assert "clip_norm" not in written["hyperparameters"]
         assert written["init_from"] == {"job": "j", "step": None, "weights_only": False}
         newer = msgspec.structs.replace(spec, precision="bf16")
         assert (
-            msgspec.json.decode(msgspec.json.encode(levels.sparing(newer)), type=JobSpec) == newer
+            msgspec.json.decode(msgspec.json.encode(levels.oldest_encoding(newer)), type=JobSpec)
+            == newer
         )
 
 

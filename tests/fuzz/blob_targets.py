@@ -72,7 +72,7 @@ def _blobs_in(chunks: list[bytes]) -> list[tuple[str, bytes]]:
 def blobs_message(data: bytes) -> None:
     """Nothing but a blob can be named, and no more be asked for than fits into a frame."""
     match caught(wire.decode, data, ValueError):
-        case wire.Have(name=name) | wire.Keep(tree=name) | wire.Doubt(name=name):
+        case wire.Have(name=name) | wire.Keep(tree=name) | wire.VerifyCopy(name=name):
             assert trees.is_name(name)
         case wire.Read(pieces=asked):
             assert all(trees.is_name(piece.name) for piece in asked)
@@ -86,7 +86,7 @@ def _messages() -> list[bytes]:
         wire.Read(2, (wire.Piece(_NAME, 0, CHUNK_BYTES // 2),) * 2),
         wire.Parts(2, [b"data", None]),
         wire.Keep(3, _NAME, "a"),
-        wire.Doubt(_NAME),
+        wire.VerifyCopy(_NAME),
     )
     return [msgspec.msgpack.encode(one) for one in made]
 

@@ -326,7 +326,7 @@ def copies_message(data: bytes) -> None:
     match message:
         case wire.Have(files=files):
             named = files
-        case wire.Keep(file=file) | wire.Doubt(file=file):
+        case wire.Keep(file=file) | wire.VerifyCopy(file=file):
             named = (file,)
         case _:
             named = ()
@@ -343,7 +343,7 @@ def _copies_messages() -> list[bytes]:
         wire.Have(1, (_SHARD, _MANIFEST)),
         wire.Keep(2, _SHARD, ("a", "b")),
         wire.Keep(2, _MANIFEST, ()),
-        wire.Doubt(_SHARD),
+        wire.VerifyCopy(_SHARD),
         wire.Read(3, _SHARD.path, 0, 4096),
         wire.Part(3, b"data", 700),
         wire.List(4, "", _SHARD.path),

@@ -40,7 +40,8 @@ class JobCalls(Calls):
             key: an Idempotency-Key of your own, to retry across processes; default: a fresh one.
         """
         if isinstance(spec, JobSpec):
-            spec = levels.sparing(spec)  # so that an older node can read any spec that it supports
+            # So that an older node can read any spec that it supports.
+            spec = levels.oldest_encoding(spec)
             if spec.project == DEFAULT_PROJECT:
                 spec = msgspec.structs.replace(spec, project=msgspec.UNSET)
         body = spec if isinstance(spec, bytes) else msgspec.json.encode(spec)

@@ -45,7 +45,7 @@ def set_limit(files: int) -> None:
         resource.setrlimit(resource.RLIMIT_NOFILE, (files, most))
 
 
-class Doorkeeper:
+class AcceptErrorHandler:
     """An event loop exception handler that rejects connections when file descriptors run out.
 
     By itself asyncio leaves them waiting, tries again up to 1,024 times in a row for each listener,

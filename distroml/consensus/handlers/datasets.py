@@ -24,8 +24,8 @@ from distroml.errors import NotFound
 from distroml.model import Job, JobStatus
 from distroml.model.commands import datasets as c
 from distroml.model.datasets.dataset import (
+    Catalog,
     DatasetVersion,
-    Shelf,
     listed,
     name_problem,
     resolve,
@@ -84,7 +84,7 @@ def _check_room(state: ClusterState, order: Order) -> None:
 
 
 def _fullness(state: ClusterState, project: str) -> str:
-    if sum(map(len, state.datasets.get(project, Shelf()).versions.values())) < MAX_VERSIONS:
+    if sum(map(len, state.datasets.get(project, Catalog()).versions.values())) < MAX_VERSIONS:
         return ""
     return f"Project '{project}' has {MAX_VERSIONS:,} versions of datasets, which is the limit; 'distroml dataset rm' removes one."
 
@@ -170,7 +170,7 @@ def _ended(
 def _committed(
     state: ClusterState, context: Context, task: DatasetTask, indexed: c.Indexed
 ) -> ClusterState:
-    order, shelf = task.order, state.datasets.get(task.project, Shelf())
+    order, shelf = task.order, state.datasets.get(task.project, Catalog())
     new = DatasetVersion(
         project=order.project,
         name=order.name,
@@ -210,14 +210,14 @@ def _unchanged(same: DatasetVersion, newest: DatasetVersion) -> str:
 def _with_versions(
     state: ClusterState, project: str, name: str, versions: tuple[DatasetVersion, ...]
 ) -> ClusterState:
-    shelf = state.datasets.get(project, Shelf())
+    shelf = state.datasets.get(project, Catalog())
     named, numbers = shelf.versions | {name: versions}, shelf.numbers.copy()
     numbers[name] = max([numbers.pop(name, 0), *(one.version for one in versions)])
     if not versions:
         del named[name]
     if len(numbers) > MAX_NAMES:
         del numbers[next(one for one in numbers if one not in named)]
-    shelves = state.datasets | {project: Shelf(versions=named, numbers=numbers)}
+    shelves = state.datasets | {project: Catalog(versions=named, numbers=numbers)}
     return replace(state, datasets=shelves)
 
 
@@ -270,7 +270,7 @@ def _uses(state: ClusterState, project: str) -> Iterator[tuple[str, str]]:
 
 def without_datasets_of(state: ClusterState, project: str) -> ClusterState:
     """The state without anything that a later project of that name could inherit. Raises Refused while it has datasets."""
-    if names := state.datasets.get(project, Shelf()).versions:
+    if names := state.datasets.get(project, Catalog()).versions:
         raise Refused(
             "conflict",
             f"Project '{project}' still has datasets ({len(names)}); 'distroml dataset rm' removes them.",

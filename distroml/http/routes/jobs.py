@@ -284,7 +284,7 @@ async def job_response(
 def bytes_of(spec: JobSpec) -> bytes:
     """Bytes that are the same for equal specifications, on nodes of all versions: a retry may reach
     another one."""
-    return msgspec.json.encode(levels.sparing(spec), order="deterministic")
+    return msgspec.json.encode(levels.oldest_encoding(spec), order="deterministic")
 
 
 _JOB = Answer(200, "The job", views.JobView)

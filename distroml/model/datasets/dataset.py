@@ -237,7 +237,7 @@ class PinnedDataset(Struct, frozen=True, gc=False, kw_only=True):
         return Pin(name=name, version=version, lanes=self.lanes, weight=self.weight)
 
 
-class Shelf(Struct, frozen=True, gc=False, kw_only=True):
+class Catalog(Struct, frozen=True, gc=False, kw_only=True):
     """The datasets of one project."""
 
     versions: dict[str, tuple[DatasetVersion, ...]] = {}
@@ -249,7 +249,7 @@ class Shelf(Struct, frozen=True, gc=False, kw_only=True):
         return chain.from_iterable(self.versions.values())
 
 
-Shelves = Mapping[str, Shelf]
+Catalogs = Mapping[str, Catalog]
 """By project."""
 
 
@@ -266,13 +266,13 @@ def name_problem(name: str) -> str:
     return ""
 
 
-def versions_of(shelves: Shelves, project: str, name: str) -> tuple[DatasetVersion, ...]:
+def versions_of(shelves: Catalogs, project: str, name: str) -> tuple[DatasetVersion, ...]:
     shelf = shelves.get(project)
     return shelf.versions.get(name, ()) if shelf else ()
 
 
 def resolve(
-    shelves: Shelves, project: str, reference: str, before_index: int | None = None
+    shelves: Catalogs, project: str, reference: str, before_index: int | None = None
 ) -> DatasetVersion:
     """The version that ``reference`` means in a project.
 
@@ -285,7 +285,7 @@ def resolve(
     wanted = parse_reference(reference)
     versions = versions_of(shelves, project, wanted.name) if wanted else ()
     if wanted is None or not versions:
-        raise NotFound(_unknown(shelves.get(project, Shelf()), project, reference))
+        raise NotFound(_unknown(shelves.get(project, Catalog()), project, reference))
     for one in reversed(versions):
         is_in_time = before_index is None or one.log_index < before_index
         if one.version == wanted.version or (wanted.version is None and is_in_time):
@@ -309,7 +309,7 @@ def listed(versions: Sequence[DatasetVersion]) -> str:
     return f"{newest} and {more} older" if more > 0 else newest
 
 
-def _unknown(shelf: Shelf, project: str, reference: str) -> str:
+def _unknown(shelf: Catalog, project: str, reference: str) -> str:
     name, at, _ = reference[:MAX_SHOWN].partition("@")
     if at and name in shelf.versions:
         return f"{reference[:MAX_SHOWN]!r} names no version; project '{project}' has {listed(shelf.versions[name])}."

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from distroml.model.datasets.dataset import Shelves, versions_of
+from distroml.model.datasets.dataset import Catalogs, versions_of
 from distroml.spec import JobSpec
 from distroml.spec.datasets import Mix, is_free_text
 from distroml.spec.names import BUILT_IN, parse_reference
 
 
-def registered_in(spec: JobSpec, shelves: Shelves) -> dict[str, float]:
+def registered_in(spec: JobSpec, shelves: Catalogs) -> dict[str, float]:
     """The references to registered datasets in ``dataset``, with their weights. They may name what is not there."""
     if isinstance(spec.dataset, Mix):
         return spec.dataset.mix

@@ -20,7 +20,7 @@ from distroml.model import Checkpoint, CheckpointStatus, Job
 from distroml.model.backup_file import FILE_NAME, HISTORY, STORE, Missing
 from distroml.runtime.checkpoint.replicas.fetching import Fetcher
 from distroml.runtime.checkpoint.replicas.gathering import manifest_file, shard_files
-from distroml.runtime.checkpoint.replicas.local import OwnCopies
+from distroml.runtime.checkpoint.replicas.local import LocalReplicas
 from distroml.runtime.checkpoint.replicas.service import Copies
 from distroml.runtime.checkpoint.replicas.wire import File
 from distroml.runtime.storage.blobs import roots
@@ -61,7 +61,7 @@ class BackupFiles:
     ) -> None:
         self._copies, self._blobs, self._missing = copies, blobs, missing
         self._store_dir, self._spool = store_dir, spool
-        self._spooled_copies = OwnCopies(spool)
+        self._spooled_copies = LocalReplicas(spool)
         self._spooled_blobs = Disk(blobs.node, spool / "blobs")
         self._fetcher = Fetcher(self._spooled_copies, copies.exchange)
         self._given: set[str] = set()

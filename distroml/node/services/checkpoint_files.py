@@ -21,7 +21,7 @@ from distroml.runtime.checkpoint.export import write_plain
 from distroml.runtime.checkpoint.format.manifest import Manifest
 from distroml.runtime.checkpoint.inspection import FileCheck, Stop, Survey, survey, verify
 from distroml.runtime.checkpoint.reader import read_manifest
-from distroml.runtime.checkpoint.replicas.gathering import Bringer
+from distroml.runtime.checkpoint.replicas.gathering import CheckpointGatherer
 from distroml.runtime.storage.stores.opening import LOCAL, Stores
 
 MAX_AT_ONCE = 2
@@ -42,7 +42,9 @@ class CheckpointFiles:
             None: there is no other node.
     """
 
-    def __init__(self, stores: Stores, spool: Path, bringer: Bringer | None = None) -> None:
+    def __init__(
+        self, stores: Stores, spool: Path, bringer: CheckpointGatherer | None = None
+    ) -> None:
         self._stores, self._spool, self._bringer = stores, spool, bringer
         self._readers = ThreadPoolExecutor(DESCRIBE_THREADS, thread_name_prefix="manifest")
         self._workers = ThreadPoolExecutor(MAX_AT_ONCE, thread_name_prefix="checkpoint-files")

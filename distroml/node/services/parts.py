@@ -15,7 +15,7 @@ from distroml.node.config.checked import NodeConfig
 from distroml.node.divergence import Agreement
 from distroml.node.services.checkpoint_files import CheckpointFiles
 from distroml.node.services.datasets import NodeDatasets
-from distroml.runtime.agent.barrier_relay import BarrierWire
+from distroml.runtime.agent.barrier_relay import BarrierRelay
 from distroml.runtime.agent.history_sink import HistoryWriter
 from distroml.runtime.agent.reporter import Reporter
 from distroml.runtime.checkpoint.replicas.service import Copies
@@ -57,7 +57,7 @@ class Parts(Struct, frozen=True, kw_only=True):
     datasets: NodeDatasets
     inspection: Inspection
     reporter: Reporter
-    barriers: BarrierWire
+    barriers: BarrierRelay
     heartbeats: Heartbeats
     agreement: Agreement
     notifier: Notifier

@@ -53,7 +53,7 @@ class _Raft(Protocol):
     def leader(self) -> str | None: ...
 
 
-class BarrierWire:
+class BarrierRelay:
     """One node's end of the barriers: tracks its own ranks' arrivals and, on the leader, collects
     everyone's.
 

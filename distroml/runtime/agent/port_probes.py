@@ -40,7 +40,7 @@ class _Links(Protocol):
     def connected_peers(self) -> list[str]: ...
 
 
-class Doors:
+class PortProbes:
     """Where ranks of this node can be reached, and whom they reach.
 
     Args:

@@ -30,7 +30,7 @@ from distroml.runtime.agent.processes.local_worker import LocalWorker
 from distroml.runtime.agent.processes.roster import Roster
 from distroml.runtime.agent.processes.spawner import Spawner, SpawnEvents, WorkerId
 from distroml.runtime.agent.processes.starts import Starts
-from distroml.runtime.agent.processes.worker_facts import Misbehaved
+from distroml.runtime.agent.processes.worker_facts import ProtocolViolation
 from distroml.runtime.agent.processes.worker_output import HistorySink, WorkerOutput
 from distroml.runtime.agent.processes.worker_server import WorkerLink, WorkerServer
 from distroml.runtime.agent.rendezvous_keys import KeyExchange, have_joined
@@ -387,7 +387,7 @@ class Supervisor:
         """Take a message.
 
         Raises:
-            Misbehaved: the connection is to be closed.
+            ProtocolViolation: the connection is to be closed.
         """
         local = self._workers.get(worker)
         if local is None or not local.alive:
@@ -430,7 +430,7 @@ class Supervisor:
         try:
             self._arrived(Barrier(generation, name), fact.rank, value)
         except NotTaken:
-            raise Misbehaved(f"it stands at more than {MAX_OPEN} barriers") from None
+            raise ProtocolViolation(f"it stands at more than {MAX_OPEN} barriers") from None
 
     def _share_keys(self, run_id: str, generation: int, keys: dict[str, bytes]) -> None:
         if new := self._keys.learn(run_id, generation, keys):

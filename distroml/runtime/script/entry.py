@@ -29,10 +29,10 @@ from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.control.worker_side.error_text import printed, summary_of, traceback_of
 from distroml.runtime.control.worker_side.link import ControlLink, hello_of
 from distroml.runtime.script.execs import start_exec
-from distroml.runtime.script.generation import Left, Membership, Surroundings
+from distroml.runtime.script.generation import Left, Membership, WorkerContext
 from distroml.runtime.script.orders import Orders
 from distroml.runtime.script.processes.alarm import Alarm
-from distroml.runtime.script.processes.descendants import StillThere, adopt_orphans, end_all
+from distroml.runtime.script.processes.descendants import KillFailed, adopt_orphans, end_all
 from distroml.runtime.script.processes.manager import Keeper
 from distroml.runtime.script.progress.tracker import Saves
 from distroml.runtime.script.relay import Relay
@@ -52,7 +52,7 @@ def main(plan: WorkerPlan, heir: socket.socket) -> int:
     except Exception as error:
         say(f"distroml: {error}" if isinstance(error, DistroMLError) else printed(error))
         last = Failed(failure=_failure(error), step=worker.step)
-    with contextlib.suppress(StillThere):  # the next generation waits for it, and names it
+    with contextlib.suppress(KillFailed):  # the next generation waits for it, and names it
         end_all()
     worker.link.leave_behind(heir, last)
     worker.link.send(last)
@@ -96,7 +96,7 @@ class ScriptWorker:
         adopt_orphans()
         self._own.mkdir(parents=True, exist_ok=True)
         self._keeper = keeper = Keeper(self.plan, self.link)
-        around = Surroundings(
+        around = WorkerContext(
             self.plan, self.link, self._orders, self._alarm, keeper, self._relay, self._relayed
         )
         generation, saves = 0, Saves()

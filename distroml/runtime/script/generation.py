@@ -46,7 +46,7 @@ MAX_KIND_CHARACTERS = 100
 _JOINING = (WorkerPhase.CONNECTING, WorkerPhase.RESTORING)
 
 
-class Surroundings(NamedTuple):
+class WorkerContext(NamedTuple):
     """What a worker has for all of its life."""
 
     plan: WorkerPlan
@@ -80,7 +80,7 @@ class Membership:
     """
 
     def __init__(
-        self, join: Join, around: Surroundings, left_at: float | None, saves: Saves
+        self, join: Join, around: WorkerContext, left_at: float | None, saves: Saves
     ) -> None:
         self._join = replace(join, host=join.host or around.plan.host)
         self._around, self._keeper, self._relay = around, around.keeper, around.relay
@@ -105,7 +105,7 @@ class Membership:
 
         Raises:
             DistroMLError: it cannot be started.
-            StillThere: something of an earlier generation does not end.
+            KillFailed: something of an earlier generation does not end.
         """
         try:
             return self._watch(*self._start(self._meet()))

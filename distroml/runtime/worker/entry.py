@@ -37,7 +37,7 @@ from distroml.runtime.script.execs import own_launch, start_exec
 from distroml.runtime.script.inside import stacks
 from distroml.runtime.training.adapter.ddp_hints import explaining_ddp_leftovers
 from distroml.runtime.training.communication.backends.gloo import RankGroup
-from distroml.runtime.training.communication.rendezvous import Bereft, CollectiveBroken
+from distroml.runtime.training.communication.rendezvous import CollectiveBroken, NoStateHolder
 from distroml.runtime.training.state.initialization.initial_weights import OtherWeights
 from distroml.runtime.training.state.initialization.spilled import spill_to
 from distroml.runtime.training.step.dist import VACATE
@@ -197,7 +197,7 @@ class Worker:
                 return Finished(generation=group.generation, outcome=outcome)
             reason = "moves to the next generation"
         except CollectiveBroken as error:
-            reason, bereft = clip(str(error), MAX_REASON_BYTES), isinstance(error, Bereft)
+            reason, bereft = clip(str(error), MAX_REASON_BYTES), isinstance(error, NoStateHolder)
         except BaseException:
             self._echo = group.broken is not None
             raise

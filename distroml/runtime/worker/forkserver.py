@@ -38,7 +38,7 @@ from distroml.runtime.control.forkserver_messages import (
     Unfit,
 )
 from distroml.runtime.control.messages import AGENT_GRACE_S, FrameReader, encode_frame
-from distroml.runtime.control.worker_side.final_message import LastWords
+from distroml.runtime.control.worker_side.final_message import FinalMessage
 from distroml.runtime.storage.stores.opening import preload as preload_store
 from distroml.runtime.worker.startup.forked import become_worker
 from distroml.runtime.worker.startup.next_worker import NextWorker
@@ -75,7 +75,7 @@ class Forkserver:
         self._frames: FrameReader[Spawn | Close] = FrameReader(Spawn | Close)
         self._unsent: deque[bytes] = deque()
         self._workers: dict[int, Running] = {}
-        self._last_words: dict[int, LastWords] = {}
+        self._last_words: dict[int, FinalMessage] = {}
         self._next: NextWorker | None = None
         self._fork_ahead_s: float | None = time.monotonic()
         self._orphaned_s: float | None = None
@@ -252,7 +252,7 @@ class Forkserver:
                 self._last_words[waiting.pid] = waiting.last_words
                 return waiting.pid
             waiting.end()
-        last_words = LastWords()
+        last_words = FinalMessage()
         with last_words.channel as heir:
             pid = os.fork()
             if pid == 0:

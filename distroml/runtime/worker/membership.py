@@ -31,15 +31,15 @@ from distroml.runtime.training.communication.backends.same_host import HostLine
 from distroml.runtime.training.communication.device import CPU
 from distroml.runtime.training.communication.rendezvous import CollectiveBroken
 from distroml.runtime.training.loop.run_state import Run
-from distroml.runtime.training.loop.strategy import Seat
+from distroml.runtime.training.loop.strategy import RankContext
 from distroml.runtime.training.loop.training import Training
 from distroml.runtime.training.recovery.sharded_digest import gathered_digest
 from distroml.runtime.training.state.seeding import seed_build
 from distroml.runtime.training.step.dist import STOP, VACATE, Dist
 from distroml.runtime.worker.batch_sources import open_source, resume
 from distroml.runtime.worker.prepared import Prepared
-from distroml.runtime.worker.recovery import Settlement
-from distroml.runtime.worker.sharded_recovery import PieceSettlement
+from distroml.runtime.worker.recovery import StateRecovery
+from distroml.runtime.worker.sharded_recovery import ShardedRecovery
 
 UNKNOWN_STEPS = 0
 """Sent to the other ranks if the number of steps is known only when the data ends."""
@@ -80,7 +80,7 @@ class Membership:
         self._marks = Marks(left_at=prepared.left_at)
         self._total_steps: int | None = None
         self._layout = layout_of(self._spec, join.nodes or ("",) * join.world_size, join.owners)
-        kind = PieceSettlement if self._layout.holders else Settlement
+        kind = ShardedRecovery if self._layout.holders else StateRecovery
         self._settlement = kind(join, group, prepared, link, flags)
 
     def close(self) -> None:
@@ -107,7 +107,7 @@ class Membership:
         self._group.open()
         line = self._device_group()
         strategy = self._prepared.strategy
-        strategy.join(Seat(self._group, self._dist.shards, self._layout, line))
+        strategy.join(RankContext(self._group, self._dist.shards, self._layout, line))
         self._mark(met_at=host_time())
         self._tell(WorkerPhase.RESTORING)
         # Not before: a planned change begins once the new ranks are ready to connect, and they would wait here for the others.

@@ -34,11 +34,11 @@ from distroml.runtime.training.checkpointing.checkpointer import (
 )
 from distroml.runtime.training.checkpointing.former_names import renamed
 from distroml.runtime.training.communication.backends.gloo import RankGroup
-from distroml.runtime.training.communication.rendezvous import Bereft, CollectiveBroken
+from distroml.runtime.training.communication.rendezvous import CollectiveBroken, NoStateHolder
 from distroml.runtime.training.loop.run_state import Run
 from distroml.runtime.training.recovery.rank_status import (
     NO_STATE,
-    Standing,
+    RankStatus,
     check_agreement,
     check_same_code,
     choose_source,
@@ -58,7 +58,7 @@ from distroml.runtime.worker.first_checkpoint import supplied
 from distroml.runtime.worker.prepared import Prepared
 
 
-class Settlement:
+class StateRecovery:
     """One rank's part in agreeing on the state from which all ranks continue.
 
     Args:
@@ -100,7 +100,7 @@ class Settlement:
         self.busy = prepared.checkpointer is not None and prepared.checkpointer.busy
         standings = gather_standings(
             group,
-            Standing(
+            RankStatus(
                 position=prepared.run.position if prepared.run else NO_STATE,
                 total_steps=total_steps,
                 dataset=hashlib.sha256(dataset.encode()).digest(),
@@ -139,7 +139,7 @@ class Settlement:
         prepared = self._prepared
         return model_sha256(prepared.run.state if prepared.run else prepared.fresh)
 
-    def _find_state(self, standings: list[Standing]) -> str:
+    def _find_state(self, standings: list[RankStatus]) -> str:
         """Take the furthest state, and say where it came from."""
         group, checkpoint = self._group, self._join.checkpoint
         holder = choose_source(standings, 2 * self._join.steps_done if checkpoint else None)
@@ -184,7 +184,7 @@ class Settlement:
             formerly: the newest generation that a holder of ``step`` was in.
 
         Raises:
-            Bereft: the holder of the state ended while this generation was being formed. The
+            NoStateHolder: the holder of the state ended while this generation was being formed. The
                 coordinator assumes that the ranks are past the previous generation's checkpoints,
                 so it may at any moment commit one that is ahead of them.
         """
@@ -193,10 +193,10 @@ class Settlement:
                 f"no rank that is left has the {self._join.resume_step} steps from which this generation was to go on"
             )
 
-    def _bereft(self, reason: str) -> Bereft:
+    def _bereft(self, reason: str) -> NoStateHolder:
         with contextlib.suppress(CollectiveBroken):  # so that each can say why it leaves
             self._group.barrier()
-        return Bereft(reason)
+        return NoStateHolder(reason)
 
     def _share(
         self, transfer: Transfer, holder: int, behind: list[int], since_step: int = 0

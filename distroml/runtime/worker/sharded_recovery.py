@@ -1,4 +1,4 @@
-"""``Settlement`` for a state in pieces, of which no rank has all.
+"""``StateRecovery`` for a state in pieces, of which no rank has all.
 
 The ranks go on from the newest step of which every piece has a holder; failing that, from a checkpoint, of which each reads
 its own regions. No rank gives up a piece before all have their new ones, so a recovery that is itself interrupted loses nothing.
@@ -25,20 +25,20 @@ from distroml.runtime.training.checkpointing.checkpointer import (
     shapes_of,
 )
 from distroml.runtime.training.checkpointing.former_names import present_name
-from distroml.runtime.training.communication.rendezvous import Bereft
+from distroml.runtime.training.communication.rendezvous import NoStateHolder
 from distroml.runtime.training.loop.run_state import Run
-from distroml.runtime.training.recovery.rank_status import NO_STATE, Standing
+from distroml.runtime.training.recovery.rank_status import NO_STATE, RankStatus
 from distroml.runtime.training.recovery.state_transfer import Arrived, Transfer, pack
 from distroml.runtime.training.recovery.transfer import gather_values, send_pieces
 from distroml.runtime.training.state.serialization import contents_of, with_model
 from distroml.runtime.training.state.train_state import StateBlob
 from distroml.runtime.training.strategies.sharding.base import ShardedStrategy
-from distroml.runtime.worker.recovery import Settlement
+from distroml.runtime.worker.recovery import StateRecovery
 
 MAX_NAMED_RANKS = 8
 
 
-class PieceSettlement(Settlement):
+class ShardedRecovery(StateRecovery):
     """One rank's part in bringing each piece to its holders."""
 
     @property
@@ -50,7 +50,7 @@ class PieceSettlement(Settlement):
         assert built is not None
         return built.model.sha256
 
-    def _find_state(self, standings: list[Standing]) -> str:
+    def _find_state(self, standings: list[RankStatus]) -> str:
         join, prepared = self._join, self._prepared
         if prepared.plan.spec.init_from and prepared.run is None:  # while the model is whole
             prepared.outline = prepared.strategy.outline(prepared.fresh)
@@ -87,7 +87,7 @@ class PieceSettlement(Settlement):
         """Take over the common part, if it is another, and this rank's pieces of the new layout; let go of all others.
 
         Raises:
-            Bereft: this rank cannot go back. A state leaves out what is still as it was built, such as a target network before
+            NoStateHolder: this rank cannot go back. A state leaves out what is still as it was built, such as a target network before
                 its first update, and only a new adapter has that again.
         """
         strategy, run = self._prepared.strategy, self._begin_run()
@@ -100,7 +100,7 @@ class PieceSettlement(Settlement):
         strategy.take(run.state, {piece: pieces[piece] for piece in mine})
         if goes_back and (newer := contents_of(run.blob(strategy)) - restored):
             self._prepared.is_spent = True
-            raise Bereft(
+            raise NoStateHolder(
                 f"it must build its model anew to take '{min(newer)}' back to step {run.state.step}"
             )
 
@@ -118,7 +118,7 @@ class PieceSettlement(Settlement):
 
     # --- from the ranks ----------------------------------------------------------------------------------------
 
-    def _recover(self, version: Version, standings: list[Standing]) -> str:
+    def _recover(self, version: Version, standings: list[RankStatus]) -> str:
         strategy, step = self._prepared.strategy, version.step
         # A kept common part is from before its step's evaluation, so a live one is at least as far.
         positions = [
@@ -171,7 +171,9 @@ class PieceSettlement(Settlement):
         strategy, start = prepared.strategy, prepared.plan.spec.init_from
         if isinstance(strategy, ShardedStrategy) and not strategy.has_first_weights:
             prepared.is_spent = True
-            raise Bereft("it must build its model anew, since the state that it was to get is lost")
+            raise NoStateHolder(
+                "it must build its model anew, since the state that it was to get is lost"
+            )
         file = None if start is None else start.file
         if file is not None:
             say(f"begins with the {strategy.load_weights(prepared.fresh, file)} tensors of {file}")

@@ -14,7 +14,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from distroml.common.host.open_files import Doorkeeper
+from distroml.common.host.open_files import AcceptErrorHandler
 from distroml.http.server.crowd import fitting
 from distroml.http.server.limits import HttpSettings
 
@@ -30,7 +30,7 @@ async def echo(reader, writer):
 
 async def main():
     open_files.set_limit(40)
-    asyncio.get_running_loop().set_exception_handler(open_files.Doorkeeper().handle)
+    asyncio.get_running_loop().set_exception_handler(open_files.AcceptErrorHandler().handle)
     server = await asyncio.start_server(echo, "127.0.0.1", 0, backlog=1024)
     print(server.sockets[0].getsockname()[1], flush=True)
     await server.serve_forever()
@@ -98,7 +98,7 @@ def test_connections_leave_room_for_all_else() -> None:
 async def test_a_connection_that_takes_the_lent_descriptor_leaves_one_to_turn_others_away(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    doorkeeper, loop = Doorkeeper(), asyncio.get_running_loop()
+    doorkeeper, loop = AcceptErrorHandler(), asyncio.get_running_loop()
     full = OSError(errno.EMFILE, "Too many open files")
 
     def no_room(*_: object) -> int:

@@ -10,7 +10,7 @@ import pytest
 
 from distroml.model import Node, NodeStatus
 from distroml.model.reports import ALL_NODES, NodeReport, Reach
-from distroml.runtime.agent.port_probes import Doors
+from distroml.runtime.agent.port_probes import PortProbes
 from distroml.runtime.agent.reachability import (
     MAX_APART,
     PATIENCE_S,
@@ -201,9 +201,9 @@ class Links:
 
 
 @asynccontextmanager
-async def nodes(**here: Sequence[str]) -> AsyncIterator[dict[str, Doors]]:
+async def nodes(**here: Sequence[str]) -> AsyncIterator[dict[str, PortProbes]]:
     """Nodes that hear each other's reports at once."""
-    made: dict[str, Doors] = {}
+    made: dict[str, PortProbes] = {}
     sequence = iter(range(1, 1_000_000))
 
     def tell(name: str) -> None:
@@ -220,7 +220,7 @@ async def nodes(**here: Sequence[str]) -> AsyncIterator[dict[str, Doors]]:
 
     async with AsyncExitStack() as stack:
         for name, addresses in here.items():
-            made[name] = Doors(
+            made[name] = PortProbes(
                 node=name,
                 incarnation=1,
                 links=Links(addresses, [one for one in here if one != name]),
@@ -233,7 +233,7 @@ async def nodes(**here: Sequence[str]) -> AsyncIterator[dict[str, Doors]]:
         yield made
 
 
-async def until(made: Doors, reach: dict[str, object]) -> None:
+async def until(made: PortProbes, reach: dict[str, object]) -> None:
     async with asyncio.timeout(20):
         while {name: getattr(made.reach(), name) for name in reach} != reach:  # noqa: ASYNC110
             await asyncio.sleep(0.005)
@@ -281,7 +281,7 @@ async def test_one_closed_door_says_nothing_while_others_are_left(
     begun, go_on = asyncio.Event(), asyncio.Event()
     entered: list[str] = []
 
-    async def enter(self: Doors, door: str, word: str) -> str:
+    async def enter(self: PortProbes, door: str, word: str) -> str:
         entered.append(door)
         if door == DOOR:
             return "Connection refused"
@@ -289,7 +289,7 @@ async def test_one_closed_door_says_nothing_while_others_are_left(
         await go_on.wait()
         return ""
 
-    monkeypatch.setattr(Doors, "_enter", enter)
+    monkeypatch.setattr(PortProbes, "_enter", enter)
     async with nodes(a=["127.0.0.1"]) as made:
         now_s = [0.0]
         made["a"]._links = Links(["127.0.0.1"], ["b"])

@@ -30,7 +30,8 @@ RUNNING = Running(job_id="j", run_id="r", worker=1_000_001, pid=2**22 + 5, log_p
 STUB = """
 import signal, socket, sys
 from pathlib import Path
-from distroml.runtime.worker import forked, forkserver
+from distroml.runtime.worker import forkserver
+from distroml.runtime.worker.startup import forked
 def sleep(spawn, log, heir, parent):
     import os, time
     os.setpgid(0, 0)

@@ -15,7 +15,7 @@ from distroml.consensus.transport.frames import Channel
 from distroml.model import commands as c
 from distroml.model.reports import WorkerFact, WorkerPhase
 from distroml.runtime.agent.assignment import SupervisorSettings
-from distroml.runtime.agent.barrier_relay import BarrierWire
+from distroml.runtime.agent.barrier_relay import BarrierRelay
 from distroml.runtime.agent.processes.worker_output import HistorySink
 from distroml.runtime.agent.supervisor import Supervisor
 from distroml.runtime.control.barrier import Barrier, RunGeneration
@@ -47,7 +47,7 @@ class RealAgent:
         self.log = Log()
         self.log.ok(node("a"))
         self.lines: list[str] = []
-        self.wire = BarrierWire(
+        self.wire = BarrierRelay(
             node="a",
             links=Nowhere(),
             raft=Leads(),

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from distroml.consensus.state import ClusterState
 from distroml.consensus.transport.frames import Channel
 from distroml.model import commands as c
-from distroml.runtime.agent.barrier_relay import BarrierWire
+from distroml.runtime.agent.barrier_relay import BarrierRelay
 from distroml.runtime.control import messages as control
 from distroml.runtime.control.barrier import ASK_S, Barrier, RunGeneration
 from tests.builders import Log, fail, form, members, node, submit
@@ -31,7 +31,7 @@ class End:
     name: str
     state: ClusterState
     leader: str | None
-    wire: BarrierWire = field(init=False)
+    wire: BarrierRelay = field(init=False)
 
 
 class World:
@@ -64,7 +64,7 @@ class World:
     def make(self, name: str) -> End:
         """A node that knows nothing of barriers."""
         end = End(name, self.states[0], leader=self.layout[0])
-        end.wire = BarrierWire(
+        end.wire = BarrierRelay(
             node=name,
             links=_Links(self, name),
             raft=end,

@@ -9,7 +9,7 @@ import pytest
 from torch import nn
 
 from distroml.runtime.training.communication.backends.gloo import RankGroup
-from distroml.runtime.training.loop.run_state import Course
+from distroml.runtime.training.loop.run_state import RunControl
 from distroml.runtime.training.loop.training import Training
 from distroml.runtime.training.step.dist import MOVE, STOP, VACATE, Dist
 from distroml.runtime.training.strategies.data_parallel import DataParallel
@@ -36,7 +36,7 @@ def caught_up(saver: Saver, **facts: Any) -> list[tuple[str, int]]:
     run = SimpleNamespace(
         state=SimpleNamespace(step=10, model=nn.Identity()),
         evaluated=10,
-        course=Course(),
+        course=RunControl(),
         blob=lambda adapter, position: None,
     )
     source = SimpleNamespace(

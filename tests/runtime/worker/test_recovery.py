@@ -6,14 +6,14 @@ from typing import Any
 import pytest
 
 from distroml.runtime.control.messages import Join, WorkerPlan
-from distroml.runtime.control.worker_side.barriers import Meetings
+from distroml.runtime.control.worker_side.barriers import WorkerBarriers
 from distroml.runtime.storage.stores.opening import Stores
 from distroml.runtime.training.adapter.builtin.adapter import load_adapter
 from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.communication.rendezvous import CollectiveBroken
 from distroml.runtime.training.strategies.data_parallel import DataParallel
 from distroml.runtime.worker.prepared import Prepared
-from distroml.runtime.worker.recovery import Settlement
+from distroml.runtime.worker.recovery import StateRecovery
 from tests.runtime.worker.test_training import spec_of
 
 
@@ -50,8 +50,8 @@ def test_a_transfer_that_breaks_is_no_state(tmp_path: Any) -> None:
         stores=Stores(str(tmp_path)),
     )
     group = RankGroup(1, 1, 2, "127.0.0.1", lambda key, value: None)
-    link: Any = SimpleNamespace(meetings=Meetings(lambda arrival: None))
-    settlement = Settlement(join, group, prepared, link, lambda: 0)
+    link: Any = SimpleNamespace(meetings=WorkerBarriers(lambda arrival: None))
+    settlement = StateRecovery(join, group, prepared, link, lambda: 0)
     transfer: Any = Breaks()
     with pytest.raises(CollectiveBroken):
         settlement._share(transfer, 0, [1])

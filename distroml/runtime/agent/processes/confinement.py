@@ -13,7 +13,7 @@ from distroml.model.projects import Project
 from distroml.model.reports import ProgramEnd, ShardFact, WorkerFact
 from distroml.runtime.agent.assignment import SupervisorSettings
 from distroml.runtime.agent.processes.local_worker import LocalWorker
-from distroml.runtime.agent.processes.worker_facts import Misbehaved
+from distroml.runtime.agent.processes.worker_facts import ProtocolViolation
 from distroml.runtime.agent.processes.worker_limits import WorkerLimits, limits_of
 from distroml.runtime.agent.processes.worker_server import WorkerLink
 from distroml.runtime.checkpoint.format.shard_file import SHARD_FILE
@@ -61,10 +61,10 @@ class Confinement:
         """A worker's message, in which a kill at the memory limit is named as such.
 
         Raises:
-            Misbehaved: an isolated worker reaches beyond its job.
+            ProtocolViolation: an isolated worker reaches beyond its job.
         """
         if self._sandboxes is not None and (problem := trespass(message, fact.job_id, self._node)):
-            raise Misbehaved(problem)
+            raise ProtocolViolation(problem)
         match message:
             case control.Parked(program_end=ProgramEnd() as end):
                 error = self.limits.explain(fact.worker, end.exit_code, end.error)

@@ -178,7 +178,7 @@ class LocalWorker:
         Messages about a generation other than its current or assigned one are counted and dropped.
 
         Raises:
-            Misbehaved: the message exceeds a limit.
+            ProtocolViolation: the message exceeds a limit.
         """
         generation = worker_facts.generation_in(message)
         former = self.fact.former

@@ -26,7 +26,7 @@ from distroml.common.host import open_files
 from distroml.common.host.memory import huge_pages
 from distroml.common.tasks import cancel_all
 from distroml.model.jobs.traces import TRACEPARENT
-from distroml.model.levels import FIRST, NEWEST, as_of, beyond, sparing
+from distroml.model.levels import FIRST, NEWEST, as_of, beyond, oldest_encoding
 from distroml.runtime.agent.processes.other_versions import end_other_versions
 from distroml.runtime.control.forkserver_messages import (
     Close,
@@ -185,7 +185,9 @@ class Spawner:
         if plan.traceparent:  # a script inherits it from its worker
             env.setdefault(TRACEPARENT, plan.traceparent)
         if self._level < NEWEST:  # an earlier version started it, which knows fewer fields
-            plan = msgspec.structs.replace(plan, spec=sparing(_up_to(self._level, plan.spec)))
+            plan = msgspec.structs.replace(
+                plan, spec=oldest_encoding(_up_to(self._level, plan.spec))
+            )
         spawn = Spawn(plan=plan, env=env)
         if self._sandboxes is not None:
             spawn = _sealed(spawn, self._sandboxes.plan_path(plan.worker))

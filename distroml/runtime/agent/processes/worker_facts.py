@@ -34,7 +34,7 @@ MAX_RENDEZVOUS_BYTES = 1024 * 1024
 """Keys and values that one rank may publish; Gloo's take 8 bytes per other rank."""
 
 
-class Misbehaved(Exception):
+class ProtocolViolation(Exception):
     """A worker sent what no correct one does."""
 
 
@@ -105,10 +105,10 @@ def is_urgent(fact: WorkerFact, message: control.Progress) -> bool:
 
 
 def with_key(fact: WorkerFact, key: str, value: bytes) -> WorkerFact:
-    """With one more rendezvous key; raises ``Misbehaved`` if they take too much room."""
+    """With one more rendezvous key; raises ``ProtocolViolation`` if they take too much room."""
     keys = {**fact.rendezvous, key: value}
     if sum(len(k) + len(v) for k, v in keys.items()) > MAX_RENDEZVOUS_BYTES:
-        raise Misbehaved(f"its rendezvous keys take more than {MAX_RENDEZVOUS_BYTES} bytes")
+        raise ProtocolViolation(f"its rendezvous keys take more than {MAX_RENDEZVOUS_BYTES} bytes")
     return msgspec.structs.replace(fact, rendezvous=keys)
 
 
@@ -116,13 +116,13 @@ def generation_in(message: FromWorker) -> int | None:
     """The generation that a message is about; None for one that is taken whatever it says.
 
     Raises:
-        Misbehaved: a rendezvous key names no generation.
+        ProtocolViolation: a rendezvous key names no generation.
     """
     match message:
         case control.Rendezvous(key=key):
             generation = generation_of(key)
             if generation is None:
-                raise Misbehaved(f"its rendezvous key '{key[:80]}' names no generation")
+                raise ProtocolViolation(f"its rendezvous key '{key[:80]}' names no generation")
             return generation
         case control.Hello() | control.Parked() | control.Failed() | control.NeedCheckpoint():
             return None

@@ -16,12 +16,12 @@ from typing import Any, TypeVar
 
 from distroml.errors import StoreError
 from distroml.runtime.checkpoint.replicas.exchange import Exchange
-from distroml.runtime.checkpoint.replicas.local import OwnCopies
+from distroml.runtime.checkpoint.replicas.local import LocalReplicas
 from distroml.runtime.checkpoint.replicas.replication import Keeper
 from distroml.runtime.checkpoint.replicas.wire import ABSENT, MAX_PATHS, File, check_file, job_of
 from distroml.runtime.storage.peers import placement
 from distroml.runtime.storage.peers.messages import CHUNK_BYTES
-from distroml.runtime.storage.peers.rpc import NotAnswered
+from distroml.runtime.storage.peers.rpc import RpcError
 from distroml.runtime.storage.stores.interface import (
     ORPHAN_AGE_S,
     Buffer,
@@ -42,7 +42,7 @@ _T = TypeVar("_T")
 class ClusterStore:
     """``CheckpointStore`` over the copies of all nodes that can be reached. ``start`` it in the event loop."""
 
-    def __init__(self, own: OwnCopies, exchange: Exchange, keeper: Keeper) -> None:
+    def __init__(self, own: LocalReplicas, exchange: Exchange, keeper: Keeper) -> None:
         self._own, self._exchange, self._keeper = own, exchange, keeper
         self._loop: asyncio.AbstractEventLoop | None = None
         self._known: dict[str, tuple[str, int]] = {}
@@ -122,7 +122,7 @@ class ClusterStore:
         for peer in peers:
             try:
                 part = await self._exchange.read(peer, path, 0, 0)
-            except NotAnswered as error:
+            except RpcError as error:
                 problems.append(error.detail)
                 continue
             if part.size_bytes != ABSENT:
@@ -145,8 +145,8 @@ class ClusterStore:
             try:
                 part = await self._exchange.read(peer, path, offset, min(CHUNK_BYTES, end - offset))
                 if part.size_bytes == ABSENT:
-                    raise NotAnswered(f"Node '{peer}' has no {path} any more.")
-            except NotAnswered as error:
+                    raise RpcError(f"Node '{peer}' has no {path} any more.")
+            except RpcError as error:
                 failures += 1
                 if failures >= MAX_FAILURES:
                     raise StoreError(f"{path} cannot be read: {error.detail}", path=path) from None
@@ -175,7 +175,7 @@ class ClusterStore:
                 paths += page
                 if len(page) < MAX_PATHS or page[-1] <= page[0]:
                     break
-        except NotAnswered as error:
+        except RpcError as error:
             raise StoreError(f"The store cannot be listed: {error.detail}") from None
         return paths
 

@@ -9,7 +9,6 @@ from msgspec import Struct
 from distroml.consensus.transport.frames import Channel
 from distroml.runtime.checkpoint.replicas import wire
 from distroml.runtime.checkpoint.replicas.wire import (
-    Doubt,
     File,
     Have,
     Holds,
@@ -19,12 +18,13 @@ from distroml.runtime.checkpoint.replicas.wire import (
     Part,
     Read,
     Request,
+    VerifyCopy,
 )
 from distroml.runtime.storage.peers.messages import Kept
 from distroml.runtime.storage.peers.rpc import (
     UNANSWERED,
-    NotAnswered,
-    Questions,
+    RpcChannel,
+    RpcError,
 )
 
 
@@ -38,7 +38,7 @@ class Answers(Protocol):
     async def doubt(self, file: File) -> None: ...
 
 
-class Exchange(Questions[Request | Doubt, Answers]):
+class Exchange(RpcChannel[Request | VerifyCopy, Answers]):
     """One node's end of the exchange about files of checkpoints."""
 
     _channel, _fetching = Channel.COPIES, Keep
@@ -48,11 +48,11 @@ class Exchange(Questions[Request | Doubt, Answers]):
         lacks.
 
         Raises:
-            NotAnswered: as for every request.
+            RpcError: as for every request.
         """
         answer = await self._ask(peer, lambda number: Have(number, files), Holds)
         if len(answer.sizes) != len(files):
-            raise NotAnswered(f"Node '{peer}' told of {len(answer.sizes)} files, not {len(files)}.")
+            raise RpcError(f"Node '{peer}' told of {len(answer.sizes)} files, not {len(files)}.")
         return answer.sizes
 
     async def read(self, peer: str, path: str, offset: int, length: int) -> Part:
@@ -72,18 +72,18 @@ class Exchange(Questions[Request | Doubt, Answers]):
 
     def doubt(self, peer: str, file: File) -> None:
         """Ask a peer to verify its copy."""
-        self._send(peer, Doubt(file))
+        self._send(peer, VerifyCopy(file))
 
     def _take(self, peer: str, body: bytes) -> None:
         message = wire.decode(body)
-        if isinstance(message, Doubt):
+        if isinstance(message, VerifyCopy):
             self._take_question(peer, UNANSWERED, message)
         elif isinstance(message, Request):
             self._take_question(peer, message.number, message)
         else:
             self._take_answer(peer, message.number, message)
 
-    async def _answer(self, question: Request | Doubt, answers: Answers) -> Struct | None:
+    async def _answer(self, question: Request | VerifyCopy, answers: Answers) -> Struct | None:
         match question:
             case Have(number, files):
                 return Holds(number, await answers.holds(files))
@@ -96,6 +96,6 @@ class Exchange(Questions[Request | Doubt, Answers]):
                 return Kept(number)
             case List(number, directory, after):
                 return Listing(number, await answers.listing(directory, after))
-            case Doubt(file):
+            case VerifyCopy(file):
                 await answers.doubt(file)
                 return None

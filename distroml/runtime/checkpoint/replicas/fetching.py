@@ -17,10 +17,10 @@ from distroml.errors import StoreError
 from distroml.runtime.checkpoint.format.manifest import MAX_MANIFEST_BYTES
 from distroml.runtime.checkpoint.replicas.arriving import Arriving, Differs
 from distroml.runtime.checkpoint.replicas.exchange import Exchange
-from distroml.runtime.checkpoint.replicas.local import OwnCopies
+from distroml.runtime.checkpoint.replicas.local import LocalReplicas
 from distroml.runtime.checkpoint.replicas.wire import ABSENT, MAX_FILES, File
 from distroml.runtime.storage.peers.messages import CHUNK_BYTES
-from distroml.runtime.storage.peers.rpc import NotAnswered
+from distroml.runtime.storage.peers.rpc import RpcError
 from distroml.runtime.storage.stores.interface import Staged
 
 FETCHES = 4
@@ -62,7 +62,7 @@ class NoGoodCopy(StoreError):
 class Fetcher:
     """Fetches files; asked twice for one, it fetches it once."""
 
-    def __init__(self, own: OwnCopies, exchange: Exchange) -> None:
+    def __init__(self, own: LocalReplicas, exchange: Exchange) -> None:
         self._own, self._exchange = own, exchange
         self._places = asyncio.Semaphore(FETCHES)
         self._under_way: dict[tuple[File, bool], asyncio.Task[None]] = {}
@@ -98,7 +98,7 @@ class Fetcher:
                 part = wanted[begin : begin + MAX_FILES]
                 try:
                     sizes = await self._exchange.holds(peer, part)
-                except NotAnswered as error:
+                except RpcError as error:
                     _log.debug("copies: %s", error)
                     return
                 for file, size in zip(part, sizes, strict=True):
@@ -127,7 +127,7 @@ class Fetcher:
 
         Args:
             sources: who has it; empty: all peers are asked.
-            replace: see ``OwnCopies.publish``; also skips checking the local copy, which is known
+            replace: see ``LocalReplicas.publish``; also skips checking the local copy, which is known
                 to be broken.
 
         Raises:
@@ -223,7 +223,7 @@ class Fetcher:
                 there.remove(peer)
                 without.add(peer)
                 arriving.rewind()
-            except NotAnswered as error:
+            except RpcError as error:
                 problems.append(error.detail)
             if arriving.whole:
                 return True

@@ -26,7 +26,7 @@ from distroml.errors import DistroMLError, StoreError
 from distroml.model import Checkpoint, Job
 from distroml.model.reports import ShardFact, WorkerFact, kind_of
 from distroml.runtime.checkpoint.format.manifest import checkpoint_directory
-from distroml.runtime.checkpoint.replicas.gathering import Bringer
+from distroml.runtime.checkpoint.replicas.gathering import CheckpointGatherer
 from distroml.runtime.checkpoint.replicas.replication import Keeper
 from distroml.runtime.checkpoint.replicas.wire import File
 from distroml.runtime.control.messages import (
@@ -114,7 +114,7 @@ class ForWorkers:
     def __init__(
         self,
         keeper: Keeper | None,
-        bringer: Bringer | None,
+        bringer: CheckpointGatherer | None,
         state: Callable[[], ClusterState] = ClusterState,
         current: Callable[[], bool] = lambda: True,
         shared: Callable[[str], Awaitable[None]] | None = None,

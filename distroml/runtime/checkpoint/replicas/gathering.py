@@ -19,7 +19,7 @@ from distroml.model import Checkpoint
 from distroml.runtime.checkpoint.format.manifest import Manifest, path_of
 from distroml.runtime.checkpoint.reader import decode_committed
 from distroml.runtime.checkpoint.replicas.fetching import Fetcher, NoGoodCopy
-from distroml.runtime.checkpoint.replicas.local import OwnCopies
+from distroml.runtime.checkpoint.replicas.local import LocalReplicas
 from distroml.runtime.checkpoint.replicas.wire import ABSENT, File
 from distroml.runtime.storage.peers.replication import Neighbours
 from distroml.runtime.storage.stores.interface import exists
@@ -48,11 +48,11 @@ def shard_files(checkpoint: Checkpoint, manifest: Manifest) -> list[File]:
     ]
 
 
-class Bringer:
+class CheckpointGatherer:
     """Brings the files of checkpoints to this node."""
 
     def __init__(
-        self, node: str, own: OwnCopies, fetcher: Fetcher, neighbours: Callable[[], Neighbours]
+        self, node: str, own: LocalReplicas, fetcher: Fetcher, neighbours: Callable[[], Neighbours]
     ) -> None:
         self._node, self._own, self._fetcher = node, own, fetcher
         self._neighbours = neighbours

@@ -34,7 +34,7 @@ _log = logging.getLogger(__name__)
 _T = TypeVar("_T")
 
 
-class OwnCopies:
+class LocalReplicas:
     """The files on this node.
 
     Args:

@@ -13,8 +13,12 @@ from distroml.errors import DistroMLError, StoreError
 from distroml.model import Checkpoint, CheckpointStatus, Node, NodeStatus
 from distroml.runtime.checkpoint.replicas.exchange import Exchange
 from distroml.runtime.checkpoint.replicas.fetching import Fetcher
-from distroml.runtime.checkpoint.replicas.gathering import Bringer, manifest_file, shard_files
-from distroml.runtime.checkpoint.replicas.local import OwnCopies
+from distroml.runtime.checkpoint.replicas.gathering import (
+    CheckpointGatherer,
+    manifest_file,
+    shard_files,
+)
+from distroml.runtime.checkpoint.replicas.local import LocalReplicas
 from distroml.runtime.checkpoint.replicas.wire import ABSENT, File
 from distroml.runtime.storage.peers import placement
 from distroml.runtime.storage.peers.placement import Repair
@@ -24,7 +28,7 @@ from distroml.runtime.storage.peers.repair import (
     Look,
     Rounds,
 )
-from distroml.runtime.storage.peers.rpc import NotAnswered
+from distroml.runtime.storage.peers.rpc import RpcError
 from distroml.runtime.storage.stores.opening import LOCAL
 
 COPIES_AT_ONCE = 2
@@ -35,7 +39,7 @@ _Kept = tuple[Checkpoint, int | None]
 """A checkpoint, with the copies that its job wants."""
 
 
-class Upkeep(Rounds[_Kept]):
+class CheckpointRepair(Rounds[_Kept]):
     """Looks after the copies of checkpoints.
 
     Args:
@@ -47,10 +51,10 @@ class Upkeep(Rounds[_Kept]):
         node: str,
         voters: Set[str],
         *,
-        own: OwnCopies,
+        own: LocalReplicas,
         exchange: Exchange,
         fetcher: Fetcher,
-        bringer: Bringer,
+        bringer: CheckpointGatherer,
         state: Callable[[], ClusterState],
         leads: Callable[[], bool],
         monotonic: Callable[[], float],
@@ -111,7 +115,7 @@ class Upkeep(Rounds[_Kept]):
                     await self._fetcher.fetch(file, repair.sources)
                 else:
                     await self._exchange.keep(repair.target, file, repair.sources)
-            except (NotAnswered, StoreError) as error:
+            except (RpcError, StoreError) as error:
                 self.counts["failed"] += 1
                 _log.warning("copies: %s is not copied yet: %s", file.path, error)
                 return False

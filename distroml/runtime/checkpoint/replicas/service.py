@@ -14,9 +14,9 @@ from distroml.runtime.checkpoint.replicas.cluster_store import ClusterStore
 from distroml.runtime.checkpoint.replicas.exchange import Exchange
 from distroml.runtime.checkpoint.replicas.fetching import Fetcher
 from distroml.runtime.checkpoint.replicas.for_workers import ForWorkers, Handover
-from distroml.runtime.checkpoint.replicas.gathering import Bringer
-from distroml.runtime.checkpoint.replicas.local import OwnCopies
-from distroml.runtime.checkpoint.replicas.repair import Upkeep
+from distroml.runtime.checkpoint.replicas.gathering import CheckpointGatherer
+from distroml.runtime.checkpoint.replicas.local import LocalReplicas
+from distroml.runtime.checkpoint.replicas.repair import CheckpointRepair
 from distroml.runtime.checkpoint.replicas.replication import Keeper
 from distroml.runtime.checkpoint.replicas.wire import ABSENT, File
 from distroml.runtime.storage.peers.replication import Neighbours
@@ -64,14 +64,14 @@ class Copies:
         self._node, self._voters = node, voters
         self._state, self._current, self._leaving = state, current, leaving
         self._begun_s = time.time()
-        self.own = OwnCopies(directory, landed)
+        self.own = LocalReplicas(directory, landed)
         self.exchange = Exchange(links)
         self._fetcher = Fetcher(self.own, self.exchange)
         self._keeper = Keeper(node, self.exchange, self.neighbours, self._replicas)
-        self.bringer = Bringer(node, self.own, self._fetcher, self.neighbours)
+        self.bringer = CheckpointGatherer(node, self.own, self._fetcher, self.neighbours)
         self.store = ClusterStore(self.own, self.exchange, self._keeper)
         self.for_workers = ForWorkers(self._keeper, self.bringer, state, current, shared, handover)
-        self.upkeep = Upkeep(
+        self.upkeep = CheckpointRepair(
             node,
             voters,
             own=self.own,

@@ -98,7 +98,7 @@ class Keep(Struct, frozen=True, array_like=True, tag=5):
     sources: Annotated[tuple[Node, ...], Meta(max_length=MAX_SOURCES)]
 
 
-class Doubt(Struct, frozen=True, array_like=True, tag=9):
+class VerifyCopy(Struct, frozen=True, array_like=True, tag=9):
     """The bytes that you sent of this file were wrong: verify it, and drop it if it is broken. Gets
     no reply."""
 
@@ -121,7 +121,7 @@ class Listing(Struct, frozen=True, array_like=True, tag=11):
 
 Request = Have | Read | Keep | List
 Answer = Holds | Part | Working | Kept | Failed | Listing
-Message = Request | Answer | Doubt
+Message = Request | Answer | VerifyCopy
 
 _decoder: msgspec.msgpack.Decoder[Message] = msgspec.msgpack.Decoder(Message)
 
@@ -138,7 +138,7 @@ def decode(body: bytes) -> Message:
             case Have(files=files):
                 for file in files:
                     check_file(file)
-            case Keep(file=file) | Doubt(file=file):
+            case Keep(file=file) | VerifyCopy(file=file):
                 check_file(file)
     except (*UNDECODABLE, StoreError) as error:
         raise ValueError(f"it is not a message about copies: {error}") from None

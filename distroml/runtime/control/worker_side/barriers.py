@@ -24,7 +24,7 @@ class BarrierTimeout(NotMet):
     """Not all ranks arrived in time."""
 
 
-class Meetings:
+class WorkerBarriers:
     """The barriers at which this rank is waiting. Thread-safe.
 
     Args:

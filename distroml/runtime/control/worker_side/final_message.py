@@ -20,7 +20,7 @@ MAX_MESSAGE_BYTES = 1024 * 1024
 _DESCRIPTOR = struct.Struct("i")
 
 
-class LastWords:
+class FinalMessage:
     """The forkserver's side of one worker's channel, in which the message waits."""
 
     def __init__(self) -> None:

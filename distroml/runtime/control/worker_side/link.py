@@ -47,7 +47,7 @@ from distroml.runtime.control.messages import (
     WorkerPlan,
     encode_frame,
 )
-from distroml.runtime.control.worker_side.barriers import Meetings
+from distroml.runtime.control.worker_side.barriers import WorkerBarriers
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.control.worker_side.data_waits import DataWaits
 from distroml.runtime.control.worker_side.error_text import printed
@@ -108,7 +108,7 @@ class ControlLink:
         self._hello, self._grace_s = hello, grace_s
         self._socket = self._connect()
         self._connected = True
-        self.meetings = Meetings(self.send)
+        self.meetings = WorkerBarriers(self.send)
         """Barriers with the other ranks, by way of the agents."""
         self.supply = Supply(self.send)
         """Files that the agent brings here, or takes to other nodes."""

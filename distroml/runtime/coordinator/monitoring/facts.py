@@ -110,7 +110,7 @@ def reported_to_hold(report: NodeReport, member: Member) -> bool:
     return since <= member.incarnation <= report.incarnation
 
 
-class NodeSighting(Struct, frozen=True, gc=False, kw_only=True):
+class NodeFirstSeen(Struct, frozen=True, gc=False, kw_only=True):
     """When this leader first saw a registered node in its current state (monotonic seconds).
 
     The log's timestamps come from the proposer's clock, which may be an hour off.
@@ -124,7 +124,7 @@ class NodeSighting(Struct, frozen=True, gc=False, kw_only=True):
     """First sight of this status in this incarnation."""
 
 
-class Sighting(Struct, frozen=True, gc=False, kw_only=True):
+class FirstSeen(Struct, frozen=True, gc=False, kw_only=True):
     """When this leader first saw a job in its current state (monotonic seconds)."""
 
     status: JobStatus
@@ -164,8 +164,8 @@ class Facts(Struct, frozen=True, gc=False, kw_only=True):
     """All that was observed, by this leader, at one moment."""
 
     nodes: dict[str, NodeFacts]
-    node_sightings: dict[str, NodeSighting] = {}
-    sightings: dict[str, Sighting] = {}
+    node_sightings: dict[str, NodeFirstSeen] = {}
+    sightings: dict[str, FirstSeen] = {}
     looked_s: float = 0.0
     """When these facts were collected (monotonic)."""
     writing: frozenset[CheckpointKey] = frozenset()
@@ -211,8 +211,8 @@ def look(
     return facts
 
 
-def sighting_of(job: Job, facts: Facts) -> Sighting:
-    """The job's `Sighting`; correct even if ``job`` changed after the facts were collected."""
+def sighting_of(job: Job, facts: Facts) -> FirstSeen:
+    """The job's `FirstSeen`; correct even if ``job`` changed after the facts were collected."""
     seen = facts.sightings.get(job.job_id)
     if seen and (seen.status, seen.generation) == (job.status, job.generation_number):
         return seen
@@ -234,7 +234,7 @@ def admitted_s(job: Job, facts: Facts, now: Now) -> float:
     return now.monotonic_s - began_s
 
 
-def node_sighting_of(node: Node, facts: Facts) -> NodeSighting:
+def node_sighting_of(node: Node, facts: Facts) -> NodeFirstSeen:
     """Like ``sighting_of``, for a node."""
     return _node_sighting(facts.node_sightings.get(node.name), node, facts.looked_s)
 
@@ -321,9 +321,9 @@ def is_out(fact: WorkerFact) -> bool:
     return has_failed(fact) or fact.phase is WorkerPhase.PARKED
 
 
-def _node_sighting(before: NodeSighting | None, node: Node, now_s: float) -> NodeSighting:
+def _node_sighting(before: NodeFirstSeen | None, node: Node, now_s: float) -> NodeFirstSeen:
     if before is None or before.incarnation != node.incarnation:
-        return NodeSighting(
+        return NodeFirstSeen(
             incarnation=node.incarnation, status=node.status, since_s=now_s, status_since_s=now_s
         )
     if before.status is not node.status:
@@ -331,9 +331,9 @@ def _node_sighting(before: NodeSighting | None, node: Node, now_s: float) -> Nod
     return before
 
 
-def _sighting(before: Sighting | None, job: Job, facts: Facts, now_s: float) -> Sighting:
+def _sighting(before: FirstSeen | None, job: Job, facts: Facts, now_s: float) -> FirstSeen:
     if before is None or before.generation != job.generation_number:
-        before = Sighting(
+        before = FirstSeen(
             status=job.status,
             generation=job.generation_number,
             since_s=now_s,

@@ -18,7 +18,7 @@ from distroml.model.reports import NodeReport
 from distroml.runtime.coordinator.monitoring.facts import (
     Facts,
     NodeFacts,
-    NodeSighting,
+    NodeFirstSeen,
     Now,
     ReconcilerSettings,
     node_sighting_of,
@@ -52,7 +52,7 @@ class NodeView(Struct, frozen=True, kw_only=True):
     status: NodeStatus
     reason: str
     health: Health
-    sighting: NodeSighting
+    sighting: NodeFirstSeen
     incarnation: int
     """The newest known, registered or heard."""
     report: NodeReport | None
@@ -250,7 +250,7 @@ def _hosts(
 def _view(
     node: Node,
     seen: NodeFacts | None,
-    sighting: NodeSighting,
+    sighting: NodeFirstSeen,
     now: Now,
     settings: ReconcilerSettings,
 ) -> NodeView:

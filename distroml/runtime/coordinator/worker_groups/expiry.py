@@ -25,7 +25,7 @@ class Heartbeat(Struct, frozen=True, gc=False, array_like=True):
     session: str
 
 
-class Silences:
+class HeartbeatAges:
     """How long one leader has listened in vain for each living worker."""
 
     def __init__(self) -> None:

@@ -19,7 +19,7 @@ from distroml.consensus.state import ClusterState
 from distroml.consensus.transport.peers import Channel, PeerLinks
 from distroml.errors import UNDECODABLE, DistroMLError, Unavailable
 from distroml.model.commands import AnyCommand, Outcome
-from distroml.runtime.coordinator.worker_groups.expiry import Heartbeat, Silences, abandoned
+from distroml.runtime.coordinator.worker_groups.expiry import Heartbeat, HeartbeatAges, abandoned
 from distroml.runtime.wakeups import pause
 
 TICK_S = 0.5
@@ -44,7 +44,7 @@ class Heartbeats:
         self._links = links
         self._state = state
         self._propose = propose
-        self._silences = Silences()
+        self._silences = HeartbeatAges()
         self._term = 0
 
     def take(self, heartbeat: Heartbeat) -> None:
@@ -83,7 +83,7 @@ class Heartbeats:
         if not (groups and await self._surely_leads()):
             return
         if (term := self._raft.status().term) != self._term:
-            self._term, self._silences = term, Silences()
+            self._term, self._silences = term, HeartbeatAges()
         expired = self._silences.advance(groups, TICK_S)
         for one in expired[:MAX_DECISIONS_PER_TICK]:
             _log.info(

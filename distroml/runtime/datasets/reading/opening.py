@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from distroml.common.host.disk_space import usual_budget_bytes
-from distroml.common.single_flight import Flights
+from distroml.common.single_flight import SingleFlight
 from distroml.errors import ConfigError
 from distroml.model.datasets.dataset import PinnedDataset
 from distroml.runtime.datasets.cache.disk_cache import SharedCache
@@ -96,5 +96,5 @@ class OwnSupply:
         url, directory, budget_bytes, since = self._given
         self._direct = DirectSupply(open_store(url))
         self._cache = SharedCache(directory, budget_bytes, since)
-        self._flights = Flights()
+        self._flights = SingleFlight()
         self._pid = os.getpid()

@@ -14,14 +14,14 @@ from distroml.model.datasets.task_jobs import ORDER_VARIABLE, REFUSED_EXIT, RESU
 from distroml.runtime.datasets.cache.client import NodeLink
 from distroml.runtime.datasets.reading.waits import patiently
 from distroml.runtime.datasets.tasks.indexing import index
-from distroml.runtime.datasets.tasks.prefetch import PatientStore
+from distroml.runtime.datasets.tasks.prefetch import RetryingStore
 from distroml.runtime.datasets.tasks.preparing import prepare
 from distroml.runtime.datasets.tasks.rank import Rank
 from distroml.runtime.datasets.tasks.verifying import verify
 
 
 def carry_out(order: Order, rank: Rank, link: NodeLink) -> None:
-    source, store = order.source, PatientStore(patiently(lambda: link.store(order.url)))
+    source, store = order.source, RetryingStore(patiently(lambda: link.store(order.url)))
     if source is None:
         scans = (
             patiently(link.previous_scans, what="the previous version") if order.previous else b""

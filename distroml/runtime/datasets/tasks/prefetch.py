@@ -19,7 +19,7 @@ AHEAD_SPANS, AHEAD_BYTES = 16, 64 * 2**20
 _T = TypeVar("_T")
 
 
-class PatientStore:
+class RetryingStore:
     """A store whose calls wait while it is away."""
 
     def __init__(self, store: DataStore) -> None:

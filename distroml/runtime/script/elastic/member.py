@@ -37,8 +37,8 @@ from distroml.runtime.script.elastic.launchers import Standalone, Worker
 from distroml.runtime.script.elastic.peers import compare
 from distroml.runtime.script.elastic.recovery.agreement import SCRATCH, Meeting
 from distroml.runtime.script.elastic.recovery.pieces import FeedbackPieces, ShardedOptimizers
-from distroml.runtime.script.elastic.recovery.replicated import Keeping
-from distroml.runtime.script.elastic.recovery.sharded import PieceKeeping, StateLost
+from distroml.runtime.script.elastic.recovery.replicated import ReplicatedState
+from distroml.runtime.script.elastic.recovery.sharded import ShardedState, StateLost
 from distroml.runtime.script.elastic.recovery.state import State
 from distroml.runtime.script.elastic.snapshots.saving import Saver
 from distroml.runtime.script.log import log
@@ -90,7 +90,7 @@ class Member:
         self.group = RankGroup(0, 0, 1, "", lambda key, value: None)
         self._spec, self._feedback = options, ErrorFeedback()
         self._watch = BackwardWatch(state.parameters, self._after_backward)
-        self._keeping = Keeping(state, saver)
+        self._keeping = ReplicatedState(state, saver)
         self._marks = Marks()
         self._timing: StepTiming | None = None
         self._waited_s = 0.0
@@ -177,11 +177,11 @@ class Member:
         state, saver = self._state, self._saver
         self._spec = spec = self._launcher.options(self._spec)
         if spec.distributed.kind == "zero":
-            self._keeping = PieceKeeping(
+            self._keeping = ShardedState(
                 state, saver, ShardedOptimizers(state, spec, self._after_update)
             )
         elif spec.compression.has_error_feedback:
-            self._keeping = PieceKeeping(state, saver, FeedbackPieces(state, spec, self._feedback))
+            self._keeping = ShardedState(state, saver, FeedbackPieces(state, spec, self._feedback))
 
     def _meet(self) -> None:
         group, state, launcher = self.group, self._state, self._launcher

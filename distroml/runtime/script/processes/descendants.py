@@ -29,7 +29,7 @@ _apart: set[int] = set()
 _apart_lock = threading.Lock()
 
 
-class StillThere(Exception):
+class KillFailed(Exception):
     """Processes do not end although they were killed."""
 
 
@@ -81,7 +81,7 @@ def end_all(but_for: Iterable[int] = ()) -> None:
     """Kill all descendants of this process but these and theirs; returns when they are gone.
 
     Raises:
-        StillThere: after ``END_TIMEOUT_S``; names them.
+        KillFailed: after ``END_TIMEOUT_S``; names them.
     """
     spared = tuple(but_for)
     deadline_s = time.monotonic() + END_TIMEOUT_S
@@ -90,7 +90,7 @@ def end_all(but_for: Iterable[int] = ()) -> None:
         while pids := [pid for pid in pids if os.path.exists(f"/proc/{pid}")]:
             if time.monotonic() >= deadline_s:
                 named = ", ".join(map(str, pids[:8]))
-                raise StillThere(
+                raise KillFailed(
                     f"processes were killed {END_TIMEOUT_S:g} s ago and still run: {named}"
                 )
             time.sleep(LOOK_S)

@@ -18,14 +18,14 @@ from collections.abc import Callable
 from pathlib import Path
 
 from distroml.common.host.marked_processes import kill_marked
-from distroml.runtime.script.processes.descendants import StillThere
+from distroml.runtime.script.processes.descendants import KillFailed
 
 PATIENCE_S = 30.0
 LOOK_S = 0.01
 _AT_WORK = "generation-"
 
 
-class Tenancy:
+class GenerationLock:
     """The directory of one start of a script, made in ``root``. At first its processes count as waiting."""
 
     def __init__(self, root: Path) -> None:
@@ -56,14 +56,14 @@ def await_vacancy(root: Path, generation: int, check: Callable[[], None]) -> Non
     """Return when no process of an earlier generation is at work; what ``check`` raises ends the wait.
 
     Raises:
-        StillThere: some have not ended within ``PATIENCE_S``.
+        KillFailed: some have not ended within ``PATIENCE_S``.
     """
     deadline_s = time.monotonic() + PATIENCE_S
     for directory in root.glob("[!.]*"):
         while _is_occupied(directory, generation):
             check()
             if time.monotonic() >= deadline_s:
-                raise StillThere(
+                raise KillFailed(
                     f"a process of an earlier generation still runs on this node {PATIENCE_S:g} s after it was ended; "
                     f"it has {directory} in its environment"
                 )

@@ -144,7 +144,7 @@ class Keeper:
         """End the script and all that it has started; the standby process stays.
 
         Raises:
-            StillThere: something does not end.
+            KillFailed: something does not end.
         """
         end_all(but_for=self.reserve.pids)
         program, self.program, self._terminated_all = self.program, None, False

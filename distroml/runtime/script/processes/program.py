@@ -18,10 +18,10 @@ from msgspec import Struct
 from distroml.errors import InvalidSpec
 from distroml.runtime.script.inside import line
 from distroml.runtime.script.processes.descendants import die_with_parent, send, set_expendable
-from distroml.runtime.script.processes.generation_lock import Tenancy
+from distroml.runtime.script.processes.generation_lock import GenerationLock
 from distroml.runtime.script.processes.same_path import View
 from distroml.runtime.script.processes.torchrun_env import LATE
-from distroml.runtime.script.progress.pipe import Met, News, NewsPipe, Started, Waits
+from distroml.runtime.script.progress.pipe import Met, News, ProgressPipe, Started, Waits
 
 _STARTUP: Final = str(Path(line.__file__).with_name("startup"))
 _PYTHON: Final = re.compile(r"python[\d.]*t?\Z")
@@ -66,8 +66,8 @@ class Program:
 
     def __init__(self, launch: Launch, root: Path) -> None:
         self.launch = launch
-        self.tenancy = Tenancy(root)
-        self.pipe = NewsPipe(self.file(line.PIPE))
+        self.tenancy = GenerationLock(root)
+        self.pipe = ProgressPipe(self.file(line.PIPE))
         self.pid = 0
         self.is_cold = True
         """Whether it had yet to get ready when it became a rank."""

@@ -76,7 +76,7 @@ News = Started | Waits | Meets | Met | Stepped | Saved | Loaded | Logged
 _decoder: msgspec.json.Decoder[News] = msgspec.json.Decoder(News, strict=False)
 
 
-class NewsPipe:
+class ProgressPipe:
     """A named pipe, made here."""
 
     def __init__(self, path: Path) -> None:

@@ -23,11 +23,11 @@ from distroml.runtime.storage.blobs.roots import Root, Roots
 from distroml.runtime.storage.blobs.shared_store import RunStores
 from distroml.runtime.storage.blobs.transfer.exchange import BlobExchange
 from distroml.runtime.storage.blobs.transfer.fetching import Fetcher
-from distroml.runtime.storage.blobs.transfer.repair import TreeUpkeep
+from distroml.runtime.storage.blobs.transfer.repair import TreeRepair
 from distroml.runtime.storage.blobs.wire import Piece
 from distroml.runtime.storage.peers import placement
 from distroml.runtime.storage.peers.replication import Neighbours, Placed, place
-from distroml.runtime.storage.peers.rpc import Links, NotAnswered
+from distroml.runtime.storage.peers.rpc import Links, RpcError
 from distroml.runtime.storage.stores.opening import Stores
 
 _log = logging.getLogger(__name__)
@@ -63,7 +63,7 @@ class Blobs:
         self.disk = Disk(node, directory)
         self.exchange = BlobExchange(links)
         self.fetcher = Fetcher(self.disk, self.exchange, self._stores, neighbours)
-        self.upkeep = TreeUpkeep(
+        self.upkeep = TreeRepair(
             node,
             voters,
             own=self,
@@ -144,7 +144,7 @@ class Blobs:
         async def ask(node: str) -> None:
             try:
                 await self.exchange.keep(node, root.tree, self.node)
-            except NotAnswered:  # it may have found a blob damaged, which is then not here either
+            except RpcError:  # it may have found a blob damaged, which is then not here either
                 await self.bring(root.tree, job)
                 raise
 
@@ -169,7 +169,7 @@ class Blobs:
         """A voter that has fetched a tree for this learner, which has no link with the learners that may have it."""
         if self.node not in self.voters:
             for voter in placement.order(tree, self.exchange.connected()):
-                with contextlib.suppress(NotAnswered):
+                with contextlib.suppress(RpcError):
                     await self.exchange.keep(voter, tree, None)
                     return voter
         return None

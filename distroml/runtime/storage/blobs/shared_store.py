@@ -24,7 +24,7 @@ from distroml.model import Job, trees
 from distroml.runtime.storage.blobs.local.directory import BlobDirectory
 from distroml.runtime.storage.blobs.local.garbage import Garbage
 from distroml.runtime.storage.blobs.wire import Piece
-from distroml.runtime.storage.peers.rpc import NotAnswered
+from distroml.runtime.storage.peers.rpc import RpcError
 from distroml.runtime.storage.stores.interface import CheckpointStore, MissingFile, StagingStore
 from distroml.runtime.storage.stores.opening import Stores
 from distroml.runtime.storage.stores.threads import StoreThreads
@@ -181,7 +181,7 @@ class Written:
         except MissingFile:
             return None
         except StoreError as error:
-            raise NotAnswered(error.detail) from None
+            raise RpcError(error.detail) from None
 
 
 def _put(

@@ -79,14 +79,14 @@ class Keep(Struct, frozen=True, array_like=True, tag=5):
     """Whom to ask first."""
 
 
-class Doubt(Struct, frozen=True, array_like=True, tag=9):
+class VerifyCopy(Struct, frozen=True, array_like=True, tag=9):
     """The bytes that you sent of this blob were wrong: verify it, and drop it if it is damaged.
     Gets no reply."""
 
     name: Name
 
 
-Question = Have | Read | Keep | Doubt
+Question = Have | Read | Keep | VerifyCopy
 Message = Question | Holds | Parts | Working | Kept | Failed
 
 _decoder: msgspec.msgpack.Decoder[Message] = msgspec.msgpack.Decoder(Message)

@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from msgspec import Struct
 
 from distroml.runtime.storage.peers import placement
-from distroml.runtime.storage.peers.rpc import NotAnswered
+from distroml.runtime.storage.peers.rpc import RpcError
 
 PATIENCE_S = 10.0
 """How long to retry an absent or refusing node before settling for fewer copies."""
@@ -66,7 +66,7 @@ async def place(
     """Ask ``others``, in the order of ``key``, until there are enough ``copies`` or no more can be had.
 
     Args:
-        ask: returns once that node has a durable copy; raises ``NotAnswered``.
+        ask: returns once that node has a durable copy; raises ``RpcError``.
     """
     held: list[str] = []
     asking = _Asking(asyncio.get_running_loop().time)
@@ -92,7 +92,7 @@ async def place(
 async def _problem_of(ask: Callable[[str], Awaitable[None]], node: str) -> str:
     try:
         await ask(node)
-    except NotAnswered as error:
+    except RpcError as error:
         _log.info("copies: %s", error)
         return error.detail
     return ""

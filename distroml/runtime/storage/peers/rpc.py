@@ -38,7 +38,7 @@ _Q = TypeVar("_Q")
 _S = TypeVar("_S")
 
 
-class NotAnswered(DistroMLError):
+class RpcError(DistroMLError):
     """A node did not give what it was asked for: it is gone, slow, or says why it cannot."""
 
 
@@ -60,7 +60,7 @@ class _Asked:
     come_bytes: int = 0
 
 
-class Questions(ABC, Generic[_Q, _S]):
+class RpcChannel(ABC, Generic[_Q, _S]):
     """One node's end of a generic request channel: requests of type ``_Q``, served by an ``_S``."""
 
     _channel: ClassVar[Channel]
@@ -108,14 +108,14 @@ class Questions(ABC, Generic[_Q, _S]):
         self._asked[number] = asked
         try:
             if not self._send(peer, question(number)):
-                raise NotAnswered(f"Node '{peer}' cannot be reached.")
+                raise RpcError(f"Node '{peer}' cannot be reached.")
             answer = await self._await(asked)
         finally:
             del self._asked[number]
         if isinstance(answer, Failed):
-            raise NotAnswered(f"Node '{peer}': {answer.problem}")
+            raise RpcError(f"Node '{peer}': {answer.problem}")
         if not isinstance(answer, kind):
-            raise NotAnswered(f"Node '{peer}' gave an unexpected answer.")
+            raise RpcError(f"Node '{peer}' gave an unexpected answer.")
         return answer
 
     async def _await(self, asked: _Asked) -> Struct:
@@ -126,9 +126,9 @@ class Questions(ABC, Generic[_Q, _S]):
             if done:
                 return asked.answer.result()
             if loop.time() >= asked.heard_s + ANSWER_S:
-                raise NotAnswered(f"Node '{asked.peer}' has not answered for {ANSWER_S:g} s.")
+                raise RpcError(f"Node '{asked.peer}' has not answered for {ANSWER_S:g} s.")
             if loop.time() >= asked.got_on_s + STALLED_S:
-                raise NotAnswered(f"Node '{asked.peer}' has made no progress for {STALLED_S:g} s.")
+                raise RpcError(f"Node '{asked.peer}' has made no progress for {STALLED_S:g} s.")
 
     def _send(self, peer: str, message: Struct) -> bool:
         return self._links.send(peer, self._channel, messages.encode(message))
@@ -138,7 +138,7 @@ class Questions(ABC, Generic[_Q, _S]):
     def _on_link(self, peer: str, up: bool) -> None:
         for asked in self._asked.values() if not up else ():
             if asked.peer == peer and not asked.answer.done():
-                gone = NotAnswered(f"The connection with node '{peer}' broke.")
+                gone = RpcError(f"The connection with node '{peer}' broke.")
                 asked.answer.set_exception(gone)
 
     def _on_body(self, peer: str, body: bytes) -> None:

@@ -16,7 +16,7 @@ from distroml.runtime.training.communication.device import CPU
 from distroml.runtime.training.communication.logical_shards import LogicalShards
 
 if TYPE_CHECKING:
-    from distroml.runtime.control.worker_side.barriers import Meetings
+    from distroml.runtime.control.worker_side.barriers import WorkerBarriers
 
 MAX_BARRIER_NAME_CHARS = 100
 
@@ -34,7 +34,7 @@ class Exchanges(Communicator):
         self,
         group: RankGroup,
         shards: LogicalShards,
-        meetings: Meetings | None = None,
+        meetings: WorkerBarriers | None = None,
         device: torch.device = CPU,
     ) -> None:
         super().__init__(group, device, "gloo" if device == CPU else "nccl")

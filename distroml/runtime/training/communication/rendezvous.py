@@ -26,7 +26,7 @@ class CollectiveBroken(RuntimeError):
     """
 
 
-class Bereft(CollectiveBroken):
+class NoStateHolder(CollectiveBroken):
     """No rank has the state that the generation was to go on from."""
 
 

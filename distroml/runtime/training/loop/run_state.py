@@ -51,7 +51,7 @@ class Serializer(Protocol):
     def restore_state(self, state: TrainState, blob: StateBlob) -> TrainState: ...
 
 
-class Course(msgspec.Struct, omit_defaults=True):
+class RunControl(msgspec.Struct, omit_defaults=True):
     """What decides how a run goes on and when it is over, beside its step."""
 
     ended: str = ""
@@ -91,7 +91,7 @@ class Run:
     records: deque[MetricRecord] = field(default_factory=lambda: deque(maxlen=MAX_KEPT_RECORDS))
     """The newest records, without gaps up to the state's step: history treats what one rank reports
     for a generation as complete."""
-    course: Course = field(default_factory=Course)
+    course: RunControl = field(default_factory=RunControl)
     data: dict[str, Any] = field(default_factory=dict)
     """What the source of batches needs to go on from the state's step; plain values."""
 
@@ -129,7 +129,7 @@ class Run:
         self.ledger = blob.values.get(LEDGER_VALUE, EMPTY_LEDGER)
         self.evaluated = blob.values.get(EVALUATED_VALUE, -1)
         more = blob.values.get(RUN_VALUE, {})
-        self.course = msgspec.convert(more.get("course", {}), Course)
+        self.course = msgspec.convert(more.get("course", {}), RunControl)
         self.data = dict(more.get("data", {}))
         if self.state.loss_scale is not None and "loss_scale" in more:
             self.state.loss_scale = LossScale(*more["loss_scale"])

@@ -50,7 +50,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True)
-class Seat:
+class RankContext:
     """One rank's place in one generation."""
 
     group: RankGroup
@@ -67,7 +67,7 @@ class Strategy(StepRules):
     """A step loop of its own, if its ranks do not meet in each step."""
     torch_parts: ClassVar[tuple[Part, ...]] = (Part.TRAINING,)
     """The private names of torch that it needs."""
-    seat: Seat
+    seat: RankContext
     """Of the newest generation. Until ``take`` has been called the pieces are still those of an earlier one."""
 
     def __init__(self, adapter: FrameworkAdapter) -> None:
@@ -91,7 +91,7 @@ class Strategy(StepRules):
         """Make a file's weights those that a new state begins with, and count its tensors."""
         return first_weights_of(self.adapter).load(state, file)
 
-    def join(self, seat: Seat) -> None:
+    def join(self, seat: RankContext) -> None:
         """The ranks have met."""
         self.seat = seat
 

@@ -83,7 +83,7 @@ class Training:
     _places: lr_scheduling.Places = ()
     """Where the learning-rate scheduler stood when the present step began."""
     _own_loss: bool | None = None
-    """What the step before showed of ``Course.own_loss``. Another rank may have been cut off before it saw the same, so it counts
+    """What the step before showed of ``RunControl.own_loss``. Another rank may have been cut off before it saw the same, so it counts
     once the next step has all ranks' gradients."""
     _has_evaluated: bool = False
     _reads_registered: bool = False

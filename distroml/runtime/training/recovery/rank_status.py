@@ -26,7 +26,7 @@ _ROW = struct.Struct(f">qq32s32sqq32s?{PLATFORM_BYTES}s")
 _platform_decoder: msgspec.json.Decoder[Platform | None] = msgspec.json.Decoder(Platform | None)
 
 
-class Standing(msgspec.Struct, frozen=True):
+class RankStatus(msgspec.Struct, frozen=True):
     """What one rank brings to a generation."""
 
     position: int
@@ -48,7 +48,7 @@ class Standing(msgspec.Struct, frozen=True):
     platform: Platform | None = None
 
 
-def gather_standings(group: RankGroup, mine: Standing) -> list[Standing]:
+def gather_standings(group: RankGroup, mine: RankStatus) -> list[RankStatus]:
     """Where each rank stands, in rank order."""
     *fields, platform = msgspec.structs.astuple(mine)
     row = _ROW.pack(*fields, msgspec.json.encode(platform))
@@ -56,10 +56,10 @@ def gather_standings(group: RankGroup, mine: Standing) -> list[Standing]:
     return [_unpacked(bytes(row.numpy())) for row in rows]
 
 
-def _unpacked(row: bytes) -> Standing:
+def _unpacked(row: bytes) -> RankStatus:
     *fields, platform = _ROW.unpack(row)
     known = _platform_decoder.decode(platform.rstrip(b"\0"))
-    return msgspec.structs.replace(Standing(*fields), platform=known)
+    return msgspec.structs.replace(RankStatus(*fields), platform=known)
 
 
 def check_same_code(by_rank: Sequence[Sources], source: int, rank: int) -> None:
@@ -84,7 +84,7 @@ def check_same_code(by_rank: Sequence[Sources], source: int, rank: int) -> None:
     )
 
 
-def check_agreement(standings: Sequence[Standing]) -> None:
+def check_agreement(standings: Sequence[RankStatus]) -> None:
     """Check that all ranks are about to train the same thing.
 
     Raises:
@@ -108,7 +108,7 @@ def check_agreement(standings: Sequence[Standing]) -> None:
             )
 
 
-def choose_source(standings: Sequence[Standing], least: int | None) -> int | None:
+def choose_source(standings: Sequence[RankStatus], least: int | None) -> int | None:
     """The rank whose state all take: the furthest, the lowest rank among equals.
 
     None where no rank has a state, or none that is as far as ``least``, the position of the committed checkpoint.

@@ -52,7 +52,7 @@ class Arrived(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Parcel:
+class PackedState:
     """A state ready to be sent."""
 
     header: bytes
@@ -64,7 +64,7 @@ class Parcel:
         return sum(tensor.numel() * tensor.element_size() for tensor in self.tensors)
 
 
-def pack(blob: StateBlob, step: int, records: Sequence[MetricRecord] = ()) -> Parcel:
+def pack(blob: StateBlob, step: int, records: Sequence[MetricRecord] = ()) -> PackedState:
     """What others need to have this state, without a copy of what is on the CPU.
 
     Raises:
@@ -80,7 +80,7 @@ def pack(blob: StateBlob, step: int, records: Sequence[MetricRecord] = ()) -> Pa
         records=list(records),
         regions=blob.regions,
     )
-    return Parcel(msgspec.msgpack.encode(header), tensors)
+    return PackedState(msgspec.msgpack.encode(header), tensors)
 
 
 def allocate(header: bytes) -> Arrived:
@@ -107,7 +107,7 @@ class Transfer:
     def __init__(self, group: RankGroup, source: int, behind: Sequence[int]) -> None:
         self._group, self._source, self._behind = group, source, behind
 
-    def send(self, parcel: Parcel) -> None:
+    def send(self, parcel: PackedState) -> None:
         """Send the state, on the rank that holds it."""
         header = parcel.header
         first = bytearray(_SIZES.pack(len(header), parcel.size_bytes) + header[:_HEADER_BYTES])

@@ -49,7 +49,7 @@ from distroml.runtime.training.step.weighting.units import Weights, has_parts, w
 from distroml.spec import JobSpec
 
 if TYPE_CHECKING:
-    from distroml.runtime.control.worker_side.barriers import Meetings
+    from distroml.runtime.control.worker_side.barriers import WorkerBarriers
     from distroml.runtime.training.batches.indexed import LocalBatch
 
 STOP, MOVE, VACATE = 1, 2, 4
@@ -92,7 +92,7 @@ class Dist(Exchanges):
         logical_shards: int | None = None,
         *,
         owners: tuple[int, ...] = (),
-        meetings: Meetings | None = None,
+        meetings: WorkerBarriers | None = None,
         local_rank: int = 0,
         device: torch.device = CPU,
     ) -> None:

@@ -18,7 +18,7 @@ import msgspec
 
 from distroml.common.host.memory import prefault
 from distroml.runtime.control.forkserver_messages import Spawn
-from distroml.runtime.control.worker_side.final_message import LastWords
+from distroml.runtime.control.worker_side.final_message import FinalMessage
 from distroml.runtime.worker.startup import forked
 
 NAME: Final = "next-worker"
@@ -39,7 +39,7 @@ class NextWorker:
 
     def __init__(self, example: int | None) -> None:
         parent = os.getpid()
-        self.last_words = LastWords()
+        self.last_words = FinalMessage()
         self._channel, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         self._channel.setblocking(False)
         self._modules = len(sys.modules)

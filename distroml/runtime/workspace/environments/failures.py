@@ -44,7 +44,7 @@ class Unmet(Exception):
         return InvalidSpec(f"environment: {file} on node '{node}' {self}.", field="environment")
 
 
-class Hindered(Unmet):
+class TransientError(Unmet):
     """Like ``Unmet``, but a retry may succeed."""
 
     def named(self, file: str, node: str) -> DistroMLError:
@@ -75,13 +75,13 @@ def diagnose(output: str, exit_code: int, torch: str) -> Unmet:
     """
     text = " ".join(output.split())  # uv wraps its lines
     if exit_code < 0:
-        return Hindered(f"was not installed: signal {-exit_code} killed the installer")
+        return TransientError(f"was not installed: signal {-exit_code} killed the installer")
     if "No space left on device" in text:
-        return Hindered("was not installed: no space left on the disk. Make room there")
+        return TransientError("was not installed: no space left on the disk. Make room there")
     if _REFUSED.search(text):
         return Unmet("was refused by a package index. Give it credentials, as a secret of the job")
     if _UNREACHABLE.search(text):
-        return Hindered(
+        return TransientError(
             "needs a package index that cannot be reached. Check its URL and the network"
         )
     if _HASH.search(text):

@@ -14,7 +14,7 @@ from blake3 import blake3
 from distroml.runtime.control.messages import WorkerPlan
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.workspace.environments import cache, layering
-from distroml.runtime.workspace.environments.failures import Hindered, Unmet
+from distroml.runtime.workspace.environments.failures import TransientError, Unmet
 from distroml.runtime.workspace.environments.installing import Installation
 from distroml.runtime.workspace.environments.recipe import Recipe
 from distroml.runtime.workspace.secrets import secrets_of
@@ -45,7 +45,7 @@ def interpreter_for(plan: WorkerPlan, code_dir: Path, check: Callable[[], None])
     except Unmet as error:
         raise error.named(file, plan.node) from None
     except OSError as error:
-        raise Hindered(f"was not installed: {error}").named(file, plan.node) from None
+        raise TransientError(f"was not installed: {error}").named(file, plan.node) from None
 
 
 def _environment(plan: WorkerPlan, recipe: Recipe, check: Callable[[], None]) -> Path:

@@ -576,7 +576,7 @@ async def test_only_files_of_checkpoints_are_shown_to_peers(tmp_path: Path) -> N
         ask = world.nodes["b"].exchange
         async with within():
             for path in ("secret", "../a/secret", "job-1/../secret", "/etc/passwd"):
-                with pytest.raises(rpc.NotAnswered):
+                with pytest.raises(rpc.RpcError):
                     await ask.read("a", path, 0, 10)
             assert (await ask.read("a", f"{JOB}/{RUN}/checkpoints/LATEST", 0, 10)).size_bytes == -1
 
@@ -588,7 +588,7 @@ async def test_a_source_without_the_file_is_told(tmp_path: Path) -> None:
         async with within():
             with pytest.raises(NoGoodCopy):
                 await world.nodes["b"]._fetcher.fetch(gone)
-            with pytest.raises(rpc.NotAnswered, match="broken copy"):
+            with pytest.raises(rpc.RpcError, match="broken copy"):
                 await world.nodes["c"].exchange.keep("b", gone, ("a",))
         assert world.holders(shard) == "a"
 

@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from distroml.model import Checkpoint, CheckpointStatus, JobStatus, NodeStatus
-from distroml.runtime.checkpoint.replicas.repair import Upkeep
+from distroml.runtime.checkpoint.replicas.repair import CheckpointRepair
 from distroml.runtime.checkpoint.replicas.wire import File
 from distroml.runtime.storage.peers import repair as peer_repair
 from tests.runtime.checkpoint.replicas.world import World, flip, saved_at, within
@@ -27,7 +27,7 @@ class Care:
 
     def lead(self, name: str) -> None:
         self.world.leader = name
-        self.upkeep: Upkeep = self.world.nodes[name].upkeep
+        self.upkeep: CheckpointRepair = self.world.nodes[name].upkeep
         self.upkeep._monotonic = lambda: self.now_s
 
     async def round(self, later_s: float = 0.0) -> None:

@@ -8,7 +8,7 @@ import pytest
 
 from distroml.runtime.control.barrier import MAX_NAME_CHARS, MAX_OPEN
 from distroml.runtime.control.messages import Arrive, Awaited, Released
-from distroml.runtime.control.worker_side.barriers import BarrierTimeout, Meetings, NotMet
+from distroml.runtime.control.worker_side.barriers import BarrierTimeout, NotMet, WorkerBarriers
 
 WAIT_S = 20.0
 
@@ -19,12 +19,12 @@ def sent() -> list[Arrive]:
 
 
 @pytest.fixture
-def meetings(sent: list[Arrive]) -> Meetings:
-    return Meetings(sent.append)
+def meetings(sent: list[Arrive]) -> WorkerBarriers:
+    return WorkerBarriers(sent.append)
 
 
 def test_an_arrival_is_sent_once_and_its_value_taken_once(
-    meetings: Meetings, sent: list[Arrive]
+    meetings: WorkerBarriers, sent: list[Arrive]
 ) -> None:
     meetings.arrive("drain", 3)
     meetings.arrive("drain", 4)
@@ -41,7 +41,7 @@ def test_an_arrival_is_sent_once_and_its_value_taken_once(
 def test_a_release_or_the_end_wakes_who_waits() -> None:
     results: list[object] = []
     both = threading.Semaphore(0)
-    meetings = Meetings(lambda arrival: both.release())
+    meetings = WorkerBarriers(lambda arrival: both.release())
 
     def meet(name: str) -> None:
         try:
@@ -61,7 +61,7 @@ def test_a_release_or_the_end_wakes_who_waits() -> None:
     assert results == [0, "generation 3 failed"]
 
 
-def test_waiting_is_bounded_and_can_go_on(meetings: Meetings) -> None:
+def test_waiting_is_bounded_and_can_go_on(meetings: WorkerBarriers) -> None:
     meetings.arrive("a")
     with pytest.raises(BarrierTimeout, match=r"barrier 'a' .* no coordinator has said"):
         meetings.wait("a", 0.001)
@@ -69,7 +69,7 @@ def test_waiting_is_bounded_and_can_go_on(meetings: Meetings) -> None:
     assert meetings.wait("a", WAIT_S) == 1
 
 
-def test_a_name_has_bounds_and_so_has_their_number(meetings: Meetings) -> None:
+def test_a_name_has_bounds_and_so_has_their_number(meetings: WorkerBarriers) -> None:
     for name in ("", "n" * (MAX_NAME_CHARS + 1)):
         with pytest.raises(ValueError, match="characters"):
             meetings.arrive(name)
@@ -82,7 +82,7 @@ def test_a_name_has_bounds_and_so_has_their_number(meetings: Meetings) -> None:
         meetings.arrive("one more")
 
 
-def test_who_gives_up_is_told_who_was_missing_last(meetings: Meetings) -> None:
+def test_who_gives_up_is_told_who_was_missing_last(meetings: WorkerBarriers) -> None:
     meetings.arrive("a")
     for missing, told in (((1, 3), "ranks 1, 3 had"), ((3,), "rank 3 had")):
         meetings.take(Awaited(generation=0, name="a", missing=missing))
@@ -90,7 +90,7 @@ def test_who_gives_up_is_told_who_was_missing_last(meetings: Meetings) -> None:
             meetings.wait("a", 0.001)
 
 
-def test_what_is_told_of_another_generation_changes_nothing(meetings: Meetings) -> None:
+def test_what_is_told_of_another_generation_changes_nothing(meetings: WorkerBarriers) -> None:
     meetings.join(2)
     meetings.arrive("a")
     meetings.take(Released(generation=1, name="a", value=1))
@@ -103,7 +103,7 @@ def test_what_is_told_of_another_generation_changes_nothing(meetings: Meetings) 
 
 
 def test_what_is_not_released_is_said_to_an_agent_that_comes_back(
-    meetings: Meetings, sent: list[Arrive]
+    meetings: WorkerBarriers, sent: list[Arrive]
 ) -> None:
     meetings.arrive("a", 1)
     meetings.arrive("b", 2)

@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from distroml.errors import FilesAway, FilesLost, Unavailable
-from distroml.model.datasets.dataset import DatasetVersion, Parsing, PinnedDataset, Shelf
+from distroml.model.datasets.dataset import Catalog, DatasetVersion, Parsing, PinnedDataset
 from distroml.model.datasets.task import DatasetTask
 from distroml.model.datasets.task_jobs import Order
 from distroml.runtime.datasets.index import Index, encode
@@ -49,7 +49,7 @@ async def registered(world: BlobWorld, index: Index, scans: bytes = b"") -> Data
         index=await Indexes(world.blobs["a"]).store(index, scans),
         extent=index.extent,
     )
-    world.state = replace(world.state, datasets={"default": Shelf(versions={"wiki": (version,)})})
+    world.state = replace(world.state, datasets={"default": Catalog(versions={"wiki": (version,)})})
     return version
 
 

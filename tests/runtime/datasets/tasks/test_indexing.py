@@ -15,7 +15,7 @@ from distroml.runtime.datasets.indexing.build import build_index
 from distroml.runtime.datasets.registry.results import Outcome, outcome_from
 from distroml.runtime.datasets.stores.local import LocalStore
 from distroml.runtime.datasets.tasks.indexing import index
-from distroml.runtime.datasets.tasks.prefetch import PatientStore
+from distroml.runtime.datasets.tasks.prefetch import RetryingStore
 from distroml.runtime.datasets.tasks.verifying import verify
 from tests.runtime.datasets.samples import FORMATS, write_dataset
 from tests.runtime.datasets.tasks.ranks import Killed, Watched, left_in, run, version_of
@@ -82,7 +82,7 @@ def test_a_store_that_is_away_costs_only_time(data: Path, tmp_path: Path) -> Non
             failures[name] -= 1
             raise DataAway("503")
 
-    store = PatientStore(Watched(data, fails))
+    store = RetryingStore(Watched(data, fails))
     outcome = run(ORDER, [tmp_path / "node"], lambda rank: index(rank, store, PARSING))
     assert outcome.index is not None
     assert (outcome.index.extent.samples, sum(failures.values())) == (240, 0)

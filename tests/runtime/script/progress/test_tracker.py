@@ -11,7 +11,7 @@ from distroml.runtime.script.inside.line import PIPE, Line
 from distroml.runtime.script.inside.rank import Rank
 from distroml.runtime.script.log import log
 from distroml.runtime.script.progress.metrics import Reading
-from distroml.runtime.script.progress.pipe import Loaded, Logged, NewsPipe, Saved, Stepped
+from distroml.runtime.script.progress.pipe import Loaded, Logged, ProgressPipe, Saved, Stepped
 from distroml.runtime.script.progress.resuming import restart_outcome
 from distroml.runtime.script.progress.tracker import ScriptProgress, Source
 
@@ -77,7 +77,7 @@ def test_without_steps_no_value_replaces_another():
 
 
 def test_two_optimizers_make_one_step_and_nan_arrives(tmp_path):
-    pipe, progress = NewsPipe(tmp_path / PIPE), ScriptProgress()
+    pipe, progress = ProgressPipe(tmp_path / PIPE), ScriptProgress()
     rank = Rank(Line(str(tmp_path)), None, boundaries := Mock())
     for optimizer in [object(), object()] * 3:
         rank._after_step(optimizer)

@@ -20,7 +20,7 @@ from distroml.model.commands import Entry as LogEntry
 from distroml.model.trees import SET_ASIDE, Entry, Tree, tree_of
 from distroml.runtime.agent.assignment import SupervisorSettings, next_join, worker_plan
 from distroml.runtime.control.messages import Arrive, Released
-from distroml.runtime.control.worker_side.barriers import Meetings
+from distroml.runtime.control.worker_side.barriers import WorkerBarriers
 from distroml.runtime.control.worker_side.file_requests import Supply
 from distroml.runtime.script import inside
 from distroml.runtime.storage.blobs.local.directory import BlobDirectory
@@ -117,7 +117,7 @@ class Rank:
                 world.services[name].take, job.job_id, request, self.supply.take
             )
         )
-        self.meetings = Meetings(world.arrive)
+        self.meetings = WorkerBarriers(world.arrive)
         self.meetings.join(self.join.generation)
         self.folder = Folder(self.plan, self)
         self.run = RunDirectory(Path(self.plan.run_dir))

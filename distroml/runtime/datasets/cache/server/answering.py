@@ -28,7 +28,7 @@ INDEX_BYTES_PER_CHUNK = 32
 """About, as it is encoded."""
 
 
-class Answerer:
+class RequestHandler:
     """Args:
     current: whether the state has all that was acknowledged before this node began.
     propose: returns when this node has applied the command.

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from functools import lru_cache, partial
 from typing import TYPE_CHECKING
 
-from distroml.common.single_flight import Flights
+from distroml.common.single_flight import SingleFlight
 from distroml.errors import DataAway, DatasetChanged, InvalidDataset
 from distroml.runtime.datasets.cache.disk_cache import DiskCache
 from distroml.runtime.datasets.cache.server.needs import Needs
@@ -34,7 +34,7 @@ class Sources:
     ) -> None:
         self._cache, self._peers, self._needs, self._loop = cache, peers, needs, loop
         self._opened = lru_cache(MAX_OPENED)(partial(open_store, settings=settings))
-        self._flights = Flights()
+        self._flights = SingleFlight()
         self._lock = threading.Lock()
         self.bytes_by_source = {"cache": 0, "peer": 0, "store": 0}
         self.errors = {"away": 0, "changed": 0, "refused": 0}

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from yarl import URL
 
 from distroml.common.lru import Recent
-from distroml.common.single_flight import Flights
+from distroml.common.single_flight import SingleFlight
 from distroml.errors import UNDECODABLE, DataAway, InvalidDataset
 from distroml.runtime.datasets.stores import names, ranges
 from distroml.runtime.datasets.stores.bucket import BucketStore
@@ -57,7 +57,7 @@ class HubStore(BucketStore):
         super().__init__(place)
         self._place, self._client = place, HubClient()
         self._revision = quote(place.revision or _DEFAULT_BRANCH, safe="")
-        self._lock, self._flights = threading.Lock(), Flights()
+        self._lock, self._flights = threading.Lock(), SingleFlight()
         self._addresses = Recent[str, URL](KEPT_ADDRESSES_BYTES)
 
     def at_commit(self) -> str:

@@ -15,7 +15,7 @@ from distroml.runtime.script.elastic.snapshots.snapshot import Snapshot
 from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.recovery.rank_status import (
     NO_STATE,
-    Standing,
+    RankStatus,
     choose_source,
     gather_standings,
 )
@@ -74,10 +74,10 @@ def settle(
 
 def agreed_standings(
     group: RankGroup, state: State, meeting: Meeting, position: int, former: int
-) -> list[Standing]:
+) -> list[RankStatus]:
     """Where each rank stands; raises as ``settle`` does."""
     options = hashlib.sha256(repr((meeting.spec.distributed, meeting.spec.compression)).encode())
-    mine = Standing(position, meeting.total_steps, options.digest(), state.layout, former=former)
+    mine = RankStatus(position, meeting.total_steps, options.digest(), state.layout, former=former)
     standings = gather_standings(group, mine)
     _check_agreement(standings)
     return standings
@@ -89,7 +89,7 @@ def first_snapshot(group: RankGroup, state: State) -> Snapshot:
     return Snapshot(0, state.shared(None), own, group.world_size)
 
 
-def ranks_behind(standings: Sequence[Standing], source: int) -> list[int]:
+def ranks_behind(standings: Sequence[RankStatus], source: int) -> list[int]:
     """The ranks that need the snapshot of ``source``. The same step of another generation may
     differ, since worlds shrink."""
     best = standings[source]
@@ -100,7 +100,7 @@ def ranks_behind(standings: Sequence[Standing], source: int) -> list[int]:
     ]
 
 
-def _check_agreement(standings: Sequence[Standing]) -> None:
+def _check_agreement(standings: Sequence[RankStatus]) -> None:
     first = standings[0]
     for rank, one in enumerate(standings):
         if one.total_steps != first.total_steps:

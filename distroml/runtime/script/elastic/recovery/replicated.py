@@ -1,4 +1,4 @@
-"""``Keeping``: the snapshot of a rank that has all of the state: where it comes from, and where it goes."""
+"""``ReplicatedState``: the snapshot of a rank that has all of the state: where it comes from, and where it goes."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from distroml.runtime.script.elastic.snapshots.snapshot import ByRank, Snapshot,
 from distroml.runtime.training.communication.backends.gloo import RankGroup
 
 
-class Keeping:
+class ReplicatedState:
     """Lives as long as the loop. All ranks call the methods that take a group together; those raise ``CollectiveBroken``.
 
     Args:

@@ -1,4 +1,4 @@
-"""``Keeping`` for a state of which each rank has only some pieces.
+"""``ReplicatedState`` for a state of which each rank has only some pieces.
 
 A rank overwrites its snapshot only after a vote (``recovery.vote``); one that is cut off in the vote keeps both versions.
 The saved file has whole tensors, so any strategy on any number of ranks goes on from it.
@@ -25,14 +25,14 @@ from distroml.runtime.script.elastic.recovery.agreement import (
     share,
 )
 from distroml.runtime.script.elastic.recovery.pieces import PieceState
-from distroml.runtime.script.elastic.recovery.replicated import Keeping
+from distroml.runtime.script.elastic.recovery.replicated import ReplicatedState
 from distroml.runtime.script.elastic.recovery.state import State
 from distroml.runtime.script.elastic.snapshots import snapshot as files
 from distroml.runtime.script.elastic.snapshots.saving import Saver
 from distroml.runtime.script.elastic.snapshots.snapshot import ByRank, Snapshot
 from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.communication.rendezvous import CollectiveBroken
-from distroml.runtime.training.recovery.rank_status import NO_STATE, Standing, choose_source
+from distroml.runtime.training.recovery.rank_status import NO_STATE, RankStatus, choose_source
 from distroml.runtime.training.recovery.transfer import gather_values, send_pieces
 from distroml.runtime.training.recovery.vote import all_will_update
 
@@ -41,7 +41,7 @@ class StateLost(Exception):
     """The run has to begin anew, and this process no longer has the first state."""
 
 
-class PieceKeeping(Keeping):
+class ShardedState(ReplicatedState):
     """For ``zero`` and for error feedback, which ``pieces`` tells apart."""
 
     def __init__(self, state: State, saver: Saver | None, pieces: PieceState) -> None:
@@ -76,7 +76,7 @@ class PieceKeeping(Keeping):
         return {one.step: one for one in (self._snapshot, self._spare) if one is not None}
 
     def _find(
-        self, group: RankGroup, standings: list[Standing]
+        self, group: RankGroup, standings: list[RankStatus]
     ) -> tuple[Version, Snapshot | None, str]:
         """The version to go on from, what this rank has of it, and where it comes from."""
         versions, count = self._versions(), self._pieces.count

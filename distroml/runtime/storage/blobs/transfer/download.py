@@ -22,7 +22,7 @@ _log = logging.getLogger(__name__)
 
 
 class Source(Protocol):
-    """A peer, or a directory in a shared store. Raises ``NotAnswered`` where it cannot say."""
+    """A peer, or a directory in a shared store. Raises ``RpcError`` where it cannot say."""
 
     @property
     def title(self) -> str:

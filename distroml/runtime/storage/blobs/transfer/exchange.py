@@ -12,7 +12,6 @@ from msgspec import Struct
 from distroml.consensus.transport.frames import Channel
 from distroml.runtime.storage.blobs import wire
 from distroml.runtime.storage.blobs.wire import (
-    Doubt,
     Have,
     Holds,
     Keep,
@@ -20,9 +19,10 @@ from distroml.runtime.storage.blobs.wire import (
     Piece,
     Question,
     Read,
+    VerifyCopy,
 )
 from distroml.runtime.storage.peers.messages import Kept
-from distroml.runtime.storage.peers.rpc import UNANSWERED, Links, NotAnswered, Questions
+from distroml.runtime.storage.peers.rpc import UNANSWERED, Links, RpcChannel, RpcError
 
 READS_PER_PEER = 8
 """Concurrent reads per peer; this bounds the blob data queued before a report on its lane."""
@@ -37,8 +37,8 @@ class Answers(Protocol):
     async def doubt(self, name: str) -> None: ...
 
 
-class BlobExchange(Questions[Question, Answers]):
-    """One node's end. Requests may raise ``NotAnswered``."""
+class BlobExchange(RpcChannel[Question, Answers]):
+    """One node's end. Requests may raise ``RpcError``."""
 
     _channel, _fetching = Channel.BLOBS, Keep
 
@@ -54,14 +54,14 @@ class BlobExchange(Questions[Question, Answers]):
         """Whether a peer says that it has a blob; never raises."""
         try:
             return await self.holds(peer, name, whole=whole) is not None
-        except NotAnswered:
+        except RpcError:
             return False
 
     async def read(self, peer: str, pieces: Sequence[Piece]) -> list[bytes | None]:
         async with self._reads.setdefault(peer, asyncio.Semaphore(READS_PER_PEER)):
             parts = await self._ask(peer, lambda number: Read(number, tuple(pieces)), Parts)
         if len(parts.data) != len(pieces):
-            raise NotAnswered(f"Node '{peer}' sent {len(parts.data)} parts, not {len(pieces)}.")
+            raise RpcError(f"Node '{peer}' sent {len(parts.data)} parts, not {len(pieces)}.")
         self.counts["received_bytes"] += _size_of(parts)
         return parts.data
 
@@ -70,11 +70,11 @@ class BlobExchange(Questions[Question, Answers]):
         await self._ask(peer, lambda number: Keep(number, tree, source), Kept)
 
     def doubt(self, peer: str, name: str) -> None:
-        self._send(peer, Doubt(name))
+        self._send(peer, VerifyCopy(name))
 
     def _take(self, peer: str, body: bytes) -> None:
         match message := wire.decode(body):
-            case Doubt():
+            case VerifyCopy():
                 self._take_question(peer, UNANSWERED, message)
             case Have() | Read() | Keep():
                 self._take_question(peer, message.number, message)
@@ -92,7 +92,7 @@ class BlobExchange(Questions[Question, Answers]):
             case Keep(number, tree, source):
                 await answers.keep(tree, source)
                 return Kept(number)
-            case Doubt(name):
+            case VerifyCopy(name):
                 await answers.doubt(name)
                 return None
 

@@ -19,7 +19,7 @@ from distroml.runtime.storage.peers.repair import RECHECK_S, RETRY_S, Look, Roun
 _log = logging.getLogger(__name__)
 
 
-class TreeUpkeep(Rounds[Root]):
+class TreeRepair(Rounds[Root]):
     """A copy is a tree with all of its blobs.
 
     Args:

@@ -15,7 +15,7 @@ from distroml.runtime.storage.blobs.transfer.exchange import BlobExchange
 from distroml.runtime.storage.blobs.wire import Piece
 from distroml.runtime.storage.peers.messages import CHUNK_BYTES
 from distroml.runtime.storage.peers.replication import Neighbours
-from distroml.runtime.storage.peers.rpc import NotAnswered
+from distroml.runtime.storage.peers.rpc import RpcError
 
 ENOUGH_S = 0.5
 """After this long, peers that have not said whether they have something come last: their disks may
@@ -82,7 +82,7 @@ class Search:
                     if await take(source):
                         return source
                     silent.pop(source.title, None)
-                except NotAnswered as error:
+                except RpcError as error:
                     silent[source.title] = error.detail
         raise self._failure(lacking(), list(silent.values()))
 

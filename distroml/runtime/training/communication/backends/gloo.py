@@ -355,14 +355,14 @@ class RankGroup(Group):
 
 
 _graves: queue.SimpleQueue[object] = queue.SimpleQueue()
-_grave_digger: list[threading.Thread] = []
+_reaper: list[threading.Thread] = []
 
 
 def _bury(handle: object) -> None:
     """Drop the last reference in a thread: the destructor joins Gloo's threads, which may take their timeout."""
-    if not _grave_digger:
-        _grave_digger.append(threading.Thread(target=_dig, name="group-reaper", daemon=True))
-        _grave_digger[0].start()
+    if not _reaper:
+        _reaper.append(threading.Thread(target=_dig, name="group-reaper", daemon=True))
+        _reaper[0].start()
     _graves.put(handle)
 
 

@@ -20,7 +20,7 @@ from distroml.runtime.training.communication.backends.same_host import HostLine
 from distroml.runtime.training.communication.logical_shards import LogicalShards
 from distroml.runtime.training.gradients.reduction import Line
 from distroml.runtime.training.gradients.trained_parameters import TrainedParameters
-from distroml.runtime.training.loop.strategy import Seat
+from distroml.runtime.training.loop.strategy import RankContext
 from distroml.runtime.training.state.modules.module_names import parameters_by_name
 from distroml.runtime.training.state.train_state import StateBlob, TrainState, optimizers_of
 from distroml.runtime.training.step.dist import Dist
@@ -65,7 +65,7 @@ class Fsdp(ShardedStrategy):
         unsplit = {*whole, *better_whole(optimizers_of(state), named)}
         return balanced(named, mesh_of(self.spec).shard, unsplit)
 
-    def join(self, seat: Seat) -> None:
+    def join(self, seat: RankContext) -> None:
         super().join(seat)
         HostLine.of(seat.group).open_early()
         self._gathering = Gathering(list(self._names.values()), self.sums, seat.shards)

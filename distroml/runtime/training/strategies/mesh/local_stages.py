@@ -15,7 +15,7 @@ from torch import Tensor, nn
 
 from distroml.errors import DistroMLError
 from distroml.runtime.training import arithmetic
-from distroml.runtime.training.loop.strategy import Seat
+from distroml.runtime.training.loop.strategy import RankContext
 from distroml.runtime.training.state.modules.meta_parameters import fill
 from distroml.runtime.training.strategies.mesh.pipeline.buffers import Constants
 from distroml.runtime.training.strategies.mesh.pipeline.messages import Mailbox
@@ -31,7 +31,9 @@ from distroml.runtime.training.torch_compat import version_of
 class LocalStages:
     """Made once the rank has taken its pieces."""
 
-    def __init__(self, split: SplitModel, pieces: Pieces, seat: Seat, transport: Transport) -> None:
+    def __init__(
+        self, split: SplitModel, pieces: Pieces, seat: RankContext, transport: Transport
+    ) -> None:
         self.split, self.group = split, seat.group
         self.teams = teams_of(split.mesh, seat.shards.owner_of)
         self.mail = Mailbox(seat.group, pieces.device)

@@ -19,7 +19,7 @@ from distroml.runtime.checkpoint.format.regions import Region
 from distroml.runtime.training.adapter.base import FrameworkAdapter
 from distroml.runtime.training.batches.indexed import LocalBatch
 from distroml.runtime.training.loop.run_state import Run
-from distroml.runtime.training.loop.strategy import Seat, Strategy
+from distroml.runtime.training.loop.strategy import RankContext, Strategy
 from distroml.runtime.training.recovery.vote import (
     all_will_update,
     put_aside,
@@ -128,7 +128,7 @@ class ShardedStrategy(Strategy, ABC):
             raise refusal(next(iter(optimizers.values())), "it has none of the model's parameters")
         return state
 
-    def join(self, seat: Seat) -> None:
+    def join(self, seat: RankContext) -> None:
         super().join(seat)
         compression = self.spec.compression if seat.shards.count > 1 else Compression()
         self.transport = Transport(seat.group, self.adapter.device)

@@ -16,7 +16,7 @@ from distroml.errors import DistroMLError
 from distroml.runtime.workspace.workdir.backup.copier import Keeper
 from distroml.runtime.workspace.workdir.backup.ledger import Ledger, load, store
 from distroml.runtime.workspace.workdir.backup.publishing import Offer, offer_of
-from distroml.runtime.workspace.workdir.detection.inotify import Witness
+from distroml.runtime.workspace.workdir.detection.inotify import FileWatcher
 from distroml.runtime.workspace.workdir.detection.writers import OwnWriter
 from distroml.runtime.workspace.workdir.layout import locked
 from distroml.runtime.workspace.workdir.site import Site
@@ -85,7 +85,7 @@ class Watch:
             # Or else another worker has begun the next generation.
             if ledger.generation == self._generation and ledger.scripts:
                 keeper = site.keeper(ledger)
-                witness = Witness(
+                witness = FileWatcher(
                     site.scanner,
                     site.writers(ledger),
                     self._news,
@@ -103,7 +103,7 @@ class Watch:
                         store(site.run, ledger)
         self._rest(IDLE_LOOK_S)
 
-    def _look_until_wanted(self, keeper: Keeper, ledger: Ledger, witness: Witness) -> None:
+    def _look_until_wanted(self, keeper: Keeper, ledger: Ledger, witness: FileWatcher) -> None:
         is_first = True
         while True:
             self._news.wait(BUSY_LOOK_S if keeper.is_waiting or is_first else IDLE_LOOK_S)

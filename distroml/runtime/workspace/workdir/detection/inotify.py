@@ -33,7 +33,7 @@ _EVENT: Final = struct.Struct("iIII")
 _libc = ctypes.CDLL(None)
 
 
-class Witness:
+class FileWatcher:
     """Sets ``news`` whenever something has happened in the directory, and ``call`` too when somebody waits for an answer.
 
     Args:

@@ -18,7 +18,7 @@ from distroml.consensus.state import ClusterState
 from distroml.consensus.transport.frames import Channel
 from distroml.errors import Unavailable
 from distroml.model import Generation, Job, JobStatus, Node, levels
-from distroml.model.datasets.dataset import DatasetVersion, Shelf
+from distroml.model.datasets.dataset import Catalog, DatasetVersion
 from distroml.runtime.datasets.cache.address import Address
 from distroml.runtime.datasets.cache.client import NodeLink
 from distroml.runtime.datasets.cache.server.peers import wire
@@ -127,10 +127,10 @@ class World:
     def register(self, data: Data, **fields: Any) -> Data:
         version = replace(data.version, **fields)
         self._indexes[version.index] = data.index
-        versions = dict(self.state.datasets.get(version.project, Shelf()).versions)
+        versions = dict(self.state.datasets.get(version.project, Catalog()).versions)
         versions[version.name] = (*versions.get(version.name, ()), version)
         numbers = {name: them[-1].version for name, them in versions.items()}
-        shelf = Shelf(versions=versions, numbers=numbers)
+        shelf = Catalog(versions=versions, numbers=numbers)
         self.change(datasets=self.state.datasets | {version.project: shelf})
         return data
 

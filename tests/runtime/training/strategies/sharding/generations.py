@@ -18,7 +18,7 @@ from distroml.runtime.training.batches.indexed import LocalBatch
 from distroml.runtime.training.checkpointing.digest import state_digest
 from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.loop.run_state import Run
-from distroml.runtime.training.loop.strategy import Seat
+from distroml.runtime.training.loop.strategy import RankContext
 from distroml.runtime.training.loop.training import Training
 from distroml.runtime.training.state.train_state import StateBlob
 from distroml.runtime.training.step.dist import Dist
@@ -67,7 +67,9 @@ class Rank:
         torch.init_num_threads()  # else a new thread's first products ignore the setting
         strategy, run, spec = self.strategy, self.run, self.adapter.spec
         dist = Dist(group, spec.resources.workers)
-        strategy.join(Seat(group, dist.shards, layout_of(spec, "abcdefgh"[: group.world_size])))
+        strategy.join(
+            RankContext(group, dist.shards, layout_of(spec, "abcdefgh"[: group.world_size]))
+        )
         mine = strategy.seat.layout.held_by(group.rank)
         if before is None:
             strategy.take(run.state, {one: strategy.initial(run.state, one) for one in mine})

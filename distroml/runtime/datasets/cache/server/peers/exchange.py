@@ -18,7 +18,7 @@ from distroml.runtime.datasets.cache.server.peers.wire import (
     Stage,
     Stages,
 )
-from distroml.runtime.storage.peers.rpc import NotAnswered, Questions
+from distroml.runtime.storage.peers.rpc import RpcChannel, RpcError
 
 
 class Answers(Protocol):
@@ -28,15 +28,15 @@ class Answers(Protocol):
     async def part(self, digest: bytes, offset: int, length: int) -> bytes | None: ...
 
 
-class ChunkExchange(Questions[Question, Answers]):
-    """One node's end. Requests may raise ``NotAnswered``."""
+class ChunkExchange(RpcChannel[Question, Answers]):
+    """One node's end. Requests may raise ``RpcError``."""
 
     _channel, _fetching = Channel.CHUNKS, Keep  # no question makes a node fetch anything
 
     async def stages(self, peer: str, hashes: Sequence[bytes]) -> tuple[Stage, ...]:
         told = await self._ask(peer, lambda number: Have(number, tuple(hashes)), Stages)
         if len(told.stages) != len(hashes):
-            raise NotAnswered(f"Node '{peer}' told of {len(told.stages)}, not {len(hashes)}.")
+            raise RpcError(f"Node '{peer}' told of {len(told.stages)}, not {len(hashes)}.")
         return told.stages
 
     async def read(self, peer: str, digest: bytes, offset: int, length: int) -> bytes | None:

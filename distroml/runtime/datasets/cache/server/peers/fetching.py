@@ -20,7 +20,7 @@ from distroml.runtime.datasets.cache.server.peers.selection import MAX_ASKED, ch
 from distroml.runtime.datasets.cache.server.peers.wire import MAX_HASHES, Stage
 from distroml.runtime.datasets.stores.direct import has_hash
 from distroml.runtime.storage.peers.messages import CHUNK_BYTES
-from distroml.runtime.storage.peers.rpc import Links, NotAnswered
+from distroml.runtime.storage.peers.rpc import Links, RpcError
 
 LEVEL = 7
 ANSWER_S = 1.0
@@ -144,7 +144,7 @@ class Peers:
                     self._helped(name)
                 if Stage.HELD not in stages:
                     _pause(peer, PAUSE_FOR_EACH_NODE_S * len(self._state().nodes))
-        except (NotAnswered, TimeoutError):
+        except (RpcError, TimeoutError):
             _shun(name, peer, "does not answer")
         finally:
             while peer.waiting:
@@ -161,7 +161,7 @@ class Peers:
                     if part is None:
                         return None
                     parts.append(part)
-        except (NotAnswered, TimeoutError):
+        except (RpcError, TimeoutError):
             _shun(name, peer, "is too slow")
             return None
         data = await asyncio.to_thread(_verified, parts, digest)

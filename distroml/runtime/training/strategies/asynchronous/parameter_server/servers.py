@@ -17,7 +17,7 @@ from torch import Tensor, nn
 
 from distroml.runtime.checkpoint.format.manifest import MODEL_PREFIX
 from distroml.runtime.training import torch_compat
-from distroml.runtime.training.loop.strategy import Seat
+from distroml.runtime.training.loop.strategy import RankContext
 from distroml.runtime.training.state.guards import ShardedGradient
 from distroml.runtime.training.state.modules.module_names import parameters_by_name
 from distroml.runtime.training.state.train_state import TrainState, optimizers_of
@@ -97,7 +97,7 @@ class Servers:
         self.pieces = Pieces(model, self._optimizers, cut, device, in_model=True)
         self._compression = spec.compression if spec.resources.workers > 1 else Compression()
 
-    def join(self, seat: Seat) -> None:
+    def join(self, seat: RankContext) -> None:
         """The ranks of a generation have met."""
         transport = Transport(seat.group, self.pieces.device)
         self._seat = seat

@@ -10,7 +10,7 @@ from torch import Tensor
 
 from distroml.model.layout.pieces import COMMON
 from distroml.runtime.checkpoint.format.regions import Region
-from distroml.runtime.training.loop.strategy import Seat
+from distroml.runtime.training.loop.strategy import RankContext
 from distroml.runtime.training.recovery.vote import (
     all_will_update,
     copy_of,
@@ -64,7 +64,7 @@ class ParameterServer(DecoupledStrategy):
         self._parameters = {alias: named[name] for name in saved for alias in saved[name]}
         return state
 
-    def join(self, seat: Seat) -> None:
+    def join(self, seat: RankContext) -> None:
         super().join(seat)
         self.servers.join(seat)
 
