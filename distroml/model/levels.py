@@ -11,7 +11,6 @@ Pure. ``CONTRIBUTING.md`` says how to add something here.
 from __future__ import annotations
 
 import functools
-import typing
 from collections.abc import Callable, Container, Iterator
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar, cast
 
@@ -20,14 +19,15 @@ from msgspec import NODEFAULT, UNSET, Struct
 from msgspec.structs import FieldInfo, asdict, astuple, replace
 
 from distroml.errors import NotBuilt
+from distroml.spec import JobSpec
 from distroml.spec.datasets import is_free_text
+from distroml.spec.fields import declarations, structs_in
 from distroml.spec.store_urls import is_for_datasets_only
 
 if TYPE_CHECKING:
     from distroml.model.commands import AnyCommand
     from distroml.model.datasets.dataset import Parsing
     from distroml.model.datasets.task_jobs import Preparation
-    from distroml.spec import JobSpec
 
 FIRST: Final = 1
 NEWEST: Final = 10
@@ -103,29 +103,13 @@ COMMANDS: Final[dict[str, int]] = {
 """Commands that are newer than the first level."""
 
 FIELDS: Final[dict[str, int]] = {
+    **{f"{one.owner.__name__}.{one.name}": one.level for one in declarations(JobSpec) if one.level},
     "ClusterState.level": 2,
     "Job.stopped": 2,
     "Job.limited": 2,
     "Cause.step": 2,
     "MarkStepped.resume_step": 4,
-    "JobSpec.precision": 2,
-    "JobSpec.evaluate_every_n_steps": 2,
-    "JobSpec.early_stopping": 2,
-    "JobSpec.time_limit_s": 2,
-    "Hyperparameters.accumulate": 2,
-    "Hyperparameters.clip_norm": 2,
-    "Hyperparameters.drop_last": 2,
-    "InitFrom.file": 2,
     "Job.folder": 4,
-    "Resources.nodes": 4,
-    "JobSpec.script": 4,
-    "JobSpec.on_restart": 4,
-    "JobSpec.standby": 4,
-    "JobSpec.env": 4,
-    "JobSpec.code": 4,
-    "JobSpec.keep": 4,
-    "JobSpec.environment": 4,
-    "JobSpec.secrets": 4,
     "Requested.by": 5,
     "ClusterState.accounts": 5,
     "ClusterState.audit": 5,
@@ -136,7 +120,6 @@ FIELDS: Final[dict[str, int]] = {
     "FolderPart.size_bytes": 5,
     "FolderPart.base_bytes": 5,
     "SubmitJob.code_bytes": 5,
-    "JobSpec.preemptible": 5,
     "Job.code_bytes": 5,
     "SubmitJob.traceparent": 5,
     "Job.traceparent": 5,
@@ -149,33 +132,9 @@ FIELDS: Final[dict[str, int]] = {
     "ClusterState.node_failures": 5,
     "Job.submitted_by": 5,
     "Job.relabelled": 5,
-    "JobSpec.project": 5,
-    "Resources.memory_bytes": 5,
-    "Resources.cpus": 5,
-    "JobSpec.tags": 5,
-    "JobSpec.notes": 5,
-    "JobSpec.group": 5,
-    "JobSpec.webhook": 5,
     "ClusterState.notifications": 5,
-    "JobSpec.params": 5,
-    "JobSpec.tracking": 5,
     "Job.trackers": 5,
     "Outcome.job_ids": 5,
-    "Distributed.mesh": 6,
-    "Distributed.copies": 6,
-    "Distributed.zero_stage": 6,
-    "Distributed.gather_after_update": 6,
-    "Distributed.schedule": 6,
-    "Distributed.sync_every_n_steps": 6,
-    "Distributed.copy_every_n_syncs": 6,
-    "Distributed.outer_lr": 6,
-    "Distributed.outer_momentum": 6,
-    "Distributed.servers": 6,
-    "Distributed.max_staleness": 6,
-    "Compression.method": 6,
-    "Compression.rank": 6,
-    "Compression.ratio": 6,
-    "Compression.copy_every_n_steps": 6,
     "Generation.owners": 7,
     "Generation.homes": 7,
     "Job.datasets": 7,
@@ -190,10 +149,6 @@ FIELDS: Final[dict[str, int]] = {
     "KeptFolder.set_aside": 8,
     "CommitFolder.set_aside": 8,
     "Cause.stacks": 8,
-    "Resources.one_node": 8,
-    "JobSpec.hang_limit_s": 8,
-    "JobSpec.after": 8,
-    "JobSpec.continues": 8,
     "Job.awaits": 8,
     "Job.arithmetic": 9,
     "Result.platforms": 9,
@@ -214,7 +169,6 @@ FIELDS: Final[dict[str, int]] = {
     "Preparation.split_turns": 10,
     "Preparation.isolate": 10,
     "Preparation.too_long": 10,
-    "JobSpec.node_selector": 10,
     "Node.failures": 10,
     "Job.ruled_out": 10,
     "FailGeneration.ruled_out": 10,
@@ -235,7 +189,10 @@ FIELDS: Final[dict[str, int]] = {
     "Parsing.filter": 10,
     "Order.previous": 10,
 }
-"""Fields of commands, of the state and of all that is in them that are newer than the first level."""
+"""Fields of commands, of the state and of all that is in them that are newer than the first level.
+
+Those of a specification are not listed here: each declares its level with ``Since``.
+"""
 
 OPTIONS: Final[dict[str, int]] = {
     "dataset_options.noise": 2,
@@ -509,13 +466,6 @@ def _fields(kind: type[Struct], level: int) -> tuple[frozenset[str], tuple[str, 
     inner = (
         one.name
         for one in fields
-        if one.name not in newer and any(any(_fields(at, level)) for at in _structs_in(one.type))
+        if one.name not in newer and any(any(_fields(at, level)) for at in structs_in(one.type))
     )
     return frozenset(newer), tuple(inner)
-
-
-def _structs_in(annotation: Any) -> Iterator[type[Struct]]:
-    if isinstance(annotation, type) and issubclass(annotation, Struct):
-        yield annotation
-    for part in typing.get_args(annotation):
-        yield from _structs_in(part)

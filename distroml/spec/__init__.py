@@ -23,6 +23,7 @@ from distroml.spec.checks import check as check
 from distroml.spec.checks import option_value as option_value
 from distroml.spec.checks import value_types
 from distroml.spec.datasets import DatasetChoice
+from distroml.spec.fields import Scope, Since
 from distroml.spec.labels import Group, Notes, Params, Tags, with_plain_tags
 from distroml.spec.messages import (
     MAX_OPTION_CHARACTERS,
@@ -81,8 +82,9 @@ class Resources(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
             le=MAX_WORKERS,
             description="number of workers; all of them start or none, unless min_workers is set",
         ),
+        Scope.BOTH,
     ] = 1
-    min_workers: (
+    min_workers: Annotated[
         Annotated[
             int,
             Meta(
@@ -91,8 +93,9 @@ class Resources(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
                 description="fewest workers to run with while slots are missing; null: all of them",
             ),
         ]
-        | None
-    ) = None
+        | None,
+        Scope.BOTH,
+    ] = None
     spares: Annotated[
         int,
         Meta(
@@ -117,8 +120,10 @@ class Resources(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
             description="over how many nodes the workers of a script are spread, as far as there are so many with free slots; "
             "more are taken where these lack room. Writing 1 sets one_node, unless all fields of resources are written",
         ),
+        Since(4),
+        Scope.SCRIPTS,
     ] = 1
-    memory_bytes: (
+    memory_bytes: Annotated[
         Annotated[
             int,
             Meta(
@@ -128,20 +133,26 @@ class Resources(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
                 "or if this is null",
             ),
         ]
-        | None
-    ) = None
-    cpus: (
+        | None,
+        Since(5),
+        Scope.BOTH,
+    ] = None
+    cpus: Annotated[
         Annotated[
             float,
             Meta(ge=0.01, le=4096, description="the same for processor time, in processors"),
         ]
-        | None
-    ) = None
+        | None,
+        Since(5),
+        Scope.BOTH,
+    ] = None
     one_node: Annotated[
         bool,
         Meta(
             description="all workers run on one node, also after a failure; the job waits until one has room"
         ),
+        Since(8),
+        Scope.BOTH,
     ] = False
 
     @property
@@ -171,8 +182,9 @@ class Hyperparameters(Struct, frozen=True, gc=False, forbid_unknown_fields=True)
             description="parts in which each worker computes its share of a batch, one after the other; their gradients "
             "are added up, so memory shrinks and the batch stays",
         ),
+        Since(2),
     ] = 1
-    clip_norm: (
+    clip_norm: Annotated[
         Annotated[
             float,
             Meta(
@@ -181,10 +193,11 @@ class Hyperparameters(Struct, frozen=True, gc=False, forbid_unknown_fields=True)
                 "separately; null: not clipped",
             ),
         ]
-        | None
-    ) = None
+        | None,
+        Since(2),
+    ] = None
     drop_last: Annotated[
-        bool, Meta(description="leave out the last batch of an epoch if it is not full")
+        bool, Meta(description="leave out the last batch of an epoch if it is not full"), Since(2)
     ] = False
 
 
@@ -206,8 +219,9 @@ class Checkpointing(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
             "nodes see, s3://bucket/prefix, gs://bucket/prefix or az://container/prefix; options such as ?endpoint=URL, "
             "never credentials",
         ),
+        Scope.BOTH,
     ] = "local"
-    replicas: (
+    replicas: Annotated[
         Annotated[
             int,
             Meta(
@@ -217,8 +231,9 @@ class Checkpointing(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
                 "(null: 2)",
             ),
         ]
-        | None
-    ) = None
+        | None,
+        Scope.BOTH,
+    ] = None
     keep_last: Annotated[
         int, Meta(ge=1, le=1000, description="how many of the newest checkpoints are kept")
     ] = 5
@@ -288,7 +303,7 @@ class InitFrom(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
     weights_only: Annotated[
         bool, Meta(description="take the model alone and start at step 0; else go on from its step")
     ] = False
-    file: (
+    file: Annotated[
         Annotated[
             str,
             Meta(
@@ -297,14 +312,15 @@ class InitFrom(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
                 description="instead of a job: a safetensors file, or a state_dict that torch.save wrote, on the nodes' disks",
             ),
         ]
-        | None
-    ) = None
+        | None,
+        Since(2),
+    ] = None
 
 
 class JobSpec(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only=True):
     """A training job as submitted. Every field has a default and a documented range."""
 
-    name: Name = "job"
+    name: Annotated[Name, Scope.BOTH] = "job"
     framework: Annotated[str, Meta(description="pytorch")] = "pytorch"
     model: Annotated[str, Meta(max_length=63, description="mlp, cnn or transformer")] = "mlp"
     model_options: Annotated[
@@ -319,14 +335,15 @@ class JobSpec(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only
     hyperparameters: Hyperparameters = Hyperparameters()
     checkpointing: Checkpointing = Checkpointing()
     init_from: InitFrom | None = None
-    compression: Compression = Compression()
+    compression: Annotated[Compression, Scope.BOTH] = Compression()
     precision: Annotated[
         str,
         Meta(
             description="fp32, bf16 or fp16: what forward passes compute in (autocast); weights keep their type"
         ),
+        Since(2),
     ] = "fp32"
-    evaluate_every_n_steps: (
+    evaluate_every_n_steps: Annotated[
         Annotated[
             int,
             Meta(
@@ -335,10 +352,11 @@ class JobSpec(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only
                 description="steps between evaluations; null: at the end of each epoch",
             ),
         ]
-        | None
-    ) = None
-    early_stopping: EarlyStopping | None = None
-    time_limit_s: (
+        | None,
+        Since(2),
+    ] = None
+    early_stopping: Annotated[EarlyStopping | None, Since(2)] = None
+    time_limit_s: Annotated[
         Annotated[
             int,
             Meta(
@@ -347,8 +365,10 @@ class JobSpec(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only
                 description="seconds from the first start, failures included and pauses not, after which the run saves its state and ends",
             ),
         ]
-        | None
-    ) = None
+        | None,
+        Since(2),
+        Scope.BOTH,
+    ] = None
     seed: Annotated[
         int, Meta(ge=0, le=2**63 - 1, description="seed of everything random in the run")
     ] = 0
@@ -361,6 +381,7 @@ class JobSpec(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only
         Meta(
             ge=0, le=10_000, description="failures in a row without progress before the job fails"
         ),
+        Scope.BOTH,
     ] = 3
     priority: Annotated[
         int,
@@ -369,6 +390,7 @@ class JobSpec(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only
             le=1000,
             description="within a project, jobs with a higher priority start first; then the order of submission counts",
         ),
+        Scope.BOTH,
     ] = 0
     entrypoint: Annotated[
         str | None,
@@ -376,7 +398,7 @@ class JobSpec(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only
             description="package.module:AdapterClass on the node's path; replaces model and dataset"
         ),
     ] = None
-    script: (
+    script: Annotated[
         Annotated[
             str,
             Meta(
@@ -385,8 +407,10 @@ class JobSpec(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only
                 "under torchrun; replaces entrypoint and model, and dataset is for a registered one",
             ),
         ]
-        | None
-    ) = None
+        | None,
+        Since(4),
+        Scope.SCRIPTS,
+    ] = None
     on_restart: Annotated[
         str,
         Meta(
@@ -394,6 +418,8 @@ class JobSpec(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only
             description="what is added to the script's command when it starts again after it has saved something, such as "
             "'--init_from=resume'; a word with * becomes its match with the highest number",
         ),
+        Since(4),
+        Scope.SCRIPTS,
     ] = ""
     standby: Annotated[
         bool,
@@ -401,11 +427,16 @@ class JobSpec(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only
             description="whether each worker of a script keeps a second process ready, stopped before it does anything, which "
             "takes over after a failure; it costs memory"
         ),
+        Since(4),
+        Scope.SCRIPTS,
     ] = True
     env: Annotated[
-        _Variables, Meta(description="environment variables of the workers; not for secrets")
+        _Variables,
+        Meta(description="environment variables of the workers; not for secrets"),
+        Since(4),
+        Scope.BOTH,
     ] = {}
-    code: (
+    code: Annotated[
         Annotated[
             str,
             Meta(
@@ -414,16 +445,20 @@ class JobSpec(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only
                 "name that POST /api/code gave it",
             ),
         ]
-        | None
-    ) = None
+        | None,
+        Since(4),
+        Scope.BOTH,
+    ] = None
     keep: Annotated[
         tuple[Annotated[str, Meta(min_length=1, max_length=MAX_PATH_CHARACTERS)], ...],
         Meta(
             max_length=MAX_PATTERNS,
             description="which of the files that a script writes survive their node, as patterns of .gitignore's kind",
         ),
+        Since(4),
+        Scope.SCRIPTS,
     ] = ("*",)
-    environment: (
+    environment: Annotated[
         Annotated[
             str,
             Meta(
@@ -432,34 +467,42 @@ class JobSpec(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only
                 description="a requirements or lock file in the code, whose packages each node installs once for the script",
             ),
         ]
-        | None
-    ) = None
+        | None,
+        Since(4),
+        Scope.SCRIPTS,
+    ] = None
     secrets: Annotated[
         tuple[_VariableName, ...],
         Meta(
             max_length=MAX_VARIABLES,
             description="names of secrets that the nodes have; workers get them as environment variables",
         ),
+        Since(4),
+        Scope.BOTH,
     ] = ()
     project: Annotated[
         Name,
         Meta(
             description="the project that the job belongs to; default: the only one that you may submit to, else 'default'"
         ),
+        Since(5),
+        Scope.BOTH,
     ] = DEFAULT_PROJECT
     preemptible: Annotated[
         bool,
         Meta(
             description="false: it never has to make room for another job, if its project lets jobs opt out"
         ),
+        Since(5),
+        Scope.BOTH,
     ] = True
-    tags: Tags = {}
-    notes: Notes = ""
-    group: Group = ""
-    params: Params = {}
-    webhook: WebhookUrl | None = None
-    tracking: Tracking | None = None
-    hang_limit_s: (
+    tags: Annotated[Tags, Since(5), Scope.BOTH] = {}
+    notes: Annotated[Notes, Since(5), Scope.BOTH] = ""
+    group: Annotated[Group, Since(5), Scope.BOTH] = ""
+    params: Annotated[Params, Since(5), Scope.BOTH] = {}
+    webhook: Annotated[WebhookUrl | None, Since(5), Scope.BOTH] = None
+    tracking: Annotated[Tracking | None, Since(5), Scope.BOTH] = None
+    hang_limit_s: Annotated[
         Annotated[
             float,
             Meta(
@@ -469,18 +512,22 @@ class JobSpec(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only
                 "evaluations; null: its step times and the nodes' settings decide",
             ),
         ]
-        | None
-    ) = None
-    after: (
+        | None,
+        Since(8),
+        Scope.BOTH,
+    ] = None
+    after: Annotated[
         Annotated[
             Name,
             Meta(
                 description="id of a job that must have completed before this one starts; a script begins with its files"
             ),
         ]
-        | None
-    ) = None
-    continues: (
+        | None,
+        Since(8),
+        Scope.BOTH,
+    ] = None
+    continues: Annotated[
         Annotated[
             Name,
             Meta(
@@ -488,9 +535,11 @@ class JobSpec(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only
                 "itself; 'distroml resubmit' sets it"
             ),
         ]
-        | None
-    ) = None
-    node_selector: Selector = ""
+        | None,
+        Since(8),
+        Scope.SCRIPTS,
+    ] = None
+    node_selector: Annotated[Selector, Since(10), Scope.BOTH] = ""
 
     @property
     def backend(self) -> str:
@@ -510,22 +559,25 @@ def parse_spec(body: bytes) -> JobSpec:
         InvalidSpec: wrong JSON type, unknown field or value out of range; names the field.
         NotBuilt: a value that is known but not available in this version.
     """
-    spec = _decoded(body)
+    return parse_spec_with(body, plain_document(body))
+
+
+def parse_spec_with(body: bytes, document: Any) -> JobSpec:
+    """As ``parse_spec``, for a caller that has the body's ``plain_document``, in which 4.0 may become 4."""
+    spec = _decoded(body, document)
     if spec.script is None:
         return spec
-    document = plain_document(body)
     make_whole(document, value_types(JobSpec, has_program=True))
     return convert_spec(launchers.without_launcher(document)[0])
 
 
-def _decoded(body: bytes) -> JobSpec:
+def _decoded(body: bytes, document: Any) -> JobSpec:
     try:
         spec = msgspec.json.decode(body, type=JobSpec)
         if spec.compression.method is not None:  # only the document tells whether 'enabled' is set
-            return convert_spec(plain_document(body))
+            return convert_spec(document)
         check(spec)
     except (msgspec.ValidationError, InvalidSpec) as error:
-        document = plain_document(body)
         has_program = isinstance(document, dict) and document.get("entrypoint") is not None
         is_short = isinstance(document, dict) and ("tags" in document or "compression" in document)
         if make_whole(document, value_types(JobSpec, has_program=has_program)) or is_short:
@@ -535,7 +587,7 @@ def _decoded(body: bytes) -> JobSpec:
         raise wrong_field(error, document, JobSpec) from None
     except UNDECODABLE as error:
         raise wrong_syntax(error, body) from None
-    return _with_one_node(spec, plain_document(body))
+    return _with_one_node(spec, document)
 
 
 def convert_spec(document: Any) -> JobSpec:
@@ -555,8 +607,8 @@ def _with_one_node(spec: JobSpec, document: Any) -> JobSpec:
     return replace(spec, resources=replace(spec.resources, one_node=True))
 
 
-def without_implied_one_node(spec: JobSpec, body: bytes) -> JobSpec:
-    """For a cluster whose level lacks ``one_node``, and that took such a body before: without the field, unless it names it."""
-    if not spec.resources.one_node or plain_document(body).get("resources", {}).get("one_node"):
+def without_implied_one_node(spec: JobSpec, document: dict[str, Any]) -> JobSpec:
+    """For a cluster whose level lacks ``one_node``, and that took such a document before: without the field, unless it names it."""
+    if not spec.resources.one_node or document.get("resources", {}).get("one_node"):
         return spec
     return replace(spec, resources=replace(spec.resources, one_node=False))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import re
 import shlex
 from collections.abc import Iterator, Mapping
@@ -11,6 +12,7 @@ from msgspec import Struct
 
 from distroml.errors import InvalidSpec
 from distroml.spec.datasets import is_built_in
+from distroml.spec.fields import Scope, declarations
 
 if TYPE_CHECKING:
     from distroml.spec import JobSpec
@@ -21,28 +23,6 @@ _SECOND_COMMAND: Final = re.compile(r"\n[^\s-]")
 _TOLD: Final = re.compile(
     r"((LOCAL_|GROUP_|ROLE_)?(RANK|WORLD_SIZE)|MASTER_(ADDR|PORT)|TF_CONFIG|JAX_COORDINATOR_ADDRESS"
     r"|TORCHELASTIC_(RUN_ID|RESTART_COUNT|MAX_RESTARTS|USE_AGENT_STORE|ERROR_FILE))\Z"
-)
-_FOR_SCRIPTS: Final = frozenset(
-    {"script", "on_restart", "standby", "keep", "environment", "continues"}
-)
-_FOR_ALL: Final = frozenset(
-    {"name", "code", "env", "secrets", "time_limit_s", "max_restarts", "priority", "preemptible"}
-    | {"project", "tags", "notes", "group", "params", "webhook", "tracking", "compression"}
-    | {"hang_limit_s", "after", "node_selector"}
-)
-_PARTS: Final = frozenset(
-    {
-        "resources.workers",
-        "resources.min_workers",
-        "resources.nodes",
-        "resources.one_node",
-        "resources.memory_bytes",
-        "resources.cpus",
-        "distributed.strategy",
-        "distributed.copies",
-        "checkpointing.store",
-        "checkpointing.replicas",
-    }
 )
 _ALWAYS_WRITTEN: Final = frozenset({"workers", "min_workers", "spares", "gpus_per_worker", "nodes"})
 """What ``resources`` has wherever a version with ``nodes`` has encoded a whole specification."""
@@ -102,14 +82,9 @@ def check_script(spec: JobSpec) -> None:
     default = type(spec)()
     _check_variables(spec)
     if spec.script is None:
-        for name in sorted(_FOR_SCRIPTS):
-            if getattr(spec, name) != getattr(default, name):
-                raise InvalidSpec(f"{name} is for jobs that have a script.", field=name)
-        if spec.resources.nodes != default.resources.nodes:
-            raise InvalidSpec(
-                "resources.nodes above 1 is for jobs that have a script; others are spread over all nodes.",
-                field="resources.nodes",
-            )
+        for path in _only_for_scripts(type(spec)):
+            if _at(spec, path) != _at(default, path):
+                raise InvalidSpec(_needs_script(path), field=path)
         return
     if spec.resources.one_node and spec.resources.nodes != 1:
         raise InvalidSpec(
@@ -129,8 +104,27 @@ def check_script(spec: JobSpec) -> None:
     for path in _changed(spec, default, ""):
         if path == "dataset" and not is_built_in(spec.dataset):
             continue  # what ``distroml.dataset()`` gives the script
-        if path.partition(".")[0] not in _FOR_SCRIPTS | _FOR_ALL and path not in _PARTS:
+        if path not in _read_by_scripts(type(spec)):
             raise InvalidSpec(_unheeded(path), field=path)
+
+
+@functools.cache
+def _only_for_scripts(kind: type[JobSpec]) -> tuple[str, ...]:
+    """Dotted paths, in the order in which they are reported: those in sections last."""
+    paths = (one.path for one in declarations(kind) if one.scope is Scope.SCRIPTS)
+    return tuple(sorted(paths, key=lambda path: (path.count("."), path)))
+
+
+@functools.cache
+def _read_by_scripts(kind: type[JobSpec]) -> frozenset[str]:
+    return frozenset(one.path for one in declarations(kind) if one.scope is not Scope.ADAPTERS)
+
+
+def _at(value: object, path: str) -> object:
+    """None in a section that is null."""
+    for name in path.split("."):
+        value = getattr(value, name, None)
+    return value
 
 
 def _check_variables(spec: JobSpec) -> None:
@@ -146,6 +140,12 @@ def _check_variables(spec: JobSpec) -> None:
             raise InvalidSpec(
                 f"{field} is set for each rank by the cluster; leave it out.", field=field
             )
+
+
+def _needs_script(path: str) -> str:
+    if path == "resources.nodes":
+        return "resources.nodes above 1 is for jobs that have a script; others are spread over all nodes."
+    return f"{path} is for jobs that have a script."
 
 
 def _unheeded(path: str) -> str:

@@ -10,6 +10,7 @@ from msgspec import Meta, Struct
 from msgspec.structs import asdict
 
 from distroml.errors import InvalidSpec
+from distroml.spec.fields import Scope, Since
 
 if TYPE_CHECKING:
     from distroml.spec import JobSpec
@@ -74,7 +75,7 @@ class MeshShape(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
 class Distributed(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
     """How the ranks work together."""
 
-    strategy: Annotated[str, Meta(description=", ".join(STRATEGIES))] = "data_parallel"
+    strategy: Annotated[str, Meta(description=", ".join(STRATEGIES)), Scope.BOTH] = "data_parallel"
     backend: Annotated[
         str,
         Meta(
@@ -89,7 +90,7 @@ class Distributed(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
             "send where it has several, and other bits)"
         ),
     ] = "deterministic"
-    mesh: MeshShape | None = None
+    mesh: Annotated[MeshShape | None, Since(6)] = None
     copies: Annotated[
         int,
         Meta(
@@ -98,8 +99,10 @@ class Distributed(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
             description="workers, on different nodes, that hold each piece of a sharded state; 1: a lost worker costs the "
             "steps since the last checkpoint",
         ),
+        Since(6),
+        Scope.BOTH,
     ] = 2
-    zero_stage: (
+    zero_stage: Annotated[
         Annotated[
             int,
             Meta(
@@ -109,16 +112,20 @@ class Distributed(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
                 "the adapter may need whole gradients",
             ),
         ]
-        | None
-    ) = None
+        | None,
+        Since(6),
+    ] = None
     gather_after_update: Annotated[
         bool,
         Meta(
             description="zero: train_step has whole weights after optimizer.step(), and each step copies the worker's pieces"
         ),
+        Since(6),
     ] = False
     schedule: Annotated[
-        str, Meta(description=f"order of a pipeline's micro-batches: {', '.join(SCHEDULES)}")
+        str,
+        Meta(description=f"order of a pipeline's micro-batches: {', '.join(SCHEDULES)}"),
+        Since(6),
     ] = "1f1b"
     sync_every_n_steps: Annotated[
         int,
@@ -127,6 +134,7 @@ class Distributed(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
             le=MAX_ROUND_STEPS,
             description="local_sgd and diloco: steps that each worker takes by itself",
         ),
+        Since(6),
     ] = 20
     copy_every_n_syncs: Annotated[
         _Steps,
@@ -134,15 +142,22 @@ class Distributed(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
             description="local_sgd and diloco: rounds between copies of a worker's optimizer state to another one; a recovery "
             "repeats the steps since the last copy"
         ),
+        Since(6),
     ] = 5
     outer_lr: Annotated[
-        float, Meta(gt=0.0, le=10.0, description="diloco: learning rate of the outer optimizer")
+        float,
+        Meta(gt=0.0, le=10.0, description="diloco: learning rate of the outer optimizer"),
+        Since(6),
     ] = 0.7
     outer_momentum: Annotated[
-        float, Meta(ge=0.0, lt=1.0, description="diloco: Nesterov momentum of the outer optimizer")
+        float,
+        Meta(ge=0.0, lt=1.0, description="diloco: Nesterov momentum of the outer optimizer"),
+        Since(6),
     ] = 0.9
     servers: Annotated[
-        _Count, Meta(description="parameter_server: how many of the workers hold the parameters")
+        _Count,
+        Meta(description="parameter_server: how many of the workers hold the parameters"),
+        Since(6),
     ] = 1
     max_staleness: Annotated[
         int,
@@ -151,6 +166,7 @@ class Distributed(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
             le=64,
             description="parameter_server: by how many steps a worker's weights may lag behind",
         ),
+        Since(6),
     ] = 0
 
     @property
@@ -166,14 +182,19 @@ class Compression(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
         bool,
         Meta(description="whether gradients are compressed; left out: true if a method is named"),
     ] = False
-    method: (
-        Annotated[str, Meta(description=f"{', '.join(METHODS)}; null: {DEFAULT_METHOD}")] | None
-    ) = None
+    method: Annotated[
+        Annotated[str, Meta(description=f"{', '.join(METHODS)}; null: {DEFAULT_METHOD}")] | None,
+        Since(6),
+    ] = None
     rank: Annotated[
-        int, Meta(ge=1, le=1024, description="powersgd: rank of each matrix's approximation")
+        int,
+        Meta(ge=1, le=1024, description="powersgd: rank of each matrix's approximation"),
+        Since(6),
     ] = 4
     ratio: Annotated[
-        float, Meta(gt=0.0, le=1.0, description="topk: the share of the elements that is sent")
+        float,
+        Meta(gt=0.0, le=1.0, description="topk: the share of the elements that is sent"),
+        Since(6),
     ] = 0.01
     copy_every_n_steps: Annotated[
         _Steps,
@@ -181,6 +202,7 @@ class Compression(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
             description="powersgd, topk and onebit: steps between copies of a worker's error feedback to another one; a "
             "recovery repeats the steps since the last copy"
         ),
+        Since(6),
     ] = 50
 
     @property

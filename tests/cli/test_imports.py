@@ -24,9 +24,9 @@ ALWAYS = {"cyclopts", "distroml", "msgspec"}
 @pytest.mark.parametrize(
     ("command", "most", "libraries"),
     [
-        ("--help", 52, ALWAYS),
-        ("jobs", 164, ALWAYS | {"aiohttp", "blake3", "rich"}),
-        ("submit examples/digits.json", 171, ALWAYS | {"aiohttp", "blake3"}),
+        ("--help", 53, ALWAYS),
+        ("jobs", 165, ALWAYS | {"aiohttp", "blake3", "rich"}),
+        ("submit examples/digits.json", 172, ALWAYS | {"aiohttp", "blake3"}),
     ],
     ids=["help", "jobs", "submit"],
 )

@@ -18,7 +18,7 @@ from distroml.consensus.replica import Replica
 from distroml.consensus.state import ClusterState, decode_state, digest_state, encode_state
 from distroml.consensus.transport.authentication import ClusterKeys, LinkSecurity
 from distroml.consensus.transport.peers import Channel, PeerLinks
-from distroml.http.routes.jobs import bytes_of
+from distroml.http.routes.job_admission import bytes_of
 from distroml.model import Cause, FailureKind, JobStatus, levels
 from distroml.model import commands as c
 from distroml.model.commands import Entry, Outcome, encode_entry

@@ -7,13 +7,11 @@ command to propose. A retry under the same ``Idempotency-Key`` gets the first ou
 from __future__ import annotations
 
 import asyncio
-import secrets
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal
 
 import msgspec
 from aiohttp import web
 from msgspec import Meta
-from msgspec.structs import replace
 
 from distroml.consensus.state import ClusterState
 from distroml.errors import (
@@ -27,59 +25,22 @@ from distroml.errors import (
     QuotaExceeded,
     StoreError,
 )
-from distroml.http.auth.references import check_store, sender_of, with_origin, with_predecessors
 from distroml.http.handling.job_pages import ListQuery, page_of
-from distroml.http.handling.table import (
-    Access,
-    Answer,
-    Call,
-    Route,
-    job_of,
-    newest_of,
-    project_of,
-)
-from distroml.http.handling.writes import accepted, proposed, replayed, request_digest, write_of
-from distroml.http.routes.pinning import check_caches, pins_for
-from distroml.http.routes.webhooks import check_receiver
+from distroml.http.handling.table import Access, Answer, Call, Route, job_of, newest_of
+from distroml.http.handling.writes import accepted, proposed, replayed, write_of
+from distroml.http.routes.job_admission import admit
 from distroml.http.server import limits
 from distroml.http.server.connections import JsonResponse
 from distroml.http.server.limits import Query, Read
-from distroml.http.server.observing import REQUEST_SPAN
 from distroml.http.views import jobs as views
 from distroml.model import STOPPED, Job, JobStatus, levels
-from distroml.model.accounts import Role
-from distroml.model.commands import (
-    CancelJob,
-    Outcome,
-    RemoveJob,
-    StopJob,
-    StopRecovering,
-    SubmitJob,
-)
-from distroml.model.commands.datasets import StartDatasetTask
-from distroml.model.datasets.dataset import Pin
-from distroml.runtime.integrations.trackers.permissions import check_target
-from distroml.spec import JobSpec, Resources, parse_spec, without_implied_one_node
-from distroml.spec.datasets import is_built_in
+from distroml.model.commands import CancelJob, Outcome, RemoveJob, StopJob, StopRecovering
+from distroml.spec import JobSpec
 from distroml.spec.messages import plain_document
-from distroml.spec.names import DEFAULT_PROJECT
 from distroml.spec.scripts import MAY_SPREAD
-from distroml.spec.tracking import targets_of
 
 JOBS_PER_TURN = 100
 """Job bodies made before the event loop gets its turn again."""
-_ALWAYS_SENT = {name for name in JobSpec.__struct_fields__ if levels.of_field(JobSpec, name) < 5}
-"""The fields that a JobSpec had before there were projects."""
-_ONE_NODE_LEVEL = levels.of_field(Resources, "one_node")
-
-
-class _Project(msgspec.Struct, gc=False):
-    """Whether a specification has this field; the others are skipped."""
-
-    project: object = msgspec.UNSET
-
-
-_project_decoder = msgspec.json.Decoder(_Project)
 
 
 class DeleteQuery(Query, frozen=True, kw_only=True):
@@ -105,101 +66,25 @@ async def submit(call: Call, query: Query) -> web.StreamResponse:
     body = await limits.read_body(call.request, call.settings)
     if not body.strip():
         raise InvalidRequest("The body is empty; send a job specification as a JSON object.")
-    return await submit_spec(call, body)
+    return await submit_spec(call, body, plain_document(body))
 
 
-async def submit_spec(call: Call, body: bytes) -> web.Response:
-    """Queue a job in the project that the caller means."""
-    spec = asked = parse_spec(body)
-    if call.services.state().level < _ONE_NODE_LEVEL:
-        spec = without_implied_one_node(asked, body)
-    is_chosen = spec.project != DEFAULT_PROJECT or _names_project(call.request, body)
-    chosen = spec.project if is_chosen else None
-    if chosen is not None and call.services.state().project(chosen) is None:
-        # It may have been made at another node a moment ago.
-        await call.services.read_barrier(call.settings.write_timeout_s)
-    placed = replace(spec, project=project_of(call, Role.SUBMIT, chosen))
-    if spec.after or spec.continues:
-        # That job may have been submitted at another node a moment ago.
-        await call.services.read_barrier(call.settings.write_timeout_s)
-    state = call.services.state()
-    check_store(call.caller, state, placed)
-    named, unknown = with_origin(state, placed)
-    named, unresolved = with_predecessors(state, named)
-    key, digits = limits.idempotency_key(call.request), secrets.token_hex(16)
-    command = SubmitJob(
-        key=key,
-        request_sha256="" if key is None else request_digest("POST /api/jobs", bytes_of(spec)),
-        job_id=f"job-{digits[:16]}",
-        run_id=f"run-{digits[16:]}",
-        spec=named,
-        traceparent=call.request.get(REQUEST_SPAN, ""),
-    )
-    supported = not levels.refusal(state.level, command)
-    if spec.webhook is not None and supported:
-        await check_receiver(call, spec.webhook)
-    if spec.tracking is not None and supported:
-        await _check_trackers(call, placed)
-    if spec.code is not None and supported:
-        sender = sender_of(call.caller, state)
-        uploads, replicas = call.services.uploads, spec.checkpointing.replicas
-        command = replace(command, code_bytes=await uploads.secure(spec.code, replicas, sender))
-    pins, unpinned = await _pins(call, named)
-    command = replace(command, datasets=pins)
-    outcome = await call.services.propose(command, call.settings.write_timeout_s)
-    if unresolved and outcome.error == InvalidSpec.slug:
-        raise unresolved
-    if unpinned and outcome.error == InvalidSpec.slug:
-        raise unpinned
-    if unknown and outcome.error == InvalidSpec.slug:
-        raise InvalidSpec(unknown, field="init_from.job")
+async def submit_spec(call: Call, body: bytes, document: Any) -> web.Response:
+    """Admit a job, propose it, and respond with it. The arguments are those of ``admit``."""
+    admission = await admit(call, body, document)
+    outcome = await call.services.propose(admission.command, call.settings.write_timeout_s)
+    if admission.unresolved and outcome.error == InvalidSpec.slug:
+        raise admission.unresolved
     accepted(outcome)
-    job_id = outcome.job_id or command.job_id
+    job_id = outcome.job_id or admission.command.job_id
     job = call.services.state().jobs.get(job_id)
     if job is None:
         raise NotFound(f"Job '{job_id}' was made by this request and has been removed since.")
     response = await job_response(call, job, status=201, outcome=outcome)
     response.headers["Location"] = f"{call.request.path}/{job_id}"
-    if spec is not asked and spec.resources.workers > 1:
+    if admission.may_spread:
         response.headers["Warning"] = f'299 - "{MAY_SPREAD}"'
     return response
-
-
-async def _pins(call: Call, spec: JobSpec) -> tuple[tuple[Pin, ...], InvalidSpec | None]:
-    """The versions that ``dataset`` means, or why it means none.
-
-    Without its pins the log refuses the job. Only then is the error reported, since for a retry the log has the first outcome.
-    """
-    services = call.services
-    if is_built_in(spec.dataset):
-        return (), None
-    if not levels.knows(services.state().level, StartDatasetTask):
-        if isinstance(spec.dataset, str) and "@" not in spec.dataset:
-            pins_for(services.state(), spec)  # raises for a built-in name that is misspelt
-        return (), None
-    # The newest version may have been committed at another node a moment ago.
-    await services.read_barrier(call.settings.write_timeout_s)
-    try:
-        pinned = pins_for(services.state(), spec)
-        check_caches(services.state(), services.observed(), spec, pinned)
-    except InvalidSpec as error:
-        return (), error
-    return tuple(one.pin for one in pinned), None
-
-
-def _names_project(request: web.Request, body: bytes) -> bool:
-    """Earlier clients, which have no User-Agent of their own, send all fields of a JobSpec, chosen or not."""
-    if _project_decoder.decode(body).project is msgspec.UNSET:
-        return False
-    is_earlier_client = " aiohttp/" in request.headers.get("User-Agent", "")
-    return not (is_earlier_client and plain_document(body).keys() >= _ALWAYS_SENT)
-
-
-async def _check_trackers(call: Call, spec: JobSpec) -> None:
-    # They may have been allowed at another node a moment ago.
-    await call.services.read_barrier(call.settings.write_timeout_s)
-    for tracker, target in targets_of(spec.tracking).items():
-        check_target(call.services.state(), spec.project, tracker, target)
 
 
 async def cancel_or_remove(call: Call, query: DeleteQuery) -> web.StreamResponse:
@@ -279,12 +164,6 @@ async def job_response(
     if outcome is not None:
         response.headers.update(replayed(outcome))
     return response
-
-
-def bytes_of(spec: JobSpec) -> bytes:
-    """Bytes that are the same for equal specifications, on nodes of all versions: a retry may reach
-    another one."""
-    return msgspec.json.encode(levels.oldest_encoding(spec), order="deterministic")
 
 
 _JOB = Answer(200, "The job", views.JobView)

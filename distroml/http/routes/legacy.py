@@ -33,8 +33,9 @@ async def submit(call: Call, query: Query) -> web.StreamResponse:
         raise InvalidRequest('The body is empty; send {"world_size": 4}, or a job specification.')
     document = plain_document(body)
     if isinstance(document, dict) and "world_size" in document:
-        body = msgspec.json.encode(_with_workers(document))
-    return await jobs.submit_spec(call, body)
+        document = _with_workers(document)
+        body = msgspec.json.encode(document)
+    return await jobs.submit_spec(call, body, document)
 
 
 def _with_workers(document: dict[str, Any]) -> dict[str, Any]:

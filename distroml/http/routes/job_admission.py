@@ -1,0 +1,140 @@
+"""The API's part of admitting a job: all that needs the caller, this node's observations, or I/O.
+
+Before it, ``distroml.spec`` checks the specification by itself. After it, the state machine decides
+(``consensus/handlers/admission.py``).
+"""
+
+from __future__ import annotations
+
+import secrets
+from typing import Any, NamedTuple
+
+import msgspec
+from aiohttp import web
+from msgspec.structs import replace
+
+from distroml.errors import InvalidSpec
+from distroml.http.auth.references import check_store, sender_of, with_origin, with_predecessors
+from distroml.http.handling.table import Call, project_of
+from distroml.http.handling.writes import request_digest
+from distroml.http.routes.pinning import check_caches, pins_for
+from distroml.http.routes.webhooks import check_receiver
+from distroml.http.server import limits
+from distroml.http.server.observing import REQUEST_SPAN
+from distroml.model import levels
+from distroml.model.accounts import Role
+from distroml.model.commands import SubmitJob
+from distroml.model.commands.datasets import StartDatasetTask
+from distroml.model.datasets.dataset import Pin
+from distroml.runtime.integrations.trackers.permissions import check_target
+from distroml.spec import JobSpec, Resources, parse_spec_with, without_implied_one_node
+from distroml.spec.datasets import is_built_in
+from distroml.spec.names import DEFAULT_PROJECT
+from distroml.spec.tracking import targets_of
+
+_ALWAYS_SENT = {name for name in JobSpec.__struct_fields__ if levels.of_field(JobSpec, name) < 5}
+"""The fields that a JobSpec had before there were projects."""
+_ONE_NODE_LEVEL = levels.of_field(Resources, "one_node")
+
+
+class Admission(NamedTuple):
+    """A job that may be proposed."""
+
+    command: SubmitJob
+    unresolved: InvalidSpec | None
+    """A job or dataset that it names and that was not found. To be raised only if the log refuses the job too, because
+    for a retry the log has the first outcome."""
+    may_spread: bool
+    """It asks for one node, which the cluster's level cannot promise."""
+
+
+async def admit(call: Call, body: bytes, document: Any) -> Admission:
+    """Validate a specification, choose its project, check the caller's rights, resolve references and pin datasets.
+
+    Args:
+        document: the ``plain_document`` of ``body``. Only it tells a default from a value that was chosen.
+    """
+    spec = asked = parse_spec_with(body, document)
+    if call.services.state().level < _ONE_NODE_LEVEL:
+        spec = without_implied_one_node(asked, document)
+    is_chosen = spec.project != DEFAULT_PROJECT or _names_project(call.request, document)
+    chosen = spec.project if is_chosen else None
+    if chosen is not None and call.services.state().project(chosen) is None:
+        # It may have been made at another node a moment ago.
+        await call.services.read_barrier(call.settings.write_timeout_s)
+    placed = replace(spec, project=project_of(call, Role.SUBMIT, chosen))
+    if spec.after or spec.continues:
+        # That job may have been submitted at another node a moment ago.
+        await call.services.read_barrier(call.settings.write_timeout_s)
+    state = call.services.state()
+    check_store(call.caller, state, placed)
+    named, unknown = with_origin(state, placed)
+    named, unresolved = with_predecessors(state, named)
+    key, digits = limits.idempotency_key(call.request), secrets.token_hex(16)
+    command = SubmitJob(
+        key=key,
+        request_sha256="" if key is None else request_digest("POST /api/jobs", bytes_of(spec)),
+        job_id=f"job-{digits[:16]}",
+        run_id=f"run-{digits[16:]}",
+        spec=named,
+        traceparent=call.request.get(REQUEST_SPAN, ""),
+    )
+    supported = not levels.refusal(state.level, command)
+    if spec.webhook is not None and supported:
+        await check_receiver(call, spec.webhook)
+    if spec.tracking is not None and supported:
+        await _check_trackers(call, placed)
+    if spec.code is not None and supported:
+        sender = sender_of(call.caller, state)
+        uploads, replicas = call.services.uploads, spec.checkpointing.replicas
+        command = replace(command, code_bytes=await uploads.secure(spec.code, replicas, sender))
+    pins, unpinned = await _pins(call, named)
+    no_origin = InvalidSpec(unknown, field="init_from.job") if unknown else None
+    return Admission(
+        command=replace(command, datasets=pins),
+        unresolved=unresolved or unpinned or no_origin,
+        may_spread=spec is not asked and spec.resources.workers > 1,
+    )
+
+
+def bytes_of(spec: JobSpec) -> bytes:
+    """Bytes that are the same for equal specifications, on nodes of all versions: a retry may reach
+    another one."""
+    return msgspec.json.encode(levels.oldest_encoding(spec), order="deterministic")
+
+
+async def _pins(call: Call, spec: JobSpec) -> tuple[tuple[Pin, ...], InvalidSpec | None]:
+    """The versions that ``dataset`` means, or why it means none.
+
+    Without its pins the log refuses the job. Only then is the error reported, since for a retry the log has the first outcome.
+    """
+    services = call.services
+    if is_built_in(spec.dataset):
+        return (), None
+    if not levels.knows(services.state().level, StartDatasetTask):
+        if isinstance(spec.dataset, str) and "@" not in spec.dataset:
+            pins_for(services.state(), spec)  # raises for a built-in name that is misspelt
+        return (), None
+    # The newest version may have been committed at another node a moment ago.
+    await services.read_barrier(call.settings.write_timeout_s)
+    try:
+        pinned = pins_for(services.state(), spec)
+        check_caches(services.state(), services.observed(), spec, pinned)
+    except InvalidSpec as error:
+        return (), error
+    return tuple(one.pin for one in pinned), None
+
+
+def _names_project(request: web.Request, document: dict[str, Any]) -> bool:
+    """Earlier clients, which have no User-Agent of their own, send all fields of a JobSpec, chosen or not."""
+    if "project" not in document:
+        return False
+    is_earlier_client = " aiohttp/" in request.headers.get("User-Agent", "")
+    return not (is_earlier_client and document.keys() >= _ALWAYS_SENT)
+
+
+async def _check_trackers(call: Call, spec: JobSpec) -> None:
+    # They may have been allowed at another node a moment ago.
+    await call.services.read_barrier(call.settings.write_timeout_s)
+    for tracker, target in targets_of(spec.tracking).items():
+        check_target(call.services.state(), spec.project, tracker, target)

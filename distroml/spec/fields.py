@@ -1,0 +1,78 @@
+"""What a field of a specification declares beside its type: the level that brought it, and the jobs that may set it.
+
+Both stand in the field's outermost ``Annotated``, where msgspec ignores them::
+
+    standby: Annotated[bool, Meta(description="..."), Since(4), Scope.SCRIPTS] = True
+"""
+
+from __future__ import annotations
+
+import enum
+import functools
+from collections.abc import Iterator
+from typing import Annotated, Any, NamedTuple, get_args, get_origin
+
+import msgspec
+from msgspec import Struct
+
+
+class Since(Struct, frozen=True):
+    """The cluster level that brought a field. A field without one is of the first level."""
+
+    level: int
+
+
+class Scope(enum.Enum):
+    """The jobs that may set a field. A field without one has that of its section, or else ``ADAPTERS``."""
+
+    SCRIPTS = enum.auto()
+    ADAPTERS = enum.auto()
+    """Jobs with an entrypoint or a built-in model."""
+    BOTH = enum.auto()
+
+
+class Declaration(NamedTuple):
+    """One field of a specification, or of a section in it."""
+
+    path: str
+    owner: type[Struct]
+    name: str
+    level: int | None
+    scope: Scope
+
+
+@functools.cache
+def declarations(kind: type[Struct]) -> tuple[Declaration, ...]:
+    """All fields of ``kind`` and of its sections, in the order of their definition."""
+    return tuple(_declarations(kind, "", Scope.ADAPTERS))
+
+
+def structs_in(annotation: Any) -> Iterator[type[Struct]]:
+    """The structs that a type names, without looking into them."""
+    if isinstance(annotation, type) and issubclass(annotation, Struct):
+        yield annotation
+    for part in get_args(annotation):
+        yield from structs_in(part)
+
+
+def _declarations(kind: type[Struct], parent: str, inherited: Scope) -> Iterator[Declaration]:
+    for field in msgspec.structs.fields(kind):
+        path = f"{parent}{field.name}"
+        inner, *marks = get_args(field.type) if _is_annotated(field.type) else (field.type,)
+        if _has_marks(inner):
+            raise TypeError(
+                f"{path}: Since and Scope belong in the outermost Annotated, as in Annotated[int | None, Since(2)]."
+            )
+        level = next((one.level for one in marks if isinstance(one, Since)), None)
+        scope = next((one for one in marks if isinstance(one, Scope)), inherited)
+        yield Declaration(path, kind, field.name, level, scope)
+        for section in structs_in(inner):
+            yield from _declarations(section, f"{path}.", scope)
+
+
+def _is_annotated(annotation: Any) -> bool:
+    return get_origin(annotation) is Annotated
+
+
+def _has_marks(annotation: Any) -> bool:
+    return isinstance(annotation, Since | Scope) or any(map(_has_marks, get_args(annotation)))
