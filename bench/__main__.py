@@ -36,7 +36,7 @@ BENCHMARKS = {
     "consensus": "writes per second and their latency on three nodes with fsync, beside etcd",
     "failover": "SIGKILL of the leader to the next acknowledged write, and that none is lost, beside etcd",
     "recovery": "from a killed worker, node or leader to the next step, and what being able to costs, beside torchrun and torchft",
-    "strategies": "memory, bytes, processor time and recovery of sharded jobs, beside FSDP2, ZeRO, DDP and torchft; bf16 on a slow link",
+    "strategies": "memory, bytes, CPU time and recovery of sharded jobs, beside FSDP2, ZeRO, DDP and torchft; bf16 on a slow link",
     "memory": "what a worker of each strategy needs, with checkpoints and after recoveries, beside the manual's formula and FSDP2",
     "scripts": "an unmodified script: from a killed rank and from submit to the next step, beside torchrun; sending code",
     "checkpoint": "saving, the stall for it, and restoring, beside dd, memcpy, DCP, torch.save and safetensors",

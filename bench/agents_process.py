@@ -269,7 +269,7 @@ class Orders:
         self._began_s, self._cpu_began_s = time.monotonic(), time.process_time()
 
     async def count(self) -> dict[str, float]:
-        """Reports sent and dropped since the interval was set, with the processor time of this process."""
+        """Reports sent and dropped since the interval was set, with the CPU time of this process."""
         return {
             "sent": self._sent,
             "dropped": self._dropped,

@@ -58,7 +58,7 @@ class Meeting(Struct, frozen=True):
     whole_ms: list[float]
     """Of each barrier, from the first arrival to the last release."""
     leader_cpu_ms: float = 0.0
-    """Processor time of the leader per barrier, for its frames alone."""
+    """CPU time of the leader per barrier, for its frames alone."""
     agents_cpu_ms: float = 0.0
     """The same of all processes that play agents and workers, reports included."""
     repeats: int = 0

@@ -92,13 +92,13 @@ async def steady(bench: Bench[Scale]) -> list[Row]:
         _row("handling p50", "ms", windows, "handling_s", 0.5, alone=(decode, alone, 0.5), note=note),
         _row("handling p99", "ms", windows, "handling_s", 0.99, aim=Aim("ours", "<", 1.2),
              alone=(decode, alone, 0.99)),
-        _row("handling p99, processor time", "ms", windows, "handling_cpu_s", 0.99,
+        _row("handling p99, CPU time", "ms", windows, "handling_cpu_s", 0.99,
              aim=Aim("ours", "<", 1.2)),
         _row("handling max", "ms", windows, "handling_s", 1.0),
         _row("sent to handled p50", "ms", windows, "delay_s", 0.5),
         _row("sent to handled p99", "ms", windows, "delay_s", 0.99),
         _row("event loop late p99", "ms", windows, "late_s", 0.99),
-        _row("turn of the coordinator p99, processor time", "ms", windows, "turns_cpu_s", 0.99),
+        _row("turn of the coordinator p99, CPU time", "ms", windows, "turns_cpu_s", 0.99),
     ]  # fmt: skip
     cpu = [window.leader_cpu for window in windows]
     rows.append(compare(f"leader, {who}", "cores", "lower", ours=cpu, peer_name="", peer=[]))

@@ -1,6 +1,6 @@
 """GET requests per processor second of a whole node, beside a bare aiohttp route.
 
-Both servers are processes of their own and take turns under the same clients. All processor time of the node counts,
+Both servers are processes of their own and take turns under the same clients. All CPU time of the node counts,
 also that of consensus and reports. The bare route answers 16 bytes, whatever ours answers.
 """
 

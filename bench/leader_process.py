@@ -42,14 +42,14 @@ class Window:
         self.handling_s = array.array("d")
         """Of each report: from the frame's body to the end of the node's own handler."""
         self.handling_cpu_s = array.array("d")
-        """The same in processor time, which other processes on the machine do not lengthen."""
+        """The same in CPU time, which other processes on the machine do not lengthen."""
         self.delay_s = array.array("d")
         """Of each report: from the moment that the agent put into it to the end of the handler."""
         self.turns_s = array.array("d")
         """Of each turn of the coordinator."""
         self.turns_cpu_s = array.array("d")
         self.barrier_cpu_s = array.array("d")
-        """Processor time of each frame of a barrier, what is sent in answer included."""
+        """CPU time of each frame of a barrier, what is sent in answer included."""
         self.late_s = array.array("d")
         """Of each probe."""
 

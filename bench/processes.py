@@ -67,7 +67,7 @@ async def until(condition: Callable[[], bool], what: str, timeout_s: float = 30.
 
 
 def run_to_end(argv: Sequence[str], timeout_s: float = 60.0) -> Cost:
-    """Run ``python argv...`` to its end: processor time of it and of what it waited for, and wall time.
+    """Run ``python argv...`` to its end: CPU time of it and of what it waited for, and wall time.
 
     Raises:
         Broken: it ended with another code than 0, or not within ``timeout_s``.
@@ -134,7 +134,7 @@ def end(process: subprocess.Popen[bytes]) -> None:
 def start_cost(
     argv: Sequence[str], port: int, path: str, log_path: Path, timeout_s: float = 30.0
 ) -> Cost:
-    """Start a server and ask until it answers 200: its processor time up to then, and wall time.
+    """Start a server and ask until it answers 200: its CPU time up to then, and wall time.
 
     Raises:
         Broken: it ended, or did not answer within ``timeout_s``.

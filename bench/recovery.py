@@ -51,7 +51,7 @@ class Scale(Struct, frozen=True, kw_only=True):
     epochs: dict[str, int]
     """By workload; the first epoch is not counted."""
     cpu_s: float
-    """How long the agents' processor time is watched."""
+    """How long the agents' CPU time is watched."""
     goodput_s: float
 
 
@@ -319,7 +319,7 @@ async def agent_shares(cluster: LocalCluster, seconds: float) -> list[float]:
 
 
 async def _agents(bench: Bench[Scale], cluster: LocalCluster, workload: Workload) -> Row:
-    """Processor time of each agent while a job trains and nobody asks anything."""
+    """CPU time of each agent while a job trains and nobody asks anything."""
     bench.say(f"steps: agents beside {workload.name}, {bench.scale.cpu_s:g} s")
     spec = workload.spec(WORKERS, epochs=ENDLESS_EPOCHS)
     async with live_job.training(cluster, spec) as job:
@@ -328,7 +328,7 @@ async def _agents(bench: Bench[Scale], cluster: LocalCluster, workload: Workload
         took_s = time.monotonic() - began
         rate = ((await job.view())["step"] - step) / took_s
     return alone(
-        f"an agent's processor time, {workload.name} parameters",
+        f"an agent's CPU time, {workload.name} parameters",
         shares,
         unit="% of a core",
         aim=Aim("ours", "<=", AGENT_CPU_AIM),

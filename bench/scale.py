@@ -1,6 +1,6 @@
 """How costs grow with the length of a job, with jobs and with ranks, beside an earlier version.
 
-Processor time and bytes count, so other load on the machine does little. Each curve is measured in a process of its own, once
+CPU time and bytes count, so other load on the machine does little. Each curve is measured in a process of its own, once
 with today's package and once with that of then, which git has.
 """
 

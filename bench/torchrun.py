@@ -122,7 +122,7 @@ async def time_to_recover(spec: JobSpec, directory: Path, module: str = DDP_MODU
 async def elastic(
     spec: JobSpec, directory: Path, module: str = DDP_MODULE
 ) -> AsyncIterator[Torchrun]:
-    """A run that tells of its steps and goes on from its last checkpoint after a failure."""
+    """A run that tells of its steps and resumes from its last checkpoint after a failure."""
     with tempfile.TemporaryDirectory(dir=directory) as place:
         async with _launched(
             spec, directory, "--announce", "--checkpoints", place, module=module

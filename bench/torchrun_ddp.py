@@ -2,7 +2,7 @@
 
 Run by ``bench.torchrun`` as ``python -m torch.distributed.run ... -m bench.torchrun_ddp --spec FILE``. It does what
 a careful user's script does and no more: no metrics, no evaluation, gradients averaged by DDP's own all-reduce.
-With ``--checkpoints`` rank 0 saves by ``torch.save`` and rename, and a restarted attempt goes on from there.
+With ``--checkpoints`` rank 0 saves by ``torch.save`` and rename, and a restarted attempt resumes from there.
 
 Lines of JSON on standard output tell what happens: each rank its pid, rank 0 completed steps.
 """

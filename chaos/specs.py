@@ -121,7 +121,7 @@ SCRIPTS: dict[str, Spec] = {
 SHARDED = "sharded"
 """The script whose saves are put together from several nodes."""
 WITH_TORCH = ("ddp", "elastic")
-"""Each start of these takes seconds of processor time."""
+"""Each start of these takes seconds of CPU time."""
 
 _VICTIM: Spec = {
     "model": "mlp",

@@ -1,4 +1,4 @@
-"""What is only computed, in processor time of this process: placement, seeking, and an index."""
+"""What is only computed, in CPU time of this process: placement, seeking, and an index."""
 
 from __future__ import annotations
 

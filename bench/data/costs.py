@@ -1,4 +1,4 @@
-"""``python -m bench.data.costs ORDER``: processor time and peak memory of one piece of work, as ``probe`` is run."""
+"""``python -m bench.data.costs ORDER``: CPU time and peak memory of one piece of work, as ``probe`` is run."""
 
 from __future__ import annotations
 

@@ -95,7 +95,7 @@ async def measure(bench: Bench[Scale]) -> list[Row]:
         small, large = [await _costs(bench, way, one) for one in (size, TIMES * size)]
         for work in small:
             for what, unit, value in (
-                ("processor time", "ms", lambda cost: cost.cpu_s * 1000),
+                ("CPU time", "ms", lambda cost: cost.cpu_s * 1000),
                 ("memory", "MiB", lambda cost: max(LEAST_MIB, cost.peak_mib)),
             ):
                 rows.append(

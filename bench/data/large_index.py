@@ -52,7 +52,7 @@ async def measure(bench: Bench[Scale]) -> list[Row]:
             ]
         rows += [
             alone(f"{what}: memory", [one.peak_mib for one in taken], unit="MiB", aim=AIM),
-            alone(f"{what}: processor time", [one.cpu_s for one in taken]),
+            alone(f"{what}: CPU time", [one.cpu_s for one in taken]),
         ]
     return rows
 

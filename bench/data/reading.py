@@ -198,7 +198,7 @@ async def _in_turns(bench: Bench[Scale], turns: Mapping[str, Turn]) -> Taken:
     for number in range(bench.scale.rounds):
         for side in in_turn(list(turns), number):
             taken[side].append(one := await turns[side]())
-            bench.say(f"round {number + 1}, {side}: {one.wall_s:.2f} s, {one.cpu_s:.2f} s of processor time")  # fmt: skip
+            bench.say(f"round {number + 1}, {side}: {one.wall_s:.2f} s, {one.cpu_s:.2f} s of CPU time")  # fmt: skip
     return taken
 
 

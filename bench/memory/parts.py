@@ -80,7 +80,7 @@ async def measure(name: str, bench: Bench[Scale]) -> list[Row]:
 
 
 async def _three_jobs(name: str, bench: Bench[Scale], client: AsyncClient) -> Found:
-    """One that loses workers, one that saves whenever it can, and one that goes on from that."""
+    """One that loses workers, one that saves whenever it can, and one that resumes from that."""
     steps, directory = bench.scale.model.steps, bench.directory
     spec, last = partial(_spec, bench, SIDES[name]), steps + KILLS - 1 + STEPS_AFTER
     bench.say(f"{name}: recoveries")

@@ -1,4 +1,4 @@
-"""Memory, bytes and processor time of a step, beside torch's own on the same model. All sides send through Gloo."""
+"""Memory, bytes and CPU time of a step, beside torch's own on the same model. All sides send through Gloo."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ PAIRS = (
 QUANTITIES = (
     ("peak_bytes", "peak memory per rank", "MB", 1e-6),
     ("sent_bytes", "sent per rank and step", "MB", 1e-6),
-    ("cpu_s", "processor time per rank and step", "ms", 1e3),
+    ("cpu_s", "CPU time per rank and step", "ms", 1e3),
 )
 AIMS = {("cpu_s", "zero", "DDP"): Aim("ratio", ">=", 0.87)}
 """At most 15 % more."""

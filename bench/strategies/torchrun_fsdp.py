@@ -1,4 +1,4 @@
-"""What ``bench.torchrun_ddp`` trains and tells, with FSDP2; a restarted attempt goes on from a checkpoint of DCP."""
+"""What ``bench.torchrun_ddp`` trains and tells, with FSDP2; a restarted attempt resumes from a checkpoint of DCP."""
 
 from __future__ import annotations
 

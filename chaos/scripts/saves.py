@@ -21,7 +21,7 @@ HALF_WRITTEN_S = 0.2
 
 
 class Save(NamedTuple):
-    """What a script goes on from; step 0 where there is nothing."""
+    """What a script resumes from; step 0 where there is nothing."""
 
     step: int = 0
     state: str = ""

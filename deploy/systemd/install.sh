@@ -20,7 +20,7 @@ These are kept from one run to the next:
   --name NAME     of the node (default: as in its settings, or the host's short name)
   --extras LIST   such as s3,oidc
   --python PATH   3.11 or newer (default: python3)
-  --limits        let jobs have limits of memory and processor time
+  --limits        let jobs have limits of memory and CPU time
 END
 }
 

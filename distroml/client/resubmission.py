@@ -67,7 +67,7 @@ def prepare_again(described: Mapping[str, Any], how_same_code: str) -> Submissio
         if "code" in described or error.field not in ("script", "environment", "code"):
             raise
         raise InvalidSpec(
-            f"{error.detail} The current directory goes along, unless {how_same_code} keeps the job's code.",
+            f"{error.detail} The current directory is uploaded, unless {how_same_code} keeps the job's code.",
             field=error.field,
         ) from None
     if submission.package is not None:

@@ -216,7 +216,7 @@ def _on_nodes(typed: str, package: Package | None, field: str, *, is_program: bo
         if is_absolute:
             return typed
         raise InvalidSpec(
-            f"{field}: no code goes along, so the nodes do not have {typed}. Send the code, or give an absolute path that all "
+            f"{field}: no code is uploaded, so the nodes do not have {typed}. Send the code, or give an absolute path that all "
             "nodes have.",
             field=field,
         )
@@ -241,7 +241,7 @@ def _why_missing(path: str, package: Package) -> str:
         return f"there is no file {path} in {package.root}{perhaps}. Correct the name, or submit from the directory that has it."
     reason = package.why_left_out(path)
     if reason is None:
-        return f"{path} is outside of {package.root}, which is what goes along. Submit from a directory that has all of the code."
+        return f"{path} is outside of {package.root}, which is what is uploaded. Submit from a directory that has all of the code."
     can_come_back = reason in (Reason.GIT, Reason.IGNORE_FILE)
     advice = f"Add the line '!/{path}' to {IGNORE_FILE}" if can_come_back else "Move it elsewhere"
     return f"{path} is left out of the code ({reason}). {advice}."

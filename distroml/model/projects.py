@@ -62,7 +62,7 @@ class Project(Struct, frozen=True, gc=False, kw_only=True):
     worker_memory_bytes: int | None = None
     """The most memory that one of its workers may use, with all that it starts."""
     worker_cpus: float | None = None
-    """The same for processor time, in processors."""
+    """The same for CPU time, in processors."""
     uid: str = ""
     """Tells it from earlier projects of its name, whose runs may be in the archive."""
 

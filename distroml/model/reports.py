@@ -214,7 +214,7 @@ class WorkerFact(Struct, frozen=True, gc=False, kw_only=True):
     parked_at: float | None = None
     parked_reason: str = ""
     bereft: bool = False
-    """It parked since no rank had the state that the generation was to go on from."""
+    """It parked since no rank had the state that the generation was to resume from."""
     has_state: bool = False
     """Whether it said, when it parked, that it holds a state of the run."""
     step_at: float = 0.0
@@ -240,7 +240,7 @@ class WorkerFact(Struct, frozen=True, gc=False, kw_only=True):
     data_waiting_s: float = 0.0
     """For how long it, or a process of its own, has been waiting for a registered dataset."""
     data_problem: str = ""
-    """Why the store of that is away; empty if it is only slow."""
+    """Why the store of that is unavailable; empty if it is only slow."""
     not_finite_step: int | None = None
     """The first step of its run whose loss was NaN or infinite."""
 
@@ -357,7 +357,7 @@ class NodeReport(Struct, frozen=True, gc=False, kw_only=True):
     memory_bytes: int = 0
     """How much of the node's allowed memory is in use, by any process."""
     cpu_percent: float = 0.0
-    """Used share of the processor time that the node may use; 100 is all of it."""
+    """Used share of the CPU time that the node may use; 100 is all of it."""
     memory_limit_bytes: int = 0
     """The memory that the node may use; 0 from an older node."""
     cpus: float = 0.0

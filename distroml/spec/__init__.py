@@ -140,7 +140,7 @@ class Resources(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
     cpus: Annotated[
         Annotated[
             float,
-            Meta(ge=0.01, le=4096, description="the same for processor time, in processors"),
+            Meta(ge=0.01, le=4096, description="the same for CPU time, in processors"),
         ]
         | None,
         Since(5),
@@ -206,7 +206,7 @@ class Checkpointing(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
 
     enabled: Annotated[
         bool,
-        Meta(description="whether the run saves its state, and goes on from there after failures"),
+        Meta(description="whether the run saves its state, and resumes from there after failures"),
     ] = True
     every_n_steps: Annotated[
         int, Meta(ge=1, le=1_000_000_000, description="steps between checkpoints")
@@ -301,7 +301,8 @@ class InitFrom(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
         | None
     ) = None
     weights_only: Annotated[
-        bool, Meta(description="take the model alone and start at step 0; else go on from its step")
+        bool,
+        Meta(description="take the model alone and start at step 0; else resume from its step"),
     ] = False
     file: Annotated[
         Annotated[
@@ -441,7 +442,7 @@ class JobSpec(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only
             str,
             Meta(
                 max_length=MAX_PATH_CHARACTERS,
-                description="the code that goes along: in a file a directory, which 'distroml submit' sends; in the API the "
+                description="the code that is uploaded: in a file a directory, which 'distroml submit' sends; in the API the "
                 "name that POST /api/code gave it",
             ),
         ]

@@ -85,9 +85,9 @@ class Distributed(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
     reduction: Annotated[
         str,
         Meta(
-            description="deterministic (gradients summed in the order of logical shards: the same bits "
+            description="deterministic (gradients summed in the order of logical shards: bitwise identical "
             "whatever fails and however many workers there are) or fast (each worker adds its own shards first: less to "
-            "send where it has several, and other bits)"
+            "send where it has several, and not bitwise identical)"
         ),
     ] = "deterministic"
     mesh: Annotated[MeshShape | None, Since(6)] = None

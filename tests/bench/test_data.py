@@ -100,7 +100,7 @@ async def test_growth_is_measured_at_two_sizes(
     assert [(row.quantity, row.peer_name) for row in rows] == [
         (f"100 files: {what} to {work}", "10")
         for work in ("register", "read")
-        for what in ("processor time", "memory")
+        for what in ("CPU time", "memory")
     ]
     assert all(row.ratio for row in rows)
 

@@ -1,7 +1,7 @@
 """The bits in which an archive's own commit ends its unfinished jobs on this machine.
 
 The digests in an archive hold for the processor that made it. Training from the start is no reference either: the
-checkpoint in the archive has that processor's rounding in it. So the nodes of that commit go on from the same archive here.
+checkpoint in the archive has that processor's rounding in it. So the nodes of that commit resume from the same archive here.
 """
 
 from __future__ import annotations

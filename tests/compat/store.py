@@ -240,7 +240,7 @@ async def results_of(client: AsyncClient, jobs: Mapping[str, str]) -> dict[str, 
 
 
 async def make(commit: str, target: Path) -> None:
-    """Run nodes of ``commit``, kill them all, pack what is on their disks, and see how they go on from there."""
+    """Run nodes of ``commit``, kill them all, pack what is on their disks, and see how they resume from there."""
     environ = package_at(commit).environ
     arguments = ["--snapshot-entries", str(SNAPSHOT_ENTRIES)]
     with tempfile.TemporaryDirectory(prefix="distroml-store-") as place:

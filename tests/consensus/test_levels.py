@@ -99,7 +99,7 @@ class TestBesideTheFirstVersion:
         theirs = first_version.ask("applied", None, entries[:cut])
         ours = _applied(None, entries[:cut])
         assert [*ours] == theirs
-        # Each goes on from the snapshot of the other.
+        # Each resumes from the snapshot of the other.
         assert [*_applied(theirs[2], entries[cut:])] == first_version.ask(
             "applied", ours[2], entries[cut:]
         )

@@ -1,6 +1,6 @@
 """Runs a target on many inputs, and makes a find small and lasting.
 
-The limits make "hangs" and "eats all memory" failures like any other: processor time per input (not the clock's, so
+The limits make "hangs" and "eats all memory" failures like any other: CPU time per input (not the clock's, so
 a busy machine does not matter), and the process's peak memory over a run.
 """
 
@@ -33,7 +33,7 @@ from tests.fuzz.mutate import Mutator
 from tests.fuzz.target import Target
 
 INPUT_LIMIT_S: Final = 5.0
-"""Processor time of one input."""
+"""CPU time of one input."""
 MEMORY_LIMIT_BYTES: Final = 256 * 1024 * 1024
 """By which a run may raise the process's peak memory."""
 REGRESSIONS: Final = Path(__file__).with_name("regressions")
@@ -80,7 +80,7 @@ def _time_limit() -> Iterator[Callable[[], None]]:
     """Yields what is called before each input."""
 
     def stop(*_: object) -> None:
-        raise Hangs(f"more than {INPUT_LIMIT_S:g} s of processor time for one input")
+        raise Hangs(f"more than {INPUT_LIMIT_S:g} s of CPU time for one input")
 
     before = signal.signal(signal.SIGPROF, stop)
     try:

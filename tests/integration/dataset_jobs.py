@@ -26,7 +26,7 @@ _HARMS = (Harm(answer=(503, "SlowDown")), Harm(delay_s=TIMEOUT_S, reset="answer"
 
 
 class Bucket(ObjectProxy):
-    """While it is away, requests are refused, stall and are cut short in turn."""
+    """While it is unavailable, requests are refused, stall and are cut short in turn."""
 
     def __init__(self, upstream: str) -> None:
         self._left: dict[str, int] = {}

@@ -105,6 +105,6 @@ async def restored(cluster: LocalCluster, client: AsyncClient, job_id: str) -> l
         return last["source"].startswith("checkpoint of step ") and last["recovered_at"] is not None
 
     found: list[dict[str, Any]] = await cluster.until(
-        ask, from_a_checkpoint, "the ranks to go on from a checkpoint", timeout_s=120.0
+        ask, from_a_checkpoint, "the ranks to resume from a checkpoint", timeout_s=120.0
     )
     return found

@@ -1,7 +1,7 @@
 """Agents, leaders and workers that die at each point of a checkpoint's way, in a real cluster that goes on.
 
 Whenever it is, each checkpoint that is listed has all of its bytes at every node, the newest one is what a run without
-survivors goes on from, and in the end nothing is on the disks that no checkpoint needs.
+survivors resumes from, and in the end nothing is on the disks that no checkpoint needs.
 """
 
 from __future__ import annotations

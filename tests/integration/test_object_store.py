@@ -110,7 +110,7 @@ async def _all_workers_die(
     await cluster.until(
         lambda: client.incidents(job_id),
         lambda found: f"checkpoint of step {saved}" in [i["source"] for i in found["incidents"]],
-        "the run to go on from its checkpoint",
+        "the run to resume from its checkpoint",
         timeout_s=90.0,
     )
 

@@ -23,7 +23,7 @@ from tests.suite.references import Digests, file_for, kept
 CODE = Path(__file__).with_name("code")
 RANKS = 2
 PATIENCE_S = 300.0
-"""Some frameworks take ten seconds of processor time to import, in each process."""
+"""Some frameworks take ten seconds of CPU time to import, in each process."""
 PATIENT = ["--hang-floor-ms", "600000", *SLOW_NODES]
 """Flags of nodes: a script that waits for the test does not hang, and a node on a busy machine is not lost."""
 ENVIRONMENT = {"HF_HUB_OFFLINE": "1", "CUDA_VISIBLE_DEVICES": "", "OMP_NUM_THREADS": "1"}

@@ -46,7 +46,7 @@ groups:
         annotations:
           summary: Cluster {{ $labels.cluster }} keeps electing leaders.
           description: >-
-            Training continues. Look for a voter with a slow disk, packet loss or no processor time left.
+            Training continues. Look for a voter with a slow disk, packet loss or no CPU time left.
             `distroml drain NODE` takes the workers off it.
 
       - alert: DistroMLStateDiffers
@@ -137,7 +137,7 @@ groups:
         annotations:
           summary: Node {{ $labels.node }} is set aside, since different jobs failed there and not elsewhere.
           description: >-
-            `distroml nodes` says which. Mend the host, then run `distroml drain {{ $labels.node }} --undo`.
+            `distroml nodes` says which. Fix the host, then run `distroml drain {{ $labels.node }} --undo`.
 
       - alert: DistroMLNodeLost
         expr: node:distroml_node_status:max{status="LOST"}

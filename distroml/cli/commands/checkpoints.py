@@ -1,4 +1,4 @@
-"""``distroml checkpoint``: list, show, verify, ask for, export, import and remove checkpoints; free those of forgotten jobs."""
+"""``distroml checkpoint``: list, show, verify, ask for, export, import and remove checkpoints; free those of deleted jobs."""
 
 from __future__ import annotations
 

@@ -138,14 +138,14 @@ class CheckpointCalls(JobCalls):
         return await self._call("POST", "/api/checkpoints/import", body=body, timeout_s=timeout_s)
 
     async def leftovers(self, *, project: str | None = None) -> types.LeftoverList:
-        """The files that forgotten jobs have left in stores; they count against their project's quota."""
+        """The files that deleted jobs have left in stores; they count against their project's quota."""
         query = {"project": project}
         return await self._call("GET", "/api/checkpoints/leftovers", params=query)
 
     async def free_leftovers(
         self, *job_ids: str, all: bool = False, project: str | None = None
     ) -> types.FreedView:
-        """Delete the files of these forgotten jobs for good, or of ``all``.
+        """Delete the files of these deleted jobs for good, or of ``all``.
 
         Raises:
             NotFound: no files of such a job are known.

@@ -198,9 +198,9 @@ class DatasetCalls(Calls):
             chat_template: a file, or the name of one of the tokenizer's templates; implies ``chat``.
             context, field, eos, chat_date, split_turns, isolate, too_long, lot_bytes: see ``distroml.model.datasets.task_jobs.Preparation``.
             transform: ``module:function``; it returns None, a sample, or several.
-            code: the directory that goes along; default: the current one, if it has the transform's module.
+            code: the directory that is uploaded; default: the current one, if it has the transform's module.
             to: an empty directory or prefix for the new files; default: below those of the source.
-            tell: is given lines about what goes along.
+            tell: is given lines about what is uploaded.
         """
         cargo = await asyncio.to_thread(
             packed, tokenizer, transform, code, to, chat=chat, chat_template=chat_template

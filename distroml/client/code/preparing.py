@@ -1,4 +1,4 @@
-"""What goes along with a job that prepares a dataset: the tokenizer, its chat template, and the code of the transform."""
+"""What is uploaded with a job that prepares a dataset: the tokenizer, its chat template, and the code of the transform."""
 
 from __future__ import annotations
 

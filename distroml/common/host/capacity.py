@@ -13,11 +13,11 @@ MAX_SLOTS = 1024
 
 
 class Quota(Struct, frozen=True):
-    """Processor time that a control group may use."""
+    """CPU time that a control group may use."""
 
     group: Path
     processors: float
-    """Seconds of processor time in each second."""
+    """Seconds of CPU time in each second."""
 
 
 class Capacity(Struct, frozen=True, kw_only=True):

@@ -1,4 +1,4 @@
-"""Limits the memory and processor time of other processes, by control groups of either version below this process's own."""
+"""Limits the memory and CPU time of other processes, by control groups of either version below this process's own."""
 
 from __future__ import annotations
 

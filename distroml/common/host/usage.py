@@ -13,7 +13,7 @@ from distroml.common.host.capacity import Capacity, meminfo
 from distroml.common.host.cgroups import groups_of, read_text
 
 MEASURE_S = 1.0
-"""Processor time is counted in hundredths of seconds, so shorter times tell little."""
+"""CPU time is counted in hundredths of seconds, so shorter times tell little."""
 _TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 _WORKING = (0, 1, 2, 5, 6)
 """Columns of ``/proc/stat`` in which a processor works: user, nice, system, irq, softirq (proc_stat(5))."""

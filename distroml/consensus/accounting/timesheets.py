@@ -141,7 +141,7 @@ def _warm_up_s(job: Job) -> float:
 def _useful_s(totals: Totals) -> float:
     """The training time that no failure has taken."""
     spent_s = 0.0
-    # Not ``sum``: it rounds differently from Python 3.12 on, and all nodes must get the same bits.
+    # Not ``sum``: it rounds differently from Python 3.12 on, and all nodes must get bitwise identical results.
     for part in (TimePart.TRAINING, *_AFTER_FAILURE):
         spent_s += totals.seconds.get(part, 0.0)
     return max(0.0, spent_s - sum(totals.losses.values(), Loss()).seconds)

@@ -319,7 +319,7 @@ def _import_checkpoints(
 
 
 def _without_leftover(state: ClusterState, job_id: str) -> ClusterState:
-    """The state in which the files of a forgotten job are about to count as those of an imported one."""
+    """The state in which the files of a deleted job are about to count as those of an imported one."""
     one = state.leftovers.get(job_id)
     if one is None:
         return state

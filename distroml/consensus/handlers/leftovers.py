@@ -68,7 +68,7 @@ def deletion_of(state: ClusterState, store: str, directories: Collection[str]) -
 
 
 def is_going(state: ClusterState, one: Leftover) -> bool:
-    """Whether a node that is there has yet to delete some of it. One that is away does so if it comes back."""
+    """Whether a node that is there has yet to delete some of it. One that is unavailable does so if it comes back."""
     return one.deletion is not None and any(
         name == LEADER or (name in state.nodes and state.nodes[name].status not in GONE)
         for name in one.deletion.pending

@@ -1,6 +1,6 @@
 """The batch step of an allocation: start the cluster, run its jobs, save them in time, and requeue.
 
-Saving is only there to lose no step. If this process is killed anywhere, the next allocation goes on from checkpoints.
+Saving is only there to lose no step. If this process is killed anywhere, the next allocation resumes from checkpoints.
 """
 
 from __future__ import annotations
@@ -224,7 +224,7 @@ class Batch:
             return_when=asyncio.FIRST_COMPLETED,
         )
         if saving.cancel():
-            self.say("Not all runs could be saved; those go on from their last checkpoints.")
+            self.say("Not all runs could be saved; those resume from their last checkpoints.")
         else:
             saving.result()
 

@@ -167,5 +167,5 @@ def _on_all(hosts: Sequence[Host], check: Callable[[Host], _T]) -> dict[str, _T]
 def _refuse(failures: Mapping[str, str]) -> None:
     if failures:
         raise ConfigError(
-            f"No node was started. Mend these hosts, or take them out of the file:{listed(failures)}"
+            f"No node was started. Fix these hosts, or take them out of the file:{listed(failures)}"
         )

@@ -28,7 +28,7 @@ CLOCK_SKEW_S: Final = 60.0
 """How far the provider's clock may be ahead. Expiry gets no such allowance."""
 KEYS_FRESH_S: Final = 300.0
 KEYS_USABLE_S: Final = 24 * 3600.0
-"""How long known keys count while the provider is away."""
+"""How long known keys count while the provider is unavailable."""
 REFETCH_INTERVAL_S: Final = 5.0
 """Anybody can send a token with an unknown key, and must not flood the provider that way."""
 MAX_KEYS: Final = 100

@@ -82,7 +82,7 @@ def _load(reports: Mapping[str, NodeReport]) -> Iterator[Metric]:
     load, cpus, memory, limit = (
         GaugeMetricFamily(f"distroml_node_{name}", help_, labels=("node",))
         for name, help_ in (
-            ("cpu_usage_ratio", "Used share of the processor time that the node may have."),
+            ("cpu_usage_ratio", "Used share of the CPU time that the node may have."),
             ("cpus", "Processors' worth of time that the node may have."),
             ("memory_bytes", "Memory in use, by any process."),
             ("memory_limit_bytes", "Memory of the node's control group or machine."),

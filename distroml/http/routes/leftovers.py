@@ -1,4 +1,4 @@
-"""The files that forgotten jobs have left in stores: list them, and have them deleted."""
+"""The files that deleted jobs have left in stores: list them, and have them deleted."""
 
 from __future__ import annotations
 
@@ -32,14 +32,14 @@ class FreeRequest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True)
 
     jobs: Annotated[
         list[Annotated[str, Meta(max_length=63)]],
-        Meta(max_length=MAX_LEFTOVERS, description="ids of forgotten jobs"),
+        Meta(max_length=MAX_LEFTOVERS, description="ids of deleted jobs"),
     ] = []
     all: Annotated[bool, Meta(description="instead: all that no job begins with")] = False
     project: ProjectName | None = None
 
 
 class LeftoverView(Struct, frozen=True, kw_only=True):
-    """The files of one forgotten job."""
+    """The files of one deleted job."""
 
     job_id: str
     name: str
@@ -83,10 +83,10 @@ async def list_leftovers(call: Call, query: LeftoverQuery) -> web.StreamResponse
 
 
 async def free(call: Call, query: Query) -> web.StreamResponse:
-    """Delete the files of forgotten jobs for good, in the projects where the caller may submit."""
+    """Delete the files of deleted jobs for good, in the projects where the caller may submit."""
     wish = await body_as(call, FreeRequest)
     if bool(wish.jobs) == wish.all:
-        raise InvalidRequest('Name forgotten jobs in "jobs", or say {"all": true}; not both.')
+        raise InvalidRequest('Name deleted jobs in "jobs", or say {"all": true}; not both.')
     # They may have been removed at another node a moment ago.
     await call.services.read_barrier(call.settings.write_timeout_s)
     own = _leftovers(call, Role.SUBMIT, wish.project)
@@ -127,7 +127,7 @@ ROUTES = (
         method="GET",
         path="/api/checkpoints/leftovers",
         name="listLeftovers",
-        summary="The files that forgotten jobs have left in stores",
+        summary="The files that deleted jobs have left in stores",
         tag="checkpoints",
         access=Access.READ,
         handler=list_leftovers,
@@ -139,7 +139,7 @@ ROUTES = (
         method="POST",
         path="/api/checkpoints/free",
         name="freeLeftovers",
-        summary="Delete the files that forgotten jobs have left",
+        summary="Delete the files that deleted jobs have left",
         tag="checkpoints",
         access=Access.SUBMIT,
         handler=free,

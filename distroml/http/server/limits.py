@@ -89,7 +89,7 @@ class HttpSettings(Struct, frozen=True, kw_only=True):
     address_rate_per_s: float | None = None
     """Requests from one address; 0: no limit; None: ``ADDRESS_RATE_PER_S`` with accounts, and no limit without."""
     trusted_proxies: tuple[Network, ...] = ()
-    """Whose ``X-Forwarded-For`` is believed."""
+    """Whose ``X-Forwarded-For`` is trusted."""
     certificate: ServerCertificate | None = None
     """None: plain HTTP."""
     oidc: OidcSettings | None = None

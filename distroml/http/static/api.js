@@ -54,7 +54,7 @@ export function write(method, path, body) {
 
 /**
  * Calls `work` again and again, one call at a time, until `signal` aborts. Rests while the page is hidden, and
- * slows down while the node is away or says so. A failure is shown in `problemBox` for as long as it lasts.
+ * slows down while the node is unavailable or says so. A failure is shown in `problemBox` for as long as it lasts.
  * Where `work` returns false, or a refusal is final, it waits to be woken.
  *
  * Returns the function that wakes it.

@@ -25,7 +25,7 @@ const ACTIONS = [
     verb: "Resume",
     request: ["POST", "/resume"],
     applies: (job) => !job.stop_requested && job.pause_requested,
-    effect: () => "It goes on from what it has saved, as soon as there are slots for it.",
+    effect: () => "It resumes from what it has saved, as soon as there are slots for it.",
   },
   {
     verb: "Stop",

@@ -20,9 +20,7 @@ MemoryUsed = Annotated[int | None, Meta(description="in use of what the node may
 MemoryLimit = Annotated[
     int | None, Meta(description="what the node may use: of its control group, or machine")
 ]
-CpuUse = Annotated[
-    float | None, Meta(description="use of the processor time that the node may have")
-]
+CpuUse = Annotated[float | None, Meta(description="use of the CPU time that the node may have")]
 Cpus = Annotated[float | None, Meta(description="processors' worth of time that the node may have")]
 
 

@@ -78,7 +78,7 @@ class WorkerView(Struct, frozen=True, kw_only=True):
         float, Meta(description="for how long it has been waiting for a registered dataset")
     ] = 0.0
     data_problem: Annotated[
-        str, Meta(description="why that dataset's store is away; empty if it is only slow")
+        str, Meta(description="why that dataset's store is unavailable; empty if it is only slow")
     ] = ""
 
 

@@ -21,7 +21,7 @@ class UsageView(Struct, frozen=True, kw_only=True):
     running_jobs: int
     stored_bytes: int
     leftover_bytes: int
-    """The part of them that forgotten jobs have left."""
+    """The part of them that deleted jobs have left."""
     queued_jobs: int
     paused_jobs: int
     jobs: int

@@ -35,7 +35,7 @@ class PurgeJobs(Write, frozen=True, gc=False, kw_only=True):
 
 
 class DeleteLeftovers(Write, frozen=True, gc=False, kw_only=True):
-    """Have the files of forgotten jobs of one project deleted."""
+    """Have the files of deleted jobs of one project deleted."""
 
     project: str
     job_ids: tuple[str, ...]

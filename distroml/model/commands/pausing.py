@@ -34,7 +34,7 @@ class ReleaseSlots(Command, frozen=True, gc=False, kw_only=True):
     step: int
     ran_s: float
     kept: str
-    """What it will go on from, in words."""
+    """What it will resume from, in words."""
 
 
 class ClaimSlots(Command, frozen=True, gc=False, kw_only=True):

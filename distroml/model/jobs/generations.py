@@ -24,7 +24,7 @@ class Generation(Struct, frozen=True, gc=False, kw_only=True):
     formed_at: float
     reason: str
     resume_step: int = 0
-    """Steps done when it starts, as far as the coordinator knew; the ranks go on from the furthest among them."""
+    """Steps done when it starts, as far as the coordinator knew; the ranks resume from the furthest among them."""
     checkpoint_step: int | None = None
     """The committed checkpoint that the ranks read if none of them has a state at least as new;
     None: from scratch."""

@@ -21,7 +21,7 @@ class Deletion(Struct, frozen=True, gc=False, kw_only=True):
 
 
 class Leftover(Struct, frozen=True, gc=False, kw_only=True):
-    """The files of one forgotten job. They count against its project's quota until their deletion is asked for."""
+    """The files of one deleted job. They count against its project's quota until their deletion is asked for."""
 
     project: str
     name: str

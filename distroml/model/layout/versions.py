@@ -1,4 +1,4 @@
-"""From what each rank holds to the step that all go on from, and the pieces that must travel for it."""
+"""From what each rank holds to the step that all resume from, and the pieces that must travel for it."""
 
 from __future__ import annotations
 

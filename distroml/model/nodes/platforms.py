@@ -45,7 +45,7 @@ class PlatformUse(Struct, frozen=True, gc=False):
 
 
 def round_alike(platforms: Iterable[Platform]) -> bool:
-    """Whether the same operations give the same bits on all of them."""
+    """Whether the same operations give bitwise identical results on all of them."""
     return len({one.rounding for one in platforms}) <= 1
 
 

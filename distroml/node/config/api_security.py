@@ -65,7 +65,7 @@ def check_guarded(http: Address, *, tls: bool, tokens: bool) -> None:
 
 
 def oidc_of(settings: NodeSettings) -> OidcSettings | None:
-    """The identity provider. It is not asked here: a node starts while the provider is away."""
+    """The identity provider. It is not asked here: a node starts while the provider is unavailable."""
     if not settings.oidc_issuer:
         for name in NodeSettings.__struct_fields__:
             if name.startswith("oidc_") and getattr(settings, name):

@@ -201,7 +201,7 @@ class Parked(Struct, frozen=True, tag=True, kw_only=True):
     has_state: bool = True
     """False if it never received any state; ``step`` is then the step that it was to start from."""
     bereft: bool = False
-    """It left since no rank had the state that the generation was to go on from."""
+    """It left since no rank had the state that the generation was to resume from."""
     program_end: ProgramEnd | None = None
     """It left because its script failed."""
 

@@ -91,7 +91,7 @@ class Orders:
         return generation <= self._over
 
     def is_to_end(self, generation: int) -> bool:
-        """Whether they are to end in good order, because the run does or because it goes on elsewhere."""
+        """Whether they are to shut down gracefully, because the run does or because it goes on elsewhere."""
         return self.stops or self._vacated == generation
 
     def deadline_s(self, generation: int) -> float | None:

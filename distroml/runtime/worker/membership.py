@@ -158,7 +158,7 @@ class Membership:
     # --- the state ---------------------------------------------------------------------------------------------
 
     def _settle(self, source: BatchSource) -> Run:
-        """Make this rank's state the one that all ranks go on from."""
+        """Make this rank's state the one that all ranks resume from."""
         prepared, settlement = self._prepared, self._settlement
         told = settlement.settle(source.digest, self._total_steps or UNKNOWN_STEPS)
         run = prepared.run

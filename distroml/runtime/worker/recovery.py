@@ -1,4 +1,4 @@
-"""Gives ranks that met with different states, or none, the same one to go on from.
+"""Gives ranks that met with different states, or none, the same one to resume from.
 
 It comes from the rank that is furthest ahead; failing that, from a checkpoint; failing that, from
 rank 0's initial weights.
@@ -80,7 +80,7 @@ class StateRecovery:
         self.wishes = 0
         """The flags requested by all ranks when they met."""
         self.is_source = False
-        """Whether the state that all go on from was this rank's."""
+        """Whether the state that all resume from was this rank's."""
         self.replicas = Replicas()
 
     def settle(self, dataset: str, total_steps: int) -> str:

@@ -1,6 +1,6 @@
 """``StateRecovery`` for a state in pieces, of which no rank has all.
 
-The ranks go on from the newest step of which every piece has a holder; failing that, from a checkpoint, of which each reads
+The ranks resume from the newest step of which every piece has a holder; failing that, from a checkpoint, of which each reads
 its own regions. No rank gives up a piece before all have their new ones, so a recovery that is itself interrupted loses nothing.
 """
 

@@ -71,7 +71,7 @@ def with_call(
             pickled = dumps((function, args, kwargs))
     except Exception as error:  # objects raise whatever they like when they are pickled
         raise InvalidSpec(
-            f"{name_of(function)} cannot be sent: {error}. Its arguments and the global variables that it uses go along; make "
+            f"{name_of(function)} cannot be sent: {error}. Its arguments and the global variables that it uses are sent with it; make "
             "open files, locks and connections inside the function."
         ) from error
     if package.tree.size_bytes + len(pickled) > trees.MAX_CODE_BYTES:

@@ -168,7 +168,7 @@ class Job(Generic[_Result]):
         self._client.pause(self.id)
 
     def resume(self) -> None:
-        """Let it go on from where it was paused."""
+        """Let it resume from where it was paused."""
         self._client.resume(self.id)
 
     def stop(self) -> None:

@@ -144,7 +144,7 @@ def test_an_adapter_without_code_is_sent_as_older_clusters_know_it(sent: Sent) -
         ("-- bash run.sh", "no file run.sh"),
         ("-- python hidden.py", "'!/hidden.py' to .distromlignore"),
         ("-- python ../outside.py", "is outside of"),
-        ("--no-code -- python train.py", "no code goes along"),
+        ("--no-code -- python train.py", "no code is uploaded"),
         ("--environment uv.lock -- python train.py", "no file uv.lock"),
         ("--env NOT_SET_HERE -- python train.py", "no such variable"),
         ("--env a.b=1 -- python train.py", "NAME=value"),

@@ -56,7 +56,7 @@ DOCKER_V1 = MACHINE | {
     "sys/fs/cgroup/memory/memory.stat": f"inactive_file 1\ntotal_inactive_file {GIB}\n",
 }
 POD_V1 = MACHINE | {
-    # processor time is counted in a hierarchy apart, and the pod as a whole has less than the container
+    # CPU time is counted in a hierarchy apart, and the pod as a whole has less than the container
     "proc/self/cgroup": "9:memory:/kube/pod/box\n8:cpuacct:/kube/pod/box\n7:cpu:/kube/pod/box\n0::/\n",
     "proc/self/mountinfo": v1_mount("cpu", "/")
     + v1_mount("cpuacct", "/")

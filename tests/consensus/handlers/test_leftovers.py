@@ -1,4 +1,4 @@
-"""What forgotten jobs leave in stores goes on counting, until its deletion is asked for."""
+"""What deleted jobs leave in stores goes on counting, until its deletion is asked for."""
 
 from __future__ import annotations
 

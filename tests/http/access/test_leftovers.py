@@ -1,4 +1,4 @@
-"""The files of forgotten jobs are seen and freed by their own project only."""
+"""The files of deleted jobs are seen and freed by their own project only."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The step that ranks go on from, whatever they hold."""
+"""The step that ranks resume from, whatever they hold."""
 
 from hypothesis import given, settings
 from hypothesis import strategies as st

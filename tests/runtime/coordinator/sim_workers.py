@@ -474,13 +474,13 @@ class Fleet:
             process.update(phase=_P.TRAINING, step=step, marks=marks, step_at=self.wall_s)
 
     def _check_nothing_done_twice(self, fact: WorkerFact, step: int) -> None:
-        """Ranks that go on from ``step`` do nothing again that is committed, or will be of generations before theirs."""
+        """Ranks that resume from ``step`` do nothing again that is committed, or will be of generations before theirs."""
         job = self.state.jobs[fact.job_id]
         if job.status not in ASSIGNED or fact.generation not in job.generation_numbers:
             return  # they have yet to hear that this is over
         newest = job.newest_checkpoint()
         assert newest is None or newest.generation >= fact.generation or newest.step <= step, (
-            f"generation {fact.generation} of {fact.job_id} goes on from {step}, behind {newest.step}"
+            f"generation {fact.generation} of {fact.job_id} resumes from {step}, behind {newest.step}"
         )
         self.resumed[fact.job_id] = fact.generation, step
 

@@ -262,7 +262,7 @@ def fails_with_a_whole_checkpoint(scene: Scene, step: int, *, dead: int) -> Writ
 
 
 def formed_once_committed(scene: Scene, writing: WriteManifest) -> Generation:
-    """The run waits for the commit, and goes on from it."""
+    """The run waits for the commit, and resumes from it."""
     assert scene.turn(after_s=1.0) == []
     told = f"checkpoint of step {writing.step} is being committed"
     assert why_waiting(scene) == {"job-1": told}

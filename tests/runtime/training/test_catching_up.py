@@ -32,7 +32,7 @@ class Saver:
 
 
 def caught_up(saver: Saver, **facts: Any) -> list[tuple[str, int]]:
-    """A generation that goes on from step 10, at which a checkpoint is due."""
+    """A generation that resumes from step 10, at which a checkpoint is due."""
     run = SimpleNamespace(
         state=SimpleNamespace(step=10, model=nn.Identity()),
         evaluated=10,

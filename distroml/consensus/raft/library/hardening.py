@@ -289,7 +289,7 @@ class HardenedRaft(Elections, Following, Reconfiguration, syncobj.SyncObj):  # t
         copies = sorted(name for name, nonce in unproven.items() if is_copy(nonce))
         if 2 * len(copies) > len(self.voters):
             logger.warning(
-                "the data directories of %s are copies; the cluster goes on from the newest log, which ends at entry %d. "
+                "the data directories of %s are copies; the cluster resumes from the newest log, which ends at entry %d. "
                 "Whatever was written after the last of them was copied is lost",
                 ", ".join(copies), self.log.last_index,
             )  # fmt: skip

@@ -2,7 +2,7 @@
 
 An agent that crashed and was started again goes on with its workers. After an upgrade it could not: it would misread them.
 Their forkserver listens at a socket with another name, and is told there to end. Its workers end with it, and since the node
-registers without them, their generation fails and the run goes on from what the others have.
+registers without them, their generation fails and the run resumes from what the others have.
 """
 
 from __future__ import annotations

@@ -54,7 +54,7 @@ class WorkerLimits:
             self._groups.make(worker, limits)
         except OSError as error:
             raise InvalidSpec(
-                f"resources: node '{self._node}' cannot limit memory or processor time: {error.strerror}. Give it a "
+                f"resources: node '{self._node}' cannot limit memory or CPU time: {error.strerror}. Give it a "
                 "cgroup that it may write (systemd: Delegate=yes), or remove the limits of the job and its project.",
                 field="resources",
             ) from None

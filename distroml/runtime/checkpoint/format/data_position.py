@@ -1,6 +1,6 @@
 """Where in registered datasets a checkpoint stands, for people. Pure.
 
-A run goes on from its step alone. This is written beside it, so that it can be read without the dataset's index.
+A run resumes from its step alone. This is written beside it, so that it can be read without the dataset's index.
 """
 
 from __future__ import annotations

@@ -110,7 +110,7 @@ class Arriving:
 
     def _feed_piece(self, view: memoryview) -> int:
         if not self._pieces:
-            raise Differs(f"it goes on behind its {self.size_bytes} bytes")
+            raise Differs(f"it is longer than {self.size_bytes} bytes")
         end, expected = self._pieces[0]
         taken = min(end - self.at, len(view))
         self._digest.update(view[:taken])

@@ -94,7 +94,7 @@ class DataWaits:
             return self._waited_s
 
     def present(self) -> tuple[float, str]:
-        """For how long the oldest wait in progress has lasted, and why a store is away; ``(0, "")`` if none waits."""
+        """For how long the oldest wait in progress has lasted, and why a store is unavailable; ``(0, "")`` if none waits."""
         with self._lock:
             now_s = time.monotonic()
             self._open = {n: one for n, one in self._open.items() if now_s - one.at_s < RENEWAL_S}

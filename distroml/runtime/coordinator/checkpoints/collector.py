@@ -12,7 +12,7 @@ again only if the newest checkpoint proves corrupt and the run returns to this s
 then written, and checked at commit, after the deletion: the committer waits for a slow deletion to
 finish (``is_deleting``).
 
-The files of forgotten jobs go when the log says so. Each node confirms that there, so one that was away catches up.
+The files of deleted jobs go when the log says so. Each node confirms that there, so one that was away catches up.
 """
 
 from __future__ import annotations
@@ -243,7 +243,7 @@ class Collector:
             left -= deleted
 
     async def _delete_leftovers(self, name: str, job_ids: list[str]) -> None:
-        """Delete what was asked for of these forgotten jobs, up to the first failure, and tell the log."""
+        """Delete what was asked for of these deleted jobs, up to the first failure, and tell the log."""
         cleaner, deleted = cleaner_of(name, self._node), {}
         await self._confirm_now()
         for job_id in job_ids:

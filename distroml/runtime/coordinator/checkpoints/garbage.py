@@ -67,7 +67,7 @@ def cleaner_of(store: str, node: str) -> str:
 
 
 def deletions_due(state: ClusterState, node: str) -> dict[str, list[str]]:
-    """By store: the forgotten jobs whose files this node has to delete, those in shared stores if it leads."""
+    """By store: the deleted jobs whose files this node has to delete, those in shared stores if it leads."""
     due: dict[str, list[str]] = {}
     for job_id, one in state.leftovers.items():
         if one.deletion is not None and cleaner_of(one.store, node) in one.deletion.pending:

@@ -173,7 +173,7 @@ def _awaited(
         if job_id == job.job_id
         and (of == number or (of == number - 1 and (job.generation.planned or step <= goes_on)))
     ]
-    # Survivors go on from their own steps; the commit may come when they do (see the state machine).
+    # Survivors resume from their own steps; the commit may come when they do (see the state machine).
     return max((step for step in committing if done is None or done < step), default=None)
 
 
@@ -201,7 +201,7 @@ def _steps_kept(turn: Turn, job: Job, placement: Placement) -> int | None:
 def _have_all_pieces(job: Job, survivors: _Left) -> bool:
     """Whether that is known: pieces are under way until a generation trains.
 
-    Either answer is safe. The ranks go on from the newest whole state that they find, and leave if it is less than promised.
+    Either answer is safe. The ranks resume from the newest whole state that they find, and leave if it is less than promised.
     """
     if not has_pieces(job.spec):
         return True

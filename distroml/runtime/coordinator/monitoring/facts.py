@@ -52,7 +52,7 @@ class ReconcilerSettings(Struct, frozen=True, gc=False, kw_only=True):
     commit_wait_s: float = 5.0
     """How long a recovery without survivors waits for the commit of a checkpoint that was whole before."""
     checkpoint_wait_s: float = 600.0
-    """How long a run waits for nodes that may have its checkpoint before it goes on from an older one (wall clock)."""
+    """How long a run waits for nodes that may have its checkpoint before it resumes from an older one (wall clock)."""
     final_checkpoint_wait_s: float = 60.0
     """How long a finished run waits for its final checkpoint to be whole."""
     final_commit_wait_s: float = 180.0

@@ -1,4 +1,4 @@
-"""A file in a store as a stream, which reads ahead and waits for a store that is away."""
+"""A file in a store as a stream, which reads ahead and waits for a store that is unavailable."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ T = TypeVar("T")
 
 
 def once_back(ask: Callable[[], T], given_up: threading.Event | None = None) -> T:
-    """The answer of a store, which is asked again while it is away.
+    """The answer of a store, which is asked again while it is unavailable.
 
     Raises:
         DataAway: after ``AWAY_LIMIT_S``, or ``given_up`` is set.

@@ -34,7 +34,7 @@ _FOR_GOOD = {
         (errno.EACCES, errno.EPERM), "Give the user who runs it the permission, on every node."
     ),
     errno.EROFS: "Name a place that can be written.",
-    errno.ELOOP: "Mend the link, or remove it.",
+    errno.ELOOP: "Fix the link, or remove it.",
     **dict.fromkeys(
         (errno.ENOENT, errno.ENOTDIR, errno.EISDIR, errno.EEXIST, errno.ENAMETOOLONG, errno.ENXIO),
         "Correct the path.",

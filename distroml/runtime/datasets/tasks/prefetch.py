@@ -20,7 +20,7 @@ _T = TypeVar("_T")
 
 
 class RetryingStore:
-    """A store whose calls wait while it is away."""
+    """A store whose calls wait while it is unavailable."""
 
     def __init__(self, store: DataStore) -> None:
         self._store, self.url = store, store.url

@@ -69,7 +69,7 @@ def _load(name: str, code: Path) -> Callable[..., Any]:
         traceback.print_exc()
         raise InvalidDataset(
             f"The transform {name} cannot be loaded: {type(error).__name__}: {error}. Its module must be in the "
-            "directory that goes along (--code), and what that imports must be installed on all nodes."
+            "directory that is uploaded (--code), and what that imports must be installed on all nodes."
         ) from None
     if not callable(function):
         raise InvalidDataset(

@@ -1,7 +1,7 @@
 """Live subscriptions to a job's newly written records.
 
 The store pushes and never waits; a follower that falls behind its bounded queue is cut off with
-``slow`` set and can go on from the disk (``following.Follower`` does so).
+``slow`` set and can resume from the disk (``following.Follower`` does so).
 """
 
 from __future__ import annotations

@@ -56,7 +56,7 @@ class Sources(Struct, frozen=True, kw_only=True):
 
 
 class Follower:
-    """It may be dropped between any two lines: the next one goes on from the log."""
+    """It may be dropped between any two lines: the next one resumes from the log."""
 
     def __init__(self, sources: Sources, job: Job, tracker: str) -> None:
         self._sources, self._job, self._tracker = sources, job, tracker

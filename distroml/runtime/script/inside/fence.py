@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from .imports import Imports
 
 BUDGET_S = 30
-"""Processor time that it may use beside imports."""
+"""CPU time that it may use beside imports."""
 _SYSTEM = ("/proc/", "/sys/", "/dev/null", "/dev/urandom", "/dev/tty")
 _SETTLED = ("/etc/", "/usr/", "/lib/", "/lib64/")
 _WRITING = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC

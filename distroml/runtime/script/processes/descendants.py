@@ -98,7 +98,7 @@ def end_all(but_for: Iterable[int] = ()) -> None:
 
 
 def processor_s(pids: Iterable[int]) -> float:
-    """Processor time that these processes have used, with their children that have ended."""
+    """CPU time that these processes have used, with their children that have ended."""
     ticks = sum(stat.cpu_ticks for pid in pids if (stat := stat_of(pid)))
     return ticks / os.sysconf("SC_CLK_TCK")
 

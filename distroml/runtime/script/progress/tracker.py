@@ -50,7 +50,7 @@ class ScriptProgress:
 
     Args:
         saves: at which steps the ranks last saved files, as far as a worker saw it.
-        restarted: whether the script may go on from an earlier start.
+        restarted: whether the script may resume from an earlier start.
         tells_waits: whether its waits for datasets become a metric; rank 0 speaks for all.
     """
 

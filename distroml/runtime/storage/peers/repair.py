@@ -154,7 +154,7 @@ class _Absences:
         self._back_s.clear()
 
     def wait(self, nodes: Mapping[str, Node], reachable: set[str], now_s: float) -> bool:
-        """Whether a node is away and may soon be back."""
+        """Whether a node is unavailable and may soon be back."""
         for name in [name for name in self._since_s if name not in nodes]:
             del self._since_s[name]
             self._back_s.pop(name, None)

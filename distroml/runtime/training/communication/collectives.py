@@ -173,7 +173,7 @@ class Group(ABC):
         self.all_reduce_in_order(values)
 
     def all_reduce_in_order(self, values: Tensor, op: str = "sum") -> None:
-        """Reduce ``values`` in place, from the first rank to the last: the same bits on any transport."""
+        """Reduce ``values`` in place, from the first rank to the last: bitwise identical on any transport."""
         if values.nbytes <= SMALL_BYTES:
             values.detach().copy_(reduced(self.all_gather(values), op))
         else:

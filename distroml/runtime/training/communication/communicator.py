@@ -24,7 +24,7 @@ CALL_BYTES = 256
 class Communicator:
     """Some ranks and what they can exchange. Each call returns when this rank's part is done.
 
-    Reductions go from the first rank to the last, so each rank gets the same bits, on each backend. A call raises
+    Reductions go from the first rank to the last, so each rank gets bitwise identical results, on each backend. A call raises
     ``CollectiveBroken`` if a rank is gone and ``DistroMLError`` if it is wrong; its tensor is then as it was.
     """
 

@@ -27,7 +27,7 @@ class CollectiveBroken(RuntimeError):
 
 
 class NoStateHolder(CollectiveBroken):
-    """No rank has the state that the generation was to go on from."""
+    """No rank has the state that the generation was to resume from."""
 
 
 class RendezvousStore(c10d.Store):

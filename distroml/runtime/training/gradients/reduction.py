@@ -1,4 +1,4 @@
-"""Sums over all logical shards, in shard order: the same bits for any number of ranks and any layout.
+"""Sums over all logical shards, in shard order: bitwise identical for any number of ranks and any layout.
 
 Every element is added as ((shard 0 + shard 1) + shard 2) + …, whoever holds which shard and however the elements lie
 in buckets; an all-reduce promises neither. Large buckets: all_to_all gives each rank its part of every shard, it

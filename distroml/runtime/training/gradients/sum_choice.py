@@ -1,6 +1,6 @@
 """Chooses between the flat and the hierarchical sum for ranks on several hosts, by measuring both.
 
-Both give the same bits. So they are timed on the job's own gradients, with no traffic for probes, and the choice may differ
+Both give bitwise identical results. So they are timed on the job's own gradients, with no traffic for probes, and the choice may differ
 from one generation to the next.
 """
 

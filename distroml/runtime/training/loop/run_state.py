@@ -93,7 +93,7 @@ class Run:
     for a generation as complete."""
     course: RunControl = field(default_factory=RunControl)
     data: dict[str, Any] = field(default_factory=dict)
-    """What the source of batches needs to go on from the state's step; plain values."""
+    """What the source of batches needs to resume from the state's step; plain values."""
 
     def __post_init__(self) -> None:
         modes.begin_to_train(self.state.model)

@@ -6,7 +6,7 @@ as long as its process, which calls::
 
     new_state()                                      once
     join(seat)                                       in each generation, when the ranks have met
-        give, initial, region_of                     while they find out what to go on from; these change nothing
+        give, initial, region_of                     while they find out what to resume from; these change nothing
         restore_state(state, common)                 if this rank's common part is another
         take(state, pieces)                          if the layout has pieces; these two must not wait for other ranks
         begin(run)

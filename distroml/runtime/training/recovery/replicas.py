@@ -35,7 +35,7 @@ class Replicas:
         """Whether they are aligned while they train. A job of the first arithmetic keeps its bits up to its end."""
 
     def begin(self, strategy: Strategy, run: Run) -> None:
-        """The ranks have agreed on a step to go on from."""
+        """The ranks have agreed on a step to resume from."""
         if not self.round_alike and strategy.seat.group.rank == 0:
             kinds = "; ".join(dict.fromkeys(map(str, self.platforms)))
             say(

@@ -77,7 +77,7 @@ def diagnose(output: str, exit_code: int, torch: str) -> Unmet:
     if exit_code < 0:
         return TransientError(f"was not installed: signal {-exit_code} killed the installer")
     if "No space left on device" in text:
-        return TransientError("was not installed: no space left on the disk. Make room there")
+        return TransientError("was not installed: no space left on the disk. Free disk space there")
     if _REFUSED.search(text):
         return Unmet("was refused by a package index. Give it credentials, as a secret of the job")
     if _UNREACHABLE.search(text):

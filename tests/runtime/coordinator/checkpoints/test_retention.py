@@ -200,7 +200,7 @@ class World:
         self.log.ok(c.RetireCheckpoints(job_id="job-1", steps=named, reason="r"))
 
     def fail(self) -> None:
-        """All ranks die; the run goes on from the newest checkpoint and comes by the same steps again."""
+        """All ranks die; the run resumes from the newest checkpoint and comes by the same steps again."""
         newest = self.log.job().newest_checkpoint()
         self.at = newest.step if newest else 0
         self.log.ok(fail("job-1", self.number, cause=Cause(kind=FailureKind.EXIT)))

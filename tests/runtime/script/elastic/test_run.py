@@ -92,7 +92,7 @@ def test_values_come_back_in_the_objects_that_the_script_has() -> None:
     ("damage", "width", "said"),
     [
         (lambda data: data[:-1] + bytes([data[-1] ^ 1]), 4, "not those that were written"),
-        (lambda data: data[:-9], 4, "cannot go on from"),
+        (lambda data: data[:-9], 4, "cannot resume from"),
         (lambda data: data.replace(b'"elastic"', b'"another"'), 4, "it is no state"),
         (lambda data: data, 5, "saved with another model"),
     ],

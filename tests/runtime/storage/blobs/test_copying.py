@@ -139,7 +139,7 @@ async def test_a_disk_that_takes_nothing_is_named_and_passed_over(tmp_path: Path
             (tmp_path / node).touch()
         name = await world.save("a", FILES)
         assert world.disk("d").verify(trees.name_of(LARGE))
-        with pytest.raises(StoreError, match=r"Node 'b' cannot keep files in .*Make room"):
+        with pytest.raises(StoreError, match=r"Node 'b' cannot keep files in .*Free disk space"):
             await world.blobs["b"].bring(name, world.job)
 
 

@@ -1,4 +1,4 @@
-"""A mesh has the same bits on any ranks and after any failure, and learns what the whole model learns."""
+"""A mesh has bitwise identical on any ranks and after any failure, and learns what the whole model learns."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""HTTP connections that threads take in turns. urllib3's pool would double the processor time of a range."""
+"""HTTP connections that threads take in turns. urllib3's pool would double the CPU time of a range."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """Ranges of S3 objects as plain HTTP requests, signed by botocore and sent from the caller's thread.
 
 A first batch needs dozens of ranges at once. Importing aiobotocore and making a client takes five times as long as importing
-the signer, and a range through the client twice the processor time. Only success and the troubles that pass are
+the signer, and a range through the client twice the CPU time. Only success and the troubles that pass are
 understood here; for any other answer the caller asks the client, which follows redirects and knows what errors mean.
 """
 

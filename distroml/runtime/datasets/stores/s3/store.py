@@ -211,7 +211,7 @@ class S3DataStore(BucketStore):
         said = f"{where}: {why}.{tried}"
         if _NEEDS in why or why == NO_CREDENTIALS:
             said += f" {access.advice(self._url, has_credentials=_NEEDS in why)}"
-        # Credentials that have worked are being renewed, or whoever gives them out is away.
+        # Credentials that have worked are being renewed, or whoever gives them out is unavailable.
         is_lapse = self._has_read and failure.kind is Kind.CREDENTIALS and _NEEDS not in why
         may_pass = failure.kind in (Kind.AGAIN, Kind.CONFLICT) or why.startswith(RENEW) or is_lapse
         return DataAway(said) if may_pass else InvalidDataset(said)

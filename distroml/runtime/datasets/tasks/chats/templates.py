@@ -65,7 +65,7 @@ class Template:
             self._compiled = environment.from_string(tree)
         except jinja2.TemplateSyntaxError as error:
             raise InvalidDataset(
-                f"The chat template has an error in line {error.lineno}: {error.message} Mend it, or name another with "
+                f"The chat template has an error in line {error.lineno}: {error.message} Fix it, or name another with "
                 "--chat-template."
             ) from None
 

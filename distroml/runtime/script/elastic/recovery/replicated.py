@@ -24,7 +24,7 @@ class ReplicatedState:
         self._settled_in = 0
 
     def resume(self, group: RankGroup, meeting: Meeting) -> tuple[int, str]:
-        """Restore the state that all ranks go on from. Returns its step, and where it came from."""
+        """Restore the state that all ranks resume from. Returns its step, and where it came from."""
         handover = meeting.handover_path
         paths = [one for one in (self._saver.path if self._saver else None, handover) if one]
         held = Holdings(self._snapshot, self._settled_in, paths)

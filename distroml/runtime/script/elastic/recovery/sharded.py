@@ -1,7 +1,7 @@
 """``ReplicatedState`` for a state of which each rank has only some pieces.
 
 A rank overwrites its snapshot only after a vote (``recovery.vote``); one that is cut off in the vote keeps both versions.
-The saved file has whole tensors, so any strategy on any number of ranks goes on from it.
+The saved file has whole tensors, so any strategy on any number of ranks resumes from it.
 """
 
 from __future__ import annotations
@@ -78,7 +78,7 @@ class ShardedState(ReplicatedState):
     def _find(
         self, group: RankGroup, standings: list[RankStatus]
     ) -> tuple[Version, Snapshot | None, str]:
-        """The version to go on from, what this rank has of it, and where it comes from."""
+        """The version to resume from, what this rank has of it, and where it comes from."""
         versions, count = self._versions(), self._pieces.count
         holding = Holding(
             {step: [COMMON, *one.pieces] for step, one in versions.items()},

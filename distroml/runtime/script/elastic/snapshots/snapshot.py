@@ -90,7 +90,7 @@ def write(snapshot: Snapshot, path: Path) -> None:
         replace_durably(draft, path)
     except (OSError, SafetensorError) as error:
         raise DistroMLError(
-            f"distroml.elastic cannot save its state as {path}: {error}. Make room there, or name another file (save_to)."
+            f"distroml.elastic cannot save its state as {path}: {error}. Free disk space there, or name another file (save_to)."
         ) from None
 
 
@@ -124,7 +124,7 @@ def _opened(path: Path) -> Iterator[Any]:
             yield file
     except (OSError, SafetensorError, ValueError, KeyError) as error:
         raise DistroMLError(
-            f"The run cannot go on from {path}: {error}. Remove the file to begin anew, or name another one (save_to)."
+            f"The run cannot resume from {path}: {error}. Remove the file to begin anew, or name another one (save_to)."
         ) from None
 
 

@@ -44,7 +44,7 @@ class Disk:
             return await asyncio.get_running_loop().run_in_executor(self._threads, work, *arguments)
         except OSError as error:
             raise StoreError(
-                f"Node '{self.node}' cannot keep files in {self.blobs.root}: {error.strerror or error}. Make room on "
+                f"Node '{self.node}' cannot keep files in {self.blobs.root}: {error.strerror or error}. Free disk space on "
                 "that disk, or repair it."
             ) from error
 

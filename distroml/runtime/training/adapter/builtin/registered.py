@@ -79,7 +79,7 @@ def _for_classifier(
 ) -> tuple[Registered, dict[str, int]]:
     if (TOKENS in first or packed.is_packed(first)) and not pairing.targets:
         raise InvalidDataset(
-            f"The model '{spec.model}' tells classes apart, and {dataset!r} has tokens. Use model: transformer."
+            f"The model '{spec.model}' is a classifier, and {dataset!r} has tokens. Use model: transformer."
         )
     inputs, _ = pairing(first)
     # A transform may have given the labels of image folders another name.

@@ -244,7 +244,7 @@ class FirstWeights:
             self._load()
 
     def _open(self) -> Mapping[str, Any]:
-        """The weights that come from elsewhere. A job that goes on from another's step begins as that one did."""
+        """The weights that come from elsewhere. A job that resumes from another's step begins as that one did."""
         if self._given is None:
             start = self._adapter.spec.init_from
             given: Mapping[str, Any] = {}
@@ -370,7 +370,7 @@ class FirstWeights:
             yield tensor, self._value(copies[tensor].source).to(tensor.dtype, copy=True)
 
     def _may_stay_unset(self, tensor: Tensor) -> bool:
-        """A job that goes on from another's step needs no first values for what the checkpoint has."""
+        """A job that resumes from another's step needs no first values for what the checkpoint has."""
         start = self._adapter.spec.init_from
         goes_on = start is not None and start.file is None and not start.weights_only
         may = goes_on and tensor in self._listed()

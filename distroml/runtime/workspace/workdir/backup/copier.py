@@ -283,7 +283,7 @@ class Keeper:
             self._notices.say(
                 "room",
                 f"the newest files are not kept, and would be lost with this node: {error.strerror or error}. "
-                "Make room, or leave out with 'keep' what is not needed.",
+                "Free disk space, or leave out with 'keep' what is not needed.",
             )
             return None
         return entries

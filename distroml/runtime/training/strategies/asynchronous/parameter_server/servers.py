@@ -73,7 +73,7 @@ class Servers:
         """The model's own parameters."""
         if optimized.difference(self.served.values()):
             raise refusal("An optimizer has a parameter that is not in the model's state_dict.")
-        # Only torch's elementwise optimizers, in full precision, are known to give the same bits on parts of a tensor.
+        # Only torch's elementwise optimizers, in full precision, are known to give bitwise identical results on parts of a tensor.
         whole = needing_whole(optimizers, self.served)
         known = all(map(is_known, optimizers.values()))
         whole |= {name for name, one in self.served.items() if not known or one.itemsize == 2}

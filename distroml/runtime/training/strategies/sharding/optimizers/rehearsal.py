@@ -29,7 +29,7 @@ STEPS = 3
 MIN_LR = 0.01
 """A warm-up begins at 0."""
 TOLERANCE = 1e-4
-"""Of an update: not all kernels give the same bits twice."""
+"""Of an update: not all kernels give bitwise identical results twice."""
 
 
 class Rehearsal:

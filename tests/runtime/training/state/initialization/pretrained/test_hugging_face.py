@@ -133,7 +133,7 @@ def test_a_head_that_is_not_tied_in_the_file_is_untied(tmp_path: Path) -> None:
     assert frozen.lm_head.weight is not frozen.shared.weight
     with pytest.raises(InvalidSpec, match="does not exist on this node"):
         untie(flan(), str(tmp_path / "gone"))
-    untie(tiny("GPT2LMHeadModel"), str(tmp_path / "gone"))  # may go on from a checkpoint
+    untie(tiny("GPT2LMHeadModel"), str(tmp_path / "gone"))  # may resume from a checkpoint
 
 
 # --- LoRA ------------------------------------------------------------------------------------------------------------

@@ -1,4 +1,4 @@
-"""Layers in slices compute what whole ones do, with the same bits on any number of ranks."""
+"""Layers in slices compute what whole ones do, with bitwise identical on any number of ranks."""
 
 from __future__ import annotations
 
