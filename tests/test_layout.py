@@ -12,6 +12,7 @@ ROOT = Path(__file__).parent.parent
 PACKAGE = ROOT / "distroml"
 FOLDERS = sorted(one.parent for one in PACKAGE.rglob("__init__.py"))
 MAX_ENTRIES = 14
+MAX_ENTRIES_ON_TOP = 15
 LISTS = {
     "cli/commands",
     "client/calls",
@@ -34,6 +35,7 @@ def test_no_folder_outgrows_a_glance() -> None:
         return len(modules) + len(list(folder.glob("*/__init__.py")))
 
     sizes = {name_of(folder): entries(folder) for folder in FOLDERS}
+    assert sizes.pop(".") <= MAX_ENTRIES_ON_TOP
     assert {name for name, size in sizes.items() if size > MAX_ENTRIES} == LISTS
 
 

@@ -608,8 +608,9 @@ def _with_one_node(spec: JobSpec, document: Any) -> JobSpec:
     return replace(spec, resources=replace(spec.resources, one_node=True))
 
 
-def without_implied_one_node(spec: JobSpec, document: dict[str, Any]) -> JobSpec:
-    """For a cluster whose level lacks ``one_node``, and that took such a document before: without the field, unless it names it."""
+def without_implied_one_node(spec: JobSpec, body: bytes | dict[str, Any]) -> JobSpec:
+    """For a cluster whose level lacks ``one_node``, and that took such a body before: without the field, unless it names it."""
+    document = body if isinstance(body, dict) else plain_document(body)
     if not spec.resources.one_node or document.get("resources", {}).get("one_node"):
         return spec
     return replace(spec, resources=replace(spec.resources, one_node=False))

@@ -11,7 +11,7 @@ import pytest
 from msgspec.structs import replace
 
 from distroml.model import NodeStatus, trees
-from distroml.runtime.storage.peers import replication as peer_replication
+from distroml.runtime.storage.peers import replication
 from tests.http.node import Api, Reply
 from tests.runtime.storage.blobs.world import FILES, LARGE, BlobWorld, tree_with, upload_of
 
@@ -69,7 +69,7 @@ async def test_code_may_be_submitted_at_another_node(api: Api, world: BlobWorld)
 async def test_no_job_is_taken_while_its_code_is_on_one_node(
     api: Api, world: BlobWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(peer_replication, "PATIENCE_S", 0.01)
+    monkeypatch.setattr(replication, "PATIENCE_S", 0.01)
     world.write("a", FILES)
     world.wires.cut("a")
     refused = await submit(api, checkpointing={"replicas": 1})

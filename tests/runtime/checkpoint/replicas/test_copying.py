@@ -17,12 +17,11 @@ from distroml.model import NodeStatus
 from distroml.runtime.checkpoint.commit import write_manifest
 from distroml.runtime.checkpoint.format import manifest
 from distroml.runtime.checkpoint.inspection import survey
-from distroml.runtime.checkpoint.replicas import exchange, fetching, gathering
+from distroml.runtime.checkpoint.replicas import fetching, gathering
 from distroml.runtime.checkpoint.replicas.fetching import NoGoodCopy
 from distroml.runtime.checkpoint.replicas.service import LEFT_S
 from distroml.runtime.checkpoint.replicas.wire import File, Holds, Keep, Message, Part, Read
-from distroml.runtime.storage.peers import messages, rpc
-from distroml.runtime.storage.peers import replication as peer_replication
+from distroml.runtime.storage.peers import messages, replication, rpc
 from distroml.runtime.storage.peers.messages import Failed
 from distroml.runtime.storage.stores.file import TEMPORARY_PREFIX
 from distroml.runtime.storage.stores.interface import MissingFile
@@ -36,9 +35,9 @@ BIG: list[TensorBytes] = [tensor("model.weight", [float(n) for n in range(40_000
 def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(fetching, "CHUNK_BYTES", 4096)
     monkeypatch.setattr(fetching, "RETRY_S", 0.05)
-    monkeypatch.setattr(peer_replication, "PATIENCE_S", 0.6)
-    monkeypatch.setattr(peer_replication, "RETRY_S", 0.05)
-    monkeypatch.setattr(peer_replication, "LOOK_S", 0.01)
+    monkeypatch.setattr(replication, "PATIENCE_S", 0.6)
+    monkeypatch.setattr(replication, "RETRY_S", 0.05)
+    monkeypatch.setattr(replication, "LOOK_S", 0.01)
     monkeypatch.setattr(gathering, "PATIENCE_S", 0.3)
     monkeypatch.setattr(gathering, "COMPLETE_PATIENCE_S", 0.1)
     monkeypatch.setattr(gathering, "RETRY_S", 0.05)
@@ -596,7 +595,7 @@ async def test_a_source_without_the_file_is_told(tmp_path: Path) -> None:
 async def test_a_message_that_asks_for_another_kind_of_file_is_refused(tmp_path: Path) -> None:
     async with World(tmp_path, "ab") as world:
         bad = Keep(1, File("job-1/run-1/notes.txt", "0" * 64, 5), ("a",))
-        world.network.links["b"].handler("a", exchange.wire.encode(bad))  # type: ignore[misc]
+        world.network.links["b"].handler("a", messages.encode(bad))  # type: ignore[misc]
         assert world.nodes["b"].counts["messages_malformed"] == 1
 
 

@@ -16,7 +16,7 @@ from distroml.runtime.checkpoint.replicas import for_workers, gathering
 from distroml.runtime.checkpoint.replicas.for_workers import MAX_KEPT, MAX_UNDER_WAY, MAX_WAITING
 from distroml.runtime.checkpoint.replicas.wire import File, Keep, Message
 from distroml.runtime.control.messages import CheckpointHere, NeedCheckpoint
-from distroml.runtime.storage.peers import replication as peer_replication
+from distroml.runtime.storage.peers import replication
 from tests.runtime.checkpoint.replicas.world import World, flip, saved_at, until, within
 from tests.runtime.checkpoint.shards import JOB, RUN, write_shards
 
@@ -156,7 +156,7 @@ class TestAnAgentThatComesBack:
                 )
             assert settled == {}
             world.catch_up("a")
-            async with within(peer_replication.PATIENCE_S / 2):
+            async with within(replication.PATIENCE_S / 2):
                 await until(lambda: settled == {fact.step: "" for fact in facts})
             assert world.holders(file_of(facts[-1])) == "ab"
             assert world.nodes["a"].counts["copies_refused"] == 0

@@ -11,7 +11,7 @@ import pytest
 from distroml.model import Checkpoint, CheckpointStatus, JobStatus, NodeStatus
 from distroml.runtime.checkpoint.replicas.repair import CheckpointRepair
 from distroml.runtime.checkpoint.replicas.wire import File
-from distroml.runtime.storage.peers import repair as peer_repair
+from distroml.runtime.storage.peers import repair
 from tests.runtime.checkpoint.replicas.world import World, flip, saved_at, within
 from tests.runtime.checkpoint.shards import JOB
 
@@ -51,7 +51,7 @@ async def test_what_only_one_node_has_is_copied_to_another(tmp_path: Path) -> No
         assert care.counts == [2, 2, 2]
         assert (care.upkeep.lacking, care.upkeep.lost) == (0, 0)
         assert care.upkeep.counts == {"restored": 3, "failed": 0}
-        await care.round(peer_repair.RECHECK_S * 2)
+        await care.round(repair.RECHECK_S * 2)
         assert care.upkeep.counts["restored"] == 3, "what has its copies is left alone"
 
 
@@ -68,7 +68,7 @@ async def test_copies_of_a_dead_node_are_made_again_once_it_has_been_away_for_lo
         assert [len(one) for one in care.holders] == [2 - (lost in one) for one in first], (
             "it may be back any moment"
         )
-        await care.round(peer_repair.PATIENCE_S)
+        await care.round(repair.PATIENCE_S)
         assert care.counts == [2, 2, 2]
 
 
@@ -78,9 +78,9 @@ async def test_a_node_that_is_soon_back_costs_nothing(tmp_path: Path) -> None:
         await care.round()
         restored = care.upkeep.counts["restored"]
         await world.stop("b")
-        await care.round(peer_repair.PATIENCE_S / 2)
+        await care.round(repair.PATIENCE_S / 2)
         world.start("b")
-        await care.round(peer_repair.PATIENCE_S / 2)
+        await care.round(repair.PATIENCE_S / 2)
         assert care.counts == [3, 3, 3]
         assert care.upkeep.counts["restored"] == restored
 
@@ -90,7 +90,7 @@ async def test_a_node_that_comes_and_goes_holds_up_nothing_for_ever(tmp_path: Pa
         care = Care(world)
         for _ in range(4):
             await world.stop("d")
-            await care.round(peer_repair.PATIENCE_S / 2)
+            await care.round(repair.PATIENCE_S / 2)
             world.start("d")
             await care.round(0.5)
         await world.stop("d")
@@ -164,7 +164,7 @@ async def test_a_copy_that_another_one_found_broken_is_made_again(tmp_path: Path
         flip(tmp_path / other / shard.path, -9)
         await world.nodes[other].doubt(shard)
         assert world.holders(shard) == "a"
-        await care.round(peer_repair.RECHECK_S * 2)
+        await care.round(repair.RECHECK_S * 2)
         assert len(world.holders(shard)) == 2
 
 

@@ -10,10 +10,9 @@ from msgspec.structs import replace
 
 from distroml.errors import FilesAway, FilesLost, StoreError, Unavailable
 from distroml.model import NodeStatus, trees
-from distroml.runtime.checkpoint.replicas import exchange
 from distroml.runtime.storage.blobs import wire
 from distroml.runtime.storage.blobs.uploads import Uploads
-from distroml.runtime.storage.peers import repair as peer_repair
+from distroml.runtime.storage.peers import repair, rpc
 from distroml.runtime.storage.peers.messages import CHUNK_BYTES
 from tests.runtime.checkpoint.replicas.world import until, within
 from tests.runtime.storage.blobs.world import FILES, LARGE, BlobWorld, tree_with
@@ -93,7 +92,7 @@ async def test_a_node_that_says_nothing_is_not_waited_for(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for limit in ("ANSWER_S", "STALLED_S"):
-        monkeypatch.setattr(exchange, limit, 1000.0)
+        monkeypatch.setattr(rpc, limit, 1000.0)
     monkeypatch.setattr("distroml.runtime.storage.blobs.transfer.sources.ENOUGH_S", 1000.0)
     async with BlobWorld(tmp_path) as world, within():
         name = world.write("ab", FILES)
@@ -150,7 +149,7 @@ async def test_copies_of_a_lost_node_are_made_again(tmp_path: Path) -> None:
         await world.lose("b")
         await world.blobs["a"].upkeep.round()
         assert world.having(*ALL) == "c", "it may be back in a moment"
-        world.now_s += peer_repair.PATIENCE_S
+        world.now_s += repair.PATIENCE_S
         await world.blobs["a"].upkeep.round()
         assert len(world.having(*ALL)) == len(world.having(b"code")) == 2
         assert world.blobs["a"].upkeep.lacking == 0
