@@ -153,6 +153,8 @@ async def _close_later(stack: AsyncExitStack) -> None:
 
 
 _current, _urgent = LoopThread(), LoopThread(gives_way=False)
+_inherited: list[LoopThread] = []
+"""A fork's copies of its parent's loops. Finalizing their connections would remove them from the epoll set that both share."""
 
 
 def loop_thread() -> LoopThread:
@@ -176,6 +178,7 @@ def _main(loop: asyncio.AbstractEventLoop, gives_way: bool) -> None:
 def _begin_anew() -> None:
     """Reset after a fork: the child has no threads and must not use its parent's connections."""
     global _current, _urgent
+    _inherited.extend((_current, _urgent))
     _current, _urgent = LoopThread(), LoopThread(gives_way=False)
 
 

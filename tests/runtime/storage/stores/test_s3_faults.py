@@ -413,7 +413,7 @@ def _shard() -> tuple[Any, ...]:
     return CURSOR, [tensor("model.a", [1.0])], {}
 
 
-def test_a_fork_begins_with_a_loop_of_its_own(store: S3Store) -> None:
+def test_a_fork_begins_with_a_loop_of_its_own(store: S3Store, proxy: FaultProxy) -> None:
     store.put_if_absent("x", [b"content"])
     read, write = os.pipe()
     if (pid := os.fork()) == 0:
@@ -427,7 +427,9 @@ def test_a_fork_begins_with_a_loop_of_its_own(store: S3Store) -> None:
     finally:
         os.close(read)
         os.waitpid(pid, 0)
+    before = len(proxy.seen)
     assert store.read("x") == b"content"
+    assert len(proxy.seen) == before + 1, "the parent missed a response, and had to ask again"
 
 
 def test_requests_of_one_place_share_their_connections(store: S3Store, proxy: FaultProxy) -> None:
