@@ -29,7 +29,7 @@ def name_of(folder: Path) -> str:
     return folder.relative_to(PACKAGE).as_posix()
 
 
-def test_no_folder_outgrows_a_glance() -> None:
+def test_only_lists_have_more_than_14_entries() -> None:
     def entries(folder: Path) -> int:
         modules = [one for one in folder.glob("*.py") if not one.name.startswith("_")]
         return len(modules) + len(list(folder.glob("*/__init__.py")))

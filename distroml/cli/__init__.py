@@ -1,1 +1,1 @@
-"""The ``distroml`` command line: one file per noun, all of it through ``distroml.client``."""
+"""The ``distroml`` command line: ``main`` dispatches to ``commands``, which go through ``distroml.client``."""

@@ -1,8 +1,7 @@
-"""The client of the HTTP API, for people's own programs and for the command line.
+"""The client of the HTTP API, for users' own programs and for the command line.
 
-What a call means belongs here, and how it finds a node that answers (``transport.session``, ``failover``). So does what has to be
-done on the user's machine: packing (``code``), checking (``submission``) and the Python API (``sdk.jobs``). What the command line
-prints belongs to ``cli``.
+``calls`` has its methods, ``transport`` finds a node that responds, and ``login`` gets credentials. ``code`` packs a
+directory and ``submission`` checks a job before it is sent. ``distroml.submit`` belongs to ``sdk``.
 """
 
 from distroml.client.asynchronous import AsyncClient, Json

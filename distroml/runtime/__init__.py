@@ -1,6 +1,6 @@
-"""Training on the nodes of a cluster, a folder for each duty.
+"""Training on the nodes of a cluster.
 
-``coordinator`` decides for all (on the leader), ``agent`` does it (on every node), ``worker`` is a process that trains,
-and ``training`` is what it computes. ``checkpoint``, ``replicas`` and ``history`` keep what came of it; ``control`` and
-``datasets.order`` are what several of them speak and count in. What the cluster agrees on belongs to ``consensus``.
+``coordinator`` decides on the leader, ``agent`` carries that out on every node, and ``control`` is its protocol with
+each ``worker`` process. A worker computes ``training`` or runs a ``script``, in a ``workspace``, on ``datasets``.
+``checkpoint`` and ``history`` keep the results. What the cluster agrees on belongs to ``consensus``.
 """

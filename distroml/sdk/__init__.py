@@ -1,1 +1,1 @@
-"""What runs in a process that others have started (Slurm, Kubernetes, torchrun). Nothing here imports torch."""
+"""What runs in users' own processes and talks to a cluster: submitting jobs, datasets, and external workers. It needs no torch."""

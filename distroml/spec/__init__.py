@@ -553,18 +553,18 @@ class JobSpec(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only
         return self.checkpointing.enabled and self.script is None
 
 
-def parse_spec(body: bytes) -> JobSpec:
+def parse_spec(body: bytes, document: Any = None) -> JobSpec:
     """Decode and validate a JSON job specification. A launcher before its script, such as torchrun, becomes fields.
+
+    Args:
+        document: the body as plain values, if the caller has decoded it already; 4.0 may become 4 in it.
 
     Raises:
         InvalidSpec: wrong JSON type, unknown field or value out of range; names the field.
         NotBuilt: a value that is known but not available in this version.
     """
-    return parse_spec_with(body, plain_document(body))
-
-
-def parse_spec_with(body: bytes, document: Any) -> JobSpec:
-    """As ``parse_spec``, for a caller that has the body's ``plain_document``, in which 4.0 may become 4."""
+    if document is None:
+        document = plain_document(body)
     spec = _decoded(body, document)
     if spec.script is None:
         return spec

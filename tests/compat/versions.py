@@ -57,7 +57,8 @@ class Package(Struct, frozen=True):
     @property
     def level(self) -> int:
         """The newest that it knows."""
-        return self._constant(next(one for one in _LEVELS if (self.path / one).exists()), "NEWEST")
+        present, former = _LEVELS
+        return self._constant(present if (self.path / present).exists() else former, "NEWEST")
 
     @property
     def worker_protocol(self) -> int:

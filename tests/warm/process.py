@@ -38,7 +38,7 @@ class Request(msgspec.Struct, frozen=True):
 
 
 def main() -> None:
-    """Serve until nobody is left who could ask. What is forked resumes from here."""
+    """Serve until nobody is left who could ask. What is forked continues from here."""
     kind, listener = sys.argv[1], socket.socket(fileno=int(sys.argv[2]))
     gc.disable()
     {WORKERS: _prepare_workers, NODES: _prepare_nodes, TORCH: _prepare_torch}[kind]()

@@ -27,7 +27,7 @@ from distroml.model.commands import SubmitJob
 from distroml.model.commands.datasets import StartDatasetTask
 from distroml.model.datasets.dataset import Pin
 from distroml.runtime.integrations.trackers.permissions import check_target
-from distroml.spec import JobSpec, Resources, parse_spec_with, without_implied_one_node
+from distroml.spec import JobSpec, Resources, parse_spec, without_implied_one_node
 from distroml.spec.datasets import is_built_in
 from distroml.spec.names import DEFAULT_PROJECT
 from distroml.spec.tracking import targets_of
@@ -54,7 +54,7 @@ async def admit(call: Call, body: bytes, document: Any) -> Admission:
     Args:
         document: the ``plain_document`` of ``body``. Only it tells a default from a value that was chosen.
     """
-    spec = asked = parse_spec_with(body, document)
+    spec = asked = parse_spec(body, document)
     if call.services.state().level < _ONE_NODE_LEVEL:
         spec = without_implied_one_node(asked, document)
     is_chosen = spec.project != DEFAULT_PROJECT or _names_project(call.request, document)

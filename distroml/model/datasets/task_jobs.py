@@ -28,7 +28,7 @@ Kind = Literal["index", "verify", "prepare"]
 TooLong = Literal["refuse", "drop", "truncate", "split"]
 
 PROGRAM: Final = "python -P -m distroml.runtime.dataset_jobs"
-"""The former name of ``runtime.datasets.tasks``, which nodes of every version can run."""
+"""It has the former name of ``runtime.datasets.tasks``, which nodes of every version can run."""
 """``-P``: no file of the user's code takes the place of a library."""
 ORDER_VARIABLE: Final = "DISTROML_DATASET_ORDER"
 REFUSED_EXIT: Final = 78

@@ -80,7 +80,7 @@ class CheckpointFiles:
     async def verify(
         self, checkpoint: Checkpoint, others: Collection[Checkpoint]
     ) -> list[FileCheck]:
-        """Verify every byte of a checkpoint; see ``examination.verify``.
+        """Verify every byte of a checkpoint; see ``inspection.verify``.
 
         Broken files are first repaired from other nodes, if those keep copies.
         """
@@ -106,7 +106,7 @@ class CheckpointFiles:
         return all([await bringer.mend(one, broken) for one in needed])
 
     async def survey(self, store: str, *, thorough: bool) -> Survey:
-        """What a store has; see ``examination.survey``."""
+        """What a store has; see ``inspection.survey``."""
         opened = self._stores.of(store)
         return await self._bounded(
             lambda stopped: survey(opened, store, thorough=thorough, stopped=stopped)
@@ -115,7 +115,7 @@ class CheckpointFiles:
     @asynccontextmanager
     async def export(self, checkpoint: Checkpoint, *, everything: bool) -> AsyncIterator[Path]:
         """One verified safetensors file, which exists until the context exits; see
-        ``plain_file``."""
+        ``export``."""
         store = self._stores.of(checkpoint.store)
         target = self._spool / f"{secrets.token_hex(8)}.safetensors"
 

@@ -3,7 +3,7 @@
 A rank *arrives* at a named barrier with a value. Once every rank of its generation has, all are
 *released* with the largest value, so a barrier is also how ranks agree on a step. An agent speaks
 for its ranks (``Standing``), and the leader collects the arrivals (``Gatherings``);
-``barrier_wire`` carries the messages.
+``agent.barrier_relay`` carries the messages.
 
 Both facts, "these ranks have arrived" and "all have arrived", stay true for ever. So any message
 may be lost, repeated, late or sent by a deposed leader, and only the generation has to fence them.

@@ -1,8 +1,5 @@
-"""What a node keeps of metrics and logs, and how any node answers for all.
+"""Metrics and logs, which every node can serve for all jobs.
 
-``records`` (keys, encoding) → ``segments``, ``storage.downsampling``, ``streams``, ``jobs``, ``writeback``, ``limits`` (on disk) →
-``store.HistoryStore`` → ``subscriptions``, ``cursors``, ``following`` (live), ``series``, ``queries`` (questions),
-``sync``, ``replication.service`` (between nodes).
-
-What the cluster must agree on belongs to ``consensus``, a run's weights to ``checkpoint``.
+``records`` are kept in ``storage`` and copied between nodes by ``replication``. ``queries`` and ``series`` read
+them; ``following`` and ``cursors`` stream them.
 """

@@ -1,5 +1,6 @@
-"""What is computed in a worker's process: the step loop, what user code may call, and what must come out the same.
+"""What a worker computes.
 
-``loop.run_state`` and ``loop.training`` take the steps, ``adapter.base`` is what a user may replace, ``dist`` what user code is given. The
-process itself, its orders and its place among the ranks belong to ``worker``.
+``loop`` takes each ``step`` of an ``adapter`` on ``batches``, in the way of one of the ``strategies``. ``gradients``
+travel over ``communication``. The ``state`` survives failures by ``checkpointing`` and ``recovery``. The process
+itself and its place among the ranks belong to ``worker``.
 """

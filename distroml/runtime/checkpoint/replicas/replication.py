@@ -1,7 +1,7 @@
 """Replicates a file written on this node before it counts as durable.
 
 A node that is full, dies or does not answer is skipped for the next in the file's order. If there
-are fewer nodes than wanted copies, each gets one, and ``upkeep`` adds the rest later.
+are fewer nodes than wanted copies, each gets one, and ``repair`` adds the rest later.
 """
 
 from __future__ import annotations

@@ -31,7 +31,7 @@ class JobHistory:
     floors: dict[str, int] = field(default_factory=dict)
     """Per run: the oldest generation that is kept."""
     outlines: dict[StreamKey, int] = field(default_factory=dict)
-    """Last measured size of each outline of evicted metrics (``outline``)."""
+    """Last measured size of each outline of evicted metrics (``downsampling``)."""
     unmeasured: set[StreamKey] = field(default_factory=set)
     """Streams whose outlines have been written since they were measured."""
     size_bytes: int = 0

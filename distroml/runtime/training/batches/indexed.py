@@ -113,7 +113,7 @@ class IndexedBatches(BatchSource):
     """Batches of a dataset in the deterministic order of ``order.permutation``.
 
     Args:
-        least_samples: what the model needs at a time (``batch_norm``).
+        least_samples: what the model needs at a time (``min_batch``).
         parts: of each shard's batch, at most.
     """
 

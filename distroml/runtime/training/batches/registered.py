@@ -75,7 +75,7 @@ class RegisteredBatches(BatchSource):
 
     Args:
         steps: of the run; None: ``epochs`` decide. Nothing is fetched for later ones.
-        least_samples: what the model needs at a time (``batch_norm``).
+        least_samples: what the model needs at a time (``min_batch``).
         parts: of each shard's batch, at most.
     """
 

@@ -45,7 +45,7 @@ class StreamedBatches(BatchSource):
     Args:
         stream: the first one.
         again: makes another one, where ``stream`` is an iterator and can be read only once.
-        least_samples: what the model needs at a time (``batch_norm``).
+        least_samples: what the model needs at a time (``min_batch``).
         parts: of each shard's batch, at most.
     """
 

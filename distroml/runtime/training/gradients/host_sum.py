@@ -1,6 +1,6 @@
 """The sum over all logical shards where all ranks are on one host: each adds its part of every shard in shared memory.
 
-The ranks only have to meet at two barriers (``host_line``). Between them each rank reads what all have written and writes
+The ranks only have to meet at two barriers (``backends.same_host``). Between them each rank reads what all have written and writes
 its own part of the sum; after the second one everybody takes the whole sum. A rank can only write to its gradients again
 when all have passed the second barrier, and to its sum when all have passed the first one of the next exchange.
 """

@@ -1,1 +1,1 @@
-"""Pieces of a state among the ranks: who has which version, sending them, and the vote by which they change together."""
+"""Restores a state among the ranks: who has which version, its transfer, and the vote by which pieces change together."""

@@ -1,1 +1,1 @@
-"""How ranks share a model and its state: ``strategy`` is the interface, ``registry`` the list, each other file one strategy."""
+"""How ranks share a model and its state. ``registry`` lists the strategies; their interface is ``loop.strategy``."""

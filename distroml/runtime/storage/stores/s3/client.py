@@ -1,8 +1,8 @@
 """Connections to an S3 endpoint, and retries of requests; the only importer of aiobotocore.
 
 The library is loaded with the first request, or by whoever forks processes that will make some.
-Retrying, timeouts and errors are ours (``retrying``, ``s3_errors``), so its own are off.
-Credentials come from where ``s3_credentials`` says; if they are rejected, the next request reloads
+Retrying, timeouts and errors are ours (``retrying``, ``errors``), so its own are off.
+Credentials come from where ``credentials`` says; if they are rejected, the next request reloads
 them.
 """
 

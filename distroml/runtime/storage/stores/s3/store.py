@@ -2,9 +2,9 @@
 
 Immutable files are written with ``If-None-Match: *``, so only one of two writers wins, and a file
 appears whole or not at all. A direct put is one request. Large staged files use a multipart upload
-(``s3_upload``), several parts at a time, and are read in parallel ranges. Each upload carries its
+(``upload``), several parts at a time, and are read in parallel ranges. Each upload carries its
 SHA-256, which the server verifies. Once per process, the fixed object ``PROBE`` tests how the
-server treats ``If-None-Match`` (``s3_proof``). A server that ignores it would let writers overwrite
+server treats ``If-None-Match`` (``conditional_writes``). A server that ignores it would let writers overwrite
 each other and is refused. One that ignores it only for multipart uploads is accepted, but does not
 guard the names of large files.
 """

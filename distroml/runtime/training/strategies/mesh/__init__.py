@@ -1,9 +1,5 @@
-"""Training where several ranks compute one copy of the model together. ``strategies/mesh`` joins these parts:
+"""Strategies in which several ranks compute one copy of the model together; ``base`` joins their parts.
 
-- who computes and holds what: ``teams``, ``split_model``, ``pipeline.stage_guard``;
-- the pipeline axis: ``stages``, ``schedules``, ``backward``, ``messages``, ``packing``;
-- the tensor axis: ``tensor.layers``, ``tensor.plan``, ``sliced``;
-- the shard and replica axes: ``local_stages`` gathers weights, ``sums`` adds up gradients;
-- before the first step: ``dry_run``, on ``stand_ins``;
-- a step: ``passes``, then ``update``, with ``calls`` and ``buffers``; an evaluation: ``evaluation``.
+``teams`` and ``split_model`` say who computes and holds what, along the ``pipeline`` and ``tensor`` axes.
+``local_stages`` gathers weights and ``sums`` adds up gradients. A step is ``passes``, then ``update``.
 """
