@@ -45,10 +45,11 @@ _MENTIONED: Final = (
     "client.sizes client.streams client.target client.trace_headers commands commands.accounts commands.base "
     "commands.checkpoints commands.cluster commands.datasets commands.generations commands.housekeeping commands.jobs "
     "commands.pausing commands.projects commands.tracking commands.webhooks commands.worker_groups dataset_tasks "
-    "datasets host.sandbox_plan lacking launchers levels misspelt model.dataset_tasks model.events model.generations "
-    "model.incidents model.owners model.roster model.saved model.statuses model.timesheets model.traces printable "
-    "projects reports runtime.training.metrics selection spec_errors spec_scripts store_urls text text.causes "
-    "text.decoding text.json_text text.lookalikes text.values tokens trees webhooks worker_groups"
+    "datasets durable host.sandbox_plan lacking launchers levels misspelt model.dataset_tasks model.events "
+    "model.generations model.host_failures model.incidents model.inventory model.owners model.platforms model.roster "
+    "model.saved model.stacks model.standing model.statuses model.timesheets model.traces printable projects reports "
+    "runtime.training.metrics selection spec_errors spec_scripts store_urls text text.causes text.decoding "
+    "text.documents text.json_text text.lookalikes text.toml_text text.values tokens trees webhooks worker_groups"
 )
 """An older ``submit`` has these loaded. cloudpickle makes a function that uses ``distroml`` import each of them whose
 name it mentions, as in ``torchvision.datasets`` or ``row.text``. Nothing in them is used, so they import as empty."""

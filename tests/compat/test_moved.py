@@ -16,7 +16,7 @@ import distroml
 from distroml._moved import MOVED, PICKLED_AS
 from distroml.deploy.ssh.on_host import _CHECK
 from distroml.model.datasets.task_jobs import PROGRAM, REFUSED_EXIT
-from tests.compat.versions import AT_LEVEL_7, ROOT, need_package
+from tests.compat.versions import AT_LEVEL_7, BEFORE_THE_MOVE, ROOT, need_package
 
 TIMEOUT_S = 120
 PICKLES = str(Path(__file__).parent / "user_code" / "pickles.py")
@@ -92,7 +92,9 @@ def test_the_check_of_distroml_up_works_on_hosts_of_either_version(
     _printed(version, "-c", _CHECK, "--config", str(config))
 
 
-@pytest.mark.parametrize(("writer", "reader"), [(AT_LEVEL_7, "today"), ("today", AT_LEVEL_7)])
+@pytest.mark.parametrize(
+    ("writer", "reader"), [(AT_LEVEL_7, "today"), (BEFORE_THE_MOVE, "today"), ("today", AT_LEVEL_7)]
+)
 def test_a_function_loads_whatever_names_of_modules_it_mentions(
     writer: str, reader: str, tmp_path: Path
 ) -> None:
