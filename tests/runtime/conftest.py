@@ -13,8 +13,18 @@ from tests.runtime.worker.agent_stub import AgentStub
 
 @pytest.fixture(scope="module")
 def agent() -> Iterator[AgentStub]:
+    yield from _agent(gpus=0)
+
+
+@pytest.fixture(scope="module")
+def gpu_agent() -> Iterator[AgentStub]:
+    """Its host has stand-ins for GPUs."""
+    yield from _agent(gpus=8)
+
+
+def _agent(gpus: int) -> Iterator[AgentStub]:
     # not tmp_path: a Unix socket's path is limited to about 100 bytes
     with tempfile.TemporaryDirectory(prefix="dml-") as directory:
-        stub = AgentStub(Path(directory))
+        stub = AgentStub(Path(directory), gpus)
         yield stub
         stub.close()

@@ -12,11 +12,6 @@ import pytest
 
 _GROUP = "tests/runtime/training/communication"
 EXPECTED: dict[str, tuple[str, ...]] = {
-    f"{_GROUP}/test_nccl.py": (
-        "needs a GPU",
-        "needs two GPUs: NCCL takes one rank per GPU",
-        "a mesh of two dimensions needs four GPUs",
-    ),
     f"{_GROUP}/test_launched.py::test_all_calls_work_under_mpirun": (
         "needs mpirun and a torch that was built with MPI",
     ),
@@ -24,8 +19,8 @@ EXPECTED: dict[str, tuple[str, ...]] = {
         "torchft is not installed",
     ),
 }
-"""A file or a test, and how the reasons begin for which it may skip. The build machine has no GPU, and the torch that is
-published has no MPI. torchft is only a peer of benchmarks, which whoever runs them installs by hand."""
+"""A file or a test, and how the reasons begin for which it may skip. The torch that is published has no MPI.
+torchft is only a peer of benchmarks, which whoever runs them installs by hand."""
 
 _Report = TypeVar("_Report", pytest.TestReport, pytest.CollectReport)
 

@@ -18,7 +18,8 @@ from typing import Any
 
 import msgspec
 
-from tests.warm.process import CHANNEL, NODES, TORCH, WORKERS, Request, python_path
+from tests import standin
+from tests.warm.process import CHANNEL, GPU_WORKERS, NODES, TORCH, WORKERS, Request, python_path
 
 ROOT = Path(__file__).resolve().parents[2]
 ADDRESS = "WARM_PROCESS"
@@ -33,7 +34,7 @@ ENVIRONMENT = {
     NODES: {"OMP_NUM_THREADS": "1"},
 }
 """What is read only when an interpreter or a library starts: as agents start their forkservers, and clusters their nodes."""
-ENVIRONMENT[TORCH] = ENVIRONMENT[WORKERS]
+ENVIRONMENT[TORCH] = ENVIRONMENT[GPU_WORKERS] = ENVIRONMENT[WORKERS]
 NODE_PARENTS = 3
 """The nodes of a cluster come from different interpreters: with one seed for hashes they would agree on the order of sets."""
 
@@ -79,7 +80,7 @@ class Forked:
 def fork(command: Sequence[str], channel: int, output: int, environ: Mapping[str, str]) -> Forked:
     """``python -m MODULE ...`` with torch imported, where one argument is the number of the descriptor ``channel``."""
     command = [CHANNEL if one == str(channel) else one for one in command]
-    return _fork(name(), command, [output, channel], environ)
+    return _fork(name(environ), command, [output, channel], environ)
 
 
 def warm(
@@ -87,7 +88,7 @@ def warm(
 ) -> dict[str, Any]:
     """Arguments of a ``LocalCluster`` whose nodes and their forkservers are forked."""
     _fork_nodes()
-    added = {ADDRESS: name(), NODE_VARIABLE: module}
+    added = {ADDRESS: name(environ or {}), NODE_VARIABLE: module}
     return {**options, "module": _WARM_NODE, "environ": {**(environ or {}), **added}}
 
 
@@ -100,9 +101,10 @@ def warm_earlier(environ: Mapping[str, str]) -> dict[str, Any]:
     return {"module": _WARM_NODE, "environ": {**environ, **added}}
 
 
-def name() -> str:
+def name(environ: Mapping[str, str] = {}) -> str:
     """The abstract address of the process with torch: the one that the environment names, or one of our own."""
-    return os.environ.get(ADDRESS) or _start(WORKERS)
+    kind = GPU_WORKERS if standin.GPUS_VARIABLE in environ else WORKERS
+    return os.environ.get(ADDRESS) or _start(kind)
 
 
 @functools.cache
@@ -146,7 +148,9 @@ def _start(kind: str, number: int = 0) -> str:
     """Returns once it has done its imports: no test is to wait for that in vain."""
     from distroml.common.host.memory.huge_pages import MALLOC_TUNABLES  # earlier commits lack it
 
-    tunables = {"GLIBC_TUNABLES": MALLOC_TUNABLES} if kind == WORKERS else {}
+    added = {"GLIBC_TUNABLES": MALLOC_TUNABLES} if kind in (WORKERS, GPU_WORKERS) else {}
+    if kind == GPU_WORKERS:
+        added["PYTHONPATH"] = str(standin.installed())
     own = f"distroml-warm-{os.getpid()}-{kind}-{number}"
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
         listener.bind("\0" + own)
@@ -156,7 +160,7 @@ def _start(kind: str, number: int = 0) -> str:
             stdin=subprocess.PIPE,
             pass_fds=[listener.fileno()],
             cwd=ROOT,
-            env=os.environ | ENVIRONMENT[kind] | tunables,
+            env=os.environ | ENVIRONMENT[kind] | added,
         )
     atexit.register(process.communicate)
     with _connected(own) as connection:

@@ -24,6 +24,8 @@ import msgspec
 CHANNEL = "CHANNEL"
 MAX_REQUEST_BYTES = 128 * 1024
 WORKERS, NODES = "workers", "nodes"
+GPU_WORKERS = "gpu-workers"
+"""Their torch has the stand-in accelerator."""
 TORCH = "torch"
 """For forkservers of earlier commits, which must find nothing of today's package imported."""
 
@@ -41,7 +43,7 @@ def main() -> None:
     """Serve until nobody is left who could ask. What is forked continues from here."""
     kind, listener = sys.argv[1], socket.socket(fileno=int(sys.argv[2]))
     gc.disable()
-    {WORKERS: _prepare_workers, NODES: _prepare_nodes, TORCH: _prepare_torch}[kind]()
+    {NODES: _prepare_nodes, TORCH: _prepare_torch}.get(kind, _prepare_workers)()
     gc.freeze()  # a collection in what is forked would copy every page
     gc.enable()
     request, descriptors = _serve(listener)

@@ -11,6 +11,7 @@ from functools import cache
 import torch
 
 from distroml.model import Platform
+from distroml.runtime.training.communication.device import gpu_model
 from distroml.runtime.training.state.values.tensor_bytes import tensor_view
 
 CPU_INFO = "/proc/cpuinfo"
@@ -24,7 +25,7 @@ def this_platform(device: torch.device) -> Platform:
     """That of this process, if it computes on ``device``."""
     capability, threads = torch.backends.cpu.get_cpu_capability(), torch.get_num_threads()
     settings = [f"{name}={os.environ[name]}" for name in INSTRUCTION_SETTINGS if name in os.environ]
-    gpu = torch.cuda.get_device_name(device) if device.type == "cuda" else ""
+    gpu = gpu_model(device)
     version = str(torch.__version__)
     known = repr((capability, gpu, version, threads)).encode()
     return Platform(

@@ -108,7 +108,7 @@ def _lacks(names: list[str]) -> str:
     return f"torch {torch.__version__} lacks {', '.join(names[:MAX_NAMED])}{more}. {_ADVICE}"
 
 
-# --- the three ways to declare a name ------------------------------------------------------------------------------
+# --- the four ways to declare a name -------------------------------------------------------------------------------
 
 
 def _late(part: Part, path: str) -> Callable[[], Any]:
@@ -127,6 +127,13 @@ def _object(part: Part, path: str) -> Any:
         raise DistroMLError(_lacks([private.name]))
 
     return type("Missing", (), {"__new__": refuse})
+
+
+def _method(part: Part, path: str) -> Callable[..., Any]:
+    """A function that calls the method ``module:Class.name`` of its first argument, whose class may override it."""
+    _late(part, path)
+    name = path.rpartition(".")[2]
+    return lambda owner, *arguments: getattr(owner, name)(*arguments)
 
 
 def _attribute(part: Part, path: str, example: Callable[[], object]) -> str:
@@ -150,15 +157,22 @@ _register_backend = _object(Part.TRAINING, f"{_GROUP}._register_backend")
 set_group_name: Callable[[c10d.ProcessGroup, str], None] = _object(
     Part.TRAINING, f"{_GROUP}._set_group_name"
 )
-backend_of: Callable[[c10d.ProcessGroup, torch.device], Any] = _object(
+backend_of: Callable[[c10d.ProcessGroup, torch.device], Any] = _method(
     Part.GPUS, f"{_GROUP}._get_backend"
 )
-start_coalescing: Callable[[c10d.ProcessGroup, torch.device], None] = _object(
+start_coalescing: Callable[[c10d.ProcessGroup, torch.device], None] = _method(
     Part.GPUS, f"{_GROUP}._start_coalescing"
 )
-end_coalescing: Callable[[c10d.ProcessGroup, torch.device], c10d.Work] = _object(
+end_coalescing: Callable[[c10d.ProcessGroup, torch.device], c10d.Work] = _method(
     Part.GPUS, f"{_GROUP}._end_coalescing"
 )
+_plugins = _object(Part.GPUS, "torch.distributed:Backend._plugins")
+
+
+def backend_plugin(name: str) -> Callable[..., c10d.ProcessGroup] | None:
+    """What makes a group of a backend that a plugin has registered; None for torch's own."""
+    plugin = _plugins.get(name.upper())
+    return plugin and plugin.creator_fn
 
 
 def gloo_options(host: str, timeout_s: float, threads: int) -> Any:

@@ -52,6 +52,7 @@ from distroml.runtime.control.messages import (
 )
 from distroml.runtime.storage.stores.file import FileStore
 from distroml.spec import JobSpec
+from tests import standin
 from tests.warm.client import fork
 
 ENVIRONMENT = {
@@ -100,8 +101,9 @@ class StubWorker:
 class AgentStub:
     """One agent with its forkserver, for any number of generations one after the other."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, gpus: int = 0) -> None:
         self.directory = directory
+        self.gpus = standin.Host(directory / "gpus", gpus) if gpus else None
         self.store_dir = directory / "store"
         self.store = FileStore(self.store_dir)
         self.workers: dict[tuple[str, int], StubWorker] = {}
@@ -130,6 +132,8 @@ class AgentStub:
             str(theirs.fileno()),
         ]
         environ = os.environ | ENVIRONMENT
+        if self.gpus is not None:
+            environ |= self.gpus.environ(ENVIRONMENT["PYTHONPATH"])
         self.process = fork(command, channel=theirs.fileno(), output=2, environ=environ)
         theirs.close()
         self._selector.register(ours, selectors.EVENT_READ, self._from_forkserver)

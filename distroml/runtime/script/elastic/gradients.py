@@ -83,7 +83,7 @@ class GradientMean:
     ) -> None:
         self._group, self._parameters, self._device = group, parameters, device
         line: Line = group
-        if device.type == "cuda" and group.world_size > 1:
+        if device.type != "cpu" and group.world_size > 1:
             line = DeviceGroup(group, device)
             line.open()
         shards = LogicalShards(group.world_size, group.rank, group.world_size)
@@ -131,9 +131,9 @@ class GradientMean:
             else:  # divided first, as DDP does: a sum in half precision may overflow
                 torch.div(one.grad.to_dense(), self._group.world_size, out=bucket.target(0, place))
         self._sum.reduce(bucket)
-        if self._device.type == "cuda":
+        if self._device.type != "cpu":
             with self._group.waiting():
-                torch.cuda.current_stream(self._device).synchronize()
+                torch.accelerator.current_stream(self._device).synchronize()
         self._group.check()  # NCCL leaves garbage when it is aborted
 
 

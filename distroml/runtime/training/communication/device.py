@@ -17,29 +17,21 @@ from collections.abc import Iterator, Mapping, MutableMapping, Sequence
 from contextlib import contextmanager
 from functools import cache
 from pathlib import Path
+from types import ModuleType
 from typing import Any
 
 import torch
 import torch.distributed as c10d
 
 from distroml.errors import DistroMLError, InvalidSpec
+from distroml.runtime.accelerators.vendors import Vendor, vendor_of
 
 CPU = torch.device("cpu")
 NCCL = "nccl"
-DRIVER = Path("/dev/nvidiactl")
 CLAIM_TIMEOUT_S = 30.0
 """A process that was killed keeps its GPU for as long as the driver needs to clean up."""
 CLAIM_POLL_S = 0.05
 FINISH_POLL_S = 0.0001
-_CUBLAS = ("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
-"""Equal bits from the same cuBLAS calls (its documentation, "Results reproducibility"); users may choose another one."""
-_ENVIRONMENT = {
-    # A collective that fails ends a generation, not the process, and no watchdog of torch's decides about either. That
-    # is so whatever the node was started with: images and job scripts for other runtimes set these.
-    "TORCH_NCCL_ASYNC_ERROR_HANDLING": "0",
-    "TORCH_NCCL_BLOCKING_WAIT": "0",
-    "TORCH_NCCL_ENABLE_MONITORING": "0",
-}
 
 
 def prepare_device(backend: str) -> torch.device:
@@ -47,37 +39,62 @@ def prepare_device(backend: str) -> torch.device:
 
     Raises:
         InvalidSpec: the node is not made for GPUs, so that trying again cannot help.
-        DistroMLError: its GPUs do not answer, or none is free.
+        DistroMLError: its GPUs do not respond, or none is free.
     """
     if backend != NCCL:
         return CPU
-    gpus, has_nccl = torch.cuda.device_count(), c10d.is_nccl_available()
-    if not torch.cuda.is_available() or not has_nccl:
-        kind = DistroMLError if has_nccl and DRIVER.exists() else InvalidSpec
-        raise kind(
+    kind, gpus = torch.accelerator.current_accelerator(), usable_gpus()
+    if not gpus:
+        has_driver = kind is not None and any(map(os.path.exists, vendor(kind).drivers))
+        build = "has no support for GPUs" if kind is None else f"finds no usable {kind.type} device"
+        raise (DistroMLError if has_driver else InvalidSpec)(
             "resources.gpus_per_worker is 1 or distributed.backend is nccl, and on this node torch "
-            f"{torch.__version__} finds {gpus} GPUs and has {'' if has_nccl else 'no '}NCCL; start the node "
-            "without slots, install a CUDA build of torch there, or leave out both fields."
+            f"{torch.__version__} {build}; start the node without slots, install a build of torch for its "
+            "GPUs there, or leave out both fields."
         )
-    settle_environment(os.environ)
-    names = [str(torch.cuda.get_device_properties(i).uuid) for i in range(gpus)]
+    vendor(kind).configure(os.environ)
+    names = [_uuid(torch.device(kind.type, index)) for index in range(gpus)]
     directory = Path(tempfile.gettempdir()) / f"distroml-gpus-{os.getuid()}"
-    device = torch.device("cuda", claim(directory, names))
-    torch.cuda.set_device(device)
+    device = torch.device(kind.type, claim(directory, names))
+    torch.accelerator.set_device_index(device)
     torch.backends.cudnn.benchmark = False  # or it chooses algorithms by how long they take
     return device
 
 
+def usable_gpus() -> int:
+    """How many devices this process sees; 0 if torch has no collectives for them."""
+    kind = torch.accelerator.current_accelerator(check_available=True)
+    backend = None if kind is None else c10d.Backend.default_device_backend_map.get(kind.type)
+    if backend in (None, "gloo") or not c10d.is_backend_available(backend):
+        return 0
+    return torch.accelerator.device_count()
+
+
+def vendor(device: torch.device) -> Vendor:
+    """Of a device that is not the CPU."""
+    return vendor_of(device.type, is_rocm=torch.version.hip is not None)
+
+
+def accelerator_in_use() -> ModuleType | None:
+    """The module of this process's accelerator, such as ``torch.cuda``, once the process has used it."""
+    kind = torch.accelerator.current_accelerator()
+    module = None if kind is None else torch.get_device_module(kind)
+    return module if getattr(module, "is_initialized", bool)() else None
+
+
 @cache
 def gpu_uuid(device: torch.device) -> str:
-    """As ``nvidia-smi -L`` prints it; empty if the device is no GPU."""
-    return f"GPU-{torch.cuda.get_device_properties(device).uuid}" if device.type == "cuda" else ""
+    """As ``nvidia-smi -L`` prints it; empty for the CPU."""
+    return "" if device == CPU else f"GPU-{_uuid(device)}"
 
 
-def settle_environment(environ: MutableMapping[str, str]) -> None:
-    """Set what libraries read when they first use a GPU."""
-    environ.setdefault(*_CUBLAS)
-    environ.update(_ENVIRONMENT)
+def gpu_model(device: torch.device) -> str:
+    """Empty for the CPU."""
+    return "" if device == CPU else torch.get_device_module(device).get_device_name(device)
+
+
+def _uuid(device: torch.device) -> str:
+    return str(torch.get_device_module(device).get_device_properties(device).uuid)
 
 
 def claim(directory: Path, names: Sequence[str], timeout_s: float = CLAIM_TIMEOUT_S) -> int:
@@ -141,36 +158,36 @@ def moved(batch: Any, device: torch.device) -> Any:
 
 
 class Stream:
-    """Where exchanges run beside backward: a CUDA stream of its own; on the host they just run.
+    """Where exchanges run beside backward: a stream of its own; on the host they just run.
 
     A process has one for good: torch keeps the memory that was used on a stream for that stream.
     """
 
     def __init__(self, device: torch.device) -> None:
         self._device = device
-        self._stream = _stream_of(device) if device.type == "cuda" else None
+        self._stream = None if device == CPU else _stream_of(device)
 
     def enter_thread(self) -> None:
-        """To be called first in each thread that uses it: CUDA's present device is a thread's own."""
+        """To be called first in each thread that uses it: each has its own current device."""
         if self._stream is not None:
-            torch.cuda.set_device(self._device)
+            torch.accelerator.set_device_index(self._device)
 
     @property
     def is_beside(self) -> bool:
         """Whether work is queued on a separate stream rather than done inline."""
         return self._stream is not None
 
-    def mark(self) -> torch.cuda.Event | None:
+    def mark(self) -> torch.Event | None:
         """Record an event after the work queued on the current stream so far."""
-        return None if self._stream is None else torch.cuda.current_stream().record_event()
+        return None if self._stream is None else torch.accelerator.current_stream().record_event()
 
     @contextmanager
-    def after(self, mark: torch.cuda.Event | None) -> Iterator[None]:
+    def after(self, mark: torch.Event | None) -> Iterator[None]:
         """Run the block's work on this stream, once everything up to ``mark`` is done."""
         if self._stream is None or mark is None:
             yield
             return
-        with torch.cuda.stream(self._stream):
+        with self._stream:
             self._stream.wait_event(mark)
             yield
 
@@ -179,7 +196,7 @@ class Stream:
         return self._stream is None or has_finished(self._stream, timeout_s)
 
 
-def has_finished(stream: torch.cuda.Stream, timeout_s: float) -> bool:
+def has_finished(stream: torch.Stream, timeout_s: float) -> bool:
     """Wait for all work that is queued on ``stream``; False on timeout."""
     end, ends_s = stream.record_event(), time.monotonic() + timeout_s
     while not end.query():
@@ -190,5 +207,5 @@ def has_finished(stream: torch.cuda.Stream, timeout_s: float) -> bool:
 
 
 @cache
-def _stream_of(device: torch.device) -> torch.cuda.Stream:
-    return torch.cuda.Stream(device)
+def _stream_of(device: torch.device) -> torch.Stream:
+    return torch.Stream(device)

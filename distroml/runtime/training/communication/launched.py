@@ -19,7 +19,7 @@ import torch.distributed as c10d
 from distroml.errors import DistroMLError
 from distroml.runtime.training.communication.collectives import Group, Messages, Request, Route
 from distroml.runtime.training.communication.communicator import Communicator
-from distroml.runtime.training.communication.device import CPU
+from distroml.runtime.training.communication.device import CPU, usable_gpus
 from distroml.runtime.training.communication.rendezvous import CollectiveBroken
 
 BACKENDS = ("auto", "gloo", "nccl", "mpi")
@@ -45,12 +45,13 @@ def communicator(backend: str = "auto") -> Communicator:
         raise DistroMLError(
             "distroml.communicator() is for scripts. An adapter finds the same calls on dist, in set_up, train_step and evaluate."
         )
-    gpus = torch.cuda.device_count() if c10d.is_nccl_available() else 0
-    backend = choose_backend(backend, os.environ, gpus=gpus, has_mpi=c10d.is_mpi_available())
+    backend = choose_backend(
+        backend, os.environ, gpus=usable_gpus(), has_mpi=c10d.is_mpi_available()
+    )
     device = CPU
     if backend == "nccl":
-        device = torch.device("cuda", int(os.environ.get("LOCAL_RANK", "0")))
-        torch.cuda.set_device(device)
+        device = torch.device(int(os.environ.get("LOCAL_RANK", "0")))
+        torch.accelerator.set_device_index(device)
     if not c10d.is_initialized():
         _initialize(backend)
     # A group of its own, whose messages cannot mix with those that the program sends through torch.
@@ -93,7 +94,10 @@ def choose_backend(wanted: str, environ: Mapping[str, str], *, gpus: int, has_mp
 
 
 def _torch_name(backend: str) -> str:
-    return "cpu:gloo,cuda:nccl" if backend == "nccl" else backend
+    if backend != "nccl":
+        return backend
+    kind = torch.accelerator.current_accelerator()
+    return f"cpu:gloo,{kind.type}:{c10d.get_default_backend_for_device(kind)}"
 
 
 def _initialize(backend: str) -> None:

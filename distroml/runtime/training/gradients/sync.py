@@ -251,7 +251,7 @@ class GradientSync:
         self._next = len(layout.buckets)
         if layout.stream.is_beside:
             # This rank's own GPU work must not count as waiting.
-            torch.cuda.current_stream().synchronize()
+            torch.accelerator.current_stream().synchronize()
         began_s = time.monotonic()
         with self._group.waiting() if layout.stream.is_beside else nullcontext():
             self._exchange_the_rest()
@@ -286,7 +286,7 @@ class GradientSync:
             self._lane = Lane(stream.enter_thread)
         self._lane.submit(partial(self._reduce, bucket, stream.mark()))
 
-    def _reduce(self, bucket: Bucket, filled: torch.cuda.Event | None) -> None:
+    def _reduce(self, bucket: Bucket, filled: torch.Event | None) -> None:
         layout = self._layout
         with layout.stream.after(filled):
             if bucket is layout.carrier and self._notes is not None:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import copy
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import Any
 
 import torch
@@ -30,13 +31,12 @@ _SETTINGS: tuple[tuple[Callable[[], Any], Callable[[Any], object]], ...] = (
     (torch.get_num_threads, torch.set_num_threads),
     (torch.get_float32_matmul_precision, torch.set_float32_matmul_precision),
     (torch.get_deterministic_debug_mode, torch.set_deterministic_debug_mode),
-    (
-        lambda: torch.is_autocast_enabled("cpu"),
-        lambda enabled: torch.set_autocast_enabled("cpu", enabled),
-    ),
-    (
-        lambda: torch.is_autocast_enabled("cuda"),
-        lambda enabled: torch.set_autocast_enabled("cuda", enabled),
+    *(
+        (
+            partial(torch.is_autocast_enabled, one.type),
+            partial(torch.set_autocast_enabled, one.type),
+        )
+        for one in filter(None, (torch.device("cpu"), torch.accelerator.current_accelerator()))
     ),
 )
 """Settings of the process that change what a training step computes: how to read each and how to set it."""

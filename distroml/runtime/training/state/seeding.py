@@ -17,6 +17,7 @@ import numpy as np
 import torch
 from numpy.random import bit_generator
 
+from distroml.runtime.training.communication.device import accelerator_in_use
 from distroml.runtime.training.state.user_generators import OwnGenerators
 
 _kept = OwnGenerators()
@@ -28,8 +29,8 @@ def seed_all(*words: int | str) -> None:
     digest = hashlib.sha256(repr(words).encode()).digest()
     seed = int.from_bytes(digest[:8], "big") >> 1
     torch.default_generator.manual_seed(seed)
-    if torch.cuda.is_initialized():
-        torch.cuda.manual_seed(seed)
+    if accelerator := accelerator_in_use():
+        accelerator.manual_seed(seed)
     np.random.seed(int.from_bytes(digest[8:12], "big"))
     random.seed(digest[12:20])
     _kept.seed(digest)

@@ -16,6 +16,7 @@ import torch.distributed as c10d
 from torch.nn.utils.rnn import pack_sequence
 
 from distroml.errors import DistroMLError
+from distroml.runtime.accelerators.vendors import NVIDIA
 from distroml.runtime.training.communication.backends import nccl
 from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.communication.backends.nccl import PREFIX, DeviceGroup
@@ -24,7 +25,6 @@ from distroml.runtime.training.communication.device import (
     claim,
     moved,
     prepare_device,
-    settle_environment,
 )
 from distroml.runtime.training.communication.rendezvous import CollectiveBroken
 from tests.runtime.training.gradients.test_sync import UNEVEN, equal, train
@@ -77,7 +77,7 @@ def test_each_process_has_a_gpu_of_its_own_until_it_dies(tmp_path: Path) -> None
 
 def test_what_the_node_was_started_with_does_not_decide_about_failures() -> None:
     environ = {"TORCH_NCCL_ASYNC_ERROR_HANDLING": "1", "CUBLAS_WORKSPACE_CONFIG": ":16:8"}
-    settle_environment(environ)
+    NVIDIA.configure(environ)
     assert environ["TORCH_NCCL_ASYNC_ERROR_HANDLING"] == "0"
     assert environ["CUBLAS_WORKSPACE_CONFIG"] == ":16:8"
 

@@ -268,6 +268,8 @@ class _Run:
         self._agent.wait_exit(victims)
         # Unless they notice by themselves, they could be called away from a step that the victims have finished.
         survivors = [one for one in ranks if one.exit_status is None]
+        if self._spec.backend == "nccl":  # within which nobody notices
+            self._agent.abort(survivors, self._generation)
         self._wait(
             lambda: all(self._generation in (p.generation for p in s.parked) for s in survivors),
             "the survivors to notice",

@@ -5,11 +5,13 @@ from __future__ import annotations
 import random
 from collections.abc import Iterator
 from contextlib import contextmanager
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
 import torch
 
+from distroml.runtime.training.communication.device import accelerator_in_use
 from distroml.runtime.training.state.seeding import seed_all
 from distroml.runtime.training.state.user_generators import OwnGenerators, generators_in
 
@@ -44,8 +46,11 @@ class Randomness:
 
     def _all(self) -> dict[str, Any]:
         found = {"#torch": torch.default_generator, "#numpy": np.random, "#python": random}
-        if torch.cuda.is_initialized():
-            found["#cuda"] = torch.cuda.default_generators[torch.cuda.current_device()]
+        if accelerator := accelerator_in_use():
+            # Saved states have this name, whatever the accelerator.
+            found["#cuda"] = SimpleNamespace(
+                get_state=accelerator.get_rng_state, set_state=accelerator.set_rng_state
+            )
         return found | self._found
 
 

@@ -2,7 +2,7 @@
 
 Everything else (who stands where, notes of steps, states for ranks behind) goes through the
 ``RankGroup`` and so through host memory; this group is opened and aborted with it. The three collectives
-of gradients are put on the present CUDA stream and return at once; all others return when they are done.
+of gradients are put on the current stream and return at once; all others return when they are done.
 
 A collective whose partner died never ends by itself. ``ncclCommAbort`` makes it end, with garbage in its output:
 whoever waits for a stream asks the ``RankGroup`` afterwards whether it is whole, before anything that cannot be undone.
@@ -14,6 +14,7 @@ import threading
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
+from datetime import timedelta
 
 import torch
 import torch.distributed as c10d
@@ -22,7 +23,7 @@ from torch import Tensor
 from distroml.runtime.training import torch_compat
 from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.communication.collectives import Group, Messages, Request, Route
-from distroml.runtime.training.communication.device import has_finished
+from distroml.runtime.training.communication.device import CPU, has_finished
 
 PREFIX = "nccl"
 """Prefix of its keys in the generation's store."""
@@ -134,9 +135,9 @@ class DeviceGroup(Group):
         return [torch_compat.end_coalescing(line, self._device)] if coalesces else works
 
     def _finish(self) -> None:
-        if self._device.type == "cuda":
+        if self._device != CPU:
             with self.waiting():
-                if not has_finished(torch.cuda.current_stream(), self._group.timeout_s):
+                if not has_finished(torch.accelerator.current_stream(), self._group.timeout_s):
                     raise self._group.break_off(
                         "a message", f"no end within {self._group.timeout_s:g} s"
                     )
@@ -194,14 +195,16 @@ class DeviceGroup(Group):
 
 def connect(group: RankGroup, device: torch.device) -> c10d.ProcessGroup:
     """NCCL among the ranks of ``group``, connected when this returns."""
-    torch.cuda.set_device(device)  # each thread has its own
-    torch.cuda.empty_cache()  # NCCL takes memory that torch does not know of
+    torch.accelerator.set_device_index(device)  # each thread has its own
+    torch.accelerator.empty_cache()  # NCCL takes memory that torch does not know of
     store = c10d.PrefixStore(PREFIX, group.store)
+    if create := torch_compat.backend_plugin(c10d.get_default_backend_for_device(device)):
+        return create(store, group.rank, group.world_size, timedelta(seconds=group.timeout_s))
     options = torch_compat.nccl_options(group.timeout_s)
     backend = c10d.ProcessGroupNCCL(store, group.rank, group.world_size, options)
     handle = c10d.ProcessGroup(store, group.rank, group.world_size)
     torch_compat.set_backend(
-        handle, torch.device("cuda"), c10d.ProcessGroup.BackendType.NCCL, backend
+        handle, torch.device(device.type), c10d.ProcessGroup.BackendType.NCCL, backend
     )
     backend.eager_connect_single_device(device)
     return handle

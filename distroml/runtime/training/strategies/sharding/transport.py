@@ -144,9 +144,9 @@ class Transport:
 
     def finish(self) -> None:
         """Wait for the GPU: an aborted exchange leaves garbage there, and raises nothing."""
-        if self._device.type == "cuda":
+        if self._device.type != "cpu":
             with self.group.waiting():
-                torch.cuda.current_stream(self._device).synchronize()
+                torch.accelerator.current_stream(self._device).synchronize()
         self.group.check()
 
     def close(self) -> None:

@@ -95,8 +95,8 @@ class Serving:
         self._thread.shutdown(wait=False, cancel_futures=True)
 
     def _enter_thread(self) -> None:
-        if self._servers.pieces.device.type == "cuda":
-            torch.cuda.set_device(self._servers.pieces.device)
+        if self._servers.pieces.device.type != "cpu":
+            torch.accelerator.set_device_index(self._servers.pieces.device)
 
     def _serve(self, own: Contribution) -> Applied | None:
         if self._has_ended:

@@ -63,11 +63,11 @@ def needs_one_pass(does: str) -> DistroMLError:
 
 def random_state(device: torch.device) -> list[Tensor]:
     """Where torch's generators stand."""
-    on_gpu = [torch.cuda.get_rng_state(device)] if device.type == "cuda" else []
+    on_gpu = [] if device.type == "cpu" else [torch.get_device_module(device).get_rng_state(device)]
     return [torch.get_rng_state(), *on_gpu]
 
 
 def set_random_state(state: list[Tensor], device: torch.device) -> None:
     torch.set_rng_state(state[0])
-    if device.type == "cuda":
-        torch.cuda.set_rng_state(state[1], device)
+    if device.type != "cpu":
+        torch.get_device_module(device).set_rng_state(state[1], device)

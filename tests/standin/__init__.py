@@ -1,0 +1,96 @@
+"""A stand-in for NVIDIA's GPUs, on which every build runs what is written for accelerators.
+
+It is a device of torch (``device.cpp``, ``site/standin_gpu``) that computes with the CPU's kernels, so its results equal the
+host's. It crashes a host that reads its memory, and refuses mixed devices, the host's generator, use after a fork, and streams
+that share memory without an event. It cannot show NCCL's own faults, the determinism of kernels, sparse tensors, reuse of freed
+memory across streams, or speed.
+
+A process has it if it imports torch with ``Host.environ``. The process of pytest never does: there torch would take it for the
+accelerator of all other tests.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import functools
+import hashlib
+import os
+import shutil
+import subprocess
+import uuid
+from importlib.metadata import version
+from importlib.util import find_spec
+from pathlib import Path
+
+HERE = Path(__file__).parent
+GPUS_VARIABLE = "STANDIN_GPUS"
+MODEL = "Stand-in GPU"
+_CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "distroml-tests"
+
+
+class Host:
+    """The GPUs of one host. Its directory has what processes of that host share: which GPUs are broken."""
+
+    def __init__(self, directory: Path, gpus: int, model: str = MODEL) -> None:
+        directory.mkdir(parents=True, exist_ok=True)
+        self.directory, self.model = directory, model
+        names = (f"{directory}/{index}" for index in range(gpus))
+        self.uuids = [f"GPU-{uuid.uuid5(uuid.NAMESPACE_URL, name)}" for name in names]
+
+    def environ(self, *python_path: Path | str) -> dict[str, str]:
+        """What a process needs to find these GPUs, beside modules in ``python_path``."""
+        return {
+            "PYTHONPATH": os.pathsep.join(map(str, [*python_path, installed()])),
+            GPUS_VARIABLE: ",".join(self.uuids),
+            "STANDIN_HOST": str(self.directory),
+            "STANDIN_MODEL": self.model,
+        }
+
+    def break_gpu(self, index: int) -> None:
+        """From now on, each wait for it raises an ECC error."""
+        (self.directory / f"broken-{self.uuids[index]}").touch()
+
+    def repair_gpu(self, index: int) -> None:
+        (self.directory / f"broken-{self.uuids[index]}").unlink()
+
+
+@functools.cache
+def installed() -> Path:
+    """A directory for ``PYTHONPATH`` in which torch finds the device through its entry point."""
+    sources = sorted((HERE / "site").rglob("*.py"))
+    library = _cached("library", [HERE / "device.cpp"], _compile) / "device.so"
+    return _cached("site", [*sources, library], functools.partial(_install, library))
+
+
+def _cached(kind: str, sources: list[Path], make) -> Path:
+    digest = hashlib.sha256(version("torch").encode())
+    for source in sources:
+        digest.update(source.read_bytes())
+    done = _CACHE / f"standin-{kind}-{digest.hexdigest()[:16]}"
+    _CACHE.mkdir(parents=True, exist_ok=True)
+    with open(done.with_suffix(".lock"), "w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not done.exists():
+            draft = done.with_suffix(".draft")
+            shutil.rmtree(draft, ignore_errors=True)
+            draft.mkdir()
+            make(draft)
+            draft.rename(done)
+    return done
+
+
+def _compile(directory: Path) -> None:
+    """Without a run path: torch has loaded its libraries before it loads the device."""
+    torch = Path(find_spec("torch").origin).parent
+    command = [os.environ.get("CXX", "g++"), "-std=c++20", "-O1", "-shared", "-fPIC"]
+    command += [f"-I{torch}/include", HERE / "device.cpp", "-o", directory / "device.so"]
+    subprocess.run([*command, f"-L{torch}/lib", "-lc10", "-ltorch_cpu"], check=True)
+
+
+def _install(library: Path, directory: Path) -> None:
+    shutil.copytree(HERE / "site", directory, dirs_exist_ok=True)
+    shutil.copy(library, directory / "standin_gpu")
+    metadata = directory / "standin_gpu-0.dist-info"
+    metadata.mkdir()
+    (metadata / "METADATA").write_text("Metadata-Version: 2.1\nName: standin-gpu\nVersion: 0\n")
+    (metadata / "entry_points.txt").write_text("[torch.backends]\nstandin = standin_gpu:load\n")

@@ -1,0 +1,248 @@
+"""A process group with those habits of NCCL that matter for recovery.
+
+- A call returns at once, and its work is ordered on streams.
+- Messages have no tags: they meet in the order of their calls.
+- Work whose partner has died never ends. ``abort`` ends it without an error, and leaves NaN in its outputs.
+- Calls within a batch are launched when the thread ends the batch, and never if it does not.
+- It sums in an order of its own, and refuses two ranks on one GPU.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import functools
+import os
+import socket
+import struct
+import threading
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from dataclasses import dataclass, field
+from queue import SimpleQueue
+from types import SimpleNamespace
+
+import torch
+import torch.distributed as c10d
+from torch import Tensor
+
+import standin_gpu
+
+STREAM = 15
+"""``kCollectiveStream`` of device.cpp."""
+_NUMBER = struct.Struct("q")
+_REDUCTIONS = {
+    c10d.ReduceOp.SUM: lambda parts: parts.sum(0, dtype=parts.dtype),
+    c10d.ReduceOp.AVG: lambda parts: parts.mean(0),
+    c10d.ReduceOp.MAX: lambda parts: parts.amax(0),
+    c10d.ReduceOp.MIN: lambda parts: parts.amin(0),
+}
+_launching = threading.Lock()
+_open_batches = threading.local()
+
+
+@dataclass
+class _Kernel:
+    """Each message is a tensor and the rank at its other end."""
+
+    sends: list[tuple[Tensor, int]] = field(default_factory=list)
+    receives: list[tuple[Tensor, int]] = field(default_factory=list)
+    reduction: Callable[[Tensor], Tensor] | None = None
+    """With it, the one tensor to receive is made of a part from each rank."""
+
+
+class Work(c10d.Work):
+    def __init__(self, ended: torch.Event | None, outputs: list[Tensor]) -> None:
+        super().__init__()
+        self._ended, self._outputs = ended, outputs
+
+    def wait(self, timeout=None) -> bool:
+        if self._ended is not None:
+            torch.accelerator.current_stream().wait_event(self._ended)
+        return True
+
+    def get_future(self) -> torch.futures.Future:
+        self.wait()
+        future = torch.futures.Future()
+        future.set_result(self._outputs)
+        return future
+
+
+class Communicator(c10d.ProcessGroup):
+    def __init__(self, store: c10d.Store, rank: int, size: int, timeout=None) -> None:
+        super().__init__(rank, size)
+        self._rank, self._ranks = rank, range(size)
+        self._device = torch.device(standin_gpu.NAME, standin_gpu.current_device())
+        self._aborted = threading.Event()
+        self._senders = ThreadPoolExecutor(max(1, size - 1), "standinccl-send")
+        self._links: dict[int, socket.socket] = {}
+        self._connect(store)
+
+    def _connect(self, store: c10d.Store) -> None:
+        uuid = standin_gpu.get_device_properties(self._device).uuid
+        with socket.create_server(("127.0.0.1", 0)) as listener:
+            store.set(str(self._rank), f"{uuid} {listener.getsockname()[1]}")
+            ports = dict(store.get(str(rank)).decode().split() for rank in self._ranks)
+            if len(ports) < len(self._ranks):
+                raise c10d.DistBackendError("NCCL error: invalid usage. Duplicate GPU detected")
+            for rank, port in enumerate(ports.values()):
+                if rank < self._rank:
+                    self._links[rank] = socket.create_connection(("127.0.0.1", int(port)))
+                    self._links[rank].sendall(_NUMBER.pack(self._rank))
+                elif rank > self._rank:
+                    link = listener.accept()[0]
+                    self._links[_number_from(link)] = link
+        for link in self._links.values():
+            link.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+
+    def getBackendName(self) -> str:  # noqa: N802 - torch's name
+        return standin_gpu.BACKEND
+
+    def abort(self) -> None:
+        self._aborted.set()
+        for link in self._links.values():
+            with suppress(OSError):
+                link.shutdown(socket.SHUT_RDWR)
+
+    # --- calls -------------------------------------------------------------------------------------------------------
+
+    def _get_backend(self, device) -> SimpleNamespace:
+        return SimpleNamespace(supports_coalescing=True)
+
+    def _start_coalescing(self, device) -> None:
+        _batches().append(_Kernel())
+
+    def _end_coalescing(self, device) -> Work:
+        return self._launch(_batches().pop())
+
+    def send(self, tensors, rank, tag=0) -> Work:
+        return self._launch(_Kernel(sends=[(tensors[0], rank)]))
+
+    def recv(self, tensors, rank, tag=0) -> Work:
+        return self._launch(_Kernel(receives=[(tensors[0], rank)]))
+
+    def broadcast(self, tensors, options) -> Work:
+        root = options.rootRank
+        sends = self._to_all(tensors[0]) if root == self._rank else []
+        return self._launch(_Kernel(sends, [(tensors[0], root)]))
+
+    def allgather(self, outputs, tensors, options=None) -> Work:
+        return self._launch(_Kernel(self._to_all(tensors[0]), self._one_each(outputs[0])))
+
+    def all_gather_single(self, output, own, options=None) -> Work:
+        return self.allgather([output.view(len(self._ranks), -1)], [own])
+
+    def all_to_all_single(self, output, values, received, sent, options=None) -> Work:
+        parts = self._one_each(values.split(sent)), self._one_each(output.split(received))
+        return self._launch(_Kernel(*parts))
+
+    def allreduce(self, tensors, options=None) -> Work:
+        operation = options.reduceOp if options else c10d.ReduceOp.SUM
+        (reduction,) = (one for name, one in _REDUCTIONS.items() if operation == name)
+        return self._launch(_Kernel(self._to_all(tensors[0]), [(tensors[0], 0)], reduction))
+
+    def barrier(self, options=None) -> Work:
+        work = self.allreduce([torch.zeros(1, device=self._device)])
+        work.wait()
+        torch.accelerator.synchronize()
+        return work
+
+    def _to_all(self, values: Tensor) -> list[tuple[Tensor, int]]:
+        return [(values, rank) for rank in self._ranks]
+
+    def _one_each(self, parts) -> list[tuple[Tensor, int]]:
+        return list(zip(parts, self._ranks, strict=True))
+
+    # --- kernels -----------------------------------------------------------------------------------------------------
+
+    def _launch(self, kernel: _Kernel) -> Work:
+        if self._aborted.is_set():
+            raise c10d.DistBackendError("NCCL communicator was aborted.")
+        outputs = [values for values, _ in kernel.receives]
+        if batches := _batches():
+            batches[-1].sends += kernel.sends
+            batches[-1].receives += kernel.receives
+            return Work(None, outputs)
+        caller = torch.accelerator.current_stream()
+        stream = torch.Stream(STREAM, self._device.index, caller.device_type)
+        with _launching, stream:
+            stream.wait_stream(caller)
+            inputs = [values for values, _ in kernel.sends]
+            tick, aliases = torch.ops.standin.launch_collective(inputs, outputs)
+            _queue().put((tick, functools.partial(self._run, kernel, aliases)))
+            return Work(stream.record_event(), outputs)
+
+    @torch.inference_mode()
+    def _run(self, kernel: _Kernel, aliases: list[Tensor]) -> None:
+        outgoing: dict[int, list[bytes]] = {}
+        for values, (_, rank) in zip(aliases, kernel.sends, strict=False):
+            outgoing.setdefault(rank, []).append(bytes(_bytes_of(values)))
+        own = outgoing.pop(self._rank, [])
+        sending = [self._senders.submit(self._send, *one) for one in outgoing.items()]
+        outputs = aliases[len(kernel.sends) :]
+        try:
+            for output, (_, rank) in zip(outputs, kernel.receives, strict=True):
+                if kernel.reduction is None:
+                    self._receive(output, rank, own)
+                    continue
+                parts = output.new_empty((len(self._ranks), *output.shape))
+                for part, sender in zip(parts, reversed(self._ranks), strict=True):
+                    self._receive(part, sender, own)
+                output.copy_(kernel.reduction(parts))
+            for one in sending:
+                one.result()
+        except OSError:
+            self._aborted.wait()
+            for output in outputs:
+                _bytes_of(output)[:] = b"\xff" * output.nbytes
+
+    def _send(self, rank: int, messages: list[bytes]) -> None:
+        for message in messages:
+            self._links[rank].sendall(_NUMBER.pack(len(message)) + message)
+
+    def _receive(self, output: Tensor, rank: int, own: list[bytes]) -> None:
+        if rank == self._rank:
+            _bytes_of(output)[:] = own.pop(0)
+        elif (size := _number_from(self._links[rank])) == output.nbytes:
+            _read_into(self._links[rank], _bytes_of(output))
+        else:
+            os.write(2, b"standinccl: %d bytes came for a receive of %d\n" % (size, output.nbytes))
+            raise ConnectionError
+
+
+def _batches() -> list[_Kernel]:
+    return vars(_open_batches).setdefault("kernels", [])
+
+
+@functools.cache
+def _queue() -> SimpleQueue:
+    """The kernels of all communicators run one after the other."""
+
+    def serve() -> None:
+        while True:
+            tick, run = kernels.get()
+            run()
+            del run  # frees its tensors
+            standin_gpu.native.standin_collective_done(ctypes.c_int64(tick))
+
+    kernels = SimpleQueue()
+    threading.Thread(target=serve, name="standinccl", daemon=True).start()
+    return kernels
+
+
+def _bytes_of(values: Tensor) -> memoryview:
+    return memoryview(values.as_strided((values.numel(),), (1,)).view(torch.uint8).numpy())
+
+
+def _number_from(link: socket.socket) -> int:
+    encoded = bytearray(_NUMBER.size)
+    _read_into(link, memoryview(encoded))
+    return _NUMBER.unpack(encoded)[0]
+
+
+def _read_into(link: socket.socket, target: memoryview) -> None:
+    while target:
+        count = link.recv_into(target)
+        if not count:
+            raise ConnectionError
+        target = target[count:]
