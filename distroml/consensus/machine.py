@@ -23,6 +23,7 @@ from distroml.consensus.handlers import (
     datasets,
     folders,
     generations,
+    gpus,
     housekeeping,
     inspection,
     jobs,
@@ -158,6 +159,7 @@ def _count(state: ClusterState, slug: str) -> ClusterState:
 _HANDLERS: Final[Handlers] = {
     **cluster.HANDLERS,
     **nodes.HANDLERS,
+    **gpus.HANDLERS,
     **accounts.HANDLERS,
     **backups.HANDLERS,
     **jobs.HANDLERS,

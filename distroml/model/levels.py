@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from distroml.model.datasets.task_jobs import Preparation
 
 FIRST: Final = 1
-NEWEST: Final = 10
+NEWEST: Final = 11
 """The highest level that this version knows."""
 
 BROUGHT: Final[dict[int, str]] = {
@@ -48,6 +48,7 @@ BROUGHT: Final[dict[int, str]] = {
     10: "changes of voters, backups, selectors, hosts that are set aside, drains with a deadline, turns that large jobs "
     "keep, limits that projects share, more options for reading datasets, and stored files that name their project "
     "and count after their job is removed",
+    11: "GPUs that are assigned by identity, also to scripts, and taken out of use when they are broken or drained",
 }
 
 COMMANDS: Final[dict[str, int]] = {
@@ -99,6 +100,8 @@ COMMANDS: Final[dict[str, int]] = {
     "BeginBackup": 10,
     "RecordBackup": 10,
     "OpenDataset": 10,
+    "RegisterGpus": 11,
+    "SetGpuState": 11,
 }
 """Commands that are newer than the first level."""
 
@@ -188,6 +191,8 @@ FIELDS: Final[dict[str, int]] = {
     "Parsing.casts": 10,
     "Parsing.filter": 10,
     "Order.previous": 10,
+    "Node.gpus": 11,
+    "Generation.gpus": 11,
 }
 """Fields of commands, of the state and of all that is in them that are newer than the first level.
 

@@ -41,6 +41,7 @@ def _register_node(state: ClusterState, context: Context, command: c.RegisterNod
         workers_since=command.workers_since,
         failures=known.failures if known else HostFailures(),
         drain_deadline=known.drain_deadline if known else None,
+        gpus=known.gpus if known else None,
     )
     event = new_event(context, "node", node=node.name, status=node.status.value, reason=node.reason)
     changed = _with_nodes(replace(state, proposers=proposers), {**nodes, node.name: node})

@@ -41,6 +41,7 @@ from distroml.model.commands.generations import (
     PlaceSpares,
     VacateGeneration,
 )
+from distroml.model.commands.gpus import GpuCommand
 from distroml.model.commands.housekeeping import HousekeepingCommand
 from distroml.model.commands.inspection import ExecInJob
 from distroml.model.commands.jobs import (
@@ -116,6 +117,7 @@ AnyCommand = (
     | HousekeepingCommand
     | WorkerGroupCommand
     | DatasetCommand
+    | GpuCommand
     | RecordTracking
     | ExecInJob
 )

@@ -44,6 +44,12 @@ class Generation(Struct, frozen=True, gc=False, kw_only=True):
     """The rank that computes each logical shard; empty: they are dealt out in order."""
     homes: tuple[tuple[int, str], ...] = ()
     """While there are fewer ranks than logical shards: the shards that had to leave their nodes, each with that node."""
+    gpus: tuple[str, ...] = ()
+    """The UUID of the GPU of each of ``places``, empty where the node's GPUs are not known; no entries for a job without GPUs."""
+
+    def gpu_of(self, member: Member) -> str:
+        """The UUID of the GPU of a rank or spare; empty if none is assigned."""
+        return self.gpus[member.rank] if member.rank < len(self.gpus) else ""
 
     def owners_of(self, count: int) -> tuple[int, ...]:
         """The rank of each of the job's ``count`` logical shards, also where the table is empty."""

@@ -7,6 +7,7 @@ from enum import StrEnum
 from msgspec import Struct
 
 from distroml.model.jobs.generations import Member
+from distroml.model.nodes.gpus import Gpu
 from distroml.model.nodes.host_failures import HostFailures
 
 
@@ -43,6 +44,8 @@ class Node(Struct, frozen=True, gc=False, kw_only=True):
     drain_deadline: float | None = None
     """When the drain must have emptied it, in Unix seconds of the node's own clock."""
     failures: HostFailures = HostFailures()
+    gpus: tuple[Gpu, ...] | None = None
+    """None: its agent has not found out, so its workers claim whichever GPU is free."""
 
     def holds(self, member: Member) -> bool:
         """Whether a worker that was given to the node in ``member.incarnation`` may still run there."""

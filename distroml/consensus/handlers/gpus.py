@@ -1,0 +1,63 @@
+"""GPUs are found, taken out of use, and put back."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from msgspec.structs import replace
+
+from distroml.consensus.handlers.change import Change, Context, Handlers, Refused, new_event
+from distroml.consensus.state import ClusterState
+from distroml.model import Node
+from distroml.model.commands.gpus import RegisterGpus, SetGpuState
+from distroml.model.nodes.gpus import MAX_GPUS, Gpu
+
+
+def _register(state: ClusterState, context: Context, command: RegisterGpus) -> Change:
+    node = _node(state, command.node)
+    if node.incarnation != command.incarnation:
+        raise Refused("stale-proposer", f"{node.name} is at incarnation {node.incarnation}")
+    known = {one.uuid: one for one in node.gpus or ()}
+    found = {one.uuid: one for one in command.devices[:MAX_GPUS]}
+    gpus = tuple(
+        replace(known[uuid], device=device)
+        if uuid in known
+        else Gpu(device=device, changed_at=context.at)
+        for uuid, device in found.items()
+    )
+    return _with_gpus(state, context, node, gpus, f"has {len(gpus)} GPUs")
+
+
+def _set_state(state: ClusterState, context: Context, command: SetGpuState) -> Change:
+    node = _node(state, command.node)
+    gpu = next((one for one in node.gpus or () if one.uuid == command.uuid), None)
+    if gpu is None:
+        raise Refused("not-found", f"Node '{node.name}' has no GPU '{command.uuid}'.")
+    changed = replace(
+        gpu,
+        state=command.state or gpu.state,
+        drained=gpu.drained if command.drained is None else command.drained,
+    )
+    if changed != gpu:
+        changed = replace(changed, reason=command.reason, changed_at=context.at)
+    gpus = tuple(changed if one is gpu else one for one in node.gpus or ())
+    return _with_gpus(state, context, node, gpus, f"GPU {gpu.device.index}: {command.reason}")
+
+
+def _node(state: ClusterState, name: str) -> Node:
+    if (node := state.nodes.get(name)) is None:
+        raise Refused("not-found", f"There is no node '{name}'.")
+    return node
+
+
+def _with_gpus(
+    state: ClusterState, context: Context, node: Node, gpus: tuple[Gpu, ...], reason: str
+) -> Change:
+    if gpus == node.gpus:
+        return Change(state)
+    event = new_event(context, "node", node=node.name, status=node.status.value, reason=reason)
+    nodes = {**state.nodes, node.name: replace(node, gpus=gpus)}
+    return Change(replace(state, nodes=nodes), (event,))
+
+
+HANDLERS: Final[Handlers] = {RegisterGpus: _register, SetGpuState: _set_state}
