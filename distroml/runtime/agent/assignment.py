@@ -82,7 +82,7 @@ class Process(Struct, frozen=True, kw_only=True):
     phase: WorkerPhase
     alive: bool = True
     silent: bool = False
-    """An earlier agent spawned it, and it never said to this one which rank it has."""
+    """An earlier agent spawned it, and it never reported to this one which rank it has."""
     usable: bool = True
     """False once it has failed, finished or been killed: it will not join anything any more."""
 
@@ -101,7 +101,7 @@ class Duties(Struct, frozen=True, kw_only=True):
     aborted: tuple[int, ...] = ()
     """Survivors of a failed generation: they are to leave its collectives, and wait."""
     retired: tuple[int, ...] = ()
-    """Not needed: killed if they live, forgotten once they are gone."""
+    """Not needed: killed if they live, removed once they are gone."""
 
 
 def duties(
@@ -220,7 +220,7 @@ def _keeping_order(job: Job) -> tuple[int, int, str]:
 
 
 def _share(job: Job, own: Node, processes: Sequence[Process], room: int) -> Duties:
-    assert job.generation is not None  # only such jobs are looked at
+    assert job.generation is not None  # only such jobs are considered
     if job.status is JobStatus.RECOVERING:
         return _between_generations(job, own, processes, room)
     if job.status not in ASSIGNED:

@@ -59,7 +59,7 @@ class BarrierRelay:
 
     Args:
         state: the replicated state, which says who belongs to a generation.
-        told: called with a generation, local ranks of it, and what they are to hear of a barrier.
+        told: called with a generation, local ranks of it, and the barrier message to send them.
         monotonic: seconds of a clock that only goes forward.
     """
 
@@ -133,7 +133,7 @@ class BarrierRelay:
         self._say_again(self._standing.unanswered())
 
     def on_link(self, peer: str) -> None:
-        """A peer is reachable again, and may have missed what was said."""
+        """A peer is reachable again, and may have missed messages."""
         if peer == self._raft.leader:
             self.on_leader_change()
 
@@ -167,7 +167,7 @@ class BarrierRelay:
     def _take(self, peer: str, message: BarrierMessage) -> None:
         roster = self._rosters.of(self._state(), message.barrier.generation)
         if roster is None:
-            # Over, or not known here yet; an agent that still waits will say so again.
+            # Over, or not known here yet; an agent that still waits will resend it.
             self._count("refused_stale")
             return
         try:

@@ -36,7 +36,7 @@ class HistoryWriter:
     def take_metrics(self, worker: WorkerFact, records: tuple[MetricRecord, ...]) -> None:
         """Append metrics of one rank.
 
-        A worker whose agent crashed tells the next one its newest metrics again; those that were written are left out.
+        A worker whose agent crashed resends its newest metrics to the next one; those that were written are left out.
         """
         key = _key(worker, "metrics")
         encoded = [encode_metric(record) for record in records]

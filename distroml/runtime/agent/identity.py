@@ -48,7 +48,7 @@ class Record(Struct, frozen=True, kw_only=True):
     host: str = ""
     """Name of the host on which it was used last; empty from a version that did not write it."""
     original: str = ""
-    """Tells this directory from its copies (``original_of``)."""
+    """Distinguishes this directory from its copies (``original_of``)."""
 
 
 def read_record(directory: Path) -> Record | None:
@@ -66,7 +66,7 @@ def read_record(directory: Path) -> Record | None:
         raise unusable(directory, error) from None
     except UNDECODABLE:
         raise ConfigError(
-            f"{path} is damaged: restore it, or move the data directory away to join afresh.",
+            f"{path} is damaged: restore it, or move the data directory away to join as a new node.",
             field="data_dir",
         ) from None
 

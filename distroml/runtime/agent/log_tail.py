@@ -175,11 +175,11 @@ class LogTail:
         return skipped, data
 
     def _cut(self) -> None:
-        # The worker appends (O_APPEND), so it goes on at the new end. What it wrote since the read is lost.
+        # The worker appends (O_APPEND), so it continues at the new end. What it wrote since the read is lost.
         with contextlib.suppress(OSError):
             os.truncate(self.path, 0)
             self._offset = 0
-            self._last.append(f"[log over {MAX_FILE_BYTES} bytes: file was cut]")
+            self._last.append(f"[log over {MAX_FILE_BYTES} bytes: file was truncated]")
 
 
 def log_path(root: Path, run_id: str, worker: int) -> Path:

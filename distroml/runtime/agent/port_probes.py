@@ -2,7 +2,7 @@
 
 Ranks listen on ephemeral ports, at an address of their node that others can reach. The settings do
 not say which: a host's name may resolve to loopback, a service's name to another machine, and there
-may be several networks. So each node opens a probe listener (a *door*) on every address that peers
+may be several networks. So each node opens a probe listener (``doors`` in a report) on every address that peers
 are connected to, and lists it in its reports. Other nodes connect and present a token from that
 report, which shows that they reached the right node. ``reach`` evaluates the results.
 """
@@ -45,7 +45,7 @@ class PortProbes:
 
     Args:
         nodes: all nodes of the cluster.
-        changed: called when others should hear of it.
+        changed: called when others should be notified.
     """
 
     def __init__(
@@ -77,11 +77,11 @@ class PortProbes:
         """Runs from ``start`` to ``stop``."""
 
     def start(self) -> None:
-        """Begin to open doors and to try those of others."""
+        """Start opening listeners and probing those of other nodes."""
         self.task = asyncio.create_task(self._run(), name="doors")
 
     async def stop(self) -> None:
-        """Close all doors."""
+        """Close all listeners."""
         tasks = [*self._tries, *([self.task] if self.task else [])]
         await cancel_all(tasks)
         for server in self._servers.values():
@@ -92,7 +92,7 @@ class PortProbes:
         self._due.set()
 
     def take(self, report: NodeReport) -> None:
-        """Take the doors that another node has reported."""
+        """Record the listeners that another node has reported."""
         if report.node != self._node and self._table.take(report, self._monotonic()):
             self._due.set()
 
@@ -124,7 +124,7 @@ class PortProbes:
             self._judge()
 
     async def _open(self) -> None:
-        """Open a door at each address at which peers are connected."""
+        """Open a listener at each address at which peers are connected."""
         for host in self._links.addresses_here():
             now_s = self._monotonic()
             if host in self._servers or len(self._servers) >= MAX_DOORS:
@@ -180,7 +180,7 @@ class PortProbes:
         writer.close()
 
     async def _try(self, other: Other) -> None:
-        """Probe every door of another node; one failure does not rule out the others."""
+        """Probe every listener of another node; one failure does not rule out the others."""
         failed = ""
         try:
             async with self._places:
@@ -195,7 +195,7 @@ class PortProbes:
         self._changed()
 
     async def _enter(self, door: str, word: str) -> str:
-        """Probe one door. Returns why it failed, or empty on success."""
+        """Probe one listener. Returns why it failed, or empty on success."""
         writer: asyncio.StreamWriter | None = None
         try:
             address = Address.parse(door)
@@ -207,7 +207,7 @@ class PortProbes:
                 said = await reader.readline()
             return "" if said == WELCOME else "another host has this address here"
         except TimeoutError:
-            return f"no answer within {TRY_TIMEOUT_S:g} s"
+            return f"no response within {TRY_TIMEOUT_S:g} s"
         except (OSError, ValueError) as error:
             return getattr(error, "strerror", None) or str(error)
         finally:
@@ -221,6 +221,6 @@ def _port(door: asyncio.Server) -> int:
 
 
 def _is_of(writer: asyncio.StreamWriter, door: asyncio.Server) -> bool:
-    """Whether a connection came through this door."""
+    """Whether a connection came through this listener."""
     here = writer.get_extra_info("sockname")
     return any(one.getsockname()[:2] == here[:2] for one in door.sockets)

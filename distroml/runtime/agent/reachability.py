@@ -37,13 +37,13 @@ class Other(Struct, kw_only=True):
     entered: set[str] = field(default_factory=set)
     """Its addresses that this node has probed successfully."""
     why: str = ""
-    """What came of the last try that failed."""
+    """Why the last failed probe failed."""
     tries: int = 0
     due_s: float = 0.0
     trying: bool = False
     """Whether a try is under way."""
     again: bool = False
-    """Whether to probe again despite success: its doors have changed, or it does not know of our
+    """Whether to probe again despite success: its listeners have changed, or it does not know of our
     probe."""
 
     @property
@@ -74,7 +74,7 @@ class ReachTable:
         it did."""
 
     def take(self, report: NodeReport, now_s: float) -> bool:
-        """Record another node's doors, and return whether they are new."""
+        """Record another node's listeners, and return whether they are new."""
         if report.reach.doors or report.reach.settled:  # else it is about to open some
             self._heard.add(report.node)
         known = self._others.get(report.node)
@@ -92,7 +92,7 @@ class ReachTable:
         return before != report.reach
 
     def keep(self, names: Collection[str], gone: Collection[str] = ()) -> None:
-        """Forget all other nodes. Some probed this node before it had heard of them, and will not
+        """Drop all other nodes. Some probed this node before it had heard of them, and will not
         do so again.
 
         Args:

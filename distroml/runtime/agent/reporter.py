@@ -179,7 +179,7 @@ def _encoded(report: NodeReport) -> bytes:
     body = msgspec.msgpack.encode(report)
     if len(body) <= MAX_REPORT_BYTES:
         return body
-    _log.warning("a report of %d bytes is cut", len(body))
+    _log.warning("a report of %d bytes is truncated", len(body))
     report = msgspec.structs.replace(report, workers=tuple(map(_without_words, report.workers)))
     body = msgspec.msgpack.encode(report)
     count, parts = len(report.workers), 1

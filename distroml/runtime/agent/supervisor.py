@@ -48,7 +48,7 @@ from distroml.runtime.workspace.workdir.service import FolderService
 ADOPT_TIMEOUT_S = 4.0
 """How long workers of an earlier agent may take to connect; under the grace that they give it."""
 TEND_S = 0.2
-"""How often logs are read and timeouts are checked; twice as often while a worker needs a close look."""
+"""How often logs are read and timeouts are checked; twice as often while a worker needs frequent checks."""
 
 
 class Supervisor:
@@ -58,12 +58,12 @@ class Supervisor:
         current: whether the log has registered this incarnation; once true, it stays true. Until
             then the state may describe an earlier incarnation with the same number, if the
             directory was lost.
-        changed: called after every change of ``facts`` that others should hear of soon.
+        changed: called after every change of ``facts`` that others should learn of soon.
         arrived: called with a barrier at which a local rank waits, that rank, and its value.
         rank_host: the address at which ranks listen for those of other nodes; empty: as the
             settings say.
         notice_s: the seconds that a node's notice leaves, if it has one.
-        copies: keeps copies of shards on other nodes, and brings what workers are to read.
+        copies: keeps copies of shards on other nodes, and fetches what workers are to read.
         folders: does the same for code and the working directories of scripts.
         sandboxes: None where workers run as the node's user.
         spawner: makes what forks the workers.
@@ -237,7 +237,7 @@ class Supervisor:
             return
         self._converging = True
         try:
-            while self._changed_meanwhile:  # a spawn that fails, for one, is looked at once more
+            while self._changed_meanwhile:  # a spawn that fails, for one, is handled once more
                 self._changed_meanwhile = False
                 self._converge_once(self._active)
         finally:
@@ -338,7 +338,7 @@ class Supervisor:
     def _spawn(self, job: Job, join: Join | None) -> None:
         self._starts.spawn(self._spawner, job, self._state.project(job.project), join)
 
-    # --- what the forkserver tells ---
+    # --- messages from the forkserver ---
 
     def _look_again(self) -> None:
         self._spoke.set()
@@ -356,7 +356,7 @@ class Supervisor:
             local.excuse = self._confinement.limits.explain(local.fact.worker, status)
             self._exits.gone(local, status)
 
-    # --- what workers tell ---
+    # --- messages from workers ---
 
     def _on_connected(self, link: WorkerLink) -> bool:
         local = self._workers.get(link.worker)
@@ -430,7 +430,7 @@ class Supervisor:
         try:
             self._arrived(Barrier(generation, name), fact.rank, value)
         except NotTaken:
-            raise ProtocolViolation(f"it stands at more than {MAX_OPEN} barriers") from None
+            raise ProtocolViolation(f"it waits at more than {MAX_OPEN} barriers") from None
 
     def _share_keys(self, run_id: str, generation: int, keys: dict[str, bytes]) -> None:
         if new := self._keys.learn(run_id, generation, keys):

@@ -1,4 +1,4 @@
-"""Where all ranks of a generation meet in the control plane: who has arrived, and when all may go on. Pure.
+"""Where all ranks of a generation meet in the control plane: who has arrived, and when all may continue. Pure.
 
 A rank *arrives* at a named barrier with a value. Once every rank of its generation has, all are
 *released* with the largest value, so a barrier is also how ranks agree on a step. An agent speaks
@@ -7,7 +7,7 @@ for its ranks (``Standing``), and the leader collects the arrivals (``Gatherings
 
 Both facts, "these ranks have arrived" and "all have arrived", stay true for ever. So any message
 may be lost, repeated, late or sent by a deposed leader, and only the generation has to fence them.
-It is level-triggered: an agent repeats what it waits for until it is answered, and a leader that
+It is level-triggered: an agent repeats what it waits for until it gets a reply, and a leader that
 still misses ranks asks their agents, who also report barriers that they have passed. That is all a
 new leader needs. A name stands for one meeting: of the same ranks in the same generation, once.
 """
@@ -38,7 +38,7 @@ REPEAT_S: Final = 0.25
 """How long an agent waits for an answer before it repeats; twice as long each time, up to ``REPEAT_MOST_S``."""
 REPEAT_MOST_S: Final = 1.0
 MAX_NAMED: Final = 16
-"""Most missing ranks that an agent is told of."""
+"""Most missing ranks that an agent is notified of."""
 ASK_S: Final = 0.2
 """How often a leader asks for the ranks that one barrier still misses."""
 
@@ -165,7 +165,7 @@ class Standing:
 
     def arrive(self, barrier: Barrier, rank: int, value: int) -> Released | Arrived:
         """A rank of this agent arrives; only its first value counts. Returns its release, or what
-        to tell the leader.
+        to send to the leader.
 
         Raises:
             NotTaken: it is waiting at ``MAX_OPEN`` other barriers.
@@ -181,7 +181,7 @@ class Standing:
         return _arrived(barrier, ranks)
 
     def release(self, message: Released) -> tuple[int, ...]:
-        """All have arrived; returns the ranks that may go on now."""
+        """All have arrived; returns the ranks that may continue now."""
         ranks = self._waiting.pop(message.barrier, None)
         if ranks is None:
             return ()
@@ -201,7 +201,7 @@ class Standing:
         return tuple(self._waiting.get(barrier, ()))
 
     def unanswered(self) -> list[Arrived]:
-        """All that is not answered yet."""
+        """All that has no reply yet."""
         return [_arrived(barrier, ranks) for barrier, ranks in self._waiting.items()]
 
     def repeat(self) -> list[Arrived]:
@@ -229,7 +229,7 @@ class _Gathering(Struct):
     missing: set[int]
     value: int
     nodes: set[str]
-    """Nodes whose ranks have arrived, which must be told of the release."""
+    """Nodes whose ranks have arrived, which must be notified of the release."""
     asked_s: float
 
 
@@ -241,7 +241,7 @@ class Gatherings:
         self._released = _Passed()
 
     def arrived(self, roster: Roster, node: str, message: Arrived, now_s: float) -> list[Outgoing]:
-        """Take what an agent says of its ranks; returns what is to be sent.
+        """Take what an agent reports about its ranks; returns what is to be sent.
 
         Args:
             roster: of the message's generation.
@@ -272,7 +272,7 @@ class Gatherings:
         return [*answer, *((name, Asked(barrier)) for name in absent)]
 
     def released(self, message: Released) -> list[Outgoing]:
-        """Somebody has passed the barrier, so all ranks had arrived: whoever waits here is told."""
+        """Somebody has passed the barrier, so all ranks had arrived: whoever waits here is notified."""
         if message.barrier not in self._open.get(message.barrier.generation, {}):
             return []
         return self._release(message.barrier, message.value)

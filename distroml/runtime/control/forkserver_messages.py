@@ -1,7 +1,7 @@
-"""What an agent and its forkserver say to each other, in the frames of ``messages``.
+"""Messages between an agent and its forkserver, in the frames of ``messages``.
 
 The forkserver inherits one end of a Unix socket pair. End of file without ``Close`` means that the agent died: the
-forkserver then waits a while at its own Unix socket for the next one, tells it of the workers that there are and of
+forkserver then waits a while at its own Unix socket for the next one, notifies it of the workers that there are and of
 those that ended meanwhile, and then ``Ready``. If none comes it kills every worker with its process group and exits.
 """
 
@@ -34,7 +34,7 @@ class Ready(Struct, frozen=True, tag=True, kw_only=True):
     isolation: str = ""
     """Fingerprint of the settings by which its workers are kept apart; empty: they are not."""
     torch_warning: str = ""
-    """Which private names its torch lacks, or that it is an untested release, and what to install."""
+    """Which private names are missing from its torch, or that it is an untested release, and what to install."""
 
 
 class Unfit(Struct, frozen=True, tag=True, kw_only=True):
@@ -52,7 +52,7 @@ class Spawned(Struct, frozen=True, tag=True, kw_only=True):
 
 
 class Running(Struct, frozen=True, tag=True, kw_only=True):
-    """forkserver -> an agent that came back: a worker that an earlier one spawned."""
+    """forkserver -> an agent that restarted: a worker that an earlier one spawned."""
 
     job_id: str
     run_id: str

@@ -1,4 +1,4 @@
-"""The clock by which an agent and its workers tell when something happened.
+"""The clock by which an agent and its workers timestamp events.
 
 It starts at the host's Unix time when the node starts and then runs monotonically, even if the
 host's clock is set. The leader knows its offset.
@@ -12,7 +12,7 @@ import time
 VARIABLE = "_DISTROML_CLOCK_AHEAD_S"
 """Gives a forkserver the offset of its agent's clock from the time since boot."""
 _CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
-"""Goes on while the host sleeps."""
+"""Keeps running while the host sleeps."""
 _AHEAD_S = float(os.environ.get(VARIABLE) or time.time() - time.clock_gettime(_CLOCK))
 
 

@@ -1,6 +1,6 @@
 """Keeps the values of secrets out of what a worker prints and reports.
 
-The agent masks all that it hears. A worker masks a text before it cuts one, since half a secret would not be recognized later.
+The agent masks all that it receives. A worker masks a text before it cuts one, since half a secret would not be recognized later.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ class Mask:
         start of a secret."""
         cut = min((_beginning(form, text) for form in self._forms), default=len(text))
         for begin, end in self._spans(text) if cut < len(text) else ():
-            if begin < cut < end:  # a whole secret ends as another one begins
+            if begin < cut < end:  # a complete secret ends as another one begins
                 cut = begin if len(text) - begin <= MAX_HELD_CHARS else end
         return self.text(text[:cut]), text[cut:]
 

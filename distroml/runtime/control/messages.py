@@ -36,7 +36,7 @@ HEADER = struct.Struct(">I")
 AGENT_GRACE_S = 10.0
 """How long workers and their forkserver live on without an agent: one that crashed may come back to them."""
 PULSE_S = 0.5
-"""A worker whose control thread lives says so at least this often."""
+"""A worker's control thread sends a heartbeat at least this often."""
 MAX_METRIC_NAMES = 64
 """Limit per metric record; with more, the first in name order are kept."""
 MAX_METRIC_NAME_CHARS = 128
@@ -58,15 +58,15 @@ class Join(Struct, frozen=True, tag=True, kw_only=True):
     weights_only: bool = False
     """Load only the model from the checkpoint: the run begins at step 0 with it."""
     resume_step: int = 0
-    """The step that the coordinator believes a rank or the checkpoint has reached; no late commit
+    """The step that the coordinator assumes a rank or the checkpoint has reached; no late commit
     goes beyond it. If the last holder of that state is gone, the generation ends before it begins.
     """
     at_boundary: bool = False
-    """A planned change: the ranks leave the present generation together after a whole step. Otherwise at once."""
+    """A planned change: the ranks leave the present generation together after a complete step. Otherwise at once."""
     host: str = ""
     """Where the rank listens for others; empty: at the plan's ``host``."""
     local_world_size: int = 1
-    """Ranks on its node; this and what follows are told to scripts only."""
+    """Ranks on its node; this and what follows are sent to scripts only."""
     node_rank: int = 0
     """Index of its node among the nodes that have ranks, in rank order."""
     node_count: int = 1
@@ -139,7 +139,7 @@ class MetricRecord(Struct, frozen=True, array_like=True):
 
 class Hello(Struct, frozen=True, tag=True, kw_only=True):
     """First frame of a worker, and of each of its connections: where it stands, so that an agent that restarted
-    can go on with it."""
+    can adopt it."""
 
     run_id: str
     worker: int
@@ -214,7 +214,7 @@ class ShardDurable(Struct, frozen=True, tag=True, kw_only=True):
 
 
 class ShardAbandoned(Struct, frozen=True, tag=True, kw_only=True):
-    """This rank could not write its shard after retries; training goes on."""
+    """This rank could not write its shard after retries; training continues."""
 
     generation: int
     step: int
@@ -319,7 +319,7 @@ class Save(Struct, frozen=True, tag=True, kw_only=True):
 
 class Vacate(Struct, frozen=True, tag=True, kw_only=True):
     """If in ``generation``: agree with the others on the next step boundary, save a checkpoint there, even where
-    checkpoints are off, and finish. The run goes on elsewhere."""
+    checkpoints are off, and finish. The run resumes elsewhere."""
 
     generation: int
     notice_s: float | None = None
@@ -365,17 +365,17 @@ class CheckpointHere(Struct, frozen=True, tag=True, kw_only=True):
 
 
 class FilesDone(Struct, frozen=True, tag=True, kw_only=True):
-    """Answers a ``FilesRequest``, with the run's working directory as the log has it."""
+    """The reply to a ``FilesRequest``, with the run's working directory as the log has it."""
 
     number: int
     folder: KeptFolder = KeptFolder()
     problem: str = ""
     former_code: str = ""
-    """If ``folder`` is that of the job that this one begins with: that job's code, whose blobs are here too."""
+    """If ``folder`` is that of the job that this one starts from: that job's code, whose blobs are here too."""
 
 
 class Exec(Struct, frozen=True, tag=True, kw_only=True):
-    """Start a command of ``distroml exec``, and say so with an ``ExecReply``."""
+    """Start a command of ``distroml exec``, and confirm it with an ``ExecReply``."""
 
     ticket: str
     command: tuple[str, ...]

@@ -14,7 +14,7 @@ FIRST_PROTOCOL: Final = 1
 """Version of workers on nodes that do not report one."""
 WORKER_PROTOCOL: Final = 9
 """Version of this program's workers. Raise it when a worker of the version before could not take
-part in the same generation, or could not be looked after by an agent of this one: when messages of
+part in the same generation, or could not be supervised by an agent of this one: when messages of
 ``control``, or anything that ranks send each other, change so that the other side misreads them,
 and when the same step would give bitwise different results. An upgrade to a higher number ends the
 workers of each node as it restarts, so do not raise it without need."""

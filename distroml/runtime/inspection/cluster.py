@@ -35,7 +35,7 @@ TRAVEL_S = 1.5
 
 
 class Inspection:
-    """Implements ``http.services.Inspection``, and answers other nodes.
+    """Implements ``http.services.Inspection``, and serves other nodes.
 
     Args:
         relay: the node through which a peer without a link is reached.
@@ -70,7 +70,7 @@ class Inspection:
     # --- stacks ---
 
     async def stacks(self, job: Job, timeout_s: float = STACKS_S) -> Stacks:
-        """Of the generation at work. Each of its ranks has a stack, or a reason why not."""
+        """Of the running generation. Each of its ranks has a stack, or a reason why not."""
         generation = job.at_work
         assert generation is not None
         asked = wire.TakeStacks(job.job_id, generation.number, job.spec.script is not None)

@@ -1,4 +1,4 @@
-"""Requests to any node, this one included, and their answers."""
+"""Requests to any node, this one included, and their responses."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from distroml.errors import (
 from distroml.runtime.inspection.wire import Answer, Envelope, Refusal, Request
 
 MAX_SERVED = 1024
-"""Requests of other nodes at a time; more get no answer."""
+"""Requests of other nodes at a time; more get no response."""
 
 _ERRORS = {
     one.slug: one for one in (Conflict, InvalidRequest, NotFound, TooManyRequests, Unavailable)
@@ -44,7 +44,7 @@ class Exchange:
 
     Args:
         relay: the node through which a peer without a link is reached; None if there is none.
-        serve: answers a request to this node, or raises a ``DistroMLError``.
+        serve: handles a request to this node, or raises a ``DistroMLError``.
     """
 
     def __init__(
@@ -56,7 +56,7 @@ class Exchange:
         serve: Callable[[Request], Awaitable[Answer]],
     ) -> None:
         self._node, self._links, self._relay, self._serve = node, links, relay, serve
-        # An answer to this node's earlier process must not pass for one to this.
+        # A response to this node's earlier process must not be mistaken for one to this.
         self._numbers = itertools.count(secrets.randbits(60))
         self._awaited: dict[tuple[str, int], asyncio.Future[Answer]] = {}
         self._serving: set[asyncio.Task[None]] = set()
@@ -64,17 +64,17 @@ class Exchange:
     async def ask(
         self, node: str, request: Request, kind: type[_Answer], timeout_s: float
     ) -> _Answer:
-        """Raises what the node refuses it with, and ``Unavailable`` if it does not answer."""
+        """Raises what the node refuses it with, and ``Unavailable`` if it does not respond."""
         try:
             async with asyncio.timeout(timeout_s):
                 is_own = node == self._node
                 answer = await (self._serve(request) if is_own else self._ask_peer(node, request))
         except TimeoutError:
-            raise Unavailable(f"node '{node}' did not answer within {timeout_s:g} s") from None
+            raise Unavailable(f"node '{node}' did not respond within {timeout_s:g} s") from None
         if isinstance(answer, Refusal):
             raise _ERRORS.get(answer.slug, DistroMLError)(answer.detail)
         if not isinstance(answer, kind):
-            raise Unavailable(f"node '{node}' answered with {type(answer).__name__}")
+            raise Unavailable(f"node '{node}' responded with {type(answer).__name__}")
         return answer
 
     def on_frame(self, peer: str, body: bytes) -> None:
@@ -118,7 +118,7 @@ class Exchange:
             answer = Refusal(error.slug, error.detail)
         except Exception:
             _log.exception("%s of node %s failed", type(request).__name__, asked.source)
-            answer = Refusal(DistroMLError.slug, f"node '{self._node}' has a defect; see its log")
+            answer = Refusal(DistroMLError.slug, f"node '{self._node}' had an internal error; see its log")
         self._send(way, Envelope(self._node, asked.source, asked.number, answer))
 
     def _send(self, way: str, envelope: Envelope) -> bool:

@@ -30,7 +30,7 @@ class LocalStacks:
         self._taking: dict[TakeStacks, asyncio.Future[Stacks]] = {}
 
     async def take(self, asked: TakeStacks) -> Stacks:
-        """Those who ask at the same time share an answer."""
+        """Concurrent requests share one response."""
         if asked not in self._taking:
             ranks = [
                 (local.fact, local.tail.mask)
@@ -60,7 +60,7 @@ def _take(ranks: Sequence[tuple[WorkerFact, Mask]], is_script: bool) -> Stacks:
 
 
 def _processes(fact: WorkerFact, is_script: bool) -> list[int]:
-    """Parents first. A worker's word on its script counts only for a process of its own."""
+    """Parents first. A worker's report about its script counts only for a process of its own."""
     assert fact.pid is not None
     below = descendants_of(fact.pid)
     if not is_script:

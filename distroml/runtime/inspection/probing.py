@@ -1,4 +1,4 @@
-"""Asks processes of this host for their stacks; ``script.inside.stacks`` is the side that answers. Blocks.
+"""Asks processes of this host for their stacks; ``script.inside.stacks`` is the side that responds. Blocks.
 
 Signals go only to the thread that waits for them, so a process without one gets none.
 """
@@ -20,7 +20,7 @@ ASK, FORCE = 58, 59
 THREAD_NAME, FILE_NAME, END = "dml-stacks", "distroml-stacks", "End of stacks\n"
 """As the other side has them, which can import nothing of the package."""
 LIMIT_S = 1.2
-"""How long a process may take to answer."""
+"""How long a process may take to respond."""
 GIL_WAIT_S = 0.5
 GIL_TRIES = 50
 """A thread asks for the GIL every 5 ms. After so long and so many tries it is not being passed around, and frames stand still."""
@@ -34,7 +34,7 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 
 class Dump(NamedTuple):
-    """What came of asking one process."""
+    """The result of querying one process."""
 
     text: str = ""
     forced: bool = False
@@ -90,7 +90,7 @@ class _Question:
         with _as_user_of(self._status()):
             target = os.readlink(path)
             if FILE_NAME not in target or not target.endswith(" (deleted)"):
-                raise OSError("it has closed the descriptor for its answers")
+                raise OSError("it has closed the descriptor for its replies")
             self._folder = os.readlink(f"/proc/{pid}/cwd")
             self._answers = os.open(path, os.O_RDWR | os.O_NONBLOCK | os.O_NOCTTY)
             files.callback(os.close, self._answers)
@@ -100,7 +100,7 @@ class _Question:
         self._send(ASK)
 
     def look(self) -> Dump | None:
-        """None while the answer may still come."""
+        """None while the reply may still come."""
         status = self._status()  # first: once the handler has returned, all of its text is there
         data = os.pread(self._answers, min(os.fstat(self._answers).st_size, MAX_DUMP_BYTES), 0)
         text, state = data.decode(errors="replace"), status.get("State", "Z")[0]
@@ -110,7 +110,7 @@ class _Question:
         if self._forced and text and not _has(status, FORCE, "SigPnd", "SigBlk"):
             if END not in text:
                 return Dump(text, True, self._folder)
-            self._again()  # the GIL came free just then, so there are two answers
+            self._again()  # the GIL came free just then, so there are two replies
             return None
         if state in "ZX":
             return Dump(problem="has ended")
@@ -119,7 +119,7 @@ class _Question:
         waited_s = time.monotonic() - self._began_s
         if waited_s >= LIMIT_S:
             disk = ", and waits for a disk or a driver" if state_of(self._pid) == "D" else ""
-            return Dump(problem=f"did not answer within {LIMIT_S:g} s{disk}")
+            return Dump(problem=f"did not respond within {LIMIT_S:g} s{disk}")
         is_stuck = waited_s >= GIL_WAIT_S and _wakeups(status) - self._wakeups >= GIL_TRIES
         if is_stuck and not self._forced and not text and _has(status, FORCE, "SigCgt"):
             self._forced = True
@@ -146,7 +146,7 @@ class _Question:
 
 
 def _listener(pid: int) -> tuple[Path, int] | None:
-    """The thread that answers, and the descriptor to which it writes."""
+    """The thread that replies, and the descriptor to which it writes."""
     for thread in threads_of(pid):
         name = read_proc(thread / "comm").strip()
         number = name.removeprefix(THREAD_NAME.encode())

@@ -68,7 +68,7 @@ class Session:
         """Waits ``POLL_S`` at most for the command to read what it was sent before."""
         stdin = self._stdin
         if offset > stdin.offset and not stdin.is_closed:
-            raise InvalidRequest(f"The input goes on at {stdin.offset}.", field="offset")
+            raise InvalidRequest(f"The input continues at offset {stdin.offset}.", field="offset")
         if data:
             await self._until(lambda: not stdin.pending)
         if not stdin.is_closed and not (data and stdin.pending):
@@ -117,7 +117,7 @@ class Session:
 
 
 class _Output:
-    """Reads a pipe while there is room, so a slow client slows the command down."""
+    """Reads a pipe while the buffer has space, so a slow client slows the command down."""
 
     def __init__(self, pipe: int, mask: Mask, changed: Callable[[], None]) -> None:
         self._loop, self._pipe = asyncio.get_running_loop(), pipe

@@ -119,7 +119,7 @@ class Sessions:
             await asyncio.wait([entry.started], timeout=START_S)
             if self._tickets.pop(ticket, None):
                 entry.started.set_result(
-                    f"its worker did not answer within {START_S:g} s; 'distroml stacks' shows what it does"
+                    f"its worker did not respond within {START_S:g} s; 'distroml stacks' shows what it does"
                 )
             session = entry.started.result()
             while isinstance(session, Session) and not entry.is_ended:

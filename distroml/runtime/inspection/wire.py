@@ -11,7 +11,7 @@ from distroml.model.jobs.stacks import Stacks
 CHUNK_BYTES = 512 * 1024
 """Most bytes of one stream of a command that travel at once, and about as many wait on its node."""
 POLL_S = 2.0
-"""How long a request waits for output, or for room for input; clients give up on a node after 6 s."""
+"""How long a request waits for output, or for buffer space for input; clients give up on a node after 6 s."""
 LEASE_S = 15.0
 """A command is ended when its client has not asked about it for this long."""
 
@@ -76,12 +76,12 @@ class Output(Struct, frozen=True, tag=True):
 
 class Written(Struct, frozen=True, tag=True):
     offset: int
-    """Where the input goes on."""
+    """The offset at which the input continues."""
     closed: bool
 
 
 class Done(Struct, frozen=True, tag=True):
-    """The answer to a request that has no result."""
+    """The response to a request that has no result."""
 
 
 class Refusal(Struct, frozen=True, tag=True):

@@ -14,7 +14,7 @@ VARIABLE: Final = "DISTROML_DEADLINE_FILE"
 GRACE_S: Final = 30.0
 """For a run that ends; torchrun gives as much."""
 MOVE_GRACE_S: Final = 18.0
-"""For one that goes on elsewhere or later, if no notice says otherwise."""
+"""For one that resumes elsewhere or later, if no notice says otherwise."""
 FILES_S, FILES_SHARE = 7.0, 0.1
 """What is kept back from a notice, so that other nodes get the files that the script has saved."""
 

@@ -39,7 +39,7 @@ from distroml.runtime.training.step.metrics import first_of
 from distroml.runtime.workspace.workdir.restoring import Restart
 
 LOOK_S = 0.2
-"""How often a script is looked at while nothing happens."""
+"""How often a script is polled while nothing happens."""
 PARK_S, IDLE_PARK_S = 90.0, 10.0
 """How long a survivor may take to finish the body of its loop: while it computes, and while it does not."""
 MAX_KIND_CHARACTERS = 100
@@ -68,7 +68,7 @@ class Left(NamedTuple):
 
 
 class _Stopped(Exception):
-    """The rank is to end in order before its script has started."""
+    """The rank is to shut down gracefully before its script has started."""
 
 
 class Membership:
@@ -87,7 +87,7 @@ class Membership:
         self._place: Place | None = None
         self._has_survivors = self._has_warned = self._lacked_save = False
         self._owes_outcome = join.generation > 1 and join.rank == 0
-        """Whether the log has yet to say what came of this restart."""
+        """Whether the log has yet to report the outcome of this restart."""
         self._said_outcome = ""
         self._asked_ns = 0
         self._observer: Observer | None = None
@@ -130,7 +130,7 @@ class Membership:
     # --- before it starts --------------------------------------------------------------------------------------
 
     def _meet(self) -> dict[str, str]:
-        """Find the others, and make the folder ready. Returns what the script is told of them."""
+        """Find the others, and make the folder ready. Returns the script's variables that describe them."""
         join, keeper = self._join, self._keeper
         if keeper.program is not None and not self._relay.keeps(join):
             self._kill()
@@ -301,7 +301,7 @@ class Membership:
             if by_itself:
                 self._note_failure(end.error or end.last_line or f"exit code {exit_code}")
             self._keeper.folder.leave_failed(by_itself=by_itself)
-        if self._around.orders.is_to_end(self._join.generation):  # another rank heard that first
+        if self._around.orders.is_to_end(self._join.generation):  # another rank received that first
             return self._finish(observer, None, stopped=True)
         return Left("its script failed", end)
 
@@ -341,7 +341,7 @@ class Membership:
             self._observer.look(self._keeper.reserve.pids)
             idle_since_s = max(began_s, self._observer.busy_s)
             if time.monotonic() >= min(began_s + PARK_S, idle_since_s + IDLE_PARK_S):
-                say("distroml: the script does not come to the end of its step, and is killed")
+                say("distroml: the script does not finish its step, and is killed")
                 break
         return False
 

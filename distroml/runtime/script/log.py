@@ -61,7 +61,7 @@ def _checked(step: SupportsIndex) -> int:
     except TypeError:
         pass
     raise DistroMLError(
-        f"distroml.log was given step={step!r}; a step is a whole number from 0 on."
+        f"distroml.log was given step={step!r}; a step must be a non-negative integer."
     )
 
 

@@ -1,4 +1,4 @@
-"""What the agent last told a worker that runs a script: left by the control link's thread, found by the main thread."""
+"""The agent's latest orders to a worker that runs a script: left by the control link's thread, found by the main thread."""
 
 from __future__ import annotations
 
@@ -91,7 +91,7 @@ class Orders:
         return generation <= self._over
 
     def is_to_end(self, generation: int) -> bool:
-        """Whether they are to shut down gracefully, because the run does or because it goes on elsewhere."""
+        """Whether they are to shut down gracefully, because the run does or because it resumes elsewhere."""
         return self.stops or self._vacated == generation
 
     def deadline_s(self, generation: int) -> float | None:

@@ -81,7 +81,7 @@ class Relay:
         self._keys: list[RendezvousKeys] = []
         """The newest generation's keys; the agent sends them after its ``Join``, each once."""
         self._joined = self._over = self._vacated = 0
-        """Generations: the one that the script was told to join, the newest that is over, and that is to end in order."""
+        """Generations: the one that the script was told to join, the newest that is over, and that is to end gracefully."""
         self._stop = False
         listener = socket.socket(socket.AF_UNIX)
         listener.bind("\0" + self.address)

@@ -1,6 +1,6 @@
-"""What a worker and its script say to each other while that is in the loop of ``distroml.elastic``.
+"""Messages between a worker and its script while that is in the loop of ``distroml.elastic``.
 
-The script asks for each generation with ``Waiting`` and is answered with one ``Join``. So the worker always knows whether its
+The script asks for each generation with ``Waiting`` and gets one ``Join`` in reply. So the worker always knows whether its
 script may be doing something, whichever messages cross.
 """
 
@@ -58,7 +58,7 @@ class Welcome(Struct, frozen=True, tag=True, kw_only=True):
 
 
 class HandOver(Struct, frozen=True, tag=True, kw_only=True):
-    """worker -> a script that waits: write the state to the handover file, then say ``Leaving``."""
+    """worker -> a script that waits: write the state to the handover file, then send ``Leaving``."""
 
 
 FromScript = Waiting | Leaving | Progress | Rendezvous
@@ -79,7 +79,7 @@ class Channel:
             self._connection.sendall(HEADER.pack(len(body)) + body)
 
     def messages(self, kind: UnionType) -> Iterator[Any]:
-        """What the other end says, until either has closed.
+        """What the other end sends, until either has closed.
 
         Raises:
             ValueError: it is not of this ``kind``.

@@ -1,4 +1,4 @@
-"""From what the user's adapter brings (a registered or indexed dataset, a stream, data loaders) to the source of a run's batches."""
+"""From what the user's adapter provides (a registered or indexed dataset, a stream, data loaders) to the source of a run's batches."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ def open_source(prepared: Prepared, dist: Dist) -> BatchSource:
 
 
 def resume(source: BatchSource, run: Run, *, is_of_another_job: bool, rank: int) -> None:
-    """Have ``source`` go on where ``run`` is.
+    """Have ``source`` resume where ``run`` is.
 
     Raises:
         InvalidDataset: the run's own steps have read registered datasets in another order.
@@ -93,7 +93,7 @@ def resume(source: BatchSource, run: Run, *, is_of_another_job: bool, rank: int)
             )
         if rank == 0:
             say(
-                f"distroml: {told}. They go on at that step of the new order, so in this epoch samples may be left out or "
+                f"distroml: {told}. Training continues at that step of the new order, so in this epoch samples may be left out or "
                 "come twice. init_from.weights_only begins at step 0."
             )
         run.data = dict(now)

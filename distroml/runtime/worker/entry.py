@@ -56,7 +56,7 @@ FAILURE_LIMIT_S = 0.25
 """How long a failure report may wait for the program to end. The coordinator blames other ranks'
 broken collectives if the real cause does not show up within half a second."""
 MOVE_LIMIT_S = 2.0
-"""The same for a run that goes on elsewhere: its node is about to stop, and waits for that news."""
+"""The same for a run that resumes elsewhere: its node is about to stop, and waits for that report."""
 
 
 def main(plan: WorkerPlan, heir: socket.socket) -> int:
@@ -130,7 +130,7 @@ class Worker:
         return self.join.steps_done if self.join else 0
 
     def tell(self, last: Finished | Failed) -> None:
-        """Tell the agent how it ended; a duplicate does no harm."""
+        """Report to the agent how it ended; a duplicate does no harm."""
         self.link.send(last)
         self.link.flush()
 
@@ -156,7 +156,7 @@ class Worker:
                 self._prepare_again()
 
     def _prepare_again(self) -> None:
-        """Build adapter and model anew, once the old ones have given their memory back."""
+        """Rebuild adapter and model, once the old ones have freed their memory."""
         assert self.prepared is not None
         checkpointer, left_at = self.prepared.checkpointer, self.prepared.left_at
         self.prepared = None

@@ -26,7 +26,7 @@ T = TypeVar("T")
 
 
 def first_checkpoint(plan: WorkerPlan, join: Join | None, link: ControlLink) -> OtherWeights | None:
-    """None unless the generation begins with one. Nothing is read before it is called."""
+    """None unless the generation starts from one. Nothing is read before it is called."""
     if join is None or join.checkpoint is None or not join.weights_only:
         return None
     return partial(_Weights, plan, join.checkpoint, link)
@@ -39,7 +39,7 @@ def supplied(
     link: ControlLink,
     check: Callable[[], None] = lambda: None,
 ) -> T:
-    """``read`` a checkpoint, whose files the agent has brought here where no store has them all."""
+    """``read`` a checkpoint, whose files the agent has fetched where no store has them all."""
     if plan.store_for(checkpoint.store) != LOCAL:
         return read()
     link.supply.need(checkpoint, check=check)

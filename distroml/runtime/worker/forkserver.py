@@ -111,7 +111,7 @@ class Forkserver:
     # --- the agent ---------------------------------------------------------------------------------------------
 
     def _serve(self, agent: socket.socket) -> None:
-        """Serve this agent from now on, first telling it about the workers in chronological
+        """Serve this agent from now on, first notifying it about the workers in chronological
         order."""
         ended = list(self._unsent)
         self._agent, self._orphaned_s = agent, None
@@ -147,7 +147,7 @@ class Forkserver:
             self._selector.unregister(self._agent)
             self._agent.close()
             self._agent = None
-        self._unsent.clear()  # a successor is told of all workers anew
+        self._unsent.clear()  # a successor is notified of all workers again
 
     def _agent_is_gone(self) -> None:
         """The agent died. Its workers live on for a while if there are any and another agent could come."""
@@ -267,7 +267,7 @@ class Forkserver:
         if (left_s := self._fork_ahead_s - time.monotonic()) > 0:
             return left_s
         self._fork_ahead_s = None
-        with contextlib.suppress(OSError):  # the next spawn tries again, and tells the agent
+        with contextlib.suppress(OSError):  # the next spawn tries again, and reports to the agent
             self._next = NextWorker(example=next(reversed(self._workers), None))
         return None
 
@@ -291,7 +291,7 @@ class Forkserver:
                 self._unsent.append(encode_frame(worker))
             self._send(Exited(pid=pid, status=os.waitstatus_to_exitcode(status)))
         if self._agent is None and not self._workers:
-            self._end()  # nothing is left that another agent could go on with
+            self._end()  # nothing is left that another agent could adopt
 
 
 def _kill_group(pid: int) -> None:
@@ -328,7 +328,7 @@ def main() -> NoReturn:
     parser.add_argument("--fd", type=int, required=True, help="descriptor of the agent's socket")
     parser.add_argument("--listen", type=Path, help="Unix socket at which the next agent connects")
     parser.add_argument("--open-files", type=int, help="how many files a worker may have open")
-    parser.add_argument("--isolation", default="", help="what to tell agents of how it was started")
+    parser.add_argument("--isolation", default="", help="fingerprint of its isolation settings, reported to agents")
     given = parser.parse_args()
     if given.open_files is not None:
         open_files.set_limit(given.open_files)

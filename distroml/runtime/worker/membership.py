@@ -50,7 +50,7 @@ class Membership:
 
     Args:
         flags: what this rank requests for the next step boundary.
-        save_request: the newest request for a checkpoint that it has heard of.
+        save_request: the newest request for a checkpoint that it has received.
     """
 
     def __init__(
@@ -212,7 +212,7 @@ class Membership:
     def _on_first_step(self) -> None:
         self._mark(stepped_at=host_time())
         self._tell(WorkerPhase.TRAINING)
-        # Not before: it takes time, and the first step could use the room that the recovery has left.
+        # Not before: it takes time, and the first step could use the memory that the recovery has left.
         own_memory.release_unused()
         prepared = self._prepared
         if prepared.checkpointer is not None and prepared.run is not None:
@@ -250,7 +250,7 @@ class Membership:
             not_finite_step=run.course.losses.at_the_end,
         )
 
-    # --- telling -----------------------------------------------------------------------------------------------
+    # --- reporting----------------------------------------------------------------------------------------------
 
     def _mark(self, **marks: object) -> None:
         self._marks = msgspec.structs.replace(self._marks, **marks)

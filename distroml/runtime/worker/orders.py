@@ -1,4 +1,4 @@
-"""What the agent last told this worker, where the control link's thread leaves it and the step loop finds it.
+"""The agent's latest orders to this worker: the control link's thread stores them, the step loop reads them.
 
 Orders are fenced by their generation: a newer one replaces an older one, and what came late changes nothing. An order
 that cannot wait for a step boundary aborts the present group from here, which frees the step loop wherever it is.
@@ -25,7 +25,7 @@ from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.step.dist import MOVE, STOP, VACATE
 
 MAX_EARLY_KEYS = 4096
-"""Keys of generations that this worker has not been told of yet."""
+"""Keys of generations that this worker has not been notified of yet."""
 
 
 class Orders:
@@ -51,7 +51,7 @@ class Orders:
         self._vacated = 0
         """The newest generation that is to end with a checkpoint."""
         self.committed: Checkpoint | None = None
-        """The newest good checkpoint of the log, as far as this worker has been told."""
+        """The newest good checkpoint of the log, as far as this worker knows."""
 
     def take(self, message: ToWorker) -> None:
         """A message of the agent."""
@@ -97,7 +97,7 @@ class Orders:
 
     @property
     def save_request(self) -> int:
-        """The newest request for a checkpoint that the present generation is to answer; 0: there is none."""
+        """The newest request for a checkpoint that the present generation is to serve; 0: there is none."""
         generation, request = self._save
         present = self._present
         return request if present is not None and present.generation == generation else 0

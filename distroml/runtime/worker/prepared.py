@@ -59,7 +59,7 @@ class Prepared:
     plan: WorkerPlan
     strategy: Strategy
     dataset: Dataset | None
-    """None: the adapter brings a stream or data loaders."""
+    """None: the adapter provides a stream or data loaders."""
     fresh: TrainState
     """A state that has completed no step."""
     stores: Stores
@@ -72,14 +72,14 @@ class Prepared:
     """The state of the run, once this process has one."""
     checkpointer: Checkpointer | None = None
     committed: Callable[[], Checkpoint | None] = lambda: None
-    """The log's newest good checkpoint, as far as this process has been told."""
+    """The log's newest good checkpoint, as far as this process knows."""
     former: int = 0
     """The newest generation that it began with the others; 0: none."""
     left_at: float | None = None
     """When (Unix seconds) it left the generation before."""
     source: BatchSource | None = None
     began_step: int = 0
-    """From where generation ``former`` went on."""
+    """Where generation ``former`` resumed."""
     outline: dict[str, Tensor] = field(default_factory=dict)
     """The tensors of the whole model as it was built, on the meta device; for ``init_from``."""
     is_spent: bool = False
@@ -98,7 +98,7 @@ class Prepared:
         return has_loaders or is_registered or bool(self.plan.datasets)
 
     def take_first_weights(self, of_job: OtherWeights | None) -> bool:
-        """Take note of what the next generation begins with. False: it is too late, and the process must prepare again."""
+        """Record what the next generation starts from. False: it is too late, and the process must prepare again."""
         if self.run is not None:
             return True
         first = first_weights_of(self.adapter)
@@ -126,7 +126,7 @@ def prepare(
 
     Args:
         tell: called once the process is under way.
-        of_job: the weights of ``init_from.weights_only``, if the run is known to begin with them.
+        of_job: the weights of ``init_from.weights_only``, if the run is known to start from them.
     """
     tell()
     arithmetic.use(plan.arithmetic)
@@ -162,7 +162,7 @@ def prepare(
 
 
 def _training_data(adapter: FrameworkAdapter, plan: WorkerPlan) -> tuple[Dataset | None, Any]:
-    """A dataset or a stream; neither where the adapter brings data loaders."""
+    """A dataset or a stream; neither where the adapter provides data loaders."""
     if overrides(type(adapter), "build_dataloader"):
         return None, None
     is_own = overrides(type(adapter), "build_dataset")

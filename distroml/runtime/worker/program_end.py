@@ -1,7 +1,7 @@
 """The end of the user's program in a worker, as Python would end it.
 
 Threads are waited for, exit handlers run, objects are finalized, files are flushed and closed. It is done here step by step
-since Python's own end stops daemon threads first: the one that must still tell the agent, and Gloo's, which may be blocked
+since Python's own end stops daemon threads first: the one that must still report to the agent, and Gloo's, which may be blocked
 for good. All of it is the user's code, so it may raise, and it has ``END_LIMIT_S``.
 """
 
@@ -102,7 +102,7 @@ class ProgramEnd:
 
 
 def _finalize(modules: list[ModuleType]) -> None:
-    """Drop what the user's modules hold, so that its finalizers run: Python does so when it forgets the modules."""
+    """Drop what the user's modules hold, so that its finalizers run: Python does so when it unloads the modules."""
     # Daemon threads would be stopped by now; here they may miss something, which is no error.
     threading.excepthook = lambda _: None
     for has_finalizer in (True, False):  # finalizers may use the module's other names
@@ -136,7 +136,7 @@ def close_files() -> None:
 def _open_files() -> Iterator[_IOBase]:
     """Those made in this process; what is shared with the forkserver is not listed."""
     for one in gc.get_objects():
-        if issubclass(type(one), _IOBase):  # io.IOBase would be asked about each class anew
+        if issubclass(type(one), _IOBase):  # io.IOBase would be asked about each class again
             with contextlib.suppress(Exception):
                 if not one.closed and one.writable():
                     yield one

@@ -84,7 +84,7 @@ class StateRecovery:
         self.replicas = Replicas()
 
     def settle(self, dataset: str, total_steps: int) -> str:
-        """Give ``prepared`` the run that all ranks go on with.
+        """Give ``prepared`` the run that all ranks continue with.
 
         Args:
             dataset: the digest of this rank's data.
@@ -114,7 +114,7 @@ class StateRecovery:
         )
         if len({one.code for one in standings}) > 1:  # the ranks may still have the same modules
             sources = gather_values(group, loaded().sources, Sources)
-            with contextlib.suppress(CollectiveBroken):  # so that each can say why it leaves
+            with contextlib.suppress(CollectiveBroken):  # so that each can report why it leaves
                 group.barrier()
             check_same_code(sources, choose_source(standings, None) or 0, group.rank)
         check_agreement(standings)
@@ -190,11 +190,11 @@ class StateRecovery:
         """
         if step < self._join.resume_step and formerly < self._join.generation - 1:
             raise self._bereft(
-                f"no rank that is left has the {self._join.resume_step} steps from which this generation was to go on"
+                f"no rank that is left has the {self._join.resume_step} steps from which this generation was to resume"
             )
 
     def _bereft(self, reason: str) -> NoStateHolder:
-        with contextlib.suppress(CollectiveBroken):  # so that each can say why it leaves
+        with contextlib.suppress(CollectiveBroken):  # so that each can report why it leaves
             self._group.barrier()
         return NoStateHolder(reason)
 

@@ -39,7 +39,7 @@ MAX_NAMED_RANKS = 8
 
 
 class ShardedRecovery(StateRecovery):
-    """One rank's part in bringing each piece to its holders."""
+    """One rank's part in sending each piece to its holders."""
 
     @property
     def _layout(self) -> Layout:
@@ -101,7 +101,7 @@ class ShardedRecovery(StateRecovery):
         if goes_back and (newer := contents_of(run.blob(strategy)) - restored):
             self._prepared.is_spent = True
             raise NoStateHolder(
-                f"it must build its model anew to take '{min(newer)}' back to step {run.state.step}"
+                f"it must rebuild its model to roll '{min(newer)}' back to step {run.state.step}"
             )
 
     def _make_room(self, *, keeps_pieces: bool) -> None:
@@ -172,7 +172,7 @@ class ShardedRecovery(StateRecovery):
         if isinstance(strategy, ShardedStrategy) and not strategy.has_first_weights:
             prepared.is_spent = True
             raise NoStateHolder(
-                "it must build its model anew, since the state that it was to get is lost"
+                "it must rebuild its model, since the state that it was to get is lost"
             )
         file = None if start is None else start.file
         if file is not None:

@@ -85,7 +85,7 @@ def secrets_of(plan: WorkerPlan) -> dict[str, str]:
     """The secrets that the job names, as variables of its code.
 
     Raises:
-        InvalidSpec: this node lacks one; names both.
+        InvalidSpec: one is missing on this node; names both.
     """
     for name in plan.spec.secrets:
         if name not in plan.secrets:

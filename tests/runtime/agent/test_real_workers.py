@@ -235,6 +235,6 @@ class TestMeeting:
         fact = await agent.until_phase(WorkerPhase.FAILED, 1)
         assert fact.failure is not None
         assert (
-            "BarrierTimeout: not all ranks came to barrier 'data#1' in 2.5 s" in fact.failure.error
+            "BarrierTimeout: not all ranks reached barrier 'data#1' in 2.5 s" in fact.failure.error
         )
-        assert "rank 0 had not come" in fact.failure.error
+        assert "rank 0 had not arrived" in fact.failure.error

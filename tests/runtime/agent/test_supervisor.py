@@ -315,7 +315,7 @@ class TestEnds:
         monkeypatch.setattr(worker_server, "HELLO_TIMEOUT_S", 0.01)
         reader, writer = await asyncio.open_unix_connection(str(agent.socket))
         assert await reader.read() == b""
-        assert "no Hello came" in caplog.text
+        assert "no Hello was received" in caplog.text
         writer.close()
         worker = await agent.running()
         assert agent.linked(), "others are not concerned"
@@ -335,7 +335,7 @@ class TestEnds:
         await until(lambda: agent.killed(worker.pid), "the worker to be killed")
         failure = agent.fact().failure
         assert failure is not None
-        assert "went on running" in failure.error
+        assert "kept running" in failure.error
 
     async def test_a_spawn_that_fails_is_told(self, agent: Agent) -> None:
         agent.assign("a")
@@ -381,7 +381,7 @@ class TestEnds:
         assert agent.spawner.replaced == []
         agent.now_s += exits.SPAWN_TIMEOUT_S
         agent.supervisor.tend()
-        assert "did not answer" in agent.spawner.replaced[0]
+        assert "did not respond" in agent.spawner.replaced[0]
 
 
 class TestHello:

@@ -129,7 +129,7 @@ def test_a_process_without_the_handler_gets_no_signal_that_would_kill_it(start):
         libc = ctypes.PyDLL(None)
         libc.write(1, b"\\n", 1), libc.getchar()
     """)
-    assert "did not answer" in dumps_of([process.pid])[process.pid].problem
+    assert "did not respond" in dumps_of([process.pid])[process.pid].problem
     process.communicate(b"\n")
     assert process.returncode == 0
 

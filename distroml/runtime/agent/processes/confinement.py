@@ -1,4 +1,4 @@
-"""What the supervisor asks about sandboxes and limits: how a worker starts, whether to believe it, and why it ended."""
+"""What the supervisor asks about sandboxes and limits: how a worker starts, whether to trust it, and why it ended."""
 
 from __future__ import annotations
 
@@ -91,9 +91,9 @@ def trespass(message: FromWorker, job_id: str, node: str) -> str:
             if (commit.job_id, commit.part.node) != (job_id, node):
                 return "it commits files of another job or node"
             if not all(map(trees.is_name, (commit.part.tree, commit.base or commit.part.tree))):
-                return "it commits something that is no tree"
+                return "it commits something that is not a tree"
         case control.ShardDurable(shard=shard) if not _is_shard(shard):
-            return "it reports a file that is no shard"
+            return "it reports a file that is not a shard"
         case control.Progress():
             reported = replace(message, metrics=())
         case control.Finished(outcome=outcome):

@@ -33,9 +33,9 @@ LAST_FRAMES_S = 2.0
 LATE_HELLO_S = 0.3
 """How long to wait for a late connection from a worker that exited without sending anything."""
 LINK_LOST_S = 2.0
-"""How long a worker may live on without its control connection; it would train, but nobody could tell."""
+"""How long a worker may live on without its control connection; it would train, but unobserved."""
 SPAWN_TIMEOUT_S = 120.0
-"""A forkserver that has not answered a spawn for this long hangs: it is replaced, and its workers with it."""
+"""A forkserver that has not replied to a spawn request for this long hangs: it is replaced, and its workers with it."""
 
 _log = logging.getLogger(__name__)
 
@@ -71,7 +71,7 @@ class Exits:
     # --- ended by the agent ---
 
     def retire(self, worker: WorkerId) -> None:
-        """Kill a worker that is not needed any more, or forget it if it is gone."""
+        """Kill a worker that is not needed any more, or remove its record if it is gone."""
         local = self._workers[worker]
         if not local.alive:
             del self._workers[worker]
@@ -108,7 +108,7 @@ class Exits:
         self._end(local, exit_code=1)
 
     def gone(self, local: LocalWorker, exit_code: int) -> None:
-        """Take note that a process is gone. Its end is settled once its last frames were read."""
+        """Record that a process is gone. Its end is settled once its last frames were read."""
         local.exit_code = exit_code
         if local.link is not None:
             local.patience_ends_s = self._monotonic() + LAST_FRAMES_S
@@ -118,7 +118,7 @@ class Exits:
             self._end(local)
 
     def all_gone(self) -> None:
-        """Take note that the forkserver is gone, and all workers with it."""
+        """Record that the forkserver is gone, and all workers with it."""
         self._roster.all_ended()
         for local in list(self._workers.values()):
             if local.alive and local.exit_code is None:
@@ -129,13 +129,13 @@ class Exits:
         self._changed()
 
     def connected(self, local: LocalWorker) -> None:
-        """Take note of a worker's control connection, even if it only brings its last frames."""
+        """Record a worker's control connection, even if it only delivers its last frames."""
         local.patience_ends_s = None
         if local.exit_code is not None:
             local.patience_ends_s = self._monotonic() + LAST_FRAMES_S
 
     def disconnected(self, local: LocalWorker, reason: str) -> None:
-        """Take note that a worker has no control connection any more: it closed it, or there is a ``reason``."""
+        """Record that a worker has no control connection any more: it closed it, or there is a ``reason``."""
         if local.exit_code is not None:
             self._end(local)
         elif local.alive:
@@ -149,7 +149,7 @@ class Exits:
         local.settle_end()
         self._settled()
 
-    # --- patience ---
+    # --- timeouts ---
 
     def tend(self) -> None:
         """Read the logs and enforce timeouts."""
@@ -158,7 +158,7 @@ class Exits:
             try:
                 self._tend(local, now_s)
             except Exception:  # one worker's trouble must not keep the others unwatched
-                _log.exception("worker %s could not be tended", worker)
+                _log.exception("worker %s could not be checked", worker)
 
     def needs_close_look(self) -> bool:
         """Whether a timeout runs, or a process may be found stopped any moment."""
@@ -183,7 +183,7 @@ class Exits:
                 self.give_up(local, _without_link(local))
         unanswered = local.fact.pid is None and local.exit_code is None
         if local.alive and unanswered and now_s - local.spawned_s >= SPAWN_TIMEOUT_S:
-            self._replace_spawner(f"the forkserver did not answer for {SPAWN_TIMEOUT_S:g} s")
+            self._replace_spawner(f"the forkserver did not respond for {SPAWN_TIMEOUT_S:g} s")
 
 
 def _is_stopped(local: LocalWorker, now_s: float) -> bool:
@@ -195,9 +195,9 @@ def _is_stopped(local: LocalWorker, now_s: float) -> bool:
 
 def _without_link(local: LocalWorker) -> str:
     if not local.is_silent:
-        return "it has no control connection and went on running"
-    why = "its process is stopped" if local.stopped_since_s is not None else "it went on running"
-    return f"its agent started again, and it did not connect: {why}"
+        return "it has no control connection and kept running"
+    why = "its process is stopped" if local.stopped_since_s is not None else "it kept running"
+    return f"its agent restarted, and it did not connect: {why}"
 
 
 def kill_group(pid: int | None) -> None:

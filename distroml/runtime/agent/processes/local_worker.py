@@ -63,16 +63,16 @@ class LocalWorker:
         self._vacated = 0
         """The generation that it was last asked to end with a checkpoint."""
         self._deadline_s = -math.inf
-        """The deadline that it was last told of."""
+        """The deadline that it was last notified of."""
         self.killed_at_s: float | None = None
         self.exit_code: int | None = None
         """Set once the process is gone; its last frames may still be on their way."""
         self.excuse = ""
-        """Why it ended, if the agent knows and the worker itself could not say."""
+        """Why it ended, if the agent knows and the worker itself could not report it."""
         self.patience_ends_s: float | None = None
         """When the supervisor stops waiting for what should follow (last frames, or the exit)."""
         self.heard_s = now_s
-        """When it last said anything."""
+        """When it last sent a message."""
         self.stopped_since_s: float | None = None
         """Since when its process was seen to be stopped."""
         self.stale_frames = 0
@@ -93,7 +93,7 @@ class LocalWorker:
 
     @property
     def is_silent(self) -> bool:
-        """An earlier agent spawned it, and this one never heard which rank it has."""
+        """An earlier agent spawned it, and this one never learned which rank it has."""
         return self.adopted and not self.said_hello and not self.told
 
     def introduce(self, hello: control.Hello) -> None:
@@ -170,10 +170,10 @@ class LocalWorker:
         """Change the facts about the worker."""
         self.fact = msgspec.structs.replace(self.fact, **changes)
 
-    # --- what it says ---
+    # --- messages from the worker ---
 
     def take(self, message: FromWorker) -> bool:
-        """Take a message; returns whether others should hear of it soon.
+        """Take a message; returns whether others should be notified soon.
 
         Messages about a generation other than its current or assigned one are counted and dropped.
 
@@ -269,14 +269,14 @@ class LocalWorker:
         return False
 
     def _enter(self, join: Join) -> None:
-        """Take note that it is in another generation now. What it said of the former one does not count any more."""
+        """Record that it is in another generation now. What it reported about the former one does not count any more."""
         self._keys_sent.clear()
         self.stopped_since_s = None  # that may have been its script of the generation before
         self._ranks[join.generation] = join.rank
         trim(self._ranks, KEPT_RANKS)
         self.fact = worker_facts.joined(self.fact, join, self._leaving)
 
-    # --- what it is told ---
+    # --- messages to the worker ---
 
     def tell(self, join: Join, *, leaving: int | None = None) -> bool:
         """Tell it to join as that rank of that generation, unless it was told already; returns
@@ -296,7 +296,7 @@ class LocalWorker:
         if self.link is None or known == (join.generation, join.rank, join.at_boundary):
             return False
         if known and told and told.generation == join.generation:
-            # It was to leave after a whole step, and has left for a generation that is over as well.
+            # It was to leave after a complete step, and has left for a generation that is over as well.
             self.link.send(control.Abort(generation=join.generation - 1))
         self._told, self._told_committed = join, join.checkpoint
         self._leaving = leaving
@@ -306,7 +306,7 @@ class LocalWorker:
         return True
 
     def answer(self, done: control.FilesDone) -> None:
-        """Pass on what has become of a request, if it is still there to hear it."""
+        """Forward the result of a request, if the worker is still connected."""
         if self.link is not None:
             self.link.send(done)
 
@@ -331,7 +331,7 @@ class LocalWorker:
             self._keys_sent.update(new)
 
     def tell_committed(self, checkpoint: Checkpoint | None) -> None:
-        """Tell it the run's newest good checkpoint, unless it already knows."""
+        """Notify it of the run's newest good checkpoint, unless it already knows."""
         if self.link is not None and self._told_committed != checkpoint:
             self._told_committed = checkpoint
             self.link.send(control.Committed(checkpoint=checkpoint))

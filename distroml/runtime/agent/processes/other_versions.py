@@ -1,6 +1,6 @@
 """Ends the workers that an agent of another version left on this node.
 
-An agent that crashed and was started again goes on with its workers. After an upgrade it could not: it would misread them.
+An agent that crashed and was restarted adopts its workers. After an upgrade it could not: it would misread them.
 Their forkserver listens at a socket with another name, and is told there to end. Its workers end with it, and since the node
 registers without them, their generation fails and the run resumes from what the others have.
 """

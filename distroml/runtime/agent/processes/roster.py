@@ -77,7 +77,7 @@ class Roster:
         )
         local = LocalWorker(fact, Path(told.log_path), now_s, from_end=True)
         local.adopted = True
-        # It may end before it has said which secrets it has.
+        # It may end before it has reported which secrets it has.
         local.tail.mask.add(all_values(self._settings.secrets_root))
         self.workers[told.run_id, told.worker] = local
         self._by_pid[told.pid] = told.run_id, told.worker
@@ -91,7 +91,7 @@ class Roster:
         self.workers_since = min(self.workers_since or spawned_by, spawned_by)
 
     def runs_as(self, worker: WorkerId, pid: int) -> None:
-        """Take note of a worker's process id."""
+        """Record a worker's process id."""
         self._by_pid[pid] = worker
         self.workers[worker].update(pid=pid)
 

@@ -1,9 +1,9 @@
-"""The agent's end of the warm forkserver: start it, ask it for workers, hear of their ends.
+"""The agent's end of the warm forkserver: start it, request workers, receive their exits.
 
 The forkserver (``runtime.worker.forkserver``) has torch imported, so a worker is one ``fork`` away and the agent
 never imports torch. If the forkserver dies, all its workers die with it (the kernel sees to that); the agent is
-told and a new one is started after a pause. If the agent dies, forkserver and workers live on for a while: the next
-agent finds them at the forkserver's socket and goes on with them.
+notified and a new one is started after a pause. If the agent dies, forkserver and workers live on for a while: the next
+agent finds them at the forkserver's socket and adopts them.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ ADOPT_TIMEOUT_S = AGENT_GRACE_S
 ADOPT_PAUSE_S = 0.05
 """Pause before a retry if it closed the connection without listing its workers."""
 WORKER_LEVEL = 8
-"""The newest level that brought a field of specifications on which workers act; later ones are for nodes."""
+"""The newest level that introduced a field of specifications on which workers act; later ones are for nodes."""
 
 _log = logging.getLogger(__name__)
 
@@ -91,7 +91,7 @@ def environment(inherited: Mapping[str, str]) -> dict[str, str]:
 
 
 class SpawnEvents(msgspec.Struct, frozen=True, kw_only=True):
-    """What the owner of a ``Spawner`` wants to hear; called in the event loop."""
+    """Callbacks of a ``Spawner``; called in the event loop."""
 
     ready: Callable[[], None]
     running: Callable[[Running], None]
@@ -127,7 +127,7 @@ class Spawner:
         self._level = FIRST
         """The newest level whose specs the forkserver can read."""
         self._told = ""
-        """What the forkserver said of its imports."""
+        """What the forkserver reported about its imports."""
         self._exit_code: int | None = None
         self._looked = asyncio.Event()
         self.task: asyncio.Task[None] | None = None
@@ -144,7 +144,7 @@ class Spawner:
         return self._process.pid if self._process else self._pid
 
     def start(self) -> None:
-        """Begin; ``events.ready`` tells when workers can be asked for."""
+        """Start; ``events.ready`` signals when workers can be requested."""
         self.task = asyncio.create_task(self._keep_running(), name="forkserver")
 
     async def adopted(self) -> None:
@@ -178,7 +178,7 @@ class Spawner:
         return not field
 
     def spawn(self, plan: WorkerPlan) -> None:
-        """Ask for one worker; ``spawned`` or ``failed`` answers, or ``lost`` if all is over."""
+        """Ask for one worker; ``spawned`` or ``failed`` follows, or ``lost`` if all is over."""
         if self._writer is None or not self.ready:
             raise RuntimeError("the forkserver is not ready")
         env = {} if plan.spec.script else variables_of(plan.spec.env)
@@ -208,7 +208,7 @@ class Spawner:
             except (OSError, TimeoutError, BadFrame) as error:
                 why = str(error) or f"its imports took longer than {READY_TIMEOUT_S:.0f} s"
             if was_ready:
-                _log.error("the forkserver ended; another one follows (%s)", self._log_path)
+                _log.error("the forkserver ended; restarting it (%s)", self._log_path)
             else:
                 self._give_up(why or self._told or f"its forkserver {_end_of(self._exit_code)}")
             self._events.lost()
@@ -218,12 +218,12 @@ class Spawner:
     def _give_up(self, why: str) -> None:
         """Say once why no worker can be started; it is tried again all the same."""
         if why != self.unfit:
-            _log.error("this node cannot start workers until that is mended: %s", why)
-            _log.error("%s has more; another try follows every few seconds", self._log_path)
+            _log.error("this node cannot start workers until that is fixed: %s", why)
+            _log.error("%s has details; retrying every few seconds", self._log_path)
         self.unfit = why
 
     async def _adopt(self) -> None:
-        """Go on with the forkserver of an earlier agent, where there is one, until it ends."""
+        """Adopt the forkserver of an earlier agent, where there is one, until it ends."""
         met, told = False, False
         ends_s = time.monotonic() + ADOPT_TIMEOUT_S
         try:
@@ -238,7 +238,7 @@ class Spawner:
                     await self._end()
         except (OSError, TimeoutError, BadFrame) as error:
             if met:
-                _log.warning("the workers of an earlier agent are lost: %s", error or "no answer")
+                _log.warning("the workers of an earlier agent are lost: %s", error or "no response")
         if met:
             self._events.lost()
 
@@ -303,7 +303,7 @@ class Spawner:
         match message:
             case Ready(pid=pid, isolation=isolation) if isolation != self._isolation:
                 self._pid = pid
-                self.replace("it was started with other settings for keeping jobs apart")
+                self.replace("it was started with other isolation settings")
             case Ready(pid=pid, level=level, torch_warning=warning):
                 if warning and warning != self.torch_warning:
                     _log.warning("some jobs may fail on this node: %s", warning)
@@ -340,7 +340,7 @@ class Spawner:
                 if process is not None:
                     await process.wait()
                 elif pid is not None:
-                    while _lives(pid):  # noqa: ASYNC110 - no child of this process: nothing tells of its end
+                    while _lives(pid):  # noqa: ASYNC110 - no child of this process: nothing signals its exit
                         await asyncio.sleep(STOP_POLL_S)
         except TimeoutError:
             _kill(pid)
@@ -364,7 +364,7 @@ def _sealed(spawn: Spawn, path: Path) -> Spawn:
 
 
 def _end_of(exit_code: int | None) -> str:
-    """How a process ended that said nothing, such as ``was killed by SIGILL``."""
+    """How a process ended that reported nothing, such as ``was killed by SIGILL``."""
     if exit_code is None or exit_code >= 0:
         return f"exited with code {exit_code}"
     return f"was killed by {signal_name(exit_code)}"

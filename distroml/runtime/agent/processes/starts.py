@@ -16,7 +16,7 @@ from distroml.runtime.control.messages import Join
 
 
 class Starts:
-    """Prepares workers, asks for them, and takes the forkserver's answers.
+    """Prepares workers, requests them, and handles the forkserver's replies.
 
     Args:
         started: called once a worker has a process.

@@ -92,7 +92,7 @@ def progressed(fact: WorkerFact, message: control.Progress) -> WorkerFact:
 
 
 def is_urgent(fact: WorkerFact, message: control.Progress) -> bool:
-    """Whether other nodes should hear of this before the next regular report.
+    """Whether other nodes should learn of this before the next regular report.
 
     Nobody waits for what a rank does between meeting the others and its first step, and each report takes CPU time from that
     step on all nodes. A script may never be seen to make one.
@@ -105,7 +105,7 @@ def is_urgent(fact: WorkerFact, message: control.Progress) -> bool:
 
 
 def with_key(fact: WorkerFact, key: str, value: bytes) -> WorkerFact:
-    """With one more rendezvous key; raises ``ProtocolViolation`` if they take too much room."""
+    """With one more rendezvous key; raises ``ProtocolViolation`` if they take too much space."""
     keys = {**fact.rendezvous, key: value}
     if sum(len(k) + len(v) for k, v in keys.items()) > MAX_RENDEZVOUS_BYTES:
         raise ProtocolViolation(f"its rendezvous keys take more than {MAX_RENDEZVOUS_BYTES} bytes")

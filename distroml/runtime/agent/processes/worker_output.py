@@ -69,7 +69,7 @@ class WorkerOutput:
 
     @property
     def prune_due(self) -> bool:
-        """Whether it is time to look for log files that can go."""
+        """Whether it is time to look for log files that can be deleted."""
         busy = self._pruning is not None and not self._pruning.done()
         return not busy and self._monotonic() >= self._prune_due_s
 

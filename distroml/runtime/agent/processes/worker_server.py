@@ -16,7 +16,7 @@ from distroml.runtime.control.messages import FrameReader, FromWorker, Hello, To
 HELLO_TIMEOUT_S = 10.0
 READ_BYTES = 64 * 1024
 MAX_WRITE_BACKLOG_BYTES = 32 * 1024 * 1024
-"""A worker that does not read this much is cut off (it then exits and is replaced). One that connects last is told all
+"""A worker that does not read this much is disconnected (it then exits and is replaced). One that connects last is sent all
 rendezvous keys at once, of which the largest jobs have 8 MiB."""
 
 _log = logging.getLogger(__name__)
@@ -38,7 +38,7 @@ class WorkerLink:
             return
         self._transport.write(encode_frame(message))
         if self._transport.get_write_buffer_size() > MAX_WRITE_BACKLOG_BYTES:
-            _log.warning("worker %s does not read its control socket; cutting it off", self.worker)
+            _log.warning("worker %s does not read its control socket; disconnecting it", self.worker)
             self._transport.abort()
 
     def close(self) -> None:
@@ -50,7 +50,7 @@ class WorkerServer:
     """Accepts workers and hands their messages on.
 
     Args:
-        path: of the socket; made anew at start.
+        path: of the socket; recreated at start.
         mode: of the socket.
         connected: called with each worker's link after its ``Hello``; returns False to refuse it.
         received: called with each later message; an exception closes the connection.
@@ -108,7 +108,7 @@ class _Connection(asyncio.BufferedProtocol):
         self._transport = transport
         self._server._connections.add(self)
         loop = asyncio.get_running_loop()
-        self._waiting = loop.call_later(HELLO_TIMEOUT_S, self._end_badly, "no Hello came")
+        self._waiting = loop.call_later(HELLO_TIMEOUT_S, self._end_badly, "no Hello was received")
 
     def get_buffer(self, sizehint: int) -> memoryview:
         return self._server._buffer
@@ -123,14 +123,14 @@ class _Connection(asyncio.BufferedProtocol):
         except UNDECODABLE as error:
             self._end_badly(str(error))
         except Exception as error:
-            _log.exception("a worker's message could not be taken")
+            _log.exception("a worker's message could not be handled")
             self.end(f"{type(error).__name__}: {error}")
 
     def connection_lost(self, error: Exception | None) -> None:
         self.end("")
 
     def end(self, reason: str) -> None:
-        """Close the connection, once, and say why; "" where the worker did it."""
+        """Close the connection, once, and report why; "" where the worker did it."""
         transport, self._transport = self._transport, None
         if transport is None:
             return
@@ -161,5 +161,5 @@ class _Connection(asyncio.BufferedProtocol):
         if self._server._connected(link):
             self._link = link
         else:
-            _log.info("worker %s (pid %d) is not wanted here any more", link.worker, link.pid)
+            _log.info("worker %s (pid %d) is no longer assigned to this node", link.worker, link.pid)
             self.end("")

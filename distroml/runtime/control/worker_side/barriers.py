@@ -52,7 +52,7 @@ class WorkerBarriers:
             self._missing.clear()
 
     def standing(self) -> list[Arrive]:
-        """What an agent that has come back should hear again."""
+        """What to resend to a restarted agent."""
         with self._changed:
             return list(self._stands.values())
 
@@ -66,7 +66,7 @@ class WorkerBarriers:
         """
         if not 1 <= len(name) <= MAX_NAME_CHARS:
             raise ValueError(
-                f"the barrier name {name[:32]!r} has {len(name)} characters; 1 to {MAX_NAME_CHARS} may be"
+                f"the barrier name {name[:32]!r} has {len(name)} characters; 1 to {MAX_NAME_CHARS} are allowed"
             )
         if not -LARGEST_VALUE - 1 <= value <= LARGEST_VALUE:
             raise ValueError(f"the value {value} for barrier {name!r} takes more than 64 bits")
@@ -100,7 +100,7 @@ class WorkerBarriers:
         """
         with self._changed:
             if name not in self._open:
-                raise ValueError(f"this rank does not stand at barrier {name!r}; call arrive first")
+                raise ValueError(f"this rank has not arrived at barrier {name!r}; call arrive first")
             self._changed.wait_for(
                 lambda: self._ended or self._open.get(name) is not None, timeout=timeout_s
             )
@@ -110,7 +110,7 @@ class WorkerBarriers:
         if ended:
             raise NotMet(ended)
         raise BarrierTimeout(
-            f"not all ranks came to barrier {name!r} in {timeout_s:g} s; {_told(missing)}"
+            f"not all ranks reached barrier {name!r} in {timeout_s:g} s; {_told(missing)}"
         )
 
     def meet(self, name: str, timeout_s: float, value: int = 0) -> int:
@@ -151,6 +151,6 @@ class WorkerBarriers:
 
 def _told(missing: tuple[int, ...] | None) -> str:
     if not missing:
-        return "no coordinator has said who is missing"
+        return "no coordinator has reported which ranks are missing"
     ranks = ", ".join(map(str, missing))
-    return f"rank{'s'[: len(missing) != 1]} {ranks} had not come when last heard of"
+    return f"rank{'s'[: len(missing) != 1]} {ranks} had not arrived at the last report"

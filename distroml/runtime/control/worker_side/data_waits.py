@@ -24,9 +24,9 @@ from distroml.errors import UNDECODABLE
 DATA_WAIT = "data_wait"
 """The metric of a step: seconds that the slowest rank waited."""
 VARIABLE = "DISTROML_DATA_WAITS"
-"""The socket's name and a word. Anybody on the host can find the name; only the worker's own processes know the word."""
+"""The socket's name and a token. Anybody on the host can find the name; only the worker's own processes know the token."""
 RENEWAL_S = 3.0
-"""A wait of which nothing was heard for so long is over."""
+"""A wait that was not renewed for so long is over."""
 MAX_PROBLEM_CHARS = 400
 MAX_DATAGRAM_BYTES = 4096
 MAX_WAITERS = 256

@@ -50,7 +50,7 @@ def traceback_of(error: BaseException, first: TracebackType | None = None) -> st
     except Exception:  # the error has a malformed cause, note or attribute
         text = "".join(traceback.format_tb(error.__traceback__)) + summary_of(error)
     told = _text_of(error)
-    if len(told) > MAX_ERROR_BYTES:  # or else it would leave no room for where it was raised
+    if len(told) > MAX_ERROR_BYTES:  # or else it would leave no space for where it was raised
         text = text.replace(told, clip(told, MAX_ERROR_BYTES))
     return clip(text, MAX_TRACEBACK_BYTES, keep_end=True)
 

@@ -1,4 +1,4 @@
-"""Has the agent bring files to this node before a rank reads them, and keep those that a script wrote.
+"""Has the agent fetch files to this node before a rank reads them, and keep those that a script wrote.
 
 In the store ``local`` each file is on some nodes only. The question is repeated to an agent that comes back.
 """
@@ -24,7 +24,7 @@ Request = NeedCheckpoint | FilesRequest
 Answer = CheckpointHere | FilesDone
 
 LOOK_S = 0.1
-"""How often a rank that waits looks whether its generation is over."""
+"""How often a waiting rank checks whether its generation is over."""
 
 
 class Supply:
@@ -42,7 +42,7 @@ class Supply:
         self._answers: dict[int, Answer] = {}
 
     def standing(self) -> list[Request]:
-        """What an agent that has come back should hear again."""
+        """What to resend to a restarted agent."""
         with self._changed:
             return list(self._asked.values())
 
@@ -103,7 +103,7 @@ class Supply:
                 self._answers.pop(need.number, None)
 
     def take(self, answer: Answer) -> None:
-        """The agent answered; called in the reading thread."""
+        """The agent replied; called in the reading thread."""
         with self._changed:
             if answer.number in self._asked:
                 self._answers[answer.number] = answer

@@ -2,7 +2,7 @@
 
 Exit handlers are the user's code: they may crash the process or call ``os._exit``, after minutes or days of training
 that were all done. So the worker first leaves its last message with the forkserver, and the connection to the agent
-with it. Once the process is gone the forkserver sends the message there; an agent that has heard it already learns
+with it. Once the process is gone the forkserver sends the message there; an agent that has received it already learns
 nothing new.
 """
 
@@ -58,5 +58,5 @@ def _send(message: memoryview, descriptor: int) -> None:
 
 def leave(channel: socket.socket, message: bytes, agent: socket.socket) -> None:
     """In the worker, once: have ``message`` sent to ``agent`` when this process has ended."""
-    with contextlib.suppress(OSError):  # then only a process that ends in order can say it
+    with contextlib.suppress(OSError):  # then only a process that exits gracefully can send it
         socket.send_fds(channel, [message], [agent.fileno()])

@@ -6,7 +6,7 @@ read, the oldest are dropped and counted. A heartbeat (*pulse*) goes out while n
 with how long the step loop has been waiting for other ranks: that distinguishes a worker that hangs
 from those that wait for it.
 
-End of file means that the agent is gone. Training goes on without it for a while, since an agent
+End of file means that the agent is gone. Training continues without it for a while, since an agent
 that crashed comes back: the worker says hello again and resends what may have been lost in the
 crash. If none comes, the process ends, since nobody is left to watch it.
 """
@@ -83,7 +83,7 @@ class ControlLink:
         path: the agent's Unix socket.
         on_message: called in the reading thread with each message of the agent.
         waiting_s: for how long the step loop has been in its present collective; 0 outside of one.
-        hello: what the agent is greeted with on each connection; None: the test says it.
+        hello: what the agent is greeted with on each connection; None: the test sends it.
         on_agent_gone: called with the reason in whichever thread sees it; never returns. Also
             called if the connection is unusable for another reason, since the worker would then
             appear to hang.
@@ -111,7 +111,7 @@ class ControlLink:
         self.meetings = WorkerBarriers(self.send)
         """Barriers with the other ranks, by way of the agents."""
         self.supply = Supply(self.send)
-        """Files that the agent brings here, or takes to other nodes."""
+        """Files that the agent fetches to this node, or copies to other nodes."""
         self.data_waits = DataWaits()
         """Waits for registered datasets, which are no hangs."""
         self._wake = threading.Condition(threading.RLock())
@@ -127,7 +127,7 @@ class ControlLink:
         """The progress message that a pulse repeats."""
         self._marks: Marks | None = None
         self._told: deque[FromWorker] = deque(maxlen=MAX_REMEMBERED)
-        """What an agent that comes back must hear again, of the present generation."""
+        """What to resend to a restarted agent about the current generation."""
         self._writing = False
         self._progress_sent_s = float("-inf")
         self._lost_s = time.monotonic()
@@ -143,7 +143,7 @@ class ControlLink:
     # --- the step loop's side ----------------------------------------------------------------------------------
 
     def send(self, message: FromWorker) -> None:
-        """Queue a lifecycle frame behind everything told so far."""
+        """Queue a lifecycle frame behind everything queued so far."""
         with self._wake:
             if len(self._lifecycle) >= MAX_LIFECYCLE_FRAMES:
                 self._on_agent_gone(f"the agent left {MAX_LIFECYCLE_FRAMES} frames unread")
@@ -180,7 +180,7 @@ class ControlLink:
         with self._wake:
             if position.phase is not WorkerPhase.TRAINING:
                 self._release_retold()
-            self._gather_progress()  # or else it would become the last word
+            self._gather_progress()  # or else it would become the last message
             if self._last is None or self._last.generation != position.generation:
                 self._told.clear()
                 self._sent.clear()
@@ -221,7 +221,7 @@ class ControlLink:
             self._lifecycle.append(self._with_waits(self._last, part))
 
     def _pulse(self) -> None:
-        """Repeat where the worker is, since there is no news; the lock is held."""
+        """Repeat where the worker is, since nothing has changed; the lock is held."""
         if self._last is not None:
             self._lifecycle.append(self._with_waits(self._last))
 
@@ -236,7 +236,7 @@ class ControlLink:
             work()
         except Exception as error:
             say(printed(error))
-            self._on_agent_gone(f"its line to the agent failed ({type(error).__name__}: {error})")
+            self._on_agent_gone(f"its connection to the agent failed ({type(error).__name__}: {error})")
 
     def _write(self) -> None:
         while True:

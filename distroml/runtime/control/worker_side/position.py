@@ -1,4 +1,4 @@
-"""Where a worker is, and the frames that say so."""
+"""Where a worker is, and the frames that report it."""
 
 from __future__ import annotations
 

@@ -119,7 +119,7 @@ def differing(by_rank: Sequence[Sources]) -> dict[str, list[int]]:
 
 
 def check_unchanged(values: Mapping[str, Any], step: int) -> None:
-    """Check that the run goes on with the code that it began with.
+    """Check that the run resumes with the code that it began with.
 
     Args:
         values: of the run's own checkpoint; one of an earlier version says nothing of the code.
@@ -132,7 +132,7 @@ def check_unchanged(values: Mapping[str, Any], step: int) -> None:
     if differs:
         raise InvalidSpec(
             f"The code has changed since this job saved its checkpoint of step {step}, in {named(differs)}. A job must run the same code "
-            "from its first step to its last. To go on with the new one, submit a new job that begins with that checkpoint "
+            "from its first step to its last. To continue with the new one, submit a new job that starts from that checkpoint "
             "(init_from.job).",
             field="entrypoint",
         )

@@ -141,7 +141,7 @@ class Batches:
             return
         if reads_registered() and isinstance(loader, sys.modules[_READER].Batches):
             raise DistroMLError(
-                "What a dataset's batches() returns keeps to one rank and world size. Give run.batches the dataset itself: "
+                "What a dataset's batches() returns is tied to one rank and world size. Give run.batches the dataset itself: "
                 "run.batches(dataset, batch_size=...)."
             )
         if isinstance(loader, Iterator) or not isinstance(loader, Iterable):

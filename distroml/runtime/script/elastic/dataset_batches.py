@@ -27,7 +27,7 @@ class DatasetBatches(Batches):
     Args:
         place: the present rank and world size.
         is_interrupted: whether a failure has cut the present step short.
-        waited: is told how many seconds each batch was waited for.
+        waited: called with how many seconds each batch was waited for.
     """
 
     def __init__(
@@ -83,7 +83,7 @@ class DatasetBatches(Batches):
         if state.get("order") != self._order:
             raise DistroMLError(
                 f"The saved state has read {state.get('datasets', 'another loader')}, and the script now reads {self._names} "
-                "with other contents, lanes, batch_size, drop_last or seed. Use those of before, or remove the saved state."
+                "with other contents, lanes, batch_size, drop_last or seed. Use the previous ones, or remove the saved state."
             )
         self._go_to(state["taken"])
 

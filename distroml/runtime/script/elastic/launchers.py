@@ -151,7 +151,7 @@ class Worker:
         for message in self._channel.messages(ToScript):
             self._take(message)
         if not self._left.is_set():
-            end_process("the script has lost the line to its worker")
+            end_process("the script has lost the connection to its worker")
 
     def _take(self, message: ToScript) -> None:
         group = self._group

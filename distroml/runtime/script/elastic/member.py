@@ -123,7 +123,7 @@ class Member:
             self._hand_over(str(lost))
         except GeneratorExit:  # a ``break`` or an error
             self._save_on_leaving()
-            # What follows the loop must not go on with a step that does not count.
+            # What follows the loop must not continue with a step that does not count.
             if self.group.broken and self._launcher.recovers and self._has_threads():
                 self._hand_over("it left its loop in a step that a failure cut short")
             raise
@@ -196,12 +196,12 @@ class Member:
         meeting = Meeting(self._total_steps, self._spec, nodes, launcher.handover_path)
         self.step, source = self._keeping.resume(group, meeting)
         if source != SCRATCH:
-            say(f"distroml: rank {group.rank} goes on after step {self.step}, from {source}")
+            say(f"distroml: rank {group.rank} resumes after step {self.step}, from {source}")
         self._mark(met_at=met_at, restored_at=host_time(), resume_step=self.step, source=source)
 
     def _hand_over(self, why: str) -> NoReturn:
         """Leave the snapshot to the next process of this worker, and wait to be killed."""
-        say(f"distroml: the script starts anew with the state of step {self.step}: {why}")
+        say(f"distroml: the script restarts with the state of step {self.step}: {why}")
         if self._launcher.handover_path is not None:
             try:
                 self._keeping.hand_over(self._launcher.handover_path)
@@ -286,7 +286,7 @@ class Member:
             self._keeping.save(group)
         return stop
 
-    # --- telling -----------------------------------------------------------------------------------------------
+    # --- reporting----------------------------------------------------------------------------------------------
 
     def _mark(self, **marks: object) -> None:
         self._marks = msgspec.structs.replace(self._marks, **marks)

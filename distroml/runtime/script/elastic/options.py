@@ -35,7 +35,7 @@ def within_job(own: JobSpec, job: Welcome) -> JobSpec:
     if compression == Compression():
         compression = own.compression
     elif own.compression not in (Compression(), compression):
-        say("distroml: the job's compression takes the place of the script's")
+        say("distroml: the job's compression overrides the script's")
     resources = {"workers": job.workers}
     return _spec(
         distributed=distributed,

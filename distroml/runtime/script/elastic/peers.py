@@ -1,4 +1,4 @@
-"""What the ranks of a generation tell each other within steps.
+"""What the ranks of a generation exchange within steps.
 
 Every exchange begins with the same collective, which says what it is for. So ranks whose loops
 diverge get a clear error; with messages of different sizes Gloo would end the process.
@@ -18,7 +18,7 @@ from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.state.values.tensor_bytes import tensor_view
 
 FIRST_BYTES = 16 * 1024
-"""Sent in the first collective: room for the usual end of a step, which is mostly random generators."""
+"""Sent in the first collective: enough for the usual end of a step, which is mostly random generators."""
 LARGE_BYTES = 32 * 1024
 """For larger objects only the digest is sent, and the content only if ranks differ."""
 _HEADER = struct.Struct(">32sq")

@@ -61,7 +61,7 @@ class Registry:
             self.others[name] = thing
 
     def check_complete(self, variables: Mapping[str, object]) -> None:
-        """Check that the script's ``variables`` have no scheduler or scaler that was forgotten.
+        """Check that the script's ``variables`` have no scheduler or scaler that is not registered.
 
         Raises:
             DistroMLError: names it.
@@ -121,7 +121,7 @@ def check_no_process_group() -> None:
     """Raises ``DistroMLError`` where the script has called ``init_process_group``."""
     if torch.distributed.is_initialized():
         raise DistroMLError(
-            "distroml.elastic takes the place of init_process_group, whose group cannot outlive a rank. Leave that call "
+            "distroml.elastic replaces init_process_group, whose group cannot outlive a rank. Leave that call "
             "out, and use run.rank, run.world_size and run.mean."
         )
 

@@ -195,7 +195,7 @@ class Run:
         if is_registered(loader):
             if sharded is not None:
                 raise DistroMLError(
-                    "A distroml.dataset is shared out by itself; leave 'sharded' out."
+                    "A distroml.dataset is sharded automatically; leave 'sharded' out."
                 )
             return self._dataset_batches(loader, seed, batch_size, drop_last, collate)
         if batch_size is not None or drop_last or collate is not None:
@@ -312,5 +312,5 @@ class Run:
 
 def _whole(number: object, name: str, *, least: int) -> int:
     if isinstance(number, bool) or not isinstance(number, Integral) or int(number) < least:
-        raise DistroMLError(f"{name} is a whole number from {least} on, not {number!r}.")
+        raise DistroMLError(f"{name} must be an integer of at least {least}, not {number!r}.")
     return int(number)

@@ -1,4 +1,4 @@
-"""Tells the worker when this process is between two saves, and waits there while the worker notes the files."""
+"""Notifies the worker when this process is between two saves, and waits there while the worker records the files."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ MAX_TICK_NS = 50_000_000
 DECLARATION_S = 600.0
 """How long a declaration waits for the worker, which may still be copying the save before."""
 UNWATCHED_S = 2.0
-"""The same while no worker looks at the directory, as between two generations."""
+"""The same while no worker watches the directory, as between two generations."""
 
 
 class Boundaries:
@@ -53,7 +53,7 @@ class Boundaries:
     def declare(self) -> None:
         """Return when the worker has noted the files as they are."""
         fields = self._own_fields()
-        # Until the clock of files has ticked, what was written before could not be told from what follows.
+        # Until the clock of files has ticked, what was written before could not be distinguished from what follows.
         now_ns = time.time_ns()
         while 0 <= now_ns - time.clock_gettime_ns(line.FILE_CLOCK) < MAX_TICK_NS:
             time.sleep(LOOK_S)

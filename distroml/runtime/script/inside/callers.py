@@ -1,4 +1,4 @@
-"""Tells the user's own code from libraries, in paths and on the stack."""
+"""Distinguishes the user's own code from libraries, in paths and on the stack."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def is_importing() -> bool:
 
 
 def is_within(*modules: str) -> bool:
-    """Whether one of these modules of the standard library is at work, by itself or through others of it."""
+    """Whether one of these modules of the standard library is running, by itself or through others of it."""
     wanted = tuple(_STANDARD + name for name in modules)
     for path in files():
         if path.startswith(wanted):

@@ -134,7 +134,7 @@ class Fence:
     def _before_reading(self, path: str) -> None:
         if callers.is_library(path):
             return
-        # Python looks whether the script itself is a zip file, and opens it, before any function runs.
+        # Python checks whether the script itself is a zip file, and opens it, before any function runs.
         is_code = path in self._code or path.endswith(".py") or not any(callers.files())
         settled = path.startswith(_SETTLED) and not path.startswith(self._folder)
         if is_code or settled or _is_directory(path):

@@ -30,7 +30,7 @@ class Gate:
     """Closed at first, then open for good.
 
     Args:
-        descriptor: a pipe that brings the generation's variables and added words, or ends where the process is not needed.
+        descriptor: a pipe that delivers the generation's variables and added arguments, or ends where the process is not needed.
     """
 
     def __init__(self, directory: str, descriptor: int, line: Line, imports: Imports) -> None:
@@ -41,7 +41,7 @@ class Gate:
         """As ``processes.program.StandbyOrders``."""
         self.on_open: list[Callable[[], object]] = []
         self.arguments = sys.argv
-        """Gets the words that are added to the command."""
+        """Gets the arguments that are added to the command."""
         self._environment, self._folder = dict(os.environ), os.getcwd()
         self._seen: dict[str, object] = {}
         self._closed = True
@@ -55,7 +55,7 @@ class Gate:
         return self._closed and not getattr(self._own, "busy", False)
 
     def saw(self, path: str) -> None:
-        """The script has looked at a file that is not expected to change. If it does, the script starts anew."""
+        """The script has accessed a file that is not expected to change. If it does, the script restarts."""
         if path not in self._seen:
             self._seen[path] = _signature(path)
 
@@ -120,7 +120,7 @@ class Gate:
             os.chdir(self._folder)
             os.execvpe(command[0], command, {**self._environment, **variables})
         finally:
-            os._exit(1)  # the script could catch an error, and go on with what it has read
+            os._exit(1)  # the script could catch an error, and continue with what it has read
 
 
 def _signature(path: str) -> object:

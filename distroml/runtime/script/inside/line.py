@@ -1,4 +1,4 @@
-"""How a script tells its worker what it does: lines of JSON in a named pipe. Also the names that both sides must know.
+"""How a script reports to its worker: lines of JSON in a named pipe. Also the names that both sides must know.
 
 A pipe with a name reaches through shells and forks, and short writes of several processes never mix.
 """
@@ -20,7 +20,7 @@ COUNT, PASSED_NS, WAITS_AT, DECLARED, DECLARED_NS, HOLD_AT, HOLD_NS, ANSWERED = 
 FIELDS_BYTES, BOUNDARIES_BYTES = 64, 4096
 """After the numbers come the paths that threads are saving, each ended by NUL, and one more NUL."""
 LOCK = "../../keeping/lock"
-"""Held while a worker looks at the working directory."""
+"""Held while a worker scans the working directory."""
 FILE_CLOCK = 5
 """CLOCK_REALTIME_COARSE: no file that is changed later gets an earlier time than this clock shows."""
 

@@ -1,4 +1,4 @@
-"""Finds out whether a thread is in the middle of a save while training goes on.
+"""Finds out whether a thread is in the middle of a save while training continues.
 
 A thread saves from its first write in the working directory until the function that it was started with returns, or waits
 for more work.

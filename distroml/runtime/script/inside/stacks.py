@@ -1,7 +1,7 @@
 """Lets the node ask this process for the stacks of its threads; ``inspection.probing`` is the side that asks.
 
 A thread waits for a signal that is sent to it alone, so no handler is needed, and no system call of the program is interrupted.
-It needs the GIL to answer. If another thread keeps that, a second signal has ``faulthandler`` answer. That is not the first choice
+It needs the GIL to reply. If another thread keeps that, a second signal has ``faulthandler`` reply. That is not the first choice
 because it reads frames without a lock, and can crash a process whose threads are running.
 """
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 ASK, FORCE = 58, 59
 """Real-time signals. Libraries that need one count up from 34, or take one of the last three."""
 THREAD_NAME = "dml-stacks"
-"""Followed by the descriptor of the answers, so the node finds both in ``/proc``."""
+"""Followed by the descriptor of the replies, so the node finds both in ``/proc``."""
 FILE_NAME = "distroml-stacks"
 END = "End of stacks\n"
 MAX_FRAMES = 100
@@ -41,7 +41,7 @@ def install(directory: str) -> None:
     """Called once, as the interpreter starts.
 
     Args:
-        directory: has the answers where this Python cannot keep them in memory.
+        directory: holds the replies where this Python cannot keep them in memory.
     """
 
     def after_fork() -> None:

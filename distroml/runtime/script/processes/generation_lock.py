@@ -1,5 +1,5 @@
 """Ensures that processes of two generations never run at once in one folder, whoever has died or
-been forgotten.
+been overlooked.
 
 Each start of a script has a directory, and its worker holds a lock on that. A worker removes it when all processes of that start are
 gone. So a directory without a lock is what a dead worker left: its processes are found by their mark, and killed. One with a lock
@@ -53,7 +53,7 @@ class GenerationLock:
 
 
 def await_vacancy(root: Path, generation: int, check: Callable[[], None]) -> None:
-    """Return when no process of an earlier generation is at work; what ``check`` raises ends the wait.
+    """Return when no process of an earlier generation is running; what ``check`` raises ends the wait.
 
     Raises:
         KillFailed: some have not ended within ``PATIENCE_S``.

@@ -51,7 +51,7 @@ class Keeper:
         self.launch: Launch | None = None
         """How the script was last started."""
         self.was_told_to_resume = False
-        """Whether the words of ``on_restart`` were added then."""
+        """Whether the arguments of ``on_restart`` were added then."""
         self.last_start = LastStart()
         self.folder = Folder(plan, link)
         self._same_path = SamePath(Path(plan.run_dir), plan.node)
@@ -87,7 +87,7 @@ class Keeper:
         """Have the script be this rank: the one that has survived, else the standby process, else a new one.
 
         Args:
-            lacked_save: the last start was given the words of ``on_restart``, and did not find what they refer to.
+            lacked_save: the last start was given the arguments of ``on_restart``, and did not find what they refer to.
 
         Raises:
             InvalidSpec: there is no such command or file.

@@ -18,7 +18,7 @@ def restart_words(
     is_foreign: Callable[[str], bool] = lambda path: False,
     seen_as: Path | None = None,
 ) -> list[str]:
-    """A word with ``*``, also after ``name=``, becomes its match with the highest number. Without a match there are no words.
+    """An argument with ``*``, also after ``name=``, becomes its match with the highest number. Without a match there are no arguments.
 
     Args:
         is_foreign: whether a path came with the code or from another job, and was not written since. That is no save of this job.

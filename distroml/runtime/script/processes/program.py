@@ -1,4 +1,4 @@
-"""One start of a script: its process, with the files through which it and its worker hear of each other."""
+"""One start of a script: its process, with the files through which it and its worker communicate."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class Launch(Struct, frozen=True):
     environment: dict[str, str]
     folder: Path
     has_late_words: bool = False
-    """Whether words may be added to the command when it starts (``on_restart``)."""
+    """Whether arguments may be added to the command when it starts (``on_restart``)."""
     mounted: View | None = None
     """Where the process sees ``folder``; None: at its real path."""
 
@@ -92,7 +92,7 @@ class Program:
 
         Raises:
             InvalidSpec: there is no such command or file.
-            OSError: there is no room for a process.
+            OSError: there are no resources for another process.
         """
         self.tenancy.begin(generation)
         gate, self._gate = self._gate, None
@@ -145,7 +145,7 @@ class Program:
         return told
 
     def listen(self) -> None:
-        """Take note of what it tells of its process, and keep all of it for ``news``."""
+        """Record what it reports about its process, and keep all of it for ``news``."""
         for one in self.pipe.read():
             self._unheard.append(one)
             if isinstance(one, Started):
@@ -199,7 +199,7 @@ class Program:
 
 def _become_standby() -> None:
     die_with_parent()
-    signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGURG])  # kept until the fence can hear it
+    signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGURG])  # kept until the fence can handle it
 
 
 def _first_line(launch: Launch) -> bytes | None:

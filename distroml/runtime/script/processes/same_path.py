@@ -76,7 +76,7 @@ class View(Struct, frozen=True):
 
 
 class _Holder(Struct, frozen=True):
-    """What a worker tells the others of its namespace, in a file that it keeps locked."""
+    """What a worker publishes about its namespace, in a file that it keeps locked."""
 
     pid: int
     descriptors: tuple[int, ...]
@@ -109,7 +109,7 @@ class SamePath:
         return self._view
 
     def warn(self) -> None:
-        """If scripts have the real path against their will, have the log say so: once for each node of a run."""
+        """If scripts have the real path although the same path was wanted, log a warning: once for each node of a run."""
         if not self._why_not:
             return
         with contextlib.suppress(OSError):

@@ -109,7 +109,7 @@ class Reserve:
         try:
             self._program = Program(launch, self._root)
             self._program.stand_by(running, code)
-        except (OSError, InvalidSpec) as error:  # training goes on without
+        except (OSError, InvalidSpec) as error:  # training continues without
             self._give_up(f"its standby process could not be started: {error}")
         else:
             self.fact = Standby(pid=self._program.pid, ready=False)
@@ -122,7 +122,7 @@ class Reserve:
             self.dismiss("its standby process was killed")
         elif exit_code is not None:
             error, _ = last_traceback(end_of_file(program.file(line.HELD_OUTPUT)))
-            self._give_up(f"its standby process ended by itself: {error or f'code {exit_code}'}")
+            self._give_up(f"its standby process exited on its own: {error or f'code {exit_code}'}")
         else:
             memory_bytes, ready = own_memory_bytes(program.pid), bool(program.waits_before)
             self.fact = Standby(pid=program.pid, ready=ready, memory_bytes=memory_bytes)

@@ -29,7 +29,7 @@ LATE: Final = (
 
 
 def command(words: Sequence[str], python: str) -> list[str]:
-    """The words with the interpreter that is meant: a bare ``python``, or none before a ``.py`` file, is the job's own."""
+    """The command with the interpreter that is meant: a bare ``python``, or none before a ``.py`` file, is the job's own."""
     if words[0] in ("python", "python3"):
         return [python, *words[1:]]
     if words[0].endswith(".py"):

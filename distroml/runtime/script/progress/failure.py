@@ -38,7 +38,7 @@ _ADVICE: Final = {
         f"If it runs for you, note that 'python' is Python {platform.python_version()} on this node; "
         "the command may name another one"
     ),
-    r"FileNotFoundError.*: '[^/]": "If the submit left it out, a line '!PATH' in .distromlignore sends it along",
+    r"FileNotFoundError.*: '[^/]": "If the submit left it out, a line '!PATH' in .distromlignore includes it",
     r".*(EADDRINUSE|[Aa]ddress already in use)": "A script that starts its own ranks needs --workers 1",
 }
 """By the beginning of an error."""

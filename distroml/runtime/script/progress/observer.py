@@ -1,4 +1,4 @@
-"""Looks at a running script from outside: its news, its output, its files and its use of the processor."""
+"""Observes a running script from outside: its events, its output, its files and its CPU usage."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ from distroml.runtime.script.progress.metrics.tensorboard import EventReader
 from distroml.runtime.script.progress.tracker import ScriptProgress, Source
 
 SURVEY_S = 1.0
-"""How often its processes are looked at."""
+"""How often its processes are polled."""
 BUSY_SHARE = 0.03
 """Of a core. Threads that wait for other ranks use less."""
 BUSY_BYTES = 64 * 1024
-"""Read or written between two looks."""
+"""Read or written between two polls."""
 LAST_BEGINNING_S = 600.0
 """This long after its last step or output, work that begins no longer counts as an evaluation."""
 
@@ -36,7 +36,7 @@ class Observer:
     """Observes one rank in one generation, from before the script is released.
 
     Args:
-        reads: whether metrics are taken from its lines and files; rank 0 speaks for all.
+        reads: whether metrics are taken from its lines and files; rank 0 reports for all.
     """
 
     def __init__(self, progress: ScriptProgress, log: Path, folder: Path, *, reads: bool) -> None:
@@ -50,7 +50,7 @@ class Observer:
             self._readers[Source.TENSORBOARD] = EventReader(folder)
             self._readers[Source.LINES] = LineReader(log, self._log_begins)
         self._surveyed_s = self._advanced_s = self.busy_s = time.monotonic()
-        """When it was last seen to use the processor."""
+        """When it was last seen to use the CPU."""
         self._used_s, self._moved_bytes, self._step = 0.0, 0, 0
         self.signs_of_life = 0
         self.evaluating = False

@@ -1,4 +1,4 @@
-"""What a script tells its worker (``inside.line``), and the reading end of that pipe."""
+"""What a script reports to its worker (``inside.line``), and the reading end of that pipe."""
 
 from __future__ import annotations
 

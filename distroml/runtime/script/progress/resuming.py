@@ -1,4 +1,4 @@
-"""What came of a restart, in words: whether the script resumed or started over. Pure."""
+"""The outcome of a restart, as text: whether the script resumed or started over. Pure."""
 
 from __future__ import annotations
 
@@ -24,6 +24,6 @@ def restart_outcome(progress: ScriptProgress, *, has_files: bool) -> str:
     if not has_files:
         return "started over at step 0: the working directory has no save"
     return (
-        "started over at step 0, going by its optimizer, although the working directory has files of an earlier start. "
+        "started over at step 0, according to its optimizer, although the working directory has files of an earlier start. "
         "Have the script load its newest save from a path that stays the same, or submit it with --on-restart"
     )

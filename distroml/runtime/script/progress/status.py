@@ -1,4 +1,4 @@
-"""What a worker tells its agent of its script in one generation: phase, step, metrics and the marks of a recovery."""
+"""What a worker reports to its agent about its script in one generation: phase, step, metrics and the marks of a recovery."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ class Status:
         """Report the script's position.
 
         Args:
-            loop: what ``distroml.elastic`` has last said in this generation.
+            loop: what ``distroml.elastic`` has last reported in this generation.
             joins: whether such a loop has yet to begin with its steps.
         """
         progress, marks, now_s = observer.progress, self._marks, time.monotonic()

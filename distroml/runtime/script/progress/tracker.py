@@ -1,6 +1,6 @@
-"""How far a script has got, from what it tells, prints and writes. Pure.
+"""How far a script has got, from what it reports, prints and writes. Pure.
 
-An optimizer says that a step was made, but not always which one: a script that resumes goes on from a step that only it knows. The
+An optimizer says that a step was made, but not always which one: a script that resumes continues from a step that only it knows. The
 best source counts: the optimizer's own number, then the step at which the file that it loads was saved, then the first step that it names.
 """
 
@@ -34,7 +34,7 @@ MAX_NAMES = 1024
 MAX_SAVES = 32
 
 Saves = dict[int, int]
-"""Steps by the time at which a file was modified, which stays when it is renamed or brought to another node."""
+"""Steps by the time at which a file was modified, which stays when it is renamed or copied to another node."""
 
 
 class Source(IntEnum):
@@ -51,7 +51,7 @@ class ScriptProgress:
     Args:
         saves: at which steps the ranks last saved files, as far as a worker saw it.
         restarted: whether the script may resume from an earlier start.
-        tells_waits: whether its waits for datasets become a metric; rank 0 speaks for all.
+        tells_waits: whether its waits for datasets become a metric; rank 0 reports for all.
     """
 
     def __init__(
@@ -90,7 +90,7 @@ class ScriptProgress:
         return self._is_python and not self._met
 
     def learn(self, saves: Saves) -> None:
-        """Take note of saves; the newest are kept."""
+        """Record saves; the newest are kept."""
         self.saves = dict(sorted((self.saves | saves).items())[-MAX_SAVES:])
 
     def waited(self, lap_s: float | None) -> None:

@@ -48,7 +48,7 @@ def become_worker(spawn: Spawn, log: int, heir: socket.socket, parent: int) -> N
     except BaseException as error:
         console.say(printed(error))
     finally:
-        # Not sys.exit: threads of Gloo may be blocked, and the program has been ended in order.
+        # Not sys.exit: threads of Gloo may be blocked, and the program has been shut down gracefully.
         _exit(code)
 
 
@@ -91,7 +91,7 @@ def _confine(plan: WorkerPlan, parent: int) -> None:
     limits.attach(os.getpid(), map(Path, plan.cgroups))
     if plan.sandbox is not None:
         sandbox.enter(plan.sandbox)
-        _die_with(parent)  # the kernel forgets it when the user changes
+        _die_with(parent)  # the kernel clears it when the user changes
 
 
 def _live(plan: WorkerPlan, heir: socket.socket) -> int:

@@ -1,4 +1,4 @@
-"""Imports all that workers need, once, in the process that they are forked from; and says why that cannot be done."""
+"""Imports all that workers need, once, in the process that they are forked from; and reports why that cannot be done."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def preload() -> str:
 def disown_finalizers() -> None:
     """Keep workers from running the finalizers that have been registered so far.
 
-    A worker runs exit handlers: it must not undo what others share, and torch's take half a second to forget its operators.
+    A worker runs exit handlers: it must not undo what others share, and torch's take half a second to unregister its operators.
     """
     for finalizer in list(weakref.finalize._registry):  # type: ignore[attr-defined]
         finalizer.atexit = False

@@ -1,7 +1,7 @@
-"""The environments of a node: each is made by one process, counts once it is whole, and stays while somebody uses it.
+"""The environments of a node: each is made by one process, counts once it is complete, and stays while somebody uses it.
 
 An environment cannot be made elsewhere and renamed, since its files have its path in them. So a
-mark says that it is whole, and a lock beside it is held exclusively to create or remove it, and
+mark says that it is complete, and a lock beside it is held exclusively to create or remove it, and
 shared to use it.
 """
 
@@ -28,7 +28,7 @@ WHOLE = ".whole"
 
 
 def obtain(folder: Path, make: Callable[[int], None], wait: Callable[[], None]) -> None:
-    """Return when the environment is whole; it stays until this process ends.
+    """Return when the environment is complete; it stays until this process ends.
 
     Args:
         make: makes it; gets the lock, for the processes that write there to inherit.
@@ -50,7 +50,7 @@ def obtain(folder: Path, make: Callable[[int], None], wait: Callable[[], None]) 
 
 
 def outdated(used_at: Mapping[Path, float], now: float) -> list[Path]:
-    """The environments to evict to make room for one more."""
+    """The environments to evict to free capacity for one more."""
     newest = sorted(used_at, key=lambda one: -used_at[one])[: KEPT_ENVIRONMENTS - 1]
     return [one for one, at in used_at.items() if one not in newest or now - at > KEPT_S]
 
@@ -70,7 +70,7 @@ def remove_old(root: Path) -> None:
 
 
 def _use(folder: Path) -> bool:
-    """Whether it is whole; then its lock is kept for good."""
+    """Whether it is complete; then its lock is kept for good."""
     lock = _try_lock(folder, fcntl.LOCK_SH) if (folder / WHOLE).exists() else None
     if lock is None:
         return False

@@ -1,6 +1,6 @@
 """Why an environment cannot be made, as a sentence that says what to do. Pure.
 
-pip and uv tell the cause in their output only. Both go on after some causes: an index that cannot be reached ends in "no
+pip and uv report the cause in their output only. Both continue after some causes: an index that cannot be reached ends in "no
 matching distribution", as a misspelt name does. So the order in which causes are looked for matters.
 """
 

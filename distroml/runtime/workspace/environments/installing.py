@@ -44,7 +44,7 @@ class Installation:
 
     Args:
         lock: a descriptor that installers inherit.
-        pause: called between two looks at an installer; what it raises ends that.
+        pause: called between two polls of an installer; what it raises ends that.
     """
 
     def __init__(
@@ -90,7 +90,7 @@ class Installation:
     def _export(self, uv_lock: Path) -> Path:
         if self._uv is None:
             raise Unmet(
-                "needs uv, which the node lacks. Install it there, or name the file that 'uv export -o pylock.toml' writes"
+                "needs uv, which is missing on the node. Install it there, or name the file that 'uv export -o pylock.toml' writes"
             )
         exported = uv_lock.with_name("pylock.toml")
         what = ("--frozen", "--no-dev", "--no-emit-project", "--project", str(uv_lock.parent))
@@ -141,7 +141,7 @@ class Installation:
 
 
 def _pass_on(output: IO[bytes], *, ended: bool) -> list[str]:
-    """Put the whole lines that are new into the log, and return them."""
+    """Put the complete lines that are new into the log, and return them."""
     lines = output.readlines()
     if lines and not ended and not lines[-1].endswith(b"\n"):
         output.seek(-len(lines.pop()), os.SEEK_CUR)

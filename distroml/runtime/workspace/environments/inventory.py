@@ -21,15 +21,15 @@ from distroml.runtime.workspace.environments.installing import find_uv
 from distroml.runtime.workspace.secrets import names_by_project
 
 LOOK_S: Final = 2.0
-"""The shortest time between two looks."""
+"""The shortest time between two checks."""
 MAX_SECRET_NAMES: Final = 512
 """They are in every report. A node with more names none, and so gets jobs whatever secrets they need."""
 _OTHER_DRIVERS: Final = ("dev/kfd", "dev/dxg", "dev/nvgpu", "dev/nvhost-gpu")
-"""ROCm, WSL and Jetson, whose files do not tell how many GPUs there are."""
+"""ROCm, WSL and Jetson, whose files do not show how many GPUs there are."""
 
 
 class InventoryCache:
-    """Keeps a node's ``Inventory`` current while jobs come or wait. In an idle cluster it does not look."""
+    """Keeps a node's ``Inventory`` current while jobs come or wait. In an idle cluster it does not poll."""
 
     def __init__(
         self,
@@ -44,7 +44,7 @@ class InventoryCache:
         self._inventory = Inventory(labels=labels, projects=projects)
         self._next_s = -math.inf
         self._idle_at: int | None = None
-        """The log index of the last look, if no job waited then."""
+        """The log index of the last check, if no job waited then."""
 
     def current(self) -> Inventory:
         state = self._state()
@@ -68,7 +68,7 @@ class InventoryCache:
 
 
 def count_gpus(root: Path = Path("/"), environ: Mapping[str, str] = os.environ) -> int | None:
-    """By the driver's files, since an agent does not load torch; None if they do not tell."""
+    """By the driver's files, since an agent does not load torch; None if they do not show it."""
     if environ.get(VISIBLE_GPUS) in ("", "-1"):
         return 0
     if devices := list(root.glob("dev/nvidia[0-9]*")):

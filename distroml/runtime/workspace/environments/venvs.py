@@ -23,7 +23,7 @@ from distroml.spec.scripts import variables_of
 INSTALL_TIMEOUT_S = 1800.0
 LOOK_S = 0.1
 TELL_S = 60.0
-"""How often the log says that an installation still goes on."""
+"""How often the log says that an installation is still running."""
 NAME_BYTES = 10
 
 
@@ -79,7 +79,7 @@ def _name_of(recipe: Recipe, variables: Mapping[str, str], secrets: tuple[str, .
 
 
 class _Patience:
-    """Bounds the wait for an environment, and says in the log what is waited for."""
+    """Bounds the wait for an environment, and logs what is waited for."""
 
     def __init__(self, check: Callable[[], None]) -> None:
         self._check = check
@@ -97,7 +97,7 @@ class _Patience:
         self._check()
         if time.monotonic() - self._began_s >= INSTALL_TIMEOUT_S:
             raise Unmet(
-                f"was not installed within {INSTALL_TIMEOUT_S:g} s; the job's log shows how far it came. Send wheels of "
+                f"was not installed within {INSTALL_TIMEOUT_S:g} s; the job's log shows how far it got. Send wheels of "
                 "what takes so long, or install it on the nodes"
             )
         self.tell(what)

@@ -44,7 +44,7 @@ _PRIVATE, _READABLE, _STICKY = 0o700, 0o755, 0o1777
 
 
 def host_wide_name(node: str, data_dir: Path) -> str:
-    """Tells the nodes of one host apart, also in containers with equal paths; the same after each restart."""
+    """Distinguishes the nodes of one host, also in containers with equal paths; the same after each restart."""
     digest = hashlib.sha256(os.fsencode(f"{node}:{data_dir}")).hexdigest()
     return f"distroml-{digest[:16]}"
 
@@ -106,7 +106,7 @@ class Sandboxes:
         user, run, log = self.user_of(plan.spec.project), Path(plan.run_dir), Path(plan.log_path)
         home = self._data / "homes" / f"{plan.spec.project}.{user.uid}"
         if run.exists() and run.stat().st_uid != user.uid:
-            # The run had another user before. It goes on as on a new node, and this is swept away.
+            # The run had another user before. It resumes as on a new node, and this is deleted.
             self.clear(plan.run_id)
             run.rename(run.with_name(f"{run.name}.{secrets.token_hex(4)}"))
         for directory in (run, home):

@@ -1,7 +1,7 @@
 """Chooses one moment of each node, such that all nodes were in them at the same time. Pure, so every node chooses alike.
 
 A node that is lost may have had a share in a save that it never committed. So the save of another node counts only once this one
-has said that it was unchanged, or had its share, at that step or that time.
+has reported that it was unchanged, or had its share, at that step or that time.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ def is_presumed(histories: Sequence[History], choice: Choice) -> bool:
 
 
 def may_have_gone_on(histories: Sequence[History], choice: Choice) -> bool:
-    """Whether a node was lost in a short pause between two steps. Nobody saw whether its save went on after that."""
+    """Whether a node was lost in a short pause between two steps. Nobody saw whether its save continued after that."""
     chosen = (one[at] for one, at in zip(histories, choice, strict=True))
     return any(
         one.basis is Basis.PAUSE

@@ -73,7 +73,7 @@ class Arrangement:
         self._date_directories([*touched, *(entry.path for entry in missing)], shipped_ns)
 
     def _clear(self, path: str, stamp: Stamp) -> bool:
-        """Take a file away unless it is the wanted one; whether it was."""
+        """Remove a file unless it is the wanted one; whether it was."""
         site, ledger, wanted = self._site, self._ledger, self._wanted.get(path)
         shipped = site.code.get(path)
         known = (ledger.entries.get(path) or shipped) if ledger.settled.get(path) == stamp else None

@@ -24,20 +24,20 @@ class Aside:
         self._run, self._versions, self._node = run, versions, node
 
     def move(self, path: str, generation: int) -> None:
-        """By a rename, which takes neither time nor room."""
+        """By a rename, which takes neither time nor disk space."""
         target = self._run.set_aside / str(generation) / self._node / path
         target.parent.mkdir(parents=True, exist_ok=True)
         (self._run.files / path).rename(target)
 
     def copy(self, paths: Collection[str], ledger: Ledger) -> bool:
-        """Note files of the working directory as set aside, and leave them where they are; whether there was room for all."""
+        """Note files of the working directory as set aside, and leave them where they are; whether there was space for all."""
         prefix = f"{ledger.generation}/{self._node}"
         for path in paths:
             self._add(f"{prefix}/{path}", self._run.files / path, ledger)
         return all(f"{prefix}/{path}" in ledger.set_aside for path in paths)
 
     def gather(self, ledger: Ledger) -> None:
-        """Note all that was moved. What there is no room for stays on the node."""
+        """Note all that was moved. What there is no space for stays on the node."""
         for path in (
             Scanner(self._run.set_aside, ["*"]).scan().files.keys() - ledger.set_aside.keys()
         ):

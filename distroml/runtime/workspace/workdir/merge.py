@@ -61,7 +61,7 @@ def newest_union(folder: KeptFolder, trees: Mapping[str, Tree]) -> Entries:
 
 
 def taken_back(folder: KeptFolder, trees: Mapping[str, Tree], chosen: Entries) -> Entries:
-    """What the nodes have written and ``chosen`` lacks, by the paths that it is set aside under."""
+    """What the nodes have written and is missing from ``chosen``, by the paths that it is set aside under."""
     base, found = base_of(folder, trees), Entries()
     for part in folder.parts:
         written = (one for one in trees[part.tree].entries if one != base.get(one.path))

@@ -1,6 +1,6 @@
 """A directory from parts without moments: those of earlier versions, and those committed below level 8. Pure.
 
-They do not say when they were taken. So the names of checkpoint directories must tell which ones lack the share of a node.
+They do not say when they were taken. So the names of checkpoint directories must show which ones lack the share of a node.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from distroml.runtime.workspace.workdir.merge import Entries, base_of
 
 
 def incomplete(folder: KeptFolder, trees: Mapping[str, Tree]) -> list[Numbered]:
-    """The checkpoint directories that lack the files of some node, and are newer than all whole ones of their series."""
+    """The checkpoint directories that lack the files of some node, and are newer than all complete ones of their series."""
     base = base_of(folder, trees)
     writers: dict[Numbered, set[str]] = defaultdict(set)
     names: dict[Numbered, set[str]] = defaultdict(set)

@@ -29,11 +29,11 @@ from distroml.runtime.workspace.workdir.layout import Check
 from distroml.runtime.workspace.workdir.merge import Entries
 from distroml.runtime.workspace.workdir.site import Site
 
-_FAILED = "the script failed at its start, and the newest ones may be half a save"
+_FAILED = "the script failed at its start, and the newest ones may be an incomplete save"
 
 
 class Restart(NamedTuple):
-    """What the ranks have told each other of the generation before."""
+    """What the ranks have exchanged about the generation before."""
 
     survivors: Collection[str] = ()
     """The nodes on which a script has stayed, with its state."""
@@ -67,7 +67,7 @@ class Restorer:
                 self._keeper.recorder.withdraw_presumed(self._left.changes)
 
     def go_on_alone(self) -> bool:
-        """If this node has all ranks and had them before, nobody knows more: go on without copying or committing anything."""
+        """If this node has all ranks and had them before, nobody knows more: continue without copying or committing anything."""
         ledger, join, left = self._ledger, self._join, self._left
         if left is None or not (
             ledger.node_count == join.node_count == 1 and ledger.generation == join.generation - 1
@@ -107,7 +107,7 @@ class Restorer:
         if left is not None and not left.doubt:
             if not self._keeper.keep_left(left):
                 self._left = left._replace(doubt="its newest files could not be copied")
-            with contextlib.suppress(OSError):  # a full disk may have room once files are gone
+            with contextlib.suppress(OSError):  # a full disk may have space once files are gone
                 store(site.run, ledger)
         if ledger.since:
             try:
@@ -132,7 +132,7 @@ class Restorer:
         """From here on no file on disk is attributed to the scripts."""
         if self._ledger.scripts:
             self._ledger.scripts = 0
-            with contextlib.suppress(OSError):  # a full disk may have room once files are gone
+            with contextlib.suppress(OSError):  # a full disk may have space once files are gone
                 store(self._site.run, self._ledger)
 
     def _without_torn(self, left: Left) -> Left:
@@ -217,7 +217,7 @@ class Restorer:
         ledger.inherited_ns = max((part.inherited_ns for part in folder.parts), default=0)
         if is_inherited and not self._site.plan.spec.continues:
             newest_ns = max((one.modified_ns for one in entries.values()), default=0)
-            # An archive may bring any time.
+            # An archive may carry any timestamp.
             ledger.inherited_ns = min(newest_ns, file_time_ns() - 1)
         same = (one for one in folder.parts if one.node_rank == join.node_rank and not is_inherited)
         ledger.saves = next((list(part.saves) for part in same), [])

@@ -1,4 +1,4 @@
-"""The agent's side: brings code and files for its workers, commits what they have kept, and clears up after ended runs."""
+"""The agent's side: fetches code and files for its workers, commits what they have kept, and cleans up after ended runs."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ CATCH_UP_S = 30.0
 """How long a request waits for this node's copy of the log."""
 CATCH_UP_POLL = Backoff(first_s=0.001, limit_s=0.05)
 AWAY_ATTEMPTS, AWAY_PAUSE_S = 60, 0.5
-"""For files whose nodes do not answer, as when a whole cluster starts again."""
+"""For files whose nodes do not respond, as when a whole cluster starts again."""
 SWEEP_S = 1.0
 
 _log = logging.getLogger(__name__)
@@ -89,7 +89,7 @@ class FolderService:
         await cancel_all(self._tasks)
 
     def take(self, job_id: str, request: FilesRequest, answer: Callable[[FilesDone], None]) -> None:
-        """Start on a worker's request; it is answered whatever happens."""
+        """Start on a worker's request; it gets a reply whatever happens."""
 
         async def serve() -> None:
             try:
@@ -133,7 +133,7 @@ class FolderService:
                     await self._handover.take(job, new)
                 for name in new:
                     await self._blobs.spread(name, job)
-                # A refusal says that the run has gone on, which the worker is about to hear.
+                # A refusal says that the run has moved on, which the worker is about to learn.
                 outcome = await self._propose(await self._measured(commit, job, folder))
                 folder = (await self._job(job_id, outcome.index)).folder or folder
         return FilesDone(number=request.number, folder=folder, former_code=former_code)
@@ -158,12 +158,12 @@ class FolderService:
         return replace(commit, part=part, set_aside=tuple(set_aside))
 
     def _predecessor(self, job: Job) -> Job:
-        """The job whose files this one begins with; itself if there is none."""
+        """The job whose files this one starts from; itself if there is none."""
         other = job.spec.continues or job.spec.after
         if other is None:
             return job
         if (found := self._state().jobs.get(other)) is None or found.project != job.project:
-            raise NotFound(f"Job '{other}', whose files this one begins with, is gone.")
+            raise NotFound(f"Job '{other}', whose files this one starts from, no longer exists.")
         return found
 
     async def _supply(self, name: str, job: Job, source: Job) -> None:

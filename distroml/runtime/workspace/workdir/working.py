@@ -57,7 +57,7 @@ class Folder:
 
         Raises:
             NotMet: the generation is over.
-            StoreError: code or files cannot be brought here.
+            StoreError: code or files cannot be fetched.
             OSError: they cannot be written.
         """
         self.pause()
@@ -185,7 +185,7 @@ class Folder:
         return locked(run.lock, ask)
 
     def _commit(self, join: Join, check: Check, *, is_final: bool, sets_aside: bool) -> bool:
-        """Look once more, and commit. Returns whether that has all files.
+        """Scan once more, and commit. Returns whether that has all files.
 
         Args:
             is_final: no script of the node writes any more.

@@ -63,7 +63,7 @@ def test_a_release_or_the_end_wakes_who_waits() -> None:
 
 def test_waiting_is_bounded_and_can_go_on(meetings: WorkerBarriers) -> None:
     meetings.arrive("a")
-    with pytest.raises(BarrierTimeout, match=r"barrier 'a' .* no coordinator has said"):
+    with pytest.raises(BarrierTimeout, match=r"barrier 'a' .* no coordinator has reported"):
         meetings.wait("a", 0.001)
     meetings.take(Released(generation=0, name="a", value=1))
     assert meetings.wait("a", WAIT_S) == 1

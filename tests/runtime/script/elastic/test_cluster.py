@@ -66,6 +66,6 @@ async def test_the_node_of_rank_0_is_lost_and_no_step(tmp_path):
 
         said = await cluster.until(lines, lambda said: "accuracy" in said, "the last line")
         assert expected in said
-        assert "rank 0 goes on after step 20, from rank " in said
+        assert "rank 0 resumes after step 20, from rank " in said
         kept = [one["path"] for one in (await client.files(job_id))["files"]]
         assert "checkpoint-19/model.pt" in kept, "a survivor wrote it, and will not write it again"

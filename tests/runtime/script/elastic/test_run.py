@@ -91,9 +91,9 @@ def test_values_come_back_in_the_objects_that_the_script_has() -> None:
 @pytest.mark.parametrize(
     ("damage", "width", "said"),
     [
-        (lambda data: data[:-1] + bytes([data[-1] ^ 1]), 4, "not those that were written"),
+        (lambda data: data[:-1] + bytes([data[-1] ^ 1]), 4, "do not match their checksum"),
         (lambda data: data[:-9], 4, "cannot resume from"),
-        (lambda data: data.replace(b'"elastic"', b'"another"'), 4, "it is no state"),
+        (lambda data: data.replace(b'"elastic"', b'"another"'), 4, "it is not a state"),
         (lambda data: data, 5, "saved with another model"),
     ],
 )
@@ -136,7 +136,7 @@ def in_the_loop(act: Callable[[Any, Any], object]) -> Callable[[Any, Any], None]
         (lambda m, o: elastic(m, o, notes={"how": print}), "'notes/how' is a builtin"),
         (lambda m, o: elastic(m, o, DataLoader(Noisy())), r"run.batches\(loader\)"),
         (lambda m, o: elastic(m, o, a=[]).register(a=[]), "two objects are registered as 'a'"),
-        (lambda m, o: elastic(m, o, save_every=0), "save_every is a whole number from 1"),
+        (lambda m, o: elastic(m, o, save_every=0), "save_every must be an integer of at least 1"),
         (lambda m, o: list(elastic(m, o, save_to=f"{__file__}/x").steps(1)), "cannot save"),
         (lambda m, o: elastic(m, o).steps(-1), "from 0 on, not -1"),
         (lambda m, o: elastic(m, o).mean(1), "belongs in the loop"),
@@ -171,7 +171,7 @@ def test_ddp_and_its_process_group_are_refused(monkeypatch: pytest.MonkeyPatch) 
     try:
         with pytest.raises(DistroMLError, match="in place of DistributedDataParallel"):
             elastic(nn.parallel.DistributedDataParallel(model), optimizer)
-        with pytest.raises(DistroMLError, match="takes the place of init_process_group"):
+        with pytest.raises(DistroMLError, match="replaces init_process_group"):
             elastic(model, optimizer)
     finally:
         torch.distributed.destroy_process_group()

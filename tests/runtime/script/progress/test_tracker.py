@@ -45,7 +45,7 @@ def test_a_script_that_starts_again_goes_on_counting(told, resumed, step):
         ([Stepped(1.0, 41)], True, "resumed from step 40"),
         ([Loaded(5), Stepped(1.0)], True, "resumed from step 20"),
         ([Stepped(1.0, 1)], False, "started over at step 0: the working directory has no save"),
-        ([Stepped(1.0, 1)], True, "started over at step 0, going by its optimizer, although"),
+        ([Stepped(1.0, 1)], True, "started over at step 0, according to its optimizer, although"),
         ([Loaded(99), Stepped(1.0, 1)], True, "the optimizer started over"),
         ([Stepped(1.0)], True, "it is not known"),
         ([], False, "it is not known"),

@@ -189,7 +189,7 @@ def test_uvs_own_lock_file_needs_uv(node: Node, monkeypatch: pytest.MonkeyPatch)
     build_wheel(node.wheels, "alpha", "2.0")
     with monkeypatch.context() as patch:
         patch.setattr(installing, "find_uv", lambda: None)
-        with pytest.raises(InvalidSpec, match="needs uv, which the node lacks"):
+        with pytest.raises(InvalidSpec, match="needs uv, which is missing on the node"):
             node.python(None, "uv.lock")
     assert installed(node.python(None, "uv.lock")) == {"alpha-1.0"}
 

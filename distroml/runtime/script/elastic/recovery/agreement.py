@@ -36,7 +36,7 @@ class Meeting(NamedTuple):
 
 
 class Holdings(NamedTuple):
-    """What a rank brings."""
+    """What a rank contributes."""
 
     snapshot: Snapshot | None
     generation: int
@@ -124,7 +124,7 @@ def read_fitting(path: Path, state: State) -> Snapshot:
     snapshot = files.read(path)
     if not state.fits(snapshot):
         raise DistroMLError(
-            f"{path} was saved with another model or other registered objects. Remove the file to begin anew, or name "
+            f"{path} was saved with another model or other registered objects. Remove the file to start over, or name "
             "another one (save_to)."
         )
     return snapshot

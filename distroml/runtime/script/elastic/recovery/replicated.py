@@ -42,12 +42,12 @@ class ReplicatedState:
             self._snapshot = Snapshot(step, shared, own, group.world_size)
 
     def save(self, group: RankGroup) -> None:
-        """Have rank 0 write the file from which the run goes on if no rank survives."""
+        """Have rank 0 write the file from which the run resumes if no rank survives."""
         if group.rank == 0 and self._saver and self._snapshot:
             self._saver.save(self._snapshot)
 
     def save_on_leaving(self, group: RankGroup, step: int, *, can_exchange: bool) -> None:
-        """A ``break`` or an error ends this rank's loop after ``step`` whole steps. The others may not come."""
+        """A ``break`` or an error ends this rank's loop after ``step`` complete steps. The others may not come."""
         if not group.broken:
             self.save(group)
 

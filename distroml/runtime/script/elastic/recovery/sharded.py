@@ -38,17 +38,17 @@ from distroml.runtime.training.recovery.vote import all_will_update
 
 
 class StateLost(Exception):
-    """The run has to begin anew, and this process no longer has the first state."""
+    """The run has to start over, and this process no longer has the first state."""
 
 
 class ShardedState(ReplicatedState):
-    """For ``zero`` and for error feedback, which ``pieces`` tells apart."""
+    """For ``zero`` and for error feedback, which ``pieces`` distinguishes."""
 
     def __init__(self, state: State, saver: Saver | None, pieces: PieceState) -> None:
         super().__init__(state, saver)
         self._pieces = pieces
         self._spare: Snapshot | None = None
-        """A version of which this rank does not know whether the others have gone on to it."""
+        """A version of which this rank does not know whether the others have advanced to it."""
 
     # --- between generations -----------------------------------------------------------------------------------
 
@@ -104,7 +104,7 @@ class ShardedState(ReplicatedState):
         return Version(saved_step, held), mine, origin
 
     def _spread(self, group: RankGroup, version: Version, mine: Snapshot | None) -> Snapshot:
-        """Bring the common part to all ranks, and each piece to its holders."""
+        """Send the common part to all ranks, and each piece to its holders."""
         behind = [rank for rank, held in enumerate(version.held) if not held]
         source = next(rank for rank, held in enumerate(version.held) if held)
         common = share(group, mine and replace(mine, pieces={}), source, behind)

@@ -1,4 +1,4 @@
-"""The states of a script's random generators. They are carried, not seeded anew, so the script draws what it would without us."""
+"""The states of a script's random generators. They are carried, not reseeded, so the script draws what it would without us."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""When rank 0 writes the snapshot to a file, from which the run goes on if no rank survives."""
+"""When rank 0 writes the snapshot to a file, from which the run resumes if no rank survives."""
 
 from __future__ import annotations
 

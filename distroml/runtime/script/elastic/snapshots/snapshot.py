@@ -42,7 +42,7 @@ class Snapshot:
     pieces: ByPiece = field(default_factory=dict)
     """The tensors that this rank holds and others do not."""
     began: tuple[int, int] = (0, 0)
-    """With pieces: the generation that last agreed on it, and the step from which that went on."""
+    """With pieces: the generation that last agreed on it, and the step from which that resumed."""
 
     def as_blob(self) -> StateBlob:
         own = bytearray(msgspec.msgpack.encode((self.own, self.world_size)))
@@ -110,7 +110,7 @@ def read(path: Path) -> Snapshot:
         told, names = file.metadata(), file.keys()
         tensors = {name: file.get_tensor(name).clone() for name in names}
         if told["blake3"] != _digest(tensors, told):
-            raise ValueError("its bytes are not those that were written")
+            raise ValueError("its contents do not match their checksum")
         values = from_store(msgspec.json.decode(told["values"]))
         return Snapshot.of_blob(StateBlob(tensors, values), int(told["step"]))
 
@@ -120,11 +120,11 @@ def _opened(path: Path) -> Iterator[Any]:
     try:
         with safe_open(path, "pt") as file:
             if (file.metadata() or {}).get("elastic") != FORMAT:
-                raise ValueError("it is no state that this version of distroml.elastic writes")
+                raise ValueError("it is not a state that this version of distroml.elastic writes")
             yield file
     except (OSError, SafetensorError, ValueError, KeyError) as error:
         raise DistroMLError(
-            f"The run cannot resume from {path}: {error}. Remove the file to begin anew, or name another one (save_to)."
+            f"The run cannot resume from {path}: {error}. Remove the file to start over, or name another one (save_to)."
         ) from None
 
 

@@ -41,7 +41,7 @@ def body_size(header: bytes) -> int:
     """
     length, expected = HEADER.unpack(header)
     if checksum(header[: -FOOTER.size]) != expected:
-        raise Damaged("the length of a record does not fit its checksum")
+        raise Damaged("the length of a record does not match its checksum")
     return int(length) + FOOTER.size
 
 
@@ -58,7 +58,7 @@ def decode_event(body: bytes) -> Event | None:
     if not scalars or not isinstance(step, int) or step > MAX_STEP:
         return None
     if FOOTER.pack(checksum(data)) != body[-FOOTER.size :]:
-        raise Damaged("an event does not fit its checksum")
+        raise Damaged("an event does not match its checksum")
     return Event(_float(event.get(_EVENT_WALL_TIME)) or 0.0, step, scalars)
 
 
@@ -90,7 +90,7 @@ def _float(encoded: int | bytes | None) -> float | None:
 def _fields(message: int | bytes) -> Iterator[tuple[int, int | bytes]]:
     """Number and content of each field of a protobuf message."""
     if isinstance(message, int):
-        raise Damaged("a number stands where a message belongs")
+        raise Damaged("expected a message, found a number")
     at = 0
     while at < len(message):
         key, at = _varint(message, at)
@@ -118,4 +118,4 @@ def _varint(data: bytes, at: int) -> tuple[int, int]:
         number |= (byte & 0x7F) << (7 * index)
         if byte < 0x80:
             return number, at + index + 1
-    raise Damaged("a number has no end")
+    raise Damaged("a varint is not terminated")

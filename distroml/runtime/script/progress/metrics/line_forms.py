@@ -30,7 +30,7 @@ _PAIR: Final = re.compile(
     (?P<number>(?> [-+]? (?: (?:\d{1,3}(?:,\d{3})+(?!\d)|\d+)(?:\.\d*)? | \.\d+ ) (?:e[-+]?\d+)? | nan | [-+]?inf(?:inity)? ))
     (?P<total>/[ ]*\d+)?+
     (?:[ ]?(?P<unit>ms|s|[kmg]i?b)(?![\w/]))?
-    (?!\w|[-:./]\d)  # dates, times and versions go on
+    (?!\w|[-:./]\d)  # dates, times and versions continue
     """,
     re.VERBOSE,
 )

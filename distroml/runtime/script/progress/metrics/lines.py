@@ -61,7 +61,7 @@ class LineReader:
         return data
 
     def _checked(self, reading: Reading) -> Reading:
-        """Drop a reading's step once it has turned out that the script counts anew in each
+        """Drop a reading's step once it has turned out that the script restarts its count in each
         epoch."""
         if reading.step is None or "epoch" not in reading.values:
             return reading

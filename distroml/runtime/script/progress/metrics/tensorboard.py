@@ -21,7 +21,7 @@ from distroml.runtime.script.progress.metrics.event_format import (
 )
 
 MAX_ENTRIES = 500
-"""Directory entries that one call looks at; the search of a larger folder goes on in the next."""
+"""Directory entries that one call examines; the search of a larger folder continues in the next."""
 MAX_RECORDS = 1000
 """Records that one call reads."""
 FINAL_FACTOR = 100
@@ -85,7 +85,7 @@ class EventReader:
 
 
 def _records(path: Path, offset: int) -> Iterator[tuple[int, Event | None]]:
-    """The end and the event of each whole record after ``offset``."""
+    """The end and the event of each complete record after ``offset``."""
     size = path.stat().st_size
     if size <= offset:
         return

@@ -1,4 +1,4 @@
-"""Copies a working directory as it is at one instant, while its scripts go on.
+"""Copies a working directory as it is at one instant, while its scripts keep running.
 
 The changed files are opened and frozen, and a second scan shows that nothing moved meanwhile. From then on scripts may delete, replace
 and append as they like; one that rewrites a file in place waits for the copy of that file.
@@ -65,7 +65,7 @@ class Capturer:
             may_add: files that appear meanwhile are left for the next time.
 
         Raises:
-            OSError: there is no room.
+            OSError: the disk is full.
         """
         if self._leave_out_crowded(changes):
             return None

@@ -1,4 +1,4 @@
-"""Looks at a working directory, and keeps it as a new version at moments at which no save is under way."""
+"""Scans a working directory, and keeps it as a new version at moments at which no save is under way."""
 
 from __future__ import annotations
 
@@ -183,7 +183,7 @@ class Keeper:
 
     def _keep_after_pause(self, changes: Changes, ranks: Ranks, now_s: float) -> bool:
         ledger, quiet_s = self._ledger, changes.quiet_s
-        # Boundaries are better, unless steps have gone on for long without one that could be used.
+        # Boundaries are better, unless steps have continued for long without one that could be used.
         has_stepped = ranks.steps > ledger.versions[-1].moment.last_step + 1
         by_pauses = not ranks.training or (has_stepped and self._is_overdue(now_s))
         needed_s = self._pauses.needed_s(now_s) if by_pauses else QUIET_S

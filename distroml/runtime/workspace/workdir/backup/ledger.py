@@ -1,7 +1,7 @@
-"""What a node knows of a working directory. It is on disk, so that any worker goes on where another one died.
+"""What a node knows of a working directory. It is on disk, so that any worker resumes where another one died.
 
 Neither it nor the files that it describes are synced. So it counts only until the machine restarts, and not in a copy of the data
-directory; then the node begins with what was committed.
+directory; then the node starts from what was committed.
 """
 
 from __future__ import annotations

@@ -56,12 +56,12 @@ class Publisher:
         self.failed = False
         """Whether the last commit did."""
         self.committed = KeptFolder()
-        """As last heard."""
+        """As last received."""
         self.damaged: set[str] = set()
         """Blobs whose files are to be copied again."""
 
     def publish(self, offer: Offer, generation: int, check: Check) -> bool:
-        """Return when it is committed; False: the run has gone on without it.
+        """Return when it is committed; False: the run has continued without it.
 
         Raises:
             DistroMLError, OSError: it cannot be made durable now.

@@ -1,4 +1,4 @@
-"""The versions in a ledger: when each began, how long it has lasted, and why it is whole."""
+"""The versions in a ledger: when each began, how long it has lasted, and why it is complete."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from distroml.runtime.workspace.workdir.merge import Entries
 
 
 class Recorder:
-    """Times are monotonic, and those of the look that found the changes."""
+    """Times are monotonic, and those of the scan that found the changes."""
 
     def __init__(self, ledger: Ledger) -> None:
         self._ledger = ledger
@@ -100,12 +100,12 @@ class Recorder:
             self._ledger.revision += 1
 
     def _confirm(self, basis: Basis, ranks: Ranks) -> None:
-        """Say why the newest version is whole, and learn from it how the scripts save."""
+        """Record why the newest version is complete, and learn from it how the scripts save."""
         ledger = self._ledger
         *earlier, newest = ledger.versions
         if not earlier:
             return
-        # Where steps tell, a presumed version may have been the first half of this save.
+        # Where steps are the signal, a presumed version may have been the first half of this save.
         whole = [
             one for one in earlier if one.moment.basis is not Basis.PAUSE or not ranks.training
         ]

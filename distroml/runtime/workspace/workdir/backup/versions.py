@@ -38,7 +38,7 @@ class Versions:
             return Entry(path=path, link=file.portable_link(path), modified_ns=stamp.modified_ns)
         if shutil.disk_usage(self._own.root).free < RESERVE_BYTES + 2 * stamp.size_bytes:
             raise OSError(
-                errno.ENOSPC, f"the disk has no room for a copy of its {stamp.size_bytes:,} bytes"
+                errno.ENOSPC, f"the disk has no space for a copy of its {stamp.size_bytes:,} bytes"
             )
         following, digest, at = self._own.root / "next", blake3(), 0
         try:

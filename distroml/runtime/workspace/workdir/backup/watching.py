@@ -1,6 +1,6 @@
 """Keeps a working directory in the background while scripts run.
 
-The worker that gets the lock looks at the directory for all of its node, and commits in another thread, so that a slow network
+The worker that gets the lock scans the directory for all of its node, and commits in another thread, so that a slow network
 does not make it miss versions.
 """
 
@@ -23,7 +23,7 @@ from distroml.runtime.workspace.workdir.site import Site
 
 BUSY_LOOK_S, IDLE_LOOK_S = 0.05, 0.5
 REST_PARTS, MAX_REST_S = 15, 10.0
-"""The pause after a look, as a multiple of the CPU time that it took, and the longest pause."""
+"""The pause after a scan, as a multiple of the CPU time that it took, and the longest pause."""
 COMMIT_EVERY_S = 0.25
 PER_NODE_S = 0.05
 """Each save makes all nodes commit. So with many nodes, each commits less often."""
@@ -65,7 +65,7 @@ class Watch:
         while not self._stopped.is_set():
             try:
                 work()
-            except Exception as error:  # whatever it is, training goes on
+            except Exception as error:  # whatever it is, training continues
                 if not self._stopped.is_set():
                     expected = isinstance(error, DistroMLError | OSError)
                     self._site.say_uncommitted(error if expected else RuntimeError(repr(error)))
@@ -75,7 +75,7 @@ class Watch:
         if self._stopped.wait(seconds):
             raise _Stopped
 
-    # --- looking ---
+    # --- scanning ---
 
     def _keep(self) -> None:
         site = self._site

@@ -19,7 +19,7 @@ LOOK_S = 0.0005
 
 
 class Process(NamedTuple):
-    """What one process has said: the 64-bit numbers of its file, of which the worker writes the last three, and the paths after them."""
+    """What one process has reported: the 64-bit numbers of its file, of which the worker writes the last three, and the paths after them."""
 
     pid: int
     steps: int
@@ -44,7 +44,7 @@ _FIELDS: Final = struct.Struct(f"{len(_NAMES)}q")
 
 
 class Ranks(NamedTuple):
-    """What all processes of a node have said."""
+    """What all processes of a node have reported."""
 
     processes: tuple[Process, ...] = ()
 
@@ -103,7 +103,7 @@ class Boundaries:
     def ask(self, ranks: Ranks, stride: int = 1) -> None:
         """Have all wait at their next boundary whose number is a multiple of ``stride``.
 
-        Ranks that exchange gradients must wait at the same one: one that has gone on would wait for the others.
+        Ranks that exchange gradients must wait at the same one: one that has continued would wait for the others.
         """
         most = max(one.steps for one in ranks.training)
         for one in ranks.training:
@@ -118,7 +118,7 @@ class Boundaries:
             has_begun = any(0 < one.hold_at <= one.waits_at for one in ranks.training)
             if ranks.are_held or not has_begun or time.monotonic() >= ends_s:
                 return ranks
-            if any(one.steps > one.hold_at > 0 for one in ranks.training):  # it heard too late
+            if any(one.steps > one.hold_at > 0 for one in ranks.training):  # it was notified too late
                 self.ask(ranks)
             time.sleep(LOOK_S)
 
@@ -127,7 +127,7 @@ class Boundaries:
             self._write(one, hold_ns=int((ARRIVAL_S + by_s) * 1e9))
 
     def release(self, ranks: Ranks) -> None:
-        """Let all go on, also those that had declared a save when ``ranks`` was read."""
+        """Let all continue, also those that had declared a save when ``ranks`` was read."""
         for one in ranks.processes:
             if one.hold_at or one.declared > one.answered:
                 self._write(one, hold_at=0, answered=one.declared)

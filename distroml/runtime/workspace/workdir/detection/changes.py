@@ -209,7 +209,7 @@ class Finder:
         return False
 
     def is_complete(self, path: str) -> bool | None:
-        """As far as its format tells."""
+        """As far as its format shows."""
         with contextlib.suppress(OSError), Held(self._scanner.root / path) as file:
             return bool(file.link) or is_complete(path, file.descriptor, file.stamp.size_bytes)
         return None

@@ -42,7 +42,7 @@ def assess(ledger: Ledger, finder: Finder, ranks: Ranks, writers: Writers) -> Le
     if scripts is Scripts.STOPPED:
         torn = [path for path in torn if finder.is_complete(path) is False]
         first_ns = min((one.modified_ns for one in save if one.modified_ns), default=0)
-        # A save in answer to a stop may be unlike all before.
+        # A save in response to a stop may be unlike all before.
         if not torn and writers.chose_to_write(first_ns):
             return Left(changes, Basis.END)
     is_repeated = saves.is_repeated(save, ledger.saves)
@@ -59,7 +59,7 @@ def awaits_declaration(ledger: Ledger, ranks: Ranks) -> bool:
 
 
 def unfilled_directory(ledger: Ledger, changes: Changes) -> str:
-    """What a new numbered directory lacks of those before it. Another process may be filling it while steps go on."""
+    """What is missing from a new numbered directory, compared with earlier ones. Another process may be filling it while steps continue."""
     save = changes.save_since(0)
     if not (directory := saves.numbered_directory(save)):
         return ""
@@ -73,13 +73,13 @@ def unlike_before(ledger: Ledger, changes: Changes, since_ns: int) -> str:
     """How the changes since then fall short of earlier saves, as a clause; empty if they do not."""
     save = changes.save_since(since_ns)
     if path := saves.awaited(save, ledger.saves) or unfilled_directory(ledger, changes):
-        return f"{path.replace('#', '*')} had yet to follow, going by earlier saves"
+        return f"{path.replace('#', '*')} was still missing, judging by earlier saves"
     if path := saves.shrunk(save, ledger.entries):
         return f"{path} was much smaller than before"
     deleted = [path for path, at_ns in changes.deleted.items() if at_ns >= since_ns]
     present = [*changes.listing.files, *changes.listing.directories]
     if not save and (path := saves.unreplaced(deleted, present)):
-        return f"{path} was deleted, and nothing had taken its place"
+        return f"{path} was deleted, and nothing had replaced it"
     return ""
 
 

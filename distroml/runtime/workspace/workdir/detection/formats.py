@@ -1,4 +1,4 @@
-"""Whether a file is complete, as far as its format tells. Little is read, and nothing in it is ever run."""
+"""Whether a file is complete, as far as its format shows. Little is read, and nothing in it is ever run."""
 
 from __future__ import annotations
 

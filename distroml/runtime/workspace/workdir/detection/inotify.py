@@ -1,4 +1,4 @@
-"""Sees files being closed and renamed as it happens (inotify), so that a save just before a kill is known to be whole.
+"""Sees files being closed and renamed as it happens (inotify), so that a save just before a kill is known to be complete.
 
 Nothing depends on seeing everything: what is missed here is found by the next scan, a little later.
 """
@@ -34,7 +34,7 @@ _libc = ctypes.CDLL(None)
 
 
 class FileWatcher:
-    """Sets ``news`` whenever something has happened in the directory, and ``call`` too when somebody waits for an answer.
+    """Sets ``news`` whenever something has happened in the directory, and ``call`` too when somebody waits for a reply.
 
     Args:
         calls: a directory in which processes touch a file for that.

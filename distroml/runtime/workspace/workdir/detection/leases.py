@@ -1,7 +1,7 @@
 """Keeps a file from changing while it is read.
 
 Linux grants a read lease (fcntl(2)) only on a file that nobody has open for writing, and whoever opens it for that waits until
-the lease is given up. So even a file that is rewritten all the time can be copied whole. On file systems without leases ``/proc``
+the lease is given up. So even a file that is rewritten all the time can be copied consistently. On file systems without leases ``/proc``
 says who writes, and the stamp whether somebody did meanwhile.
 """
 
@@ -142,7 +142,7 @@ def _open_flags(name: str, wanted: os.stat_result) -> Iterator[tuple[int, int]]:
         with contextlib.suppress(OSError), os.scandir(f"/proc/{pid}/fd") as descriptors:
             for one in descriptors:
                 with contextlib.suppress(OSError):
-                    # Scripts have it at another path. The name spares a look at files that may be remote.
+                    # Scripts have it at another path. The name avoids accessing files that may be remote.
                     is_named_so = os.path.basename(os.readlink(one.path)) == name
                     if is_named_so and os.path.samestat(one.stat(), wanted):
                         told = Path(f"/proc/{pid}/fdinfo/{one.name}").read_text()

@@ -11,7 +11,7 @@ from distroml.runtime.workspace.workdir.detection.saves import QUIET_S
 
 REMEMBERED_S = 10.0
 RESTLESS_S = 0.1
-"""Shorter pauses are not waited for: looks would miss them."""
+"""Shorter pauses are not waited for: scans would miss them."""
 HABIT = 3
 """After this many pauses, a save that is unlike the earlier ones counts as the script's new way of saving."""
 
@@ -30,7 +30,7 @@ class Pauses:
         return self._count >= HABIT
 
     def see(self, now_s: float, quiet_s: float, changed_ns: int) -> None:
-        """A look has found changes that are not kept yet, the last of which is so old."""
+        """A scan has found changes that are not kept yet, the last of which is so old."""
         if self._began_s is None:
             self._began_s = now_s - quiet_s
         while self._longest and self._longest[-1][1] <= quiet_s:

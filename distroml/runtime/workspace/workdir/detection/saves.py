@@ -1,4 +1,4 @@
-"""Whether a script is in the middle of a save, where neither a step nor a declaration tells. Pure.
+"""Whether a script is in the middle of a save, where neither a step nor a declaration shows it. Pure.
 
 The evidence is how this script has saved before, not what files are called. It only ever chooses between two states that the
 directory really had: the present one, and the last one that was kept.
@@ -134,7 +134,7 @@ def numbered_directory(save: Collection[Written]) -> str:
 
 
 def continues(save: Collection[Written], presumed: Collection[Written]) -> bool:
-    """Whether a save looks like the second half of what was presumed whole: it is in its new directory, or of its type."""
+    """Whether a save looks like the second half of what was presumed complete: it is in its new directory, or of its type."""
     directory = numbered_directory(presumed)
     types = {splitext(one.path)[1] for one in presumed if not one.path.endswith("/")}
     return any(

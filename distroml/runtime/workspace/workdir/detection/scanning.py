@@ -18,7 +18,7 @@ from distroml.runtime.workspace.workdir.detection.saves import CACHED_PATHS
 
 
 class Stamp(NamedTuple):
-    """What tells one version of a file from another without reading it."""
+    """What distinguishes one version of a file from another without reading it."""
 
     inode: int
     size_bytes: int
