@@ -116,11 +116,11 @@ def duties(
     if own is None or own.incarnation != incarnation:
         return {}
     jobs = {job.run_id: job for job in state.jobs.values() if not job.terminal and job.generation}
-    room = own.slots - state.slots_used().get(node, 0)
+    free_slots = own.slots - state.slots_used().get(node, 0)
     shares: dict[str, Duties] = {}
     for run_id in sorted(jobs, key=lambda run_id: _keeping_order(jobs[run_id])):
-        share = _share(jobs[run_id], own, processes.get(run_id, ()), room)
-        room -= len(share.aborted) + len(share.spares)
+        share = _share(jobs[run_id], own, processes.get(run_id, ()), free_slots)
+        free_slots -= len(share.aborted) + len(share.spares)
         if share != Duties():
             shares[run_id] = share
     for run_id, left in processes.items():
@@ -219,10 +219,10 @@ def _keeping_order(job: Job) -> tuple[int, int, str]:
     return (-job.spec.priority, job.submit_index, job.run_id)
 
 
-def _share(job: Job, own: Node, processes: Sequence[Process], room: int) -> Duties:
+def _share(job: Job, own: Node, processes: Sequence[Process], free_slots: int) -> Duties:
     assert job.generation is not None  # only such jobs are considered
     if job.status is JobStatus.RECOVERING:
-        return _between_generations(job, own, processes, room)
+        return _between_generations(job, own, processes, free_slots)
     if job.status not in ASSIGNED:
         return Duties(retired=tuple(one.worker for one in processes))
     generation = job.generation
@@ -240,7 +240,7 @@ def _share(job: Job, own: Node, processes: Sequence[Process], room: int) -> Duti
     left = [one for one in processes if one.worker not in taken]
     wanted = sum(1 for m in generation.spares if m.node == own.name and own.holds(m))
     waiting = [one.worker for one in sorted(left, key=_worth) if one.told == 0 and one.usable]
-    spares: tuple[int | None, ...] = (*waiting, *[None] * wanted)[: max(0, min(wanted, room))]
+    spares: tuple[int | None, ...] = (*waiting, *[None] * wanted)[: max(0, min(wanted, free_slots))]
     return Duties(
         ranks=ranks,
         spares=spares,
@@ -260,7 +260,9 @@ def _presumed(missing: Iterable[int], processes: Sequence[Process]) -> dict[int,
     return dict(zip(sorted(missing), silent, strict=False))
 
 
-def _between_generations(job: Job, own: Node, processes: Sequence[Process], room: int) -> Duties:
+def _between_generations(
+    job: Job, own: Node, processes: Sequence[Process], free_slots: int
+) -> Duties:
     """The job is RECOVERING: processes with state stay, unless their slots were given away.
 
     Dead processes are remembered, because the shards that they reported may still be committed.
@@ -271,7 +273,7 @@ def _between_generations(job: Job, own: Node, processes: Sequence[Process], room
         if one.usable
         and own.status is not NodeStatus.LOST
         and not job.is_to_blame(own.name, one.worker)
-    ][: max(0, room)]
+    ][: max(0, free_slots)]
     return Duties(
         aborted=tuple(staying),
         retired=tuple(one.worker for one in processes if one.alive and one.worker not in staying),
@@ -294,8 +296,8 @@ def _ranks(
 
     for one in sorted(processes, key=lambda one: (one.told, one.usable, one.worker)):
         rank = rank_of(one)
-        joins_anew = rank in generation.joining and one.told < number
-        if one.told >= since and rank in ranks and not joins_anew:
+        rejoins = rank in generation.joining and one.told < number
+        if one.told >= since and rank in ranks and not rejoins:
             ranks[rank] = one.worker
     able = [one for one in processes if one.usable and one.told < number]
     if generation.planned and job.outgoing:

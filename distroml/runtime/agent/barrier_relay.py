@@ -7,7 +7,7 @@
     worker <─ Awaited ── agent <─ Awaited ─── leader      where an agent repeats: who is missing
 
 The frames have a channel of their own on the control lane: history that streams by does not hold
-them up. An agent that waits resends after ``REPEAT_S``, then with backoff, and at once if the
+them up. An agent that waits resends after ``REPEAT.first_s``, then with backoff, and at once if the
 leader or the link to it is new.
 """
 
@@ -26,8 +26,6 @@ from distroml.errors import UNDECODABLE
 from distroml.runtime.control import messages as control
 from distroml.runtime.control.barrier import (
     MAX_EARLY,
-    REPEAT_MOST_S,
-    REPEAT_S,
     Arrived,
     Asked,
     Awaited,
@@ -42,6 +40,9 @@ from distroml.runtime.control.barrier import (
     Standing,
     is_to_come,
 )
+
+REPEAT = Backoff(first_s=0.25, limit_s=1.0)
+"""How long an agent waits for a reply before it resends."""
 
 
 class _Links(Protocol):
@@ -84,7 +85,7 @@ class BarrierRelay:
             BarrierMessage
         )
         self._timer: asyncio.TimerHandle | None = None
-        self._pause_s = REPEAT_S
+        self._pause_s = REPEAT.first_s
         self.counters: dict[str, int] = {}
         """arrivals, releases, repeats, asks, refused_<reason>."""
 
@@ -129,8 +130,8 @@ class BarrierRelay:
 
     def on_leader_change(self) -> None:
         """Resend pending arrivals, since the leader may have changed."""
-        self._pause_s = REPEAT_S
-        self._say_again(self._standing.unanswered())
+        self._pause_s = REPEAT.first_s
+        self._resend(self._standing.unanswered())
 
     def on_link(self, peer: str) -> None:
         """A peer is reachable again, and may have missed messages."""
@@ -177,7 +178,7 @@ class BarrierRelay:
                     now_s = self._monotonic()
                     self._send_all(self._gatherings.arrived(roster, peer, message, now_s))
                 case Released():
-                    self._go_on(message)
+                    self._on_released(message)
                     self._send_all(self._gatherings.released(message))
                 case Awaited():
                     self._wait_on(message)
@@ -187,7 +188,7 @@ class BarrierRelay:
         except NotTaken as error:
             self._count(f"refused_{error.reason}")
 
-    def _go_on(self, message: Released) -> None:
+    def _on_released(self, message: Released) -> None:
         ranks = self._standing.release(message)
         if ranks:
             self._count("releases")
@@ -211,16 +212,14 @@ class BarrierRelay:
     def _repeat(self) -> None:
         self._timer = None
         if not len(self._standing):
-            self._pause_s = REPEAT_S
+            self._pause_s = REPEAT.first_s
             return
         overdue = self._standing.repeat()
-        self._pause_s = (
-            Backoff(REPEAT_S, REPEAT_MOST_S).after(self._pause_s) if overdue else REPEAT_S
-        )
+        self._pause_s = REPEAT.after(self._pause_s) if overdue else REPEAT.first_s
         self._arm()
-        self._say_again(overdue)
+        self._resend(overdue)
 
-    def _say_again(self, messages: Iterable[Arrived]) -> None:
+    def _resend(self, messages: Iterable[Arrived]) -> None:
         for message in messages:
             self._count("repeats")
             self._to_leader(message)

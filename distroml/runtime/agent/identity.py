@@ -13,7 +13,7 @@ from typing import IO
 import msgspec
 from msgspec import Struct
 
-from distroml.common.files import make_directory
+from distroml.common.files import make_directory, sync_directory
 from distroml.common.host.file_identity import inode_of
 from distroml.consensus.raft.storage.directory import COPIED
 from distroml.consensus.raft.storage.disk import ReservingDisk
@@ -23,8 +23,8 @@ from distroml.runtime.storage.stores.interface import exists
 
 _FILE = "node.json"
 _LOCK = "lock"
-_LOOKS = 10
-_LOOK_S = 0.02
+_LOCK_ATTEMPTS = 10
+_LOCK_RETRY_S = 0.02
 """Pause between lock attempts: another node may hold it only briefly, in ``is_in_use``."""
 _STORE_NOTE = "store-dir"
 """In the data directory: the path of the store that was marked last."""
@@ -167,10 +167,10 @@ class DataDirectory:
         """
         if store_dir.is_relative_to(self.path):
             return
-        store, note, told = FileStore(store_dir), self.path / _STORE_NOTE, os.fsencode(store_dir)
+        store, note, encoded = FileStore(store_dir), self.path / _STORE_NOTE, os.fsencode(store_dir)
         try:
             if not exists(store, STORE_MARK):
-                if note.exists() and note.read_bytes() == told:
+                if note.exists() and note.read_bytes() == encoded:
                     raise ConfigError(
                         f"store_dir {store_dir} has no file {STORE_MARK}, which this node had put there: the disk is "
                         f"not mounted. Mount it; or, if it was replaced by an empty one, delete {note} first.",
@@ -179,7 +179,7 @@ class DataDirectory:
                 # Make it durable, with its parent directories, before the note refers to it.
                 owner = f"checkpoint store of node {self._identity['name']}\n"
                 store.put_if_absent(STORE_MARK, [owner.encode()])
-            _write(note, told)
+            _write(note, encoded)
         except StoreError as error:
             raise ConfigError(
                 f"store_dir {store_dir} cannot be used: {error.detail}", field="store_dir"
@@ -209,14 +209,14 @@ class DataDirectory:
 
 def _hold(lock: IO[bytes]) -> None:
     """Lock a data directory. Raises BlockingIOError where another process keeps it."""
-    for left in reversed(range(_LOOKS)):
+    for left in reversed(range(_LOCK_ATTEMPTS)):
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
             return
         except BlockingIOError:
             if not left:
                 raise
-        time.sleep(_LOOK_S)
+        time.sleep(_LOCK_RETRY_S)
 
 
 def _write(path: Path, content: bytes) -> None:
@@ -225,5 +225,6 @@ def _write(path: Path, content: bytes) -> None:
     with disk.reserve.create(fresh, lambda: fresh.open("wb")) as file:
         disk.write(file.fileno(), content)
         os.fsync(file.fileno())
+    # Not ``replace_durably``: on a full disk the rename, too, may need space from the reserve.
     disk.replace(fresh, path)
-    disk.sync_directory(path.parent)
+    sync_directory(path.parent)

@@ -59,9 +59,9 @@ class _Line:
             if part and self._returned:
                 self._text, self._cut = "", 0
                 self._returned, self.is_bar = False, True
-            room = MAX_LINE_CHARS - len(self._text)
-            self._text += part[:room]
-            self._cut += max(0, len(part) - room)
+            capacity = MAX_LINE_CHARS - len(self._text)
+            self._text += part[:capacity]
+            self._cut += max(0, len(part) - capacity)
 
     def __str__(self) -> str:
         return f"{self._text}… [{self._cut} characters cut]" if self._cut else self._text

@@ -25,9 +25,9 @@ from distroml.runtime.agent.reachability import RETRY, Other, ReachTable, names_
 from distroml.runtime.wakeups import wait_and_clear
 
 TRY_TIMEOUT_S = 2.0
-LOOK_S = 0.6
+POLL_S = 0.6
 """Interval between checks for nodes to probe again."""
-MAX_DOORS = 4
+MAX_LISTENERS = 4
 MAX_TRIES_AT_ONCE = 16
 MAX_LINE_BYTES = 512
 WELCOME = b"welcome\n"
@@ -102,7 +102,9 @@ class PortProbes:
             return Reach()
         now_s = self._monotonic()
         return Reach(
-            doors=tuple(str(Address(host, _port(door))) for host, door in self._servers.items()),
+            doors=tuple(
+                str(Address(host, _port(listener))) for host, listener in self._servers.items()
+            ),
             word=self._word,
             host=self.host,
             settled=self._table.is_settled(self.host, now_s),
@@ -111,7 +113,7 @@ class PortProbes:
 
     async def _run(self) -> None:
         while True:
-            await wait_and_clear(self._due, LOOK_S)
+            await wait_and_clear(self._due, POLL_S)
             await self._open()
             nodes, linked = self._nodes(), self._links.connected_peers()
             gone = {name for name, node in nodes.items() if node.status in GONE}
@@ -127,7 +129,7 @@ class PortProbes:
         """Open a listener at each address at which peers are connected."""
         for host in self._links.addresses_here():
             now_s = self._monotonic()
-            if host in self._servers or len(self._servers) >= MAX_DOORS:
+            if host in self._servers or len(self._servers) >= MAX_LISTENERS:
                 continue
             if now_s < self._unusable.get(host, now_s):
                 continue
@@ -171,7 +173,9 @@ class PortProbes:
             async with asyncio.timeout(TRY_TIMEOUT_S):
                 word, incarnation, name = (await reader.readline()).decode().strip().split(" ", 2)
                 if secrets.compare_digest(word.encode(), self._word.encode()):
-                    host = next(h for h, door in self._servers.items() if _is_of(writer, door))
+                    host = next(
+                        h for h, listener in self._servers.items() if _is_of(writer, listener)
+                    )
                     self._table.came(name, int(incarnation), host)
                     writer.write(WELCOME)
                     await writer.drain()
@@ -184,21 +188,21 @@ class PortProbes:
         failed = ""
         try:
             async with self._places:
-                for door in other.reach.doors[:MAX_DOORS]:
-                    why = await self._enter(door, other.reach.word)
+                for listener in other.reach.doors[:MAX_LISTENERS]:
+                    why = await self._probe(listener, other.reach.word)
                     if not why:
-                        other.entered.add(Address.parse(door).host)
+                        other.entered.add(Address.parse(listener).host)
                     failed = failed or why
         finally:
             other.why, other.trying = failed, False
         self._due.set()
         self._changed()
 
-    async def _enter(self, door: str, word: str) -> str:
+    async def _probe(self, listener: str, word: str) -> str:
         """Probe one listener. Returns why it failed, or empty on success."""
         writer: asyncio.StreamWriter | None = None
         try:
-            address = Address.parse(door)
+            address = Address.parse(listener)
             async with asyncio.timeout(TRY_TIMEOUT_S):
                 reader, writer = await asyncio.open_connection(
                     address.host, address.port, limit=MAX_LINE_BYTES
@@ -215,12 +219,12 @@ class PortProbes:
                 writer.close()
 
 
-def _port(door: asyncio.Server) -> int:
-    port: int = door.sockets[0].getsockname()[1]
+def _port(listener: asyncio.Server) -> int:
+    port: int = listener.sockets[0].getsockname()[1]
     return port
 
 
-def _is_of(writer: asyncio.StreamWriter, door: asyncio.Server) -> bool:
+def _is_of(writer: asyncio.StreamWriter, listener: asyncio.Server) -> bool:
     """Whether a connection came through this listener."""
     here = writer.get_extra_info("sockname")
-    return any(one.getsockname()[:2] == here[:2] for one in door.sockets)
+    return any(one.getsockname()[:2] == here[:2] for one in listener.sockets)

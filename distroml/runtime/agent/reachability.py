@@ -14,15 +14,15 @@ from distroml.common.backoff import Backoff
 from distroml.common.lru import trim
 from distroml.model.reports import ALL_NODES, NodeReport, Reach
 
-PATIENCE_S = 5.0
+PROBE_TIMEOUT_S = 5.0
 """How long to wait for a peer's probe, once the peer is able to send it."""
-RELAYED_PATIENCE_S = 30.0
+RELAYED_PROBE_TIMEOUT_S = 30.0
 """The same for nodes without a direct link, which learn of this one only through the leader's
 periodic relay."""
-SETTLE_MOST_S = 10.0
+MAX_SETTLE_S = 10.0
 """After this time a node can get ranks even if a linked peer has not responded."""
 RETRY = Backoff(first_s=1.0, limit_s=15.0)
-MAX_CAME = 4096
+MAX_PROBERS = 4096
 """Limit on remembered nodes, known or not, that have probed this one."""
 MAX_APART = 64
 """Names in a report; where there are more, it says that this node can meet nobody."""
@@ -128,7 +128,7 @@ class ReachTable:
             newest, hosts = incarnation, set()
         if incarnation == newest:
             self._came[name] = (newest, hosts | {host})
-        trim(self._came, MAX_CAME)
+        trim(self._came, MAX_PROBERS)
 
     def best(self, candidates: Sequence[str]) -> str:
         """The address at which most others have reached this node; of several, the first."""
@@ -159,7 +159,7 @@ class ReachTable:
             apart, linked = self.apart(host, now_s), self._linked()
             if not linked:
                 return True  # nobody is there to be tried, for now
-            self._settled = now_s - self._began_s >= SETTLE_MOST_S or all(
+            self._settled = now_s - self._began_s >= MAX_SETTLE_S or all(
                 self._is_judged(name, host, apart) for name in linked
             )
         return self._settled
@@ -176,7 +176,7 @@ class ReachTable:
 
 
 def _waited(other: Other, now_s: float, *, linked: bool) -> bool:
-    return now_s - other.since_s >= (PATIENCE_S if linked else RELAYED_PATIENCE_S)
+    return now_s - other.since_s >= (PROBE_TIMEOUT_S if linked else RELAYED_PROBE_TIMEOUT_S)
 
 
 def names_of(apart: Iterable[str]) -> tuple[str, ...]:

@@ -180,7 +180,7 @@ def _encoded(report: NodeReport) -> bytes:
     if len(body) <= MAX_REPORT_BYTES:
         return body
     _log.warning("a report of %d bytes is truncated", len(body))
-    report = msgspec.structs.replace(report, workers=tuple(map(_without_words, report.workers)))
+    report = msgspec.structs.replace(report, workers=tuple(map(_without_output, report.workers)))
     body = msgspec.msgpack.encode(report)
     count, parts = len(report.workers), 1
     while len(body) > MAX_REPORT_BYTES and parts <= count:
@@ -192,7 +192,7 @@ def _encoded(report: NodeReport) -> bytes:
     return body
 
 
-def _without_words(fact: WorkerFact) -> WorkerFact:
+def _without_output(fact: WorkerFact) -> WorkerFact:
     """The report without the last output of failed workers."""
     failure = fact.failure and msgspec.structs.replace(fact.failure, traceback="")
     return msgspec.structs.replace(fact, last_lines=(), failure=failure)

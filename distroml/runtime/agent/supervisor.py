@@ -47,7 +47,7 @@ from distroml.runtime.workspace.workdir.service import FolderService
 
 ADOPT_TIMEOUT_S = 4.0
 """How long workers of an earlier agent may take to connect; under the grace that they give it."""
-TEND_S = 0.2
+TICK_S = 0.2
 """How often logs are read and timeouts are checked; twice as often while a worker needs frequent checks."""
 
 
@@ -99,7 +99,7 @@ class Supervisor:
         self._awaited: set[tuple[str, int]] = set()
         """Planned generations (with their run) whose other ranks cannot be met yet."""
         self._keys = KeyExchange()
-        self._tending: asyncio.Task[None] | None = None
+        self._ticking: asyncio.Task[None] | None = None
         self._stopping = False
         self._spoke = asyncio.Event()
         """Something became of a worker: one that an earlier agent left may have spoken, or ended."""
@@ -117,7 +117,7 @@ class Supervisor:
         self._exits = Exits(
             self._roster,
             self._output,
-            settled=self._look_again,
+            settled=self._recheck,
             changed=changed,
             replace_spawner=lambda why: self._spawner.replace(why),
             monotonic=monotonic,
@@ -126,14 +126,14 @@ class Supervisor:
             self._roster,
             self._confinement,
             self._exits,
-            started=self._look_again,
+            started=self._recheck,
             changed=changed,
             monotonic=monotonic,
         )
         self._spawner = (spawner or partial(Spawner, sandboxes=sandboxes))(
             settings.data_dir / "forkserver.log",
             SpawnEvents(
-                ready=self._look_again,
+                ready=self._recheck,
                 running=self._on_running,
                 spawned=self._starts.spawned,
                 failed=self._starts.failed,
@@ -156,16 +156,16 @@ class Supervisor:
         """
         self._settings.log_dir.mkdir(parents=True, exist_ok=True)
         await self._server.start()
-        self._tending = asyncio.create_task(self._tend_always(), name="supervisor")
+        self._ticking = asyncio.create_task(self._tick_forever(), name="supervisor")
         if warm:
             self._spawner.start()
             await self._spawner.adopted()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(ADOPT_TIMEOUT_S):
-                    await self._strangers_speak()
+                    await self._await_identification()
 
-    async def _strangers_speak(self) -> None:
-        while self._roster.has_strangers:
+    async def _await_identification(self) -> None:
+        while self._roster.has_unidentified:
             self._spoke.clear()
             await self._spoke.wait()
 
@@ -177,8 +177,8 @@ class Supervisor:
     async def stop(self) -> None:
         """Kill all workers and the forkserver; what they wrote last still goes into history."""
         self._stopping = True
-        if self._tending is not None:
-            await cancel_all([self._tending])
+        if self._ticking is not None:
+            await cancel_all([self._ticking])
         for local in self._workers.values():
             self._exits.kill(local)
         await self._spawner.stop()
@@ -193,7 +193,7 @@ class Supervisor:
     @property
     def tasks(self) -> list[asyncio.Task[None]]:
         """What must run for as long as the node does."""
-        return [task for task in (self._tending, self._spawner.task) if task is not None]
+        return [task for task in (self._ticking, self._spawner.task) if task is not None]
 
     @property
     def ready(self) -> bool:
@@ -209,11 +209,6 @@ class Supervisor:
     def torch_warning(self) -> str:
         """Why some jobs may fail with the torch that is installed here; empty if no problem is known."""
         return self._spawner.torch_warning
-
-    @property
-    def forkserver_pid(self) -> int | None:
-        """Process id of the warm forkserver, if it runs."""
-        return self._spawner.pid
 
     @property
     def control_path(self) -> Path:
@@ -246,7 +241,7 @@ class Supervisor:
     def _converge_once(self, state: ClusterState) -> None:
         if not self._current():
             return
-        if self._roster.has_strangers:
+        if self._roster.has_unidentified:
             return  # ranks cannot be assigned until adopted workers have reported theirs
         self._awaited.clear()
         jobs = {job.run_id: job for job in state.jobs.values()}
@@ -309,7 +304,7 @@ class Supervisor:
         else:
             self._awaited.add((job.run_id, join.generation))
         if job.spec.checkpointing.delta:
-            local.tell_committed(job.newest_checkpoint())
+            local.send_committed(job.newest_checkpoint())
         if job.is_to_end:
             local.send_stop()
         elif job.generation is not None and job.generation.vacated:
@@ -340,7 +335,7 @@ class Supervisor:
 
     # --- messages from the forkserver ---
 
-    def _look_again(self) -> None:
+    def _recheck(self) -> None:
         self._spoke.set()
         self.converge(self._state)
         self._changed()
@@ -348,7 +343,7 @@ class Supervisor:
     def _on_running(self, told: Running) -> None:
         """A worker that an earlier agent spawned; it will connect by itself."""
         local = self._roster.taken_over(told, self._monotonic())
-        local.patience_ends_s = self._monotonic() + ADOPT_TIMEOUT_S
+        local.timeout_at_s = self._monotonic() + ADOPT_TIMEOUT_S
 
     def _on_exited(self, pid: int, status: int) -> None:
         local = self._roster.ended(pid)
@@ -372,7 +367,7 @@ class Supervisor:
         elif local.told:
             local.update(phase=WorkerPhase.CONNECTING)
         local.send_keys(self._keys.known(link.worker[0], local.told))
-        self._look_again()
+        self._recheck()
         return True
 
     def _on_closed(self, link: WorkerLink, reason: str) -> None:
@@ -442,15 +437,15 @@ class Supervisor:
 
     # --- regular duties ---
 
-    async def _tend_always(self) -> None:
+    async def _tick_forever(self) -> None:
         while True:
-            await pause(TEND_S / 2 if self._exits.needs_close_look() else TEND_S)
-            self.tend()
+            await pause(TICK_S / 2 if self._exits.needs_frequent_checks() else TICK_S)
+            self.tick()
             self._prune_when_due()
 
-    def tend(self) -> None:
+    def tick(self) -> None:
         """Read the logs and enforce timeouts."""
-        self._exits.tend()
+        self._exits.tick()
 
     def _prune_when_due(self) -> None:
         if self._current():  # by then the workers of an earlier agent are known

@@ -34,9 +34,6 @@ MAX_EARLY: Final = 1024
 """Arrivals that an agent keeps of generations of which it has yet to learn."""
 MAX_KEPT: Final = 256
 """Released barriers that are remembered of one generation, the newest ones; see ``Standing``."""
-REPEAT_S: Final = 0.25
-"""How long an agent waits for an answer before it repeats; twice as long each time, up to ``REPEAT_MOST_S``."""
-REPEAT_MOST_S: Final = 1.0
 MAX_NAMED: Final = 16
 """Most missing ranks that an agent is notified of."""
 ASK_S: Final = 0.2

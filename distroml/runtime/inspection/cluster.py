@@ -143,7 +143,7 @@ class Inspection:
             how = "was lost" if node.status is NodeStatus.LOST else "has left"
             raise Conflict(f"Node '{name}' {how}, and the command with it; run it again.")
 
-    async def _serve(self, request: wire.Request) -> wire.Answer:
+    async def _serve(self, request: wire.Request) -> wire.Response:
         match request:
             case wire.TakeStacks():
                 return wire.Taken(await self._stacks.take(request))

@@ -21,7 +21,7 @@ from distroml.errors import (
     TooManyRequests,
     Unavailable,
 )
-from distroml.runtime.inspection.wire import Answer, Envelope, Refusal, Request
+from distroml.runtime.inspection.wire import Envelope, Refusal, Request, Response
 
 MAX_SERVED = 1024
 """Requests of other nodes at a time; more get no response."""
@@ -29,7 +29,7 @@ MAX_SERVED = 1024
 _ERRORS = {
     one.slug: one for one in (Conflict, InvalidRequest, NotFound, TooManyRequests, Unavailable)
 }
-_Answer = TypeVar("_Answer", bound=Answer)
+_Response = TypeVar("_Response", bound=Response)
 _decoder = msgspec.msgpack.Decoder(Envelope)
 _log = logging.getLogger(__name__)
 
@@ -53,29 +53,29 @@ class Exchange:
         links: Links,
         *,
         relay: Callable[[], str | None],
-        serve: Callable[[Request], Awaitable[Answer]],
+        serve: Callable[[Request], Awaitable[Response]],
     ) -> None:
         self._node, self._links, self._relay, self._serve = node, links, relay, serve
         # A response to this node's earlier process must not be mistaken for one to this.
         self._numbers = itertools.count(secrets.randbits(60))
-        self._awaited: dict[tuple[str, int], asyncio.Future[Answer]] = {}
+        self._awaited: dict[tuple[str, int], asyncio.Future[Response]] = {}
         self._serving: set[asyncio.Task[None]] = set()
 
     async def ask(
-        self, node: str, request: Request, kind: type[_Answer], timeout_s: float
-    ) -> _Answer:
+        self, node: str, request: Request, kind: type[_Response], timeout_s: float
+    ) -> _Response:
         """Raises what the node refuses it with, and ``Unavailable`` if it does not respond."""
         try:
             async with asyncio.timeout(timeout_s):
                 is_own = node == self._node
-                answer = await (self._serve(request) if is_own else self._ask_peer(node, request))
+                response = await (self._serve(request) if is_own else self._ask_peer(node, request))
         except TimeoutError:
             raise Unavailable(f"node '{node}' did not respond within {timeout_s:g} s") from None
-        if isinstance(answer, Refusal):
-            raise _ERRORS.get(answer.slug, DistroMLError)(answer.detail)
-        if not isinstance(answer, kind):
-            raise Unavailable(f"node '{node}' responded with {type(answer).__name__}")
-        return answer
+        if isinstance(response, Refusal):
+            raise _ERRORS.get(response.slug, DistroMLError)(response.detail)
+        if not isinstance(response, kind):
+            raise Unavailable(f"node '{node}' responded with {type(response).__name__}")
+        return response
 
     def on_frame(self, peer: str, body: bytes) -> None:
         try:
@@ -87,12 +87,12 @@ class Exchange:
         if envelope.target != self._node:
             if envelope.source == peer:  # once only, so nothing goes in circles
                 self._links.send(envelope.target, Channel.INSPECTION, body)
-        elif isinstance(message, Answer):
+        elif isinstance(message, Response):
             awaited = self._awaited.get((envelope.source, envelope.number))
             if awaited is not None and not awaited.done():
                 awaited.set_result(message)
         elif len(self._serving) < MAX_SERVED:
-            task = asyncio.create_task(self._answer(peer, envelope, message))
+            task = asyncio.create_task(self._respond(peer, envelope, message))
             self._serving.add(task)
             task.add_done_callback(self._serving.discard)
 
@@ -100,7 +100,7 @@ class Exchange:
         for task in self._serving:
             task.cancel()
 
-    async def _ask_peer(self, node: str, request: Request) -> Answer:
+    async def _ask_peer(self, node: str, request: Request) -> Response:
         way = node if self._links.connected(node) else self._relay()
         number = next(self._numbers)
         if way is None or not self._send(way, Envelope(self._node, node, number, request)):
@@ -111,15 +111,17 @@ class Exchange:
         finally:
             del self._awaited[node, number]
 
-    async def _answer(self, way: str, asked: Envelope, request: Request) -> None:
+    async def _respond(self, way: str, asked: Envelope, request: Request) -> None:
         try:
-            answer = await self._serve(request)
+            response = await self._serve(request)
         except DistroMLError as error:
-            answer = Refusal(error.slug, error.detail)
+            response = Refusal(error.slug, error.detail)
         except Exception:
             _log.exception("%s of node %s failed", type(request).__name__, asked.source)
-            answer = Refusal(DistroMLError.slug, f"node '{self._node}' had an internal error; see its log")
-        self._send(way, Envelope(self._node, asked.source, asked.number, answer))
+            response = Refusal(
+                DistroMLError.slug, f"node '{self._node}' had an internal error; see its log"
+            )
+        self._send(way, Envelope(self._node, asked.source, asked.number, response))
 
     def _send(self, way: str, envelope: Envelope) -> bool:
         return self._links.send(way, Channel.INSPECTION, msgspec.msgpack.encode(envelope))

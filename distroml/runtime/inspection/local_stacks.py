@@ -17,7 +17,7 @@ from distroml.runtime.inspection.wire import TakeStacks
 
 MAX_PROCESSES = 64
 """Of one rank."""
-MAX_ANSWER_BYTES = 1024 * 1024
+MAX_RESPONSE_BYTES = 1024 * 1024
 MAX_JOBS_AT_ONCE = 4
 
 
@@ -56,7 +56,7 @@ def _take(ranks: Sequence[tuple[WorkerFact, Mask]], is_script: bool) -> Stacks:
         for (fact, mask), pids in zip(ranks, processes, strict=True)
         for part in _of_rank(fact, pids, dumps)
     ]
-    return fitted(merged(parts), MAX_ANSWER_BYTES)
+    return fitted(merged(parts), MAX_RESPONSE_BYTES)
 
 
 def _processes(fact: WorkerFact, is_script: bool) -> list[int]:

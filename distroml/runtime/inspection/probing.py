@@ -24,7 +24,7 @@ LIMIT_S = 1.2
 GIL_WAIT_S = 0.5
 GIL_TRIES = 50
 """A thread asks for the GIL every 5 ms. After so long and so many tries it is not being passed around, and frames stand still."""
-LOOK_S = 0.005
+POLL_S = 0.005
 MAX_DUMP_BYTES = 1024 * 1024
 _TGKILL = {"x86_64": 234, "aarch64": 131, "riscv64": 131, "ppc64le": 250, "s390x": 241}
 """Numbers of the system call, for which glibc before 2.30 and musl have no function."""
@@ -62,7 +62,7 @@ def dumps_of(pids: Sequence[int]) -> dict[int, Dump]:
                     dumps[pid] = dump
                     del waiting[pid]
             if waiting:
-                time.sleep(LOOK_S)
+                time.sleep(POLL_S)
     return dumps
 
 

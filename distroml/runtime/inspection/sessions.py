@@ -27,7 +27,7 @@ from distroml.runtime.inspection.wire import LEASE_S, ExecName, StartExec
 
 START_S = 3.5
 """How long a worker may take to start a command."""
-LOOK_S = 0.2
+POLL_S = 0.2
 MAX_PER_WORKER = 16
 MAX_REPLY_BYTES = 8192
 
@@ -130,7 +130,7 @@ class Sessions:
                         f"The command was ended with the worker of rank {asked.rank}: the job has ended or is paused, or "
                         f"the rank has failed or moved. See 'distroml job {asked.name.job_id}'."
                     )
-                await asyncio.sleep(LOOK_S)
+                await asyncio.sleep(POLL_S)
         finally:
             self._tickets.pop(ticket, None)
             del self._entries[asked.name]

@@ -90,7 +90,7 @@ class Refusal(Struct, frozen=True, tag=True):
 
 
 Request = TakeStacks | StartExec | ReadOutput | WriteInput | EndExec
-Answer = Taken | Output | Written | Done | Refusal
+Response = Taken | Output | Written | Done | Refusal
 
 
 class Envelope(Struct, frozen=True):
@@ -99,4 +99,4 @@ class Envelope(Struct, frozen=True):
     source: str
     target: str
     number: int
-    message: Request | Answer
+    message: Request | Response

@@ -33,7 +33,7 @@ from distroml.runtime.script.generation import Left, Membership, WorkerContext
 from distroml.runtime.script.orders import Orders
 from distroml.runtime.script.processes.alarm import Alarm
 from distroml.runtime.script.processes.descendants import KillFailed, adopt_orphans, end_all
-from distroml.runtime.script.processes.manager import Keeper
+from distroml.runtime.script.processes.manager import ProcessManager
 from distroml.runtime.script.progress.tracker import Saves
 from distroml.runtime.script.relay import Relay
 
@@ -67,7 +67,7 @@ class ScriptWorker:
         self.plan = plan
         self._alarm = Alarm()
         self._membership: Membership | None = None
-        self._keeper: Keeper | None = None
+        self._manager: ProcessManager | None = None
         self._join = plan.join
         self._left_at: float | None = None
         self._own = Path(plan.run_dir) / "workers" / str(plan.worker)
@@ -95,9 +95,9 @@ class ScriptWorker:
         """
         adopt_orphans()
         self._own.mkdir(parents=True, exist_ok=True)
-        self._keeper = keeper = Keeper(self.plan, self.link)
+        self._manager = manager = ProcessManager(self.plan, self.link)
         around = WorkerContext(
-            self.plan, self.link, self._orders, self._alarm, keeper, self._relay, self._relayed
+            self.plan, self.link, self._orders, self._alarm, manager, self._relay, self._relayed
         )
         generation, saves = 0, Saves()
         while True:
@@ -121,7 +121,7 @@ class ScriptWorker:
 
     def _take(self, message: ToWorker) -> None:
         if isinstance(message, Exec):
-            launch = self._keeper.launch if self._keeper is not None else None
+            launch = self._manager.launch if self._manager is not None else None
             start_exec(message, self.plan.control_path, lambda: launch)
             return
         self._relay.take(message)

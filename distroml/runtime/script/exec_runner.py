@@ -22,7 +22,7 @@ PR_SET_CHILD_SUBREAPER = 36
 GRACE_S = 2.0
 """Between SIGTERM and SIGKILL."""
 END_TIMEOUT_S = 30.0
-LOOK_S = 0.005
+POLL_S = 0.005
 NOT_EXECUTABLE_EXIT, NOT_FOUND_EXIT = 126, 127
 """As in a shell."""
 
@@ -105,7 +105,7 @@ def _kill_children() -> None:
         for pid in children:
             with contextlib.suppress(OSError):
                 os.kill(pid, signal.SIGKILL)
-        time.sleep(LOOK_S)
+        time.sleep(POLL_S)
         _reap()
 
 

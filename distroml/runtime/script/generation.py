@@ -24,7 +24,7 @@ from distroml.runtime.script.orders import Orders
 from distroml.runtime.script.processes import torchrun_env
 from distroml.runtime.script.processes.addresses import LastStart, Offer, Place
 from distroml.runtime.script.processes.alarm import Alarm
-from distroml.runtime.script.processes.manager import Keeper
+from distroml.runtime.script.processes.manager import ProcessManager
 from distroml.runtime.script.processes.on_restart import lacked_save
 from distroml.runtime.script.processes.program import Program
 from distroml.runtime.script.processes.standby import Activity
@@ -38,7 +38,7 @@ from distroml.runtime.script.relay_wire import ADDRESS_VARIABLE
 from distroml.runtime.training.step.metrics import first_of
 from distroml.runtime.workspace.workdir.restoring import Restart
 
-LOOK_S = 0.2
+POLL_S = 0.2
 """How often a script is polled while nothing happens."""
 PARK_S, IDLE_PARK_S = 90.0, 10.0
 """How long a survivor may take to finish the body of its loop: while it computes, and while it does not."""
@@ -53,7 +53,7 @@ class WorkerContext(NamedTuple):
     link: ControlLink
     orders: Orders
     alarm: Alarm
-    keeper: Keeper
+    manager: ProcessManager
     relay: Relay
     relayed: deque[Rendezvous]
     """Keys of ``distroml.elastic`` on their way to the agent, which would drop them while it
@@ -83,7 +83,7 @@ class Membership:
         self, join: Join, around: WorkerContext, left_at: float | None, saves: Saves
     ) -> None:
         self._join = replace(join, host=join.host or around.plan.host)
-        self._around, self._keeper, self._relay = around, around.keeper, around.relay
+        self._around, self._manager, self._relay = around, around.manager, around.relay
         self._place: Place | None = None
         self._has_survivors = self._has_warned = self._lacked_save = False
         self._owes_outcome = join.generation > 1 and join.rank == 0
@@ -96,7 +96,7 @@ class Membership:
         around.link.meetings.join(join.generation)
         self.status = Status(around.link, join.generation, left_at)
         self.progress = ScriptProgress(
-            saves, restarted=join.generation > 1, tells_waits=join.rank == 0
+            saves, restarted=join.generation > 1, reports_waits=join.rank == 0
         )
         self._data_waits = WaitMeter(around.link.data_waits.waited_s)
 
@@ -115,13 +115,13 @@ class Membership:
         except NotMet as error:
             return Left(str(error))
         finally:
-            self._keeper.folder.pause()
+            self._manager.folder.pause()
 
     def leave(self) -> None:
         """End the script, unless it waits for the next generation with its state."""
-        keeper = self._keeper
-        if keeper.program is not None and self._parks():
-            keeper.program.tenancy.rest()
+        manager = self._manager
+        if manager.program is not None and self._parks():
+            manager.program.tenancy.rest()
         else:
             self._kill()
         if self._place is not None:
@@ -131,13 +131,13 @@ class Membership:
 
     def _meet(self) -> dict[str, str]:
         """Find the others, and make the folder ready. Returns the script's variables that describe them."""
-        join, keeper = self._join, self._keeper
-        if keeper.program is not None and not self._relay.keeps(join):
+        join, manager = self._join, self._manager
+        if manager.program is not None and not self._relay.keeps(join):
             self._kill()
-        keeper.install(self._while_preparing)
+        manager.install(self._while_preparing)
         self._place = Place(join.host, keeps_store=join.rank == 0)
         offers = self._exchange(
-            self._place.offer(self.progress.saves, keeper.program is not None, keeper.last_start)
+            self._place.offer(self.progress.saves, manager.program is not None, manager.last_start)
         )
         self._lacked_save = any(offer.last_start.lacked_save for offer in offers)
         self._has_survivors = any(offer.survivor for offer in offers)
@@ -150,7 +150,7 @@ class Membership:
             },
             failed_at_start=any(offer.last_start.failed_at_start for offer in offers),
         )
-        keeper.prepare(join, self._while_preparing, restart)
+        manager.prepare(join, self._while_preparing, restart)
         if self._around.orders.is_to_end(join.generation) and not self._has_survivors:
             raise _Stopped
         told = torchrun_env.of_generation(join, offers[0].store, [one.address for one in offers])
@@ -166,18 +166,18 @@ class Membership:
         around.link.send(Rendezvous(key=keys[join.rank], value=own.encode()))
         while (found := around.orders.published(keys)) is None:
             self._check_start()
-            around.alarm.wait(LOOK_S)
+            around.alarm.wait(POLL_S)
         return [Offer.decode(value) for value in found]
 
     def _start(self, late: dict[str, str]) -> tuple[Program, Observer]:
-        join, keeper = self._join, self._keeper
+        join, manager = self._join, self._manager
         log = Path(self._around.plan.log_path)
-        observer = Observer(self.progress, log, keeper.folder.path, reads=join.rank == 0)
-        program = keeper.start(join, late, lacked_save=self._lacked_save)
-        keeper.last_start = LastStart(keeper.last_start.error)
+        observer = Observer(self.progress, log, manager.folder.path, reads=join.rank == 0)
+        program = manager.start(join, late, lacked_save=self._lacked_save)
+        manager.last_start = LastStart(manager.last_start.error)
         observer.begin(program)
         self._observer = observer
-        keeper.folder.watch(join, program.pid)
+        manager.folder.watch(join, program.pid)
         self._relay.begin(join)
         how = "after a cold start" if program.is_cold else "in standby processes"
         self.status.mark(restored_at=host_time(), source=how)
@@ -209,11 +209,11 @@ class Membership:
             if broken := self._relay.broken:
                 return Left(broken)
             if around.orders.is_to_end(self._join.generation):
-                return self._end_in_order(program, observer)
-            self._keeper.tend_standby(Activity(self.progress.stepped_s, observer.busy_s))
+                return self._stop_gracefully(program, observer)
+            self._manager.maintain_standby(Activity(self.progress.stepped_s, observer.busy_s))
             # Only the first step is urgent.
             urgent = [program.pipe.descriptor] if self.progress.stepped_s is None else []
-            around.alarm.wait(LOOK_S, urgent)
+            around.alarm.wait(POLL_S, urgent)
         if exit_code != 0 and not around.orders.is_to_end(self._join.generation):
             return self._failed(program, observer, exit_code)
         if exit_code == 0:
@@ -241,40 +241,40 @@ class Membership:
             say(f"distroml: {text}")
 
     def _look(self, observer: Observer, *, final: bool = False) -> None:
-        around, reserve = self._around, self._keeper.reserve
+        around, standby = self._around, self._manager.standby
         keys = [around.relayed.popleft() for _ in range(len(around.relayed))]
         loop = self._relay.progress
         self.progress.waited(self._data_waits.lap_s())
         if loop is not None:
             stepped = loop.marks is not None and loop.marks.stepped_at is not None
             self.progress.follow(loop.step, time.monotonic() if stepped else None)
-        observer.look(reserve.pids, final=final)
+        observer.look(standby.pids, final=final)
         joins = self._relay.attached and (loop is None or loop.phase in _JOINING)
-        self.status.runs(observer, loop, reserve.fact, joins=joins)
+        self.status.runs(observer, loop, standby.fact, joins=joins)
         for key in keys:
             around.link.send(key)
         if self._owes_outcome and (final or self.progress.stepped_s is not None):
             # After a step that was only printed, an optimizer may still show more.
             self._owes_outcome = not (final or self.progress.counted)
-            outcome = restart_outcome(self.progress, has_files=self._keeper.folder.saved)
+            outcome = restart_outcome(self.progress, has_files=self._manager.folder.saved)
             # distroml.elastic says where its state comes from
             if outcome != self._said_outcome and not self._relay.was_used:
                 self._said_outcome = outcome
                 say(f"distroml: {outcome}")
 
-    def _end_in_order(self, program: Program, observer: Observer) -> WorkerOutcome:
+    def _stop_gracefully(self, program: Program, observer: Observer) -> WorkerOutcome:
         """Have the script end; it may save its state before. The loop of ``distroml.elastic`` needs no signal for that."""
-        keeper = self._keeper
-        keeper.reserve.dismiss("the script was stopped")
+        manager = self._manager
+        manager.standby.dismiss("the script was stopped")
         orders, generation, began_s = self._around.orders, self._join.generation, time.monotonic()
         usual_s = deadline.GRACE_S if orders.stops else deadline.MOVE_GRACE_S
         ends_s = orders.deadline_s(generation) or began_s + usual_s
         deadline.announce(self._deadline_file, ends_s - began_s)
         joins_survivors = self._has_survivors and self._relay.progress is None
         if not self._relay.attached and not joins_survivors:
-            keeper.terminate()
+            manager.terminate()
             self._asked_ns = time.time_ns()
-        while not keeper.has_terminated() and not self._relay.broken:
+        while not manager.has_terminated() and not self._relay.broken:
             self._check()
             if (noticed_s := orders.deadline_s(generation)) is not None:
                 observer.signs_of_life += 1  # the time is its own: a quiet save is no hang
@@ -286,13 +286,13 @@ class Membership:
                 say(f"distroml: the script was asked to end {waited_s:.0f} s ago, and is killed")
                 break
             self._look(observer)
-            self._around.alarm.wait(LOOK_S)
+            self._around.alarm.wait(POLL_S)
         return self._finish(observer, program.exit_code(), stopped=True)
 
     # --- when it has ended -------------------------------------------------------------------------------------
 
     def _failed(self, program: Program, observer: Observer, exit_code: int) -> WorkerOutcome | Left:
-        self._keeper.folder.pause()
+        self._manager.folder.pause()
         end = end_of(exit_code, host_time(), program.error_file, observer.last_output())
         self._look(observer)
         self._kill()
@@ -300,33 +300,33 @@ class Membership:
             by_itself = not is_echo(end.error)
             if by_itself:
                 self._note_failure(end.error or end.last_line or f"exit code {exit_code}")
-            self._keeper.folder.leave_failed(by_itself=by_itself)
+            self._manager.folder.leave_failed(by_itself=by_itself)
         if self._around.orders.is_to_end(self._join.generation):  # another rank received that first
             return self._finish(observer, None, stopped=True)
         return Left("its script failed", end)
 
     def _note_failure(self, error: str) -> None:
         """A script that fails at once may have been given half a save, or none."""
-        keeper, at_start = self._keeper, self.progress.stepped_s is None
+        manager, at_start = self._manager, self.progress.stepped_s is None
         kind = error.partition(":")[0][:MAX_KIND_CHARACTERS]  # the rest may differ each time
-        folder = keeper.view.path if keeper.view else keeper.folder.path
-        may_lack = at_start and keeper.was_told_to_resume and not self.progress.saves
-        keeper.last_start = LastStart(
+        folder = manager.view.path if manager.view else manager.folder.path
+        may_lack = at_start and manager.was_told_to_resume and not self.progress.saves
+        manager.last_start = LastStart(
             error=kind,
-            failed_at_start=at_start and kind != keeper.last_start.error,
+            failed_at_start=at_start and kind != manager.last_start.error,
             lacked_save=may_lack and lacked_save(error, folder),
         )
 
     def _finish(self, observer: Observer, exit_code: int | None, *, stopped: bool) -> WorkerOutcome:
-        keeper = self._keeper
-        keeper.folder.pause()
+        manager = self._manager
+        manager.folder.pause()
         self._look(observer, final=True)
         self.status.finishes()
-        keeper.reserve.dismiss("the script had ended")
+        manager.standby.dismiss("the script had ended")
         self._kill()
         asked_ns = self._asked_ns if exit_code in (0, 128 + signal.SIGTERM) else 0
         chose_the_moment = exit_code is not None and exit_code >= 0
-        keeper.folder.finish(
+        manager.folder.finish(
             self._check, whole=chose_the_moment, stopped=stopped, asked_ns=asked_ns
         )
         return self._outcome(stopped=stopped)
@@ -334,11 +334,11 @@ class Membership:
     def _parks(self) -> bool:
         began_s = time.monotonic()
         while self._relay.attached:
-            if self._relay.await_parked(self._join.generation, LOOK_S):
+            if self._relay.await_parked(self._join.generation, POLL_S):
                 return True
             if self._observer is None:
                 break
-            self._observer.look(self._keeper.reserve.pids)
+            self._observer.look(self._manager.standby.pids)
             idle_since_s = max(began_s, self._observer.busy_s)
             if time.monotonic() >= min(began_s + PARK_S, idle_since_s + IDLE_PARK_S):
                 say("distroml: the script does not finish its step, and is killed")
@@ -348,7 +348,7 @@ class Membership:
     def _kill(self) -> None:
         if self._observer is not None:
             self._observer.end()
-        self._keeper.kill()
+        self._manager.kill()
         self._relay.detach()
 
     def _outcome(self, *, stopped: bool) -> WorkerOutcome:

@@ -51,8 +51,8 @@ class Orders:
                         self._deadlines_s = {generation: time.monotonic() + grace_within(notice_s)}
                     self._vacated = generation
                 case RendezvousKeys(keys=keys):
-                    room = MAX_KEYS - len(self._keys)
-                    self._keys |= dict(list(keys.items())[:room])
+                    capacity = MAX_KEYS - len(self._keys)
+                    self._keys |= dict(list(keys.items())[:capacity])
                 case Stop():
                     self.stops = True
             self._changed.notify_all()

@@ -87,9 +87,7 @@ def main(plan: WorkerPlan, heir: socket.socket) -> int:
         end.error = error
     worker.link.leave_behind(heir, last)
     worker.prepared = None  # the user's objects are finalized as well
-    end.run(
-        loaded().modules.values(), lambda: worker.tell(last), patience_s=limit_s, exit_code=code
-    )
+    end.run(loaded().modules.values(), lambda: worker.tell(last), overdue_s=limit_s, exit_code=code)
     worker.tell(last)
     if worker.link.dropped_metrics:
         say(f"{worker.link.dropped_metrics} metrics were dropped: the agent did not read them")

@@ -94,7 +94,9 @@ class Forkserver:
         assert self._agent is not None  # it has not been served yet
         self._serve(self._agent)
         while True:
-            waits_s = [one for one in (self._patience_s(), self._fork_ahead()) if one is not None]
+            waits_s = [
+                one for one in (self._orphan_timeout_s(), self._fork_ahead()) if one is not None
+            ]
             for key, events in self._selector.select(min(waits_s, default=None)):
                 if key.fileobj == self._wake_read:
                     with contextlib.suppress(BlockingIOError):
@@ -156,7 +158,7 @@ class Forkserver:
             self._end()
         self._orphaned_s = time.monotonic()
 
-    def _patience_s(self) -> float | None:
+    def _orphan_timeout_s(self) -> float | None:
         if self._orphaned_s is None:
             return None
         left_s = self._orphaned_s + AGENT_GRACE_S - time.monotonic()
@@ -328,7 +330,9 @@ def main() -> NoReturn:
     parser.add_argument("--fd", type=int, required=True, help="descriptor of the agent's socket")
     parser.add_argument("--listen", type=Path, help="Unix socket at which the next agent connects")
     parser.add_argument("--open-files", type=int, help="how many files a worker may have open")
-    parser.add_argument("--isolation", default="", help="fingerprint of its isolation settings, reported to agents")
+    parser.add_argument(
+        "--isolation", default="", help="fingerprint of its isolation settings, reported to agents"
+    )
     given = parser.parse_args()
     if given.open_files is not None:
         open_files.set_limit(given.open_files)

@@ -123,7 +123,7 @@ class Membership:
         training = self._training(run, source)
         flags = training.train()
         if flags and not flags & (STOP | VACATE):
-            self._part_in_order()
+            self._leave_together()
             return None
         asked = "worker was asked to stop" if flags else "worker trained to its last step"
         say(training.ended_early or asked)
@@ -219,7 +219,7 @@ class Membership:
             run, strategy = prepared.run, prepared.strategy
             prepared.checkpointer.make_room(run.blob(strategy), pieces=strategy.owned(run.state))
 
-    def _part_in_order(self) -> None:
+    def _leave_together(self) -> None:
         """Leave together: all ranks have completed the step, and none should see another's sockets close before it knows
         that.
         """

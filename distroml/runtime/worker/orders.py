@@ -129,6 +129,6 @@ class Orders:
         for group in (self._present, self._next[1] if self._next else None):
             if group is not None:
                 group.store.feed(keys)
-        room = MAX_EARLY_KEYS - len(self._early_keys)
+        capacity = MAX_EARLY_KEYS - len(self._early_keys)
         early = {k: v for k, v in keys.items() if generation_in_key(k) > self._newest}
-        self._early_keys |= dict(list(early.items())[:room])
+        self._early_keys |= dict(list(early.items())[:capacity])

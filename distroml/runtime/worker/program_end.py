@@ -50,19 +50,19 @@ class ProgramEnd:
         self,
         modules: Iterable[ModuleType],
         overdue: Callable[[], None],
-        patience_s: float,
+        overdue_s: float,
         exit_code: int,
     ) -> None:
         """Return when the program has ended; if the limit expires, end the process.
 
         Args:
             modules: the user's own; what they hold is finalized.
-            overdue: called in a thread if the program has not ended within ``patience_s``; it goes
+            overdue: called in a thread if the program has not ended within ``overdue_s``; it goes
                 on ending.
             exit_code: of the process, if the limit ends it.
         """
         faulthandler.dump_traceback_later(self._limit_s + STUCK_LIMIT_S, exit=True, file=2)
-        watch = partial(self._watch, overdue, patience_s, exit_code)
+        watch = partial(self._watch, overdue, overdue_s, exit_code)
         threading.Thread(target=watch, name="program-end", daemon=True).start()
         for step, work in (
             ("its sys.excepthook", self._call_hook),
@@ -88,11 +88,11 @@ class ProgramEnd:
             sys.excepthook(type(error), error, error.__traceback__)
         traceback.clear_frames(error.__traceback__)
 
-    def _watch(self, overdue: Callable[[], None], patience_s: float, exit_code: int) -> None:
-        if self._done.wait(patience_s):
+    def _watch(self, overdue: Callable[[], None], overdue_s: float, exit_code: int) -> None:
+        if self._done.wait(overdue_s):
             return
         overdue()
-        if self._done.wait(max(0.0, self._limit_s - patience_s)):
+        if self._done.wait(max(0.0, self._limit_s - overdue_s)):
             return
         say(
             f"the program did not end within {self._limit_s:g} s, and is ended now; it waited for {self._step}: "

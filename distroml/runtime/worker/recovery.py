@@ -146,7 +146,7 @@ class StateRecovery:
         if holder is not None:
             furthest = standings[holder].position
             formerly = max(one.former for one in standings if one.position == furthest)
-            self._check_not_bereft(furthest // 2, formerly)
+            self._check_state_held(furthest // 2, formerly)
             self.is_source = holder == group.rank
             behind = [rank for rank, one in enumerate(standings) if one.position != furthest]
             # A rank without state gets all records: the ranks that reported them may have died
@@ -154,16 +154,16 @@ class StateRecovery:
             least_done = min(one.position // 2 for one in standings)
             self._share(Transfer(group, holder, behind), holder, behind, least_done)
             return f"rank {holder}"
-        self._check_not_bereft(self._join.steps_done)
+        self._check_state_held(self._join.steps_done)
         if checkpoint is not None:
             self._read(checkpoint)
             return f"checkpoint of step {checkpoint.step}"
         everybody_else = list(range(1, group.world_size))
-        source = self._begin_anew()
+        source = self._start_over()
         self._share(Transfer(group, 0, everybody_else), 0, everybody_else)
         return source
 
-    def _begin_anew(self) -> str:
+    def _start_over(self) -> str:
         """Where the run's first weights come from; rank 0 reads them if they are in a file."""
         start = self._prepared.plan.spec.init_from
         if start is None or start.file is None:
@@ -173,7 +173,7 @@ class StateRecovery:
             say(f"begins with the {count} tensors of {start.file}")
         return "a file of weights"
 
-    def _check_not_bereft(self, step: int, formerly: int = -1) -> None:
+    def _check_state_held(self, step: int, formerly: int = -1) -> None:
         """Check that the ranks have the state that they were meant to resume from. All reach the
         same conclusion.
 
@@ -189,11 +189,11 @@ class StateRecovery:
                 so it may at any moment commit one that is ahead of them.
         """
         if step < self._join.resume_step and formerly < self._join.generation - 1:
-            raise self._bereft(
+            raise self._no_state_holder(
                 f"no rank that is left has the {self._join.resume_step} steps from which this generation was to resume"
             )
 
-    def _bereft(self, reason: str) -> NoStateHolder:
+    def _no_state_holder(self, reason: str) -> NoStateHolder:
         with contextlib.suppress(CollectiveBroken):  # so that each can report why it leaves
             self._group.barrier()
         return NoStateHolder(reason)

@@ -58,13 +58,15 @@ class ShardedRecovery(StateRecovery):
         version = newest_whole(holdings, len(self._layout.holders), join.steps_done)
         if version is not None:
             formerly = max(one.generation for one in holdings)
-            self._check_not_bereft(version.step, formerly)
+            self._check_state_held(version.step, formerly)
             return self._recover(version, standings)
         is_new = join.checkpoint is None or join.weights_only
         if is_new and any(one.position != NO_STATE for one in standings):
             prepared.is_spent = prepared.run is not None
-            raise self._bereft("a piece of the state has no holder left, and no checkpoint has it")
-        self._check_not_bereft(join.steps_done)
+            raise self._no_state_holder(
+                "a piece of the state has no holder left, and no checkpoint has it"
+            )
+        self._check_state_held(join.steps_done)
         if join.checkpoint is None:
             return self._from_scratch()
         self._read(join.checkpoint)
@@ -104,7 +106,7 @@ class ShardedRecovery(StateRecovery):
                 f"it must rebuild its model to roll '{min(newer)}' back to step {run.state.step}"
             )
 
-    def _make_room(self, *, keeps_pieces: bool) -> None:
+    def _free_memory(self, *, keeps_pieces: bool) -> None:
         """Pieces are about to come. Free what they replace: a new process's whole model, or pieces that make no state."""
         strategy, run = self._prepared.strategy, self._prepared.run
         if not isinstance(strategy, ShardedStrategy):
@@ -135,7 +137,7 @@ class ShardedRecovery(StateRecovery):
         common = self._pass_common(step, holder, behind, least_done)
         moves = moves_to(self._layout, version.held)
         pieces = self._pieces_at(step)
-        self._make_room(keeps_pieces=True)
+        self._free_memory(keeps_pieces=True)
         arrived = send_pieces(self._group, moves, pieces)
         # A rank that is cut off in the barrier may be the only one that has them: the others may have passed it.
         strategy.kept.setdefault(step, {}).update(arrived)
@@ -195,7 +197,7 @@ class ShardedRecovery(StateRecovery):
         if not is_own:
             theirs = model_of(StateBlob(shapes_of(manifest), {}))
             check_same_model(theirs, prepared.outline, checkpoint)
-        self._make_room(keeps_pieces=False)
+        self._free_memory(keeps_pieces=False)
         pieces = {
             piece: read_regions(
                 store, checkpoint, manifest, partial(self._region_of, piece, is_own)

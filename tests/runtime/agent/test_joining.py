@@ -422,12 +422,12 @@ class TestSpares:
         agent.assign("b", spares=(Member(1, 0, "a", 1),))
         spare = await agent.spare()
         agent.write_to(agent.spawner.plans[0], "prepared\n")
-        agent.supervisor.tend()
+        agent.supervisor.tick()
         assert agent.lines == []
         agent.log.ok(fail("job", 1, collateral=()))
         agent.assign("a", generation=2)
         await until(lambda: bool(joins(spare)), "the spare to be told")
-        agent.supervisor.tend()
+        agent.supervisor.tick()
         assert agent.lines == ["prepared"]
 
 
@@ -439,12 +439,12 @@ class TestClocks:
         stopped = {zero.pid}
         monkeypatch.setattr(exits, "is_stopped", lambda pid: pid in stopped)
         agent.now_s += 3.0
-        agent.supervisor.tend()
+        agent.supervisor.tick()
         agent.now_s += 2.0
-        agent.supervisor.tend()
+        agent.supervisor.tick()
         assert (agent.fact().silent_s, agent.fact().stopped_s) == (5.0, 2.0)
         stopped.clear()
-        agent.supervisor.tend()
+        agent.supervisor.tick()
         assert agent.fact().stopped_s == 0.0
         zero.say(progress(1, 6))
         await agent.until_fact(lambda f: f.silent_s == 0.0, "it to be heard")

@@ -13,9 +13,9 @@ from distroml.model.reports import ALL_NODES, NodeReport, Reach
 from distroml.runtime.agent.port_probes import PortProbes
 from distroml.runtime.agent.reachability import (
     MAX_APART,
-    PATIENCE_S,
-    RELAYED_PATIENCE_S,
-    SETTLE_MOST_S,
+    MAX_SETTLE_S,
+    PROBE_TIMEOUT_S,
+    RELAYED_PROBE_TIMEOUT_S,
     ReachTable,
     names_of,
 )
@@ -80,11 +80,11 @@ def test_who_does_not_come_is_apart_after_a_while() -> None:
     for name in ("b", "far"):
         known.take(told(name), 0.0)
     try_all(known, 0.0)
-    assert known.apart(HERE, PATIENCE_S - 0.1) == {}
-    assert known.apart(HERE, PATIENCE_S).keys() == {"b"}
-    assert known.apart(HERE, RELAYED_PATIENCE_S).keys() == {"b", "far"}
+    assert known.apart(HERE, PROBE_TIMEOUT_S - 0.1) == {}
+    assert known.apart(HERE, PROBE_TIMEOUT_S).keys() == {"b"}
+    assert known.apart(HERE, RELAYED_PROBE_TIMEOUT_S).keys() == {"b", "far"}
     known.came("b", 1, "10.9.9.9")
-    assert "b" in known.apart(HERE, PATIENCE_S), "it came to an address that ranks do not use"
+    assert "b" in known.apart(HERE, PROBE_TIMEOUT_S), "it came to an address that ranks do not use"
 
 
 def test_a_node_that_has_started_again_is_tried_anew() -> None:
@@ -94,10 +94,10 @@ def test_a_node_that_has_started_again_is_tried_anew() -> None:
     known.came("b", 1, HERE)
     known.take(told("b", incarnation=2), 9.0)
     assert try_all(known, 9.0) == ["b"]
-    assert known.apart(HERE, 9.0 + PATIENCE_S).keys() == {"b"}
+    assert known.apart(HERE, 9.0 + PROBE_TIMEOUT_S).keys() == {"b"}
     known.came("b", 2, HERE)
     known.came("b", 1, HERE)  # late
-    assert known.apart(HERE, 9.0 + PATIENCE_S) == {}
+    assert known.apart(HERE, 9.0 + PROBE_TIMEOUT_S) == {}
 
 
 def test_nodes_of_earlier_versions_are_taken_as_before() -> None:
@@ -111,8 +111,8 @@ def test_nodes_of_earlier_versions_are_taken_as_before() -> None:
 
 def test_a_peer_that_says_nothing_holds_nobody_up_for_ever() -> None:
     known = table("b")
-    assert not known.is_settled(HERE, SETTLE_MOST_S - 0.1)
-    assert known.is_settled(HERE, SETTLE_MOST_S)
+    assert not known.is_settled(HERE, MAX_SETTLE_S - 0.1)
+    assert known.is_settled(HERE, MAX_SETTLE_S)
 
 
 def test_a_node_that_came_before_it_was_known_need_not_come_again() -> None:

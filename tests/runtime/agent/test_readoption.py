@@ -305,7 +305,7 @@ async def test_a_worker_that_does_not_come_back_is_killed_and_its_end_is_told_as
     os.kill(pid, signal.SIGSTOP)
     await until(lambda: state(pid) == "T", "it to be stopped")
     agent.now_s += module.ADOPT_TIMEOUT_S
-    agent.supervisor.tend()
+    agent.supervisor.tick()
     await until(lambda: agent.killed(pid), "it to be killed")
     agent.spawner.events.exited(pid, -9)
     agent.converge()

@@ -79,6 +79,11 @@ class RealAgent:
         self.wire.on_applied()
         self.supervisor.converge(self.log.state)
 
+    def forkserver_pid(self) -> int:
+        pid = self.supervisor._spawner.pid
+        assert pid is not None
+        return pid
+
     def fact(self, rank: int = 0) -> WorkerFact | None:
         return next((f for f in self.supervisor.facts() if f.rank == rank), None)
 
@@ -133,8 +138,7 @@ async def test_workers_and_then_the_forkserver_are_killed_and_the_next_one_finis
     await _kill_between_fork_and_first_word(agent)
     agent.assign("long", "a", "a", steps=1_000_000)
     pids = [(await agent.until_phase(WorkerPhase.TRAINING, rank)).pid for rank in (0, 1)]
-    assert agent.supervisor.forkserver_pid is not None
-    os.kill(agent.supervisor.forkserver_pid, signal.SIGKILL)
+    os.kill(agent.forkserver_pid(), signal.SIGKILL)
     for rank in (0, 1):
         fact = await agent.until_phase(WorkerPhase.FAILED, rank)
         assert fact.exit_code == -signal.SIGKILL
@@ -226,9 +230,7 @@ class TestMeeting:
         self, agent: RealAgent, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         monkeypatch.setenv("MEETING_TIMEOUT_S", "2.5")
-        os.kill(
-            agent.supervisor.forkserver_pid or 0, signal.SIGKILL
-        )  # the next one has that variable
+        os.kill(agent.forkserver_pid(), signal.SIGKILL)  # the next one has that variable
         await until(lambda: not agent.supervisor.ready, "it to be missed")
         await agent.until_ready()
         agent.assign("meet", "a", "a", "a", "a", **self.ADAPTER)

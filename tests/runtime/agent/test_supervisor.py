@@ -255,11 +255,11 @@ class TestEnds:
         agent.spawner.events.exited(silent, 1)
         agent.spawner.events.exited(holding.pid, 1)
         agent.now_s += exits.LATE_HELLO_S
-        agent.supervisor.tend()
+        agent.supervisor.tick()
         assert agent.fact(0).phase is WorkerPhase.EXITED
         assert agent.fact(1).exit_code is None
         agent.now_s += exits.LAST_FRAMES_S
-        agent.supervisor.tend()
+        agent.supervisor.tick()
         assert agent.fact(1).exit_code == 1
 
     async def test_a_frame_after_the_end_changes_nothing(self, agent: Agent) -> None:
@@ -267,7 +267,7 @@ class TestEnds:
         worker = await agent.running()
         agent.spawner.events.exited(worker.pid, 1)
         agent.now_s += exits.LAST_FRAMES_S
-        agent.supervisor.tend()
+        agent.supervisor.tick()
         before = agent.fact()
         worker.say(failed())
         await worker.hang_up()
@@ -328,10 +328,10 @@ class TestEnds:
         await agent.until_fact(lambda f: f.step == 5, "progress")
         await worker.hang_up()
         await until(lambda: not agent.linked(), "the agent to notice")
-        agent.supervisor.tend()
+        agent.supervisor.tick()
         assert not agent.killed(worker.pid)  # it is most likely just ending
         agent.now_s += exits.LINK_LOST_S
-        agent.supervisor.tend()
+        agent.supervisor.tick()
         await until(lambda: agent.killed(worker.pid), "the worker to be killed")
         failure = agent.fact().failure
         assert failure is not None
@@ -377,10 +377,10 @@ class TestEnds:
 
     async def test_a_forkserver_that_does_not_answer_is_replaced(self, agent: Agent) -> None:
         agent.assign("a")
-        agent.supervisor.tend()
+        agent.supervisor.tick()
         assert agent.spawner.replaced == []
         agent.now_s += exits.SPAWN_TIMEOUT_S
-        agent.supervisor.tend()
+        agent.supervisor.tick()
         assert "did not respond" in agent.spawner.replaced[0]
 
 
@@ -447,7 +447,7 @@ class TestMessages:
         agent.write_log("line\n")
         worker.say(training(2, MetricRecord(1, 0, 1.0, {})))
         await agent.until_fact(lambda f: f.step == 2, "progress")
-        agent.supervisor.tend()
+        agent.supervisor.tick()
         assert not worker.closed
         agent.spawner.events.exited(worker.pid, -9)
         await worker.hang_up()
@@ -693,7 +693,7 @@ class TestLogs:
         agent.assign("a")
         agent.spawned()
         agent.write_log("news\n")
-        agent.supervisor.tend()
+        agent.supervisor.tick()
         assert agent.lines == ["news"]
 
     async def test_files_of_removed_jobs_go_once_the_node_knows_the_log(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
 import msgspec
@@ -93,7 +94,7 @@ async def test_ranks_that_train_until_a_planned_change_still_meet() -> None:
 async def test_an_agent_repeats_by_itself_what_is_overdue_and_stops_when_answered(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(wire_module, "REPEAT_S", 0.001)
+    monkeypatch.setattr(wire_module, "REPEAT", replace(wire_module.REPEAT, first_s=0.001))
     wire = world.ends["y"].wire
     wire._pause_s = 0.001
     world.arrive(2)

@@ -143,7 +143,9 @@ async def test_any_node_has_the_stacks_of_all_ranks_and_names_those_that_it_cann
     finally:
         job.cluster.nodes["l1"].signal(signal.SIGCONT)
     away = [one["rank"] for one in workers if one["node"] == "l1"]
-    assert taken["unanswered"] == [{"ranks": away, "reason": "node 'l1' did not respond within 3 s"}]
+    assert taken["unanswered"] == [
+        {"ranks": away, "reason": "node 'l1' did not respond within 3 s"}
+    ]
     assert {rank for ranks, _ in main_threads(taken) for rank in ranks} == {0, 1, 2, 3} - {*away}
 
 

@@ -127,7 +127,7 @@ import atexit, threading
 from distroml.runtime.worker.program_end import ProgramEnd
 def lingers(): threading.Event().wait()
 atexit.register(lingers)
-ProgramEnd(limit_s=0.2).run([], lambda: print("told", flush=True), patience_s=0.05, exit_code=3)
+ProgramEnd(limit_s=0.2).run([], lambda: print("told", flush=True), overdue_s=0.05, exit_code=3)
 """
     ended = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60)
     assert ended.returncode == 3

@@ -63,7 +63,7 @@ class Confinement:
         Raises:
             ProtocolViolation: an isolated worker reaches beyond its job.
         """
-        if self._sandboxes is not None and (problem := trespass(message, fact.job_id, self._node)):
+        if self._sandboxes is not None and (problem := violation(message, fact.job_id, self._node)):
             raise ProtocolViolation(problem)
         match message:
             case control.Parked(program_end=ProgramEnd() as end):
@@ -83,7 +83,7 @@ class Confinement:
             self._sandboxes.close()
 
 
-def trespass(message: FromWorker, job_id: str, node: str) -> str:
+def violation(message: FromWorker, job_id: str, node: str) -> str:
     """What is wrong with a message from a worker of this job and node; empty if nothing is."""
     reported: object = None
     match message:

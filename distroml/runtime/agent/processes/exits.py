@@ -111,9 +111,9 @@ class Exits:
         """Record that a process is gone. Its end is settled once its last frames were read."""
         local.exit_code = exit_code
         if local.link is not None:
-            local.patience_ends_s = self._monotonic() + LAST_FRAMES_S
+            local.timeout_at_s = self._monotonic() + LAST_FRAMES_S
         elif not local.said_hello and exit_code >= 0:
-            local.patience_ends_s = self._monotonic() + LATE_HELLO_S
+            local.timeout_at_s = self._monotonic() + LATE_HELLO_S
         else:
             self._end(local)
 
@@ -130,9 +130,9 @@ class Exits:
 
     def connected(self, local: LocalWorker) -> None:
         """Record a worker's control connection, even if it only delivers its last frames."""
-        local.patience_ends_s = None
+        local.timeout_at_s = None
         if local.exit_code is not None:
-            local.patience_ends_s = self._monotonic() + LAST_FRAMES_S
+            local.timeout_at_s = self._monotonic() + LAST_FRAMES_S
 
     def disconnected(self, local: LocalWorker, reason: str) -> None:
         """Record that a worker has no control connection any more: it closed it, or there is a ``reason``."""
@@ -141,7 +141,7 @@ class Exits:
         elif local.alive:
             if reason:
                 self.give_up(local, f"its control connection was closed: {reason}")
-            local.patience_ends_s = self._monotonic() + LINK_LOST_S
+            local.timeout_at_s = self._monotonic() + LINK_LOST_S
 
     def _end(self, local: LocalWorker, *, exit_code: int | None = None) -> None:
         local.exit_code = local.exit_code if exit_code is None else exit_code
@@ -151,32 +151,32 @@ class Exits:
 
     # --- timeouts ---
 
-    def tend(self) -> None:
+    def tick(self) -> None:
         """Read the logs and enforce timeouts."""
         now_s = self._monotonic()
         for worker, local in list(self._workers.items()):
             try:
-                self._tend(local, now_s)
+                self._check(local, now_s)
             except Exception:  # one worker's trouble must not keep the others unwatched
                 _log.exception("worker %s could not be checked", worker)
 
-    def needs_close_look(self) -> bool:
+    def needs_frequent_checks(self) -> bool:
         """Whether a timeout runs, or a process may be found stopped any moment."""
         now_s = self._monotonic()
         return any(
-            local.patience_ends_s is not None
+            local.timeout_at_s is not None
             or local.fact.program_pid is not None
             or now_s - local.heard_s > PULSE_S
             for local in self._workers.values()
             if local.alive
         )
 
-    def _tend(self, local: LocalWorker, now_s: float) -> None:
+    def _check(self, local: LocalWorker, now_s: float) -> None:
         if not local.alive:
             return
         self._output.ship_log(local)
         local.stopped_at(now_s if _is_stopped(local, now_s) else None)
-        if local.patience_ends_s is not None and now_s >= local.patience_ends_s:
+        if local.timeout_at_s is not None and now_s >= local.timeout_at_s:
             if local.exit_code is not None:
                 self._end(local)
             else:

@@ -69,7 +69,7 @@ class LocalWorker:
         """Set once the process is gone; its last frames may still be on their way."""
         self.excuse = ""
         """Why it ended, if the agent knows and the worker itself could not report it."""
-        self.patience_ends_s: float | None = None
+        self.timeout_at_s: float | None = None
         """When the supervisor stops waiting for what should follow (last frames, or the exit)."""
         self.heard_s = now_s
         """When it last sent a message."""
@@ -87,7 +87,7 @@ class LocalWorker:
         self._keys_sent: set[str] = set()
 
     @property
-    def is_stranger(self) -> bool:
+    def is_unidentified(self) -> bool:
         """Whether an earlier agent spawned it and it may still introduce itself."""
         return self.is_silent and self.alive and self.killed_at_s is None
 
@@ -330,7 +330,7 @@ class LocalWorker:
                 self.link.send(control.RendezvousKeys(keys=part))
             self._keys_sent.update(new)
 
-    def tell_committed(self, checkpoint: Checkpoint | None) -> None:
+    def send_committed(self, checkpoint: Checkpoint | None) -> None:
         """Notify it of the run's newest good checkpoint, unless it already knows."""
         if self.link is not None and self._told_committed != checkpoint:
             self._told_committed = checkpoint

@@ -105,9 +105,9 @@ class Roster:
         self._by_pid.clear()
 
     @property
-    def has_strangers(self) -> bool:
+    def has_unidentified(self) -> bool:
         """Whether one that was taken over has yet to introduce itself."""
-        return any(local.is_stranger for local in self.workers.values())
+        return any(local.is_unidentified for local in self.workers.values())
 
     def processes(self) -> dict[str, list[Process]]:
         """What the assignment needs to know, by run."""

@@ -265,11 +265,11 @@ class Spawner:
     async def _follow(self, reader: asyncio.StreamReader, ready_timeout_s: float) -> bool:
         """Dispatch a forkserver's messages until it ends; returns whether it ever became ready."""
         was_ready = False
-        async with asyncio.timeout(ready_timeout_s) as patience:
+        async with asyncio.timeout(ready_timeout_s) as timeout:
             async for message in read_messages(reader, FromForkserver):
                 if isinstance(message, Ready):
                     was_ready = True
-                    patience.reschedule(None)
+                    timeout.reschedule(None)
                 self._handle(message)
         return was_ready
 

@@ -38,7 +38,9 @@ class WorkerLink:
             return
         self._transport.write(encode_frame(message))
         if self._transport.get_write_buffer_size() > MAX_WRITE_BACKLOG_BYTES:
-            _log.warning("worker %s does not read its control socket; disconnecting it", self.worker)
+            _log.warning(
+                "worker %s does not read its control socket; disconnecting it", self.worker
+            )
             self._transport.abort()
 
     def close(self) -> None:
@@ -108,7 +110,9 @@ class _Connection(asyncio.BufferedProtocol):
         self._transport = transport
         self._server._connections.add(self)
         loop = asyncio.get_running_loop()
-        self._waiting = loop.call_later(HELLO_TIMEOUT_S, self._end_badly, "no Hello was received")
+        self._waiting = loop.call_later(
+            HELLO_TIMEOUT_S, self._end_with_error, "no Hello was received"
+        )
 
     def get_buffer(self, sizehint: int) -> memoryview:
         return self._server._buffer
@@ -121,7 +125,7 @@ class _Connection(asyncio.BufferedProtocol):
                     return
                 self._take(message)
         except UNDECODABLE as error:
-            self._end_badly(str(error))
+            self._end_with_error(str(error))
         except Exception as error:
             _log.exception("a worker's message could not be handled")
             self.end(f"{type(error).__name__}: {error}")
@@ -141,7 +145,7 @@ class _Connection(asyncio.BufferedProtocol):
         if self._link is not None:
             self._server._closed(self._link, reason)
 
-    def _end_badly(self, reason: str) -> None:
+    def _end_with_error(self, reason: str) -> None:
         _log.warning("a worker's control connection was closed: %s", reason)
         self.end(reason)
 
@@ -151,7 +155,7 @@ class _Connection(asyncio.BufferedProtocol):
         elif isinstance(message, Hello):
             self._meet(message)
         else:
-            self._end_badly(f"expected Hello, got {type(message).__name__}")
+            self._end_with_error(f"expected Hello, got {type(message).__name__}")
 
     def _meet(self, hello: Hello) -> None:
         assert self._transport is not None
@@ -161,5 +165,7 @@ class _Connection(asyncio.BufferedProtocol):
         if self._server._connected(link):
             self._link = link
         else:
-            _log.info("worker %s (pid %d) is no longer assigned to this node", link.worker, link.pid)
+            _log.info(
+                "worker %s (pid %d) is no longer assigned to this node", link.worker, link.pid
+            )
             self.end("")

@@ -100,7 +100,9 @@ class WorkerBarriers:
         """
         with self._changed:
             if name not in self._open:
-                raise ValueError(f"this rank has not arrived at barrier {name!r}; call arrive first")
+                raise ValueError(
+                    f"this rank has not arrived at barrier {name!r}; call arrive first"
+                )
             self._changed.wait_for(
                 lambda: self._ended or self._open.get(name) is not None, timeout=timeout_s
             )

@@ -21,9 +21,9 @@ from distroml.runtime.control.messages import (
 )
 
 Request = NeedCheckpoint | FilesRequest
-Answer = CheckpointHere | FilesDone
+Reply = CheckpointHere | FilesDone
 
-LOOK_S = 0.1
+POLL_S = 0.1
 """How often a waiting rank checks whether its generation is over."""
 
 
@@ -39,7 +39,7 @@ class Supply:
         self._changed = threading.Condition()
         self._numbers = 0
         self._asked: dict[int, Request] = {}
-        self._answers: dict[int, Answer] = {}
+        self._replies: dict[int, Reply] = {}
 
     def standing(self) -> list[Request]:
         """What to resend to a restarted agent."""
@@ -67,11 +67,11 @@ class Supply:
         need = NeedCheckpoint(
             number=0, checkpoint=checkpoint, manifest_only=manifest_only, mend=mend
         )
-        answer = self._ask(need, check)
-        assert isinstance(answer, CheckpointHere)
-        if answer.problem:
-            error = CHECKPOINT_ERRORS.get(answer.kind, StoreError)
-            raise error(answer.problem, checkpoint_step=checkpoint.step)
+        reply = self._ask(need, check)
+        assert isinstance(reply, CheckpointHere)
+        if reply.problem:
+            error = CHECKPOINT_ERRORS.get(reply.kind, StoreError)
+            raise error(reply.problem, checkpoint_step=checkpoint.step)
 
     def files(self, request: FilesRequest, check: Callable[[], None]) -> FilesDone:
         """Return when the agent has done it.
@@ -79,13 +79,13 @@ class Supply:
         Raises:
             StoreError: it cannot be done.
         """
-        answer = self._ask(request, check)
-        assert isinstance(answer, FilesDone)
-        if answer.problem:
-            raise StoreError(answer.problem)
-        return answer
+        reply = self._ask(request, check)
+        assert isinstance(reply, FilesDone)
+        if reply.problem:
+            raise StoreError(reply.problem)
+        return reply
 
-    def _ask(self, request: Request, check: Callable[[], None]) -> Answer:
+    def _ask(self, request: Request, check: Callable[[], None]) -> Reply:
         with self._changed:
             self._numbers += 1
             need = replace(request, number=self._numbers)
@@ -93,18 +93,18 @@ class Supply:
         try:
             self._send(need)
             with self._changed:
-                while need.number not in self._answers:
-                    self._changed.wait(LOOK_S)
+                while need.number not in self._replies:
+                    self._changed.wait(POLL_S)
                     check()
-                return self._answers[need.number]
+                return self._replies[need.number]
         finally:
             with self._changed:
                 del self._asked[need.number]
-                self._answers.pop(need.number, None)
+                self._replies.pop(need.number, None)
 
-    def take(self, answer: Answer) -> None:
+    def take(self, reply: Reply) -> None:
         """The agent replied; called in the reading thread."""
         with self._changed:
-            if answer.number in self._asked:
-                self._answers[answer.number] = answer
+            if reply.number in self._asked:
+                self._replies[reply.number] = reply
                 self._changed.notify_all()

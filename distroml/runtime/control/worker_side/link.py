@@ -236,7 +236,9 @@ class ControlLink:
             work()
         except Exception as error:
             say(printed(error))
-            self._on_agent_gone(f"its connection to the agent failed ({type(error).__name__}: {error})")
+            self._on_agent_gone(
+                f"its connection to the agent failed ({type(error).__name__}: {error})"
+            )
 
     def _write(self) -> None:
         while True:

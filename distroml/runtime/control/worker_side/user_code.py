@@ -26,7 +26,7 @@ Sources = dict[str, str]
 
 MAX_MODULES = 1024
 """Modules that are compared, the entry module and then the first in name order."""
-MAX_TOLD = 5
+MAX_LISTED = 5
 """Most modules that an error lists."""
 DIGEST_CHARS = 16
 SUFFIXES = (".py", ".pyw", ".ipynb")
@@ -140,13 +140,13 @@ def check_unchanged(values: Mapping[str, Any], step: int) -> None:
 
 def named(modules: Collection[str]) -> str:
     """Modules with their files, such as ``'train' (/home/me/train.py), 'nets'``, for an error."""
-    told = []
-    for name in sorted(modules)[:MAX_TOLD]:
+    listed = []
+    for name in sorted(modules)[:MAX_LISTED]:
         module = sys.modules.get(name)
         path = _path_of(module) if module is not None else None
-        told.append(f"'{name}' ({path})" if path else f"'{name}'")
-    more = f" and {len(modules) - MAX_TOLD} more" if len(modules) > MAX_TOLD else ""
-    return ", ".join(told) + more
+        listed.append(f"'{name}' ({path})" if path else f"'{name}'")
+    more = f" and {len(modules) - MAX_LISTED} more" if len(modules) > MAX_LISTED else ""
+    return ", ".join(listed) + more
 
 
 def _is_in(name: str, package: str) -> bool:

@@ -12,7 +12,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from .saving_threads import SavingThreads
 
-LOOK_S = 0.0005
+POLL_S = 0.0005
 MAX_TICK_NS = 50_000_000
 DECLARATION_S = 600.0
 """How long a declaration waits for the worker, which may still be copying the save before."""
@@ -56,13 +56,13 @@ class Boundaries:
         # Until the clock of files has ticked, what was written before could not be distinguished from what follows.
         now_ns = time.time_ns()
         while 0 <= now_ns - time.clock_gettime_ns(line.FILE_CLOCK) < MAX_TICK_NS:
-            time.sleep(LOOK_S)
+            time.sleep(POLL_S)
         fields[line.DECLARED_NS] = time.clock_gettime_ns(line.FILE_CLOCK)
         fields[line.DECLARED] += 1
         began_s = heard_s = time.monotonic()
         has_worker = self._ring()
         while has_worker and fields[line.ANSWERED] < fields[line.DECLARED]:
-            time.sleep(LOOK_S)
+            time.sleep(POLL_S)
             now_s = time.monotonic()
             if now_s - heard_s >= UNWATCHED_S / 2 and self._is_watched():
                 heard_s = now_s
@@ -76,7 +76,7 @@ class Boundaries:
             while 0 < fields[line.HOLD_AT] <= fields[line.COUNT]:
                 if time.monotonic_ns() - began_ns >= fields[line.HOLD_NS]:
                     fields[line.HOLD_AT] = 0
-                time.sleep(LOOK_S)
+                time.sleep(POLL_S)
         finally:
             fields[line.WAITS_AT] = 0
 

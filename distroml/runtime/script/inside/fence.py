@@ -89,7 +89,7 @@ class Fence:
         self._late = frozenset(gate.orders["late"])
         self._used_s = 0
 
-    def put_up(self) -> None:
+    def install(self) -> None:
         for name in ("stat", "lstat", "access", "readlink"):
             self._watch_lookups(name)
         for name in ("__getitem__", "__setitem__", "__delitem__", "__iter__"):

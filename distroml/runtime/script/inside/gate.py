@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from .imports import Imports
     from .line import Line
 
-LOOK_S = 1.0
+POLL_S = 1.0
 
 _stat = os.stat  # the fence replaces it
 
@@ -78,7 +78,7 @@ class Gate:
         notes, done_bytes = self.orders["imports"], -1
         release = select.poll()
         release.register(self._descriptor, select.POLLIN)
-        while not release.poll(0 if done_bytes < 0 else 1000 * LOOK_S):
+        while not release.poll(0 if done_bytes < 0 else 1000 * POLL_S):
             size_bytes = os.fstat(notes).st_size
             if size_bytes != done_bytes:
                 done_bytes = size_bytes
@@ -108,12 +108,12 @@ class Gate:
                 with open(os.path.join(self._directory, HELD_OUTPUT), "rb") as held:
                     shutil.copyfileobj(held, log)
         if changed:
-            self._start_anew(variables, words)
+            self._restart(variables, words)
         self.arguments.extend(words)
         self._imports.set_variables(variables)
         self._closed = False
 
-    def _start_anew(self, variables: dict[str, str], words: list[str]) -> None:
+    def _restart(self, variables: dict[str, str], words: list[str]) -> None:
         command = self.orders["command"] + words
         try:
             os.unlink(os.path.join(self._directory, IMPORTS))

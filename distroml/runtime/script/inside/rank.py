@@ -46,7 +46,7 @@ def _gate(directory: str, line: Line, imports: Imports) -> Gate:
         from .gate import Gate
 
         gate = Gate(directory, int(os.environ.pop(GATE)), line, imports)
-        Fence(gate, imports).put_up()
+        Fence(gate, imports).install()
     except BaseException:
         sys.excepthook(*sys.exc_info())
         os._exit(1)  # Python would go on to run the script, beside the rank that it is to follow

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from typing import Any
 
 MAX_KINDS, MAX_PATHS = 1024, 16
-LOOK_S = 0.2
+POLL_S = 0.2
 # Audit events, with the argument that names what is written: https://docs.python.org/3/library/audit_events.html
 _EVENTS = {"open": 0, "os.mkdir": 0, "os.rename": 1, "os.link": 1, "os.symlink": 1}
 _RUNNERS = ("threading", "concurrent.futures.thread", "multiprocessing.pool")
@@ -79,7 +79,7 @@ class SavingThreads:
         """A save may end while no step is made, as when the script waits for it and then evaluates."""
         with self._following:
             while any(save.paths for save in list(self._saves.values())):
-                time.sleep(LOOK_S)
+                time.sleep(POLL_S)
                 self._look()
 
     def _look(self) -> None:

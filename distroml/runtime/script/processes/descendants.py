@@ -22,7 +22,7 @@ PR_SET_PDEATHSIG = 1
 PR_SET_CHILD_SUBREAPER = 36
 END_TIMEOUT_S = 30.0
 """How long a killed process may take to be gone: one may hang in a network file system."""
-LOOK_S = 0.002
+POLL_S = 0.002
 
 _prctl = ctypes.CDLL(None).prctl
 _apart: set[int] = set()
@@ -93,11 +93,11 @@ def end_all(but_for: Iterable[int] = ()) -> None:
                 raise KillFailed(
                     f"processes were killed {END_TIMEOUT_S:g} s ago and still run: {named}"
                 )
-            time.sleep(LOOK_S)
+            time.sleep(POLL_S)
             reap(pids)
 
 
-def processor_s(pids: Iterable[int]) -> float:
+def cpu_time_s(pids: Iterable[int]) -> float:
     """CPU time that these processes have used, with their children that have ended."""
     ticks = sum(stat.cpu_ticks for pid in pids if (stat := stat_of(pid)))
     return ticks / os.sysconf("SC_CLK_TCK")

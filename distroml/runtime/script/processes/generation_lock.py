@@ -20,8 +20,8 @@ from pathlib import Path
 from distroml.common.host.marked_processes import kill_marked
 from distroml.runtime.script.processes.descendants import KillFailed
 
-PATIENCE_S = 30.0
-LOOK_S = 0.01
+END_TIMEOUT_S = 30.0
+POLL_S = 0.01
 _AT_WORK = "generation-"
 
 
@@ -52,22 +52,22 @@ class GenerationLock:
         os.close(self._lock)
 
 
-def await_vacancy(root: Path, generation: int, check: Callable[[], None]) -> None:
+def await_earlier_processes(root: Path, generation: int, check: Callable[[], None]) -> None:
     """Return when no process of an earlier generation is running; what ``check`` raises ends the wait.
 
     Raises:
-        KillFailed: some have not ended within ``PATIENCE_S``.
+        KillFailed: some have not ended within ``END_TIMEOUT_S``.
     """
-    deadline_s = time.monotonic() + PATIENCE_S
+    deadline_s = time.monotonic() + END_TIMEOUT_S
     for directory in root.glob("[!.]*"):
         while _is_occupied(directory, generation):
             check()
             if time.monotonic() >= deadline_s:
                 raise KillFailed(
-                    f"a process of an earlier generation still runs on this node {PATIENCE_S:g} s after it was ended; "
+                    f"a process of an earlier generation still runs on this node {END_TIMEOUT_S:g} s after it was ended; "
                     f"it has {directory} in its environment"
                 )
-            time.sleep(LOOK_S)
+            time.sleep(POLL_S)
 
 
 def _is_occupied(directory: Path, generation: int) -> bool:

@@ -14,11 +14,11 @@ from distroml.runtime.control.worker_side.link import ControlLink
 from distroml.runtime.script.processes import torchrun_env
 from distroml.runtime.script.processes.addresses import LastStart, interface_of
 from distroml.runtime.script.processes.descendants import descendants, end_all, reap, send
-from distroml.runtime.script.processes.generation_lock import await_vacancy
+from distroml.runtime.script.processes.generation_lock import await_earlier_processes
 from distroml.runtime.script.processes.on_restart import restart_words
 from distroml.runtime.script.processes.program import Launch, Program
 from distroml.runtime.script.processes.same_path import SamePath, View
-from distroml.runtime.script.processes.standby import Activity, Reserve
+from distroml.runtime.script.processes.standby import Activity, StandbySlot
 from distroml.runtime.workspace.environments.venvs import interpreter_for
 from distroml.runtime.workspace.secrets import secrets_of
 from distroml.runtime.workspace.workdir.code import unpack_code
@@ -39,7 +39,7 @@ _ACCELERATORS = (
 )
 
 
-class Keeper:
+class ProcessManager:
     """Starts and ends them; for the main thread."""
 
     def __init__(self, plan: WorkerPlan, link: ControlLink) -> None:
@@ -57,7 +57,7 @@ class Keeper:
         self._same_path = SamePath(Path(plan.run_dir), plan.node)
         self.view: View | None = None
         """The folder as scripts see it, from ``prepare`` on."""
-        self.reserve = Reserve(self._root, wanted=plan.spec.standby)
+        self.standby = StandbySlot(self._root, wanted=plan.spec.standby)
         self.program: Program | None = None
         """The script. One that uses ``distroml.elastic`` stays between generations."""
 
@@ -77,7 +77,7 @@ class Keeper:
 
     def prepare(self, join: Join, check: Callable[[], None], restart: Restart) -> None:
         """Return when no rank's node runs anything of an earlier generation, and all have the same folder."""
-        await_vacancy(self._root, join.generation, check)
+        await_earlier_processes(self._root, join.generation, check)
         self.view = self._same_path.view(self._variables, check)
         if join.generation > 1 or join.node_count > 1:
             self._same_path.warn()
@@ -107,7 +107,7 @@ class Keeper:
             self.view.path if self.view else None,
         )
         self.was_told_to_resume = bool(added)
-        prepared, why_cold = self.reserve.take(launch)
+        prepared, why_cold = self.standby.take(launch)
         if restarts:
             how = f"cold start: {why_cold}" if why_cold else "the standby process takes over"
             say(f"distroml: {how}")
@@ -118,9 +118,9 @@ class Keeper:
         self.program.start(join.generation, late, added)
         return self.program
 
-    def tend_standby(self, activity: Activity) -> None:
+    def maintain_standby(self, activity: Activity) -> None:
         if self.program is not None and self.launch is not None:
-            self.reserve.tend(self.program, self.launch, self.folder.code, activity)
+            self.standby.maintain(self.program, self.launch, self.folder.code, activity)
 
     def terminate(self) -> None:
         """Ask the script to end. A shell would not pass that on; Python needs its data loaders in order to save."""
@@ -137,8 +137,8 @@ class Keeper:
             return False
         if exit_code == -signal.SIGTERM and not self._terminated_all:
             self._terminate_all()
-        reap(descendants(self.reserve.pids))
-        return not (self._terminated_all and descendants(self.reserve.pids))
+        reap(descendants(self.standby.pids))
+        return not (self._terminated_all and descendants(self.standby.pids))
 
     def kill(self) -> None:
         """End the script and all that it has started; the standby process stays.
@@ -146,14 +146,14 @@ class Keeper:
         Raises:
             KillFailed: something does not end.
         """
-        end_all(but_for=self.reserve.pids)
+        end_all(but_for=self.standby.pids)
         program, self.program, self._terminated_all = self.program, None, False
         if program is not None:
             program.close()
 
     def _terminate_all(self) -> None:
         self._terminated_all = True
-        send(descendants(self.reserve.pids), signal.SIGTERM)
+        send(descendants(self.standby.pids), signal.SIGTERM)
 
     def _launch(self, join: Join) -> Launch:
         spec = self._plan.spec

@@ -39,7 +39,7 @@ class Activity(NamedTuple):
     """When it last computed or read."""
 
 
-class Reserve:
+class StandbySlot:
     """At most one standby process.
 
     Args:
@@ -57,7 +57,7 @@ class Reserve:
     def pids(self) -> tuple[int, ...]:
         return () if self._program is None else (self._program.pid,)
 
-    def tend(
+    def maintain(
         self, running: Program, launch: Launch, code: Collection[str], activity: Activity
     ) -> None:
         """Start one when it is due, and see how it gets on."""
@@ -127,7 +127,7 @@ class Reserve:
             memory_bytes, ready = own_memory_bytes(program.pid), bool(program.waits_before)
             self.fact = Standby(pid=program.pid, ready=ready, memory_bytes=memory_bytes)
             if ready and not was_ready:
-                _remark(
+                _log_line(
                     f"a standby process holds {memory_bytes / 2**20:.0f} MiB, and waits before the script "
                     f"{program.waits_before}"
                 )
@@ -135,10 +135,10 @@ class Reserve:
     def _give_up(self, why: str) -> None:
         self.dismiss(why)
         self._starts, self._why_none = MAX_STARTS, why
-        _remark(f"this rank would start cold after a failure: {why}")
+        _log_line(f"this rank would start cold after a failure: {why}")
 
 
-def _remark(text: str) -> None:
+def _log_line(text: str) -> None:
     """Log a line of its own, also while the script's progress bar has the present one."""
     last = end_of_file(Path("/proc/self/fd/1"))[-1:]
     say(("" if last in ("", "\n") else "\n") + f"distroml: {text}")

@@ -10,9 +10,9 @@ from pathlib import Path
 
 from distroml.runtime.control.messages import MetricRecord
 from distroml.runtime.script.processes.descendants import (
+    cpu_time_s,
     descendants,
     moved_bytes,
-    processor_s,
     reap,
     waits_for_disk,
 )
@@ -90,7 +90,7 @@ class Observer:
                 self.progress.hear(self._program.news(), time.monotonic())
 
     def _survey(self, pids: list[int], now_s: float) -> None:
-        progress, used_s, log_bytes = self.progress, processor_s(pids), _log_bytes()
+        progress, used_s, log_bytes = self.progress, cpu_time_s(pids), _log_bytes()
         busy = abs(used_s - self._used_s) >= BUSY_SHARE * (now_s - self._surveyed_s)
         moved_before, self._moved_bytes = self._moved_bytes, moved_bytes(pids)
         busy |= abs(self._moved_bytes - moved_before) >= BUSY_BYTES or any(

@@ -51,11 +51,11 @@ class ScriptProgress:
     Args:
         saves: at which steps the ranks last saved files, as far as a worker saw it.
         restarted: whether the script may resume from an earlier start.
-        tells_waits: whether its waits for datasets become a metric; rank 0 reports for all.
+        reports_waits: whether its waits for datasets become a metric; rank 0 reports for all.
     """
 
     def __init__(
-        self, saves: Saves | None = None, *, restarted: bool = False, tells_waits: bool = True
+        self, saves: Saves | None = None, *, restarted: bool = False, reports_waits: bool = True
     ) -> None:
         self.step = 0
         self.saves = dict(saves or {})
@@ -79,7 +79,7 @@ class ScriptProgress:
         self._sources: dict[str, Source] = {}
         self._calls: dict[str, int] = {}
         self._pending: dict[int, dict[str, float]] = {}
-        self._tells_waits = tells_waits
+        self._reports_waits = reports_waits
         self._waited_s: float | None = None
         """For registered datasets, and not yet counted to a step. None: it reads none."""
         self._followed_s: float | None = None
@@ -184,7 +184,7 @@ class ScriptProgress:
         if self._waited_s is not None:
             wait_s = min(self._waited_s, lasted_s) / steps
             self._waited_s = max(0.0, self._waited_s - lasted_s)
-            if self._tells_waits and DATA_WAIT not in self._sources:  # the script may know better
+            if self._reports_waits and DATA_WAIT not in self._sources:  # the script may know better
                 self._pending.setdefault(self.step, {}).setdefault(DATA_WAIT, wait_s)
         if began_s is not None:
             self._clock.add(lasted_s / steps, 0.0, 0.0, 0.0, wait_s)

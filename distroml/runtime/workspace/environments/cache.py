@@ -23,7 +23,7 @@ KEPT_ENVIRONMENTS = 8
 KEPT_S = 30 * 24 * 3600
 SYNC_THREADS = 16
 """File systems commit what is synced at the same time in one go."""
-WHOLE = ".whole"
+COMPLETE_MARK = ".whole"
 """The mark; its time is that of the last use."""
 
 
@@ -41,9 +41,9 @@ def obtain(folder: Path, make: Callable[[int], None], wait: Callable[[], None]) 
             wait()
             continue
         try:
-            if not (folder / WHOLE).exists():
+            if not (folder / COMPLETE_MARK).exists():
                 remove_old(folder.parent)
-                _make_whole(folder, lock, make)
+                _complete(folder, lock, make)
         finally:
             fcntl.flock(lock, fcntl.LOCK_UN)  # a daemon that a build started may have it open
             os.close(lock)
@@ -71,18 +71,18 @@ def remove_old(root: Path) -> None:
 
 def _use(folder: Path) -> bool:
     """Whether it is complete; then its lock is kept for good."""
-    lock = _try_lock(folder, fcntl.LOCK_SH) if (folder / WHOLE).exists() else None
+    lock = _try_lock(folder, fcntl.LOCK_SH) if (folder / COMPLETE_MARK).exists() else None
     if lock is None:
         return False
     try:
-        os.utime(folder / WHOLE)
+        os.utime(folder / COMPLETE_MARK)
     except FileNotFoundError:
         os.close(lock)
         return False
     return True
 
 
-def _make_whole(folder: Path, lock: int, make: Callable[[int], None]) -> None:
+def _complete(folder: Path, lock: int, make: Callable[[int], None]) -> None:
     _remove(folder)
     try:
         make(lock)
@@ -90,7 +90,7 @@ def _make_whole(folder: Path, lock: int, make: Callable[[int], None]) -> None:
     except BaseException:
         shutil.rmtree(folder, ignore_errors=True)
         raise
-    (folder / WHOLE).touch()
+    (folder / COMPLETE_MARK).touch()
 
 
 def _sync_all(folder: Path) -> None:
@@ -109,14 +109,14 @@ def _sync_all(folder: Path) -> None:
 
 def _remove(folder: Path) -> None:
     if folder.exists():
-        (folder / WHOLE).unlink(missing_ok=True)
+        (folder / COMPLETE_MARK).unlink(missing_ok=True)
         sync_directory(folder)
         shutil.rmtree(folder)
 
 
 def _used_at(folder: Path) -> float:
     with contextlib.suppress(OSError):
-        return (folder / WHOLE).stat().st_mtime
+        return (folder / COMPLETE_MARK).stat().st_mtime
     return 0.0
 
 

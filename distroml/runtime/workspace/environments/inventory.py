@@ -20,7 +20,7 @@ from distroml.model.nodes.inventory import EXTRAS, UV, Inventory
 from distroml.runtime.workspace.environments.installing import find_uv
 from distroml.runtime.workspace.secrets import names_by_project
 
-LOOK_S: Final = 2.0
+REFRESH_S: Final = 2.0
 """The shortest time between two checks."""
 MAX_SECRET_NAMES: Final = 512
 """They are in every report. A node with more names none, and so gets jobs whatever secrets they need."""
@@ -50,7 +50,7 @@ class InventoryCache:
         state = self._state()
         if state.index != self._idle_at and (now_s := self._monotonic()) >= self._next_s:
             waits = not WAITING.isdisjoint([job.status for job in state.jobs.values()])
-            self._next_s, self._idle_at = now_s + LOOK_S, None if waits else state.index
+            self._next_s, self._idle_at = now_s + REFRESH_S, None if waits else state.index
             self._inventory = replace(
                 self._inventory,
                 secrets=self._secrets(),

@@ -21,8 +21,8 @@ from distroml.runtime.workspace.secrets import secrets_of
 from distroml.spec.scripts import variables_of
 
 INSTALL_TIMEOUT_S = 1800.0
-LOOK_S = 0.1
-TELL_S = 60.0
+POLL_S = 0.1
+REPORT_EVERY_S = 60.0
 """How often the log says that an installation is still running."""
 NAME_BYTES = 10
 
@@ -51,16 +51,16 @@ def interpreter_for(plan: WorkerPlan, code_dir: Path, check: Callable[[], None])
 def _environment(plan: WorkerPlan, recipe: Recipe, check: Callable[[], None]) -> Path:
     variables = variables_of(plan.spec.env)
     folder = Path(plan.environments_dir) / _name_of(recipe, variables, plan.spec.secrets)
-    patience = _Patience(check)
+    wait = _InstallWait(check)
 
     def make(lock: int) -> None:
         told = f"installing {recipe.file} on node {plan.node}"
-        patience.tell(told)
+        wait.report(told)
         given = {**os.environ, **variables, **secrets_of(plan)}
-        Installation(folder, given, lock, lambda: patience.pause(told)).run(recipe)
+        Installation(folder, given, lock, lambda: wait.pause(told)).run(recipe)
 
     waiting = f"another worker on node {plan.node} installs {recipe.file}; its log has the output"
-    cache.obtain(folder, make, lambda: patience.pause(waiting))
+    cache.obtain(folder, make, lambda: wait.pause(waiting))
     say(f"environment: {recipe.file} is ready in {folder}")
     return folder
 
@@ -78,7 +78,7 @@ def _name_of(recipe: Recipe, variables: Mapping[str, str], secrets: tuple[str, .
     return blake3(whole.encode()).hexdigest(NAME_BYTES)
 
 
-class _Patience:
+class _InstallWait:
     """Bounds the wait for an environment, and logs what is waited for."""
 
     def __init__(self, check: Callable[[], None]) -> None:
@@ -86,9 +86,9 @@ class _Patience:
         self._began_s = self._told_s = time.monotonic()
         self._told = ""
 
-    def tell(self, what: str) -> None:
+    def report(self, what: str) -> None:
         now_s = time.monotonic()
-        if what != self._told or now_s - self._told_s >= TELL_S:
+        if what != self._told or now_s - self._told_s >= REPORT_EVERY_S:
             since = f" ({now_s - self._began_s:.0f} s so far)" if what == self._told else ""
             say(f"environment: {what}{since}")
             self._told, self._told_s = what, now_s
@@ -100,5 +100,5 @@ class _Patience:
                 f"was not installed within {INSTALL_TIMEOUT_S:g} s; the job's log shows how far it got. Send wheels of "
                 "what takes so long, or install it on the nodes"
             )
-        self.tell(what)
-        time.sleep(LOOK_S)
+        self.report(what)
+        time.sleep(POLL_S)

@@ -10,7 +10,7 @@ import math
 from collections.abc import Sequence
 
 from distroml.model import Basis, KeptFolder, Moment
-from distroml.runtime.workspace.workdir.detection.saves import PATIENCE_S, QUIET_S
+from distroml.runtime.workspace.workdir.detection.saves import QUIET_S, SAVE_TIMEOUT_S
 
 MAX_MOMENTS = 8
 """Of one node."""
@@ -58,14 +58,14 @@ def is_presumed(histories: Sequence[History], choice: Choice) -> bool:
     return any(one[at].basis is Basis.PAUSE for one, at in zip(histories, choice, strict=True))
 
 
-def may_have_gone_on(histories: Sequence[History], choice: Choice) -> bool:
+def may_have_continued(histories: Sequence[History], choice: Choice) -> bool:
     """Whether a node was lost in a short pause between two steps. Nobody saw whether its save continued after that."""
     chosen = (one[at] for one, at in zip(histories, choice, strict=True))
     return any(
         one.basis is Basis.PAUSE
         and one.last_step
         and not one.is_final
-        and one.until_s - one.since_s < PATIENCE_S
+        and one.until_s - one.since_s < SAVE_TIMEOUT_S
         for one in chosen
     )
 
@@ -100,7 +100,7 @@ def _beside(own: History, other: History) -> int | None:
         overlap_s = min(moment.until_s, candidate.until_s) - moment.since_s
         if _has_saved_along(own, candidate):  # so its share of this save may yet come
             is_sure = moment.basis in (Basis.STEP, Basis.DECLARATION)
-            if overlap_s >= (QUIET_S if is_sure else PATIENCE_S):
+            if overlap_s >= (QUIET_S if is_sure else SAVE_TIMEOUT_S):
                 return at
         elif _share_a_step(moment, candidate) or _share_a_time(moment, candidate):
             return at

@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-LOCK_LOOK_S = 0.002
+LOCK_POLL_S = 0.002
 _OWN_NAMES = frozenset(
     {"files", "code", "code.lock", "keeping", "set-aside", "programs", "workers", "store", "blobs"}
 )
@@ -65,7 +65,7 @@ def locked(path: Path, check: Check) -> Iterator[None]:
                 break
             except BlockingIOError:
                 check()
-                time.sleep(LOCK_LOOK_S)
+                time.sleep(LOCK_POLL_S)
         try:
             yield
         finally:

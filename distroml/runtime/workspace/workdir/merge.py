@@ -65,11 +65,11 @@ def taken_back(folder: KeptFolder, trees: Mapping[str, Tree], chosen: Entries) -
     base, found = base_of(folder, trees), Entries()
     for part in folder.parts:
         written = (one for one in trees[part.tree].entries if one != base.get(one.path))
-        found |= set_aside(lacking(written, chosen), folder.since, part.node)
+        found |= set_aside(missing_from(written, chosen), folder.since, part.node)
     return found
 
 
-def lacking(entries: Iterable[Entry], chosen: Entries) -> list[Entry]:
+def missing_from(entries: Iterable[Entry], chosen: Entries) -> list[Entry]:
     """The files and links whose contents ``chosen`` does not have at their paths."""
     return [
         one

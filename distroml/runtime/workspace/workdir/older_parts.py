@@ -31,7 +31,7 @@ def incomplete(folder: KeptFolder, trees: Mapping[str, Tree]) -> list[Numbered]:
                 writers[one].add(part.node)
                 names[one].add(entry.path.removeprefix(one.path))
 
-    def lacks_a_node(one: Numbered) -> bool:
+    def is_missing_a_node(one: Numbered) -> bool:
         absent = [part for part in folder.parts if part.node not in writers[one]]
         begun = (numbered(path) for part in absent for path in part.unfinished)
         if any(_up_to(one, begun)):
@@ -45,7 +45,7 @@ def incomplete(folder: KeptFolder, trees: Mapping[str, Tree]) -> list[Numbered]:
 
     found, whole_series = [], set()
     for one in sorted(writers.keys() - map(checkpoint_of, base), reverse=True):
-        if one.series not in whole_series and lacks_a_node(one):
+        if one.series not in whole_series and is_missing_a_node(one):
             found.append(one)
         else:
             whole_series.add(one.series)

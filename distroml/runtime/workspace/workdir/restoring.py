@@ -16,9 +16,9 @@ from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.storage.blobs.local.directory import MissingBlob
 from distroml.runtime.workspace.workdir import agreement, merge, older_parts
 from distroml.runtime.workspace.workdir.arranging import Arrangement
-from distroml.runtime.workspace.workdir.backup.copier import Keeper
+from distroml.runtime.workspace.workdir.backup.copier import Copier
 from distroml.runtime.workspace.workdir.backup.ledger import Ledger, Version, load, store
-from distroml.runtime.workspace.workdir.backup.notices import say_of, say_set_aside
+from distroml.runtime.workspace.workdir.backup.notices import log_paths, log_set_aside
 from distroml.runtime.workspace.workdir.backup.publishing import offer_of
 from distroml.runtime.workspace.workdir.code import fetching, place
 from distroml.runtime.workspace.workdir.detection import names
@@ -49,7 +49,7 @@ class Restorer:
         self._ledger = load(site.run)
         self._moved: list[str] = []
         """What was set aside on this node, and is yet to be named in the log."""
-        self._keeper: Keeper = site.keeper(self._ledger)
+        self._copier: Copier = site.copier(self._ledger)
         self._has_survivors = site.plan.node in restart.survivors
         self._left: Left | None = None
         self._former_code = ""
@@ -60,13 +60,13 @@ class Restorer:
     def judge(self) -> None:
         """Find out whether the last scripts ended in the middle of a save."""
         if self._ledger.scripts:
-            self._left, self._is_listed = self._keeper.assess(), True
+            self._left, self._is_listed = self._copier.assess(), True
             if self._has_survivors:
                 self._left = self._without_torn(self._left)
             elif self._left.doubt:
-                self._keeper.recorder.withdraw_presumed(self._left.changes)
+                self._copier.recorder.withdraw_presumed(self._left.changes)
 
-    def go_on_alone(self) -> bool:
+    def resume_locally(self) -> bool:
         """If this node has all ranks and had them before, nobody knows more: continue without copying or committing anything."""
         ledger, join, left = self._ledger, self._join, self._left
         if left is None or not (
@@ -105,7 +105,7 @@ class Restorer:
         """Commit this node's part, and return a log index at which other nodes will see it."""
         site, ledger, left = self._site, self._ledger, self._left
         if left is not None and not left.doubt:
-            if not self._keeper.keep_left(left):
+            if not self._copier.keep_left(left):
                 self._left = left._replace(doubt="its newest files could not be copied")
             with contextlib.suppress(OSError):  # a full disk may have space once files are gone
                 store(site.run, ledger)
@@ -138,7 +138,7 @@ class Restorer:
     def _without_torn(self, left: Left) -> Left:
         """What survivors wrote stays, since they will not write it again. Only files that a death has cut short go back."""
         site, ledger, changes = self._site, self._ledger, left.changes
-        for path in filter(self._keeper.finder.is_abandoned, left.torn):
+        for path in filter(self._copier.finder.is_abandoned, left.torn):
             site.aside.move(path, ledger.generation)
             self._moved.append(path)
             del changes.written[path], changes.listing.files[path]
@@ -165,7 +165,9 @@ class Restorer:
         taken = {} if is_inherited else merge.taken_back(folder, trees, entries)
         if falls_back:
             taken |= merge.set_aside(
-                merge.lacking(merge.base_of(folder, trees).values(), entries), folder.since, "all"
+                merge.missing_from(merge.base_of(folder, trees).values(), entries),
+                folder.since,
+                "all",
             )
         self._adopt(folder, entries, is_inherited=is_inherited)
         if is_inherited:
@@ -204,7 +206,7 @@ class Restorer:
             return fallback, None, True
         histories = agreement.histories_of(folder)
         choice = agreement.agreed(histories)
-        if choice is not None and folder.since and agreement.may_have_gone_on(histories, choice):
+        if choice is not None and folder.since and agreement.may_have_continued(histories, choice):
             choice = agreement.fallback(histories, choice)
         if choice is not None and agreement.is_presumed(histories, choice):
             fallback = merge.union_at(folder, trees, agreement.fallback(histories, choice))
@@ -229,7 +231,7 @@ class Restorer:
         changed = {path for path, entry in self._site.code.items() if entry != former.get(path)}
         hidden = {path for path in changed & entries.keys() if not entries[path].is_directory}
         if self._join.rank == 0:
-            say_of(hidden, "as submitted, and not as the other job left them")
+            log_paths(hidden, "as submitted, and not as the other job left them")
         return {path: entry for path, entry in entries.items() if path not in hidden}
 
     def _spared(self, entries: Entries) -> set[str]:
@@ -285,7 +287,7 @@ class Restorer:
     def _say(self, set_aside: list[str], why: str) -> None:
         if why:
             say(f"distroml: the files go back to the last moment between two saves: {why}")
-        say_set_aside(set(set_aside), self._site.plan.job_id)
+        log_set_aside(set(set_aside), self._site.plan.job_id)
 
     def _begin(
         self, since: int, base: Entries, fallback: Entries | None, stays: Left | None

@@ -11,7 +11,7 @@ from distroml.runtime.control.messages import WorkerPlan
 from distroml.runtime.control.worker_side.link import ControlLink
 from distroml.runtime.storage.blobs.local.directory import BlobDirectory
 from distroml.runtime.workspace.workdir.aside import Aside
-from distroml.runtime.workspace.workdir.backup.copier import Keeper
+from distroml.runtime.workspace.workdir.backup.copier import Copier
 from distroml.runtime.workspace.workdir.backup.ledger import Ledger
 from distroml.runtime.workspace.workdir.backup.notices import Notices
 from distroml.runtime.workspace.workdir.backup.publishing import Publisher
@@ -43,10 +43,10 @@ class Site:
     def writers(self, ledger: Ledger) -> Writers:
         return Writers(self.run.writers, ledger.generation, ledger.scripts)
 
-    def keeper(self, ledger: Ledger) -> Keeper:
+    def copier(self, ledger: Ledger) -> Copier:
         pinned = set(filter(is_program, self.code))
         self._leave_out(ledger.left_out)
-        return Keeper(
+        return Copier(
             ledger,
             self.scanner,
             self.versions,
@@ -68,7 +68,7 @@ class Site:
             else:
                 self.run.only_copy.unlink()
 
-    def say_uncommitted(self, error: Exception) -> None:
+    def log_uncommitted(self, error: Exception) -> None:
         self.mark_only_copy(True)
         self.notices.say(
             "commit",

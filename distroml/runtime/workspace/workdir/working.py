@@ -14,7 +14,7 @@ from distroml.runtime.control.worker_side.barriers import LARGEST_VALUE, Barrier
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.control.worker_side.link import ControlLink
 from distroml.runtime.workspace.workdir.backup.ledger import load, store
-from distroml.runtime.workspace.workdir.backup.notices import say_set_aside
+from distroml.runtime.workspace.workdir.backup.notices import log_set_aside
 from distroml.runtime.workspace.workdir.backup.publishing import offer_of
 from distroml.runtime.workspace.workdir.backup.watching import RETRY_S, Watch
 from distroml.runtime.workspace.workdir.code import shipped
@@ -72,7 +72,7 @@ class Folder:
                 if join.node_count > 1:
                     self._agree(restorer, check)
                     restorer.start_clock()
-                elif not restorer.go_on_alone():
+                elif not restorer.resume_locally():
                     restorer.take_union(restorer.commit())
         elif join.node_count > 1:
             self._agree(None, check)
@@ -125,7 +125,7 @@ class Folder:
                 self._leave(stays=not has_all)
                 return
             except (DistroMLError, OSError) as error:
-                site.say_uncommitted(error)
+                site.log_uncommitted(error)
                 # Unlike a full disk, too many files are permanent.
                 if isinstance(error, OSError) and error.errno == errno.EDQUOT:
                     break
@@ -196,13 +196,13 @@ class Folder:
             ledger = load(site.run)
             if ledger.generation != join.generation or not ledger.scripts:
                 return True  # it is the next generation's by now
-            keeper = site.keeper(ledger)
-            left = keeper.assess()
-            has_all = not left.doubt and keeper.keep_left(left, is_final=is_final)
+            copier = site.copier(ledger)
+            left = copier.assess()
+            has_all = not left.doubt and copier.keep_left(left, is_final=is_final)
             if left.doubt and sets_aside:
                 has_all = site.aside.copy(left.changes.files, ledger)
                 say(f"distroml: the script ended in the middle of a save: {left.doubt}")
-                say_set_aside(left.changes.files, site.plan.job_id)
+                log_set_aside(left.changes.files, site.plan.job_id)
             site.aside.gather(ledger)
             ledger.versions = site.publisher.needed(ledger)
             store(site.run, ledger)
@@ -211,8 +211,8 @@ class Folder:
             has_all &= site.aside.is_committed(ledger, site.publisher.committed)
         if is_final:
             site.aside.drop_committed(ledger, site.publisher.committed)
-        if keeper.problem is not None:
-            raise keeper.problem
+        if copier.problem is not None:
+            raise copier.problem
         return has_all and not ledger.left_out
 
     def _agree(self, restorer: Restorer | None, check: Check) -> None:

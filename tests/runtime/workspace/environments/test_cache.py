@@ -29,8 +29,8 @@ def obtain(folder: Path) -> None:
 def used(folder: Path, *, ago_s: float) -> None:
     folder.mkdir(exist_ok=True)
     folder.with_suffix(".lock").touch()
-    (folder / cache.WHOLE).touch()
-    os.utime(folder / cache.WHOLE, (time.time() - ago_s,) * 2)
+    (folder / cache.COMPLETE_MARK).touch()
+    os.utime(folder / cache.COMPLETE_MARK, (time.time() - ago_s,) * 2)
 
 
 def test_what_a_killed_worker_left_is_made_again_or_removed(tmp_path: Path) -> None:
@@ -39,7 +39,7 @@ def test_what_a_killed_worker_left_is_made_again_or_removed(tmp_path: Path) -> N
         assert died == -signal.SIGKILL
     obtain(tmp_path / "wanted")
     assert set(os.listdir(tmp_path)) == {"wanted", "wanted.lock"}
-    assert set(os.listdir(tmp_path / "wanted")) == {"all", cache.WHOLE}
+    assert set(os.listdir(tmp_path / "wanted")) == {"all", cache.COMPLETE_MARK}
 
 
 def test_the_least_recently_used_make_room_unless_they_are_in_use(tmp_path: Path) -> None:

@@ -7,7 +7,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from distroml.runtime.workspace.environments.inventory import LOOK_S, InventoryCache, count_gpus
+from distroml.runtime.workspace.environments.inventory import REFRESH_S, InventoryCache, count_gpus
 from tests.builders import Log, node, submit
 
 
@@ -25,12 +25,12 @@ def test_it_names_secrets_by_project_and_looks_again_only_when_jobs_may_need_the
     assert not has.lacks_secret("vision", "HF_TOKEN")
     assert has.lacks_secret("default", "HF_TOKEN")
     assert b"hush" not in msgspec.json.encode(has)
-    now[0] += LOOK_S
+    now[0] += REFRESH_S
     assert cache.current() is has
     log.ok(submit())
     assert cache.current().lacks_secret("default", "LATE")
     (tmp_path / "LATE").write_text("hush")
-    now[0] += LOOK_S
+    now[0] += REFRESH_S
     assert not cache.current().lacks_secret("default", "LATE")
 
 

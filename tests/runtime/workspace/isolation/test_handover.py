@@ -14,7 +14,7 @@ from distroml.model import FolderPart, trees
 from distroml.model.commands import CommitFolder
 from distroml.model.reports import ShardFact
 from distroml.runtime.agent.assignment import SupervisorSettings
-from distroml.runtime.agent.processes.confinement import Confinement, trespass
+from distroml.runtime.agent.processes.confinement import Confinement, violation
 from distroml.runtime.checkpoint.replicas.for_workers import ForWorkers
 from distroml.runtime.checkpoint.replicas.wire import File
 from distroml.runtime.control.messages import KeepFolder, NeedCheckpoint, Parked, ShardDurable
@@ -114,9 +114,9 @@ async def test_a_checkpoint_of_another_job_is_not_given(sandboxes, tmp_path):
     ],
 )
 def test_messages_that_reach_beyond_the_job(message):
-    assert not trespass(KeepFolder(commit=COMMIT), JOB.job_id, "a")
-    assert not trespass(ShardDurable(generation=1, shard=SHARD_FACT), JOB.job_id, "a")
-    assert trespass(message, JOB.job_id, "a")
+    assert not violation(KeepFolder(commit=COMMIT), JOB.job_id, "a")
+    assert not violation(ShardDurable(generation=1, shard=SHARD_FACT), JOB.job_id, "a")
+    assert violation(message, JOB.job_id, "a")
 
 
 @pytest.mark.parametrize(

@@ -173,7 +173,7 @@ def test_a_lost_node_may_have_gone_on_saving_after_a_short_pause(
 ) -> None:
     patience_s = saves.QUIET_S + 0.5 if is_long else 600
     for module in (agreement, saves):
-        monkeypatch.setattr(module, "PATIENCE_S", patience_s)
+        monkeypatch.setattr(module, "SAVE_TIMEOUT_S", patience_s)
     (rank,) = world.start("a")
     world.step()
     rank.write({"model": "1"})

@@ -32,7 +32,7 @@ def test_a_slow_save_is_not_taken_for_a_log(
     world: World, begun: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(changes, "QUIET_S", 0)
-    monkeypatch.setattr(changes, "PATIENCE_S", 0)
+    monkeypatch.setattr(changes, "SAVE_TIMEOUT_S", 0)
     slow, quick = world.start("aa")
     world.save(slow, whole := {"model": "1", "optimizer": "1"})
     slow.do(f"begin('model', {begun!r})")
@@ -130,7 +130,7 @@ def test_a_job_that_continues_another_keeps_rewritten_shipped_files_unless_they_
 def test_a_pool_that_always_has_a_file_open_keeps_its_finished_results(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(copier, "PATIENCE_S", 0.3)
+    monkeypatch.setattr(copier, "SAVE_TIMEOUT_S", 0.3)
     (rank,) = world.start("a")
     rank.do(r"begin('shard-99', 'half\n')")
     until(lambda: rank.ledger.opened, "a look at the open file")

@@ -78,7 +78,7 @@ def write(snapshot: Snapshot, path: Path) -> None:
         name: one.to("cpu", copy=name.startswith(_PIECES)).contiguous()
         for name, one in blob.tensors.items()
     }
-    told = {
+    metadata = {
         "elastic": FORMAT,
         "step": str(snapshot.step),
         "values": msgspec.json.encode(to_store(blob)).decode(),
@@ -86,7 +86,7 @@ def write(snapshot: Snapshot, path: Path) -> None:
     draft = path.with_name(f"{path.name}.tmp")
     try:
         make_directory(path.parent)
-        save_file(tensors, draft, told | {"blake3": _digest(tensors, told)})
+        save_file(tensors, draft, metadata | {"blake3": _digest(tensors, metadata)})
         replace_durably(draft, path)
     except (OSError, SafetensorError) as error:
         raise DistroMLError(
@@ -107,12 +107,12 @@ def read(path: Path) -> Snapshot:
         DistroMLError: the file is damaged, or of another kind.
     """
     with _opened(path) as file:
-        told, names = file.metadata(), file.keys()
+        metadata, names = file.metadata(), file.keys()
         tensors = {name: file.get_tensor(name).clone() for name in names}
-        if told["blake3"] != _digest(tensors, told):
+        if metadata["blake3"] != _digest(tensors, metadata):
             raise ValueError("its contents do not match their checksum")
-        values = from_store(msgspec.json.decode(told["values"]))
-        return Snapshot.of_blob(StateBlob(tensors, values), int(told["step"]))
+        values = from_store(msgspec.json.decode(metadata["values"]))
+        return Snapshot.of_blob(StateBlob(tensors, values), int(metadata["step"]))
 
 
 @contextmanager
@@ -128,8 +128,8 @@ def _opened(path: Path) -> Iterator[Any]:
         ) from None
 
 
-def _digest(tensors: dict[str, Tensor], told: dict[str, str]) -> str:
-    digest = blake3((told["step"] + told["values"]).encode())
+def _digest(tensors: dict[str, Tensor], metadata: dict[str, str]) -> str:
+    digest = blake3((metadata["step"] + metadata["values"]).encode())
     for name in sorted(tensors):
         digest.update(name.encode())
         if tensors[name].numel():

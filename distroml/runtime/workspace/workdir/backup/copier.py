@@ -17,8 +17,8 @@ from distroml.runtime.workspace.workdir.detection import evidence, saves
 from distroml.runtime.workspace.workdir.detection.boundaries import Boundaries, Ranks
 from distroml.runtime.workspace.workdir.detection.changes import Changes, Finder, age_s
 from distroml.runtime.workspace.workdir.detection.evidence import Left
-from distroml.runtime.workspace.workdir.detection.pauses import RESTLESS_S, Pauses
-from distroml.runtime.workspace.workdir.detection.saves import PATIENCE_S, QUIET_S
+from distroml.runtime.workspace.workdir.detection.pauses import MIN_PAUSE_S, Pauses
+from distroml.runtime.workspace.workdir.detection.saves import QUIET_S, SAVE_TIMEOUT_S
 from distroml.runtime.workspace.workdir.detection.scanning import Scanner
 from distroml.runtime.workspace.workdir.detection.writers import Writers, runs
 from distroml.runtime.workspace.workdir.merge import Entries
@@ -35,7 +35,7 @@ START_S, START_SAVES = 600.0, 2
 """Without steps, a script has got past its start after this long, or so many saves: the first may be its settings."""
 
 
-class Keeper:
+class Copier:
     """Brings a ledger up to date; storing it is up to the caller.
 
     Args:
@@ -113,7 +113,7 @@ class Keeper:
         if any(one.waits_at for one in ranks.processes) and not ranks.are_held:
             self._hold_due_s = time.monotonic() + SAVE_PARTS * (time.monotonic() - began_s)
         ended = [one for one in ranks.processes if not runs(one.pid)]
-        if ended and self._writers.are_well():  # such as the first program of a shell script
+        if ended and self._writers.are_healthy():  # such as the first program of a shell script
             self._boundaries.forget(ended)
             return Ranks(tuple(one for one in ranks.processes if one not in ended))
         return ranks
@@ -143,7 +143,7 @@ class Keeper:
         return bool(changes) and (now_s >= self._ongoing_due_s or ranks.are_held)
 
     def _is_overdue(self, now_s: float) -> bool:
-        return self._pauses.waited_s(now_s) >= PATIENCE_S
+        return self._pauses.waited_s(now_s) >= SAVE_TIMEOUT_S
 
     def _is_written_elsewhere(self, changes: Changes, ranks: Ranks, now_s: float) -> bool:
         """Whether another thread or process seems to be saving, so that steps say nothing."""
@@ -177,7 +177,7 @@ class Keeper:
         basis = Basis.PAUSE if changes.is_being_saved(ranks) else Basis.STEP
         # Something that no step holds may write all the time, as loaders that fill a cache do.
         is_busy = ranks.are_held and self._pauses.waited_s(now_s) >= QUIET_S
-        if is_busy and all(age_s(self._ledger.opened[path]) < RESTLESS_S for path in changes.open):
+        if is_busy and all(age_s(self._ledger.opened[path]) < MIN_PAUSE_S for path in changes.open):
             return self._take(changes, basis, ranks, now_s, is_busy=True)
         return not changes.open and self._take(changes, basis, ranks, now_s)
 
@@ -194,9 +194,9 @@ class Keeper:
             return self._take(changes, Basis.PAUSE, ranks, now_s, is_busy=True)
         since_ns = max(ranks.passed_ns, ledger.accepted_ns)
         is_repeated = saves.is_repeated(changes.save_since(since_ns), ledger.saves)
-        if changes.open or quiet_s < (RESTLESS_S if is_repeated else needed_s):
+        if changes.open or quiet_s < (MIN_PAUSE_S if is_repeated else needed_s):
             return False
-        is_settled = quiet_s >= PATIENCE_S or (self._pauses.is_habit and by_pauses)
+        is_settled = quiet_s >= SAVE_TIMEOUT_S or (self._pauses.is_habit and by_pauses)
         if not is_settled and (
             self.finder.torn(changes, since_ns) or evidence.unlike_before(ledger, changes, since_ns)
         ):
@@ -212,7 +212,7 @@ class Keeper:
         """Nodes that rewrite files in each step must keep the same steps. Powers of two give that without a word between them."""
         ledger = self._ledger
         if self.recorder.shares_maps(changes) and not changes.has_save:
-            steps_per_s = self._boundaries.read().steps / max(now_s - ledger.began_s, RESTLESS_S)
+            steps_per_s = self._boundaries.read().steps / max(now_s - ledger.began_s, MIN_PAUSE_S)
             return 1 << int(math.log2(max(1.0, steps_per_s * self._every_s)))
         last = ledger.versions[-1].moment
         elapsed_s = now_s - ledger.began_s - last.since_s
@@ -220,7 +220,7 @@ class Keeper:
         if ledger.node_count == 1 or not was_one_step or elapsed_s >= QUIET_S:
             return 1
         steps = self._boundaries.read().steps - last.first_step
-        return 1 << int(math.log2(max(1.0, steps / max(elapsed_s, RESTLESS_S) * EVERY_S)))
+        return 1 << int(math.log2(max(1.0, steps / max(elapsed_s, MIN_PAUSE_S) * EVERY_S)))
 
     # --- keeping it ---
 
@@ -245,7 +245,7 @@ class Keeper:
                 changes,
                 is_still=partial(self._is_still, changes, basis, ranks),
                 frozen=release,
-                catch_s=RESTLESS_S if is_busy else 0.0,
+                catch_s=MIN_PAUSE_S if is_busy else 0.0,
                 checks_maps=not (is_held or is_overdue or ranks.declares),
                 may_add=ranks.declares or (is_busy and (is_held or is_overdue)),
             )
@@ -273,7 +273,7 @@ class Keeper:
         if basis in (Basis.PAUSE, Basis.PATTERN) and changes.ongoing:
             time.sleep(STILL_S)
         # A process that is killed closes its files like one that is done with them.
-        return basis is Basis.DECLARATION or self._writers.are_well()
+        return basis is Basis.DECLARATION or self._writers.are_healthy()
 
     def _capture(self, capture: Callable[[], Entries | None]) -> Entries | None:
         try:

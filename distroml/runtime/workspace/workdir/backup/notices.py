@@ -23,12 +23,12 @@ class Notices:
             say(f"distroml: {text}")
 
 
-def say_of(paths: Collection[str], what: str) -> None:
+def log_paths(paths: Collection[str], what: str) -> None:
     """Say what has become of some files, if there are any."""
     if paths:
         more = f" and {len(paths) - MAX_NAMED:,} more" if len(paths) > MAX_NAMED else ""
         say(f"distroml: {what}: {', '.join(sorted(paths)[:MAX_NAMED])}{more}")
 
 
-def say_set_aside(paths: Collection[str], job_id: str) -> None:
-    say_of(paths, f"set aside, see 'distroml files {job_id}'")
+def log_set_aside(paths: Collection[str], job_id: str) -> None:
+    log_paths(paths, f"set aside, see 'distroml files {job_id}'")

@@ -69,7 +69,7 @@ class Recorder:
         if lasts:
             self._change(until_s=until_s, last_step=ranks.steps)
             # A pause counts after a node's loss only if the log says that it was long.
-            is_long_now = moment.until_s < moment.since_s + saves.PATIENCE_S <= until_s
+            is_long_now = moment.until_s < moment.since_s + saves.SAVE_TIMEOUT_S <= until_s
             self._ledger.revision += moment.basis is Basis.PAUSE and is_long_now
         is_unproven = moment.basis in (Basis.PAUSE, Basis.PATTERN)
         if is_unproven and ranks.passed_ns > self._saved_ns and not ranks.saving:

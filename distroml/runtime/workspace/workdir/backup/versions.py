@@ -68,16 +68,16 @@ class Versions:
     def hand_over(self, sizes: Mapping[str, int], *, verify: bool) -> set[str]:
         """Turn these into durable blobs of the node, and return the names of those that are
         missing."""
-        lacking = set()
+        missing = set()
         for name in self.blobs.claim(sizes):
             path = self._own.path(name)
             if not (self._own.verify(name) if verify else self._own.has(name)):
-                lacking.add(name)
+                missing.add(name)
             elif verify or not self._link(
                 path
             ):  # a second fsync would not report the first one's failure
                 self.blobs.put_file(path)
-        return lacking
+        return missing
 
     def retain(self, names: Collection[str]) -> None:
         """Remove all others."""

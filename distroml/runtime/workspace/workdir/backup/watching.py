@@ -13,7 +13,7 @@ from collections.abc import Callable
 
 from distroml.common.backoff import Backoff
 from distroml.errors import DistroMLError
-from distroml.runtime.workspace.workdir.backup.copier import Keeper
+from distroml.runtime.workspace.workdir.backup.copier import Copier
 from distroml.runtime.workspace.workdir.backup.ledger import Ledger, load, store
 from distroml.runtime.workspace.workdir.backup.publishing import Offer, offer_of
 from distroml.runtime.workspace.workdir.detection.inotify import FileWatcher
@@ -21,14 +21,14 @@ from distroml.runtime.workspace.workdir.detection.writers import OwnWriter
 from distroml.runtime.workspace.workdir.layout import locked
 from distroml.runtime.workspace.workdir.site import Site
 
-BUSY_LOOK_S, IDLE_LOOK_S = 0.05, 0.5
+BUSY_POLL_S, IDLE_POLL_S = 0.05, 0.5
 REST_PARTS, MAX_REST_S = 15, 10.0
 """The pause after a scan, as a multiple of the CPU time that it took, and the longest pause."""
 COMMIT_EVERY_S = 0.25
 PER_NODE_S = 0.05
 """Each save makes all nodes commit. So with many nodes, each commits less often."""
-MAX_CONFIRMATION_S = 8.0
-"""While the nodes have not agreed on their newest moments, each says again how long its own has lasted, ever more rarely."""
+CONFIRMATION = Backoff(first_s=COMMIT_EVERY_S, limit_s=8.0)
+"""While the nodes have not agreed on their newest moments, each reports again how long its own has lasted, ever more rarely."""
 RETRY_S = 1.0
 
 
@@ -68,7 +68,7 @@ class Watch:
             except Exception as error:  # whatever it is, training continues
                 if not self._stopped.is_set():
                     expected = isinstance(error, DistroMLError | OSError)
-                    self._site.say_uncommitted(error if expected else RuntimeError(repr(error)))
+                    self._site.log_uncommitted(error if expected else RuntimeError(repr(error)))
                 self._stopped.wait(RETRY_S)
 
     def _rest(self, seconds: float = 0.0) -> None:
@@ -79,13 +79,13 @@ class Watch:
 
     def _keep(self) -> None:
         site = self._site
-        with locked(site.run.lock, lambda: self._rest(BUSY_LOOK_S * 4)):
+        with locked(site.run.lock, lambda: self._rest(BUSY_POLL_S * 4)):
             site.run.wanted.unlink(missing_ok=True)
             ledger = load(site.run)
             # Or else another worker has begun the next generation.
             if ledger.generation == self._generation and ledger.scripts:
-                keeper = site.keeper(ledger)
-                witness = FileWatcher(
+                copier = site.copier(ledger)
+                watcher = FileWatcher(
                     site.scanner,
                     site.writers(ledger),
                     self._news,
@@ -93,40 +93,40 @@ class Watch:
                     site.run.boundaries,
                     lambda path: path in ledger.logs,
                 )
-                with contextlib.closing(witness):
+                with contextlib.closing(watcher):
                     try:
-                        self._look_until_wanted(keeper, ledger, witness)
+                        self._scan_until_wanted(copier, ledger, watcher)
                     finally:
-                        ledger.closed |= witness.take()
+                        ledger.closed |= watcher.take()
                         site.boundaries.release(site.boundaries.read())
                         self._note_commit(ledger)
                         store(site.run, ledger)
-        self._rest(IDLE_LOOK_S)
+        self._rest(IDLE_POLL_S)
 
-    def _look_until_wanted(self, keeper: Keeper, ledger: Ledger, witness: FileWatcher) -> None:
+    def _scan_until_wanted(self, copier: Copier, ledger: Ledger, watcher: FileWatcher) -> None:
         is_first = True
         while True:
-            self._news.wait(BUSY_LOOK_S if keeper.is_waiting or is_first else IDLE_LOOK_S)
+            self._news.wait(BUSY_POLL_S if copier.is_waiting or is_first else IDLE_POLL_S)
             self._news.clear()
             self._call.clear()
             if self._stopped.is_set() or self._site.run.wanted.exists():
                 return
             began_s = time.thread_time()
-            ledger.closed |= witness.take()
-            self._look(keeper, ledger)
+            ledger.closed |= watcher.take()
+            self._look(copier, ledger)
             if is_first:
                 self._site.aside.gather(ledger)
                 is_first = False
-            self._offer(keeper, ledger)
+            self._offer(copier, ledger)
             self._call.wait(min(MAX_REST_S, REST_PARTS * (time.thread_time() - began_s)))
 
-    def _look(self, keeper: Keeper, ledger: Ledger) -> None:
+    def _look(self, copier: Copier, ledger: Ledger) -> None:
         publisher = self._site.publisher
         damaged, publisher.damaged = publisher.damaged, set()
         for path, entry in ledger.entries.items() if damaged else ():
             if entry.blob in damaged:
                 ledger.settled.pop(path, None)
-        keeper.look()
+        copier.look()
         self._note_commit(ledger)
         if len(needed := publisher.needed(ledger)) < len(ledger.versions):
             ledger.versions = needed
@@ -137,19 +137,19 @@ class Watch:
             ledger.committed = self._committed.ledger.revision
             self._site.aside.drop_committed(ledger, self._site.publisher.committed)
 
-    def _offer(self, keeper: Keeper, ledger: Ledger) -> None:
+    def _offer(self, copier: Copier, ledger: Ledger) -> None:
         site, offer = self._site, offer_of(ledger)
         with self._offered:
             self._newest, under_way = offer, self._under_way or offer
             self._offered.notify()
-        is_only_here = keeper.has_unkept_save or bool(ledger.left_out) or site.publisher.failed
+        is_only_here = copier.has_unkept_save or bool(ledger.left_out) or site.publisher.failed
         # How long a version has lasted is not worth a write.
         told = (ledger.revision, ledger.committed, ledger.declared_ns, is_only_here)
         state = (*told, dict(ledger.closed), dict(ledger.opened), set(ledger.standing))
         if state != self._stored:
             site.mark_only_copy(is_only_here)
             store(site.run, ledger)
-            site.versions.retain(ledger.blobs | under_way.ledger.blobs | keeper.capturer.blobs)
+            site.versions.retain(ledger.blobs | under_way.ledger.blobs | copier.capturer.blobs)
             self._stored = state
 
     # --- committing ---
@@ -162,7 +162,7 @@ class Watch:
         every_s = max(COMMIT_EVERY_S, PER_NODE_S * self._newest.ledger.node_count)
         is_alone = self._newest.ledger.node_count == 1
         with self._offered:
-            has_news = self._offered.wait_for(self._has_news, None if is_alone else IDLE_LOOK_S)
+            has_news = self._offered.wait_for(self._has_news, None if is_alone else IDLE_POLL_S)
         if not has_news and not self._owes_confirmation():
             return
         with self._offered:
@@ -189,10 +189,9 @@ class Watch:
         awaited, before = publisher.awaited(), self._awaited
         self._awaited = awaited
         if awaited != before:
-            self._confirm_at_s, self._confirm_every_s = now_s, COMMIT_EVERY_S
+            self._confirm_at_s, self._confirm_every_s = now_s, CONFIRMATION.first_s
         if awaited is None or now_s < self._confirm_at_s or self._newest is self._committed:
             return False
-        backoff = Backoff(COMMIT_EVERY_S, MAX_CONFIRMATION_S)
-        self._confirm_every_s = backoff.after(self._confirm_every_s)
+        self._confirm_every_s = CONFIRMATION.after(self._confirm_every_s)
         self._confirm_at_s = now_s + self._confirm_every_s
         return True

@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 
 ARRIVAL_S = 1.0
 """How long a process waits at a boundary for the others of its node, and for the worker."""
-LOOK_S = 0.0005
+POLL_S = 0.0005
 
 
 class Process(NamedTuple):
@@ -118,9 +118,11 @@ class Boundaries:
             has_begun = any(0 < one.hold_at <= one.waits_at for one in ranks.training)
             if ranks.are_held or not has_begun or time.monotonic() >= ends_s:
                 return ranks
-            if any(one.steps > one.hold_at > 0 for one in ranks.training):  # it was notified too late
+            if any(
+                one.steps > one.hold_at > 0 for one in ranks.training
+            ):  # it was notified too late
                 self.ask(ranks)
-            time.sleep(LOOK_S)
+            time.sleep(POLL_S)
 
     def prolong(self, ranks: Ranks, by_s: float) -> None:
         for one in ranks.training:

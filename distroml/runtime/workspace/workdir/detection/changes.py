@@ -18,9 +18,9 @@ from distroml.runtime.workspace.workdir.detection.boundaries import Ranks
 from distroml.runtime.workspace.workdir.detection.formats import is_complete, is_lines
 from distroml.runtime.workspace.workdir.detection.leases import Held, Holder
 from distroml.runtime.workspace.workdir.detection.saves import (
-    DOUBT_S,
-    PATIENCE_S,
     QUIET_S,
+    SAVE_TIMEOUT_S,
+    TORN_FILE_TIMEOUT_S,
     Written,
     shape_of,
 )
@@ -162,7 +162,9 @@ class Finder:
         """While the scripts run: find out which files are open, and which of those belong to no save."""
         ledger, closed = self._ledger, {}
         for path in list(ledger.standing):
-            if self._is_closed(path) and writers.are_well():  # a map that a death closed stays one
+            if (
+                self._is_closed(path) and writers.are_healthy()
+            ):  # a map that a death closed stays one
                 del ledger.standing[path]
                 ledger.in_place.discard(path)
         for path, stamp in list(changes.written.items()):
@@ -183,7 +185,7 @@ class Finder:
                 else:
                     changes.open.add(path)
         # A process that is killed closes its files like one that is done with them.
-        if closed and writers.are_well():
+        if closed and writers.are_healthy():
             ledger.closed |= closed
             ledger.opened = {path: at for path, at in ledger.opened.items() if path not in closed}
 
@@ -252,7 +254,7 @@ class Finder:
         if path not in ledger.opened and not ranks.training:
             self._early.add(path)
         ledger.opened.setdefault(path, file.stamp.changed_ns)
-        stands = self._open_for_s(path) >= DOUBT_S or (
+        stands = self._open_for_s(path) >= TORN_FILE_TIMEOUT_S or (
             bool(holders)
             and (
                 any(one.appends or one.maps for one in holders)
@@ -281,7 +283,7 @@ class Finder:
             return False
         # Native threads are not seen to save.
         is_cut = is_complete(path, file.descriptor, file.stamp.size_bytes) is False
-        return not is_cut or self._open_for_s(path) >= PATIENCE_S
+        return not is_cut or self._open_for_s(path) >= SAVE_TIMEOUT_S
 
     def _has_outlasted_a_save(
         self, path: str, file: Held, holders: list[Holder], changes: Changes
@@ -293,7 +295,7 @@ class Finder:
             one.changed_ns for name, one in changes.written.items() if shape_of(name) != shape
         )
         outlasted_s = (max(others, default=0) - opened_ns) / 1e9
-        is_old = self._open_for_s(path) >= PATIENCE_S
+        is_old = self._open_for_s(path) >= SAVE_TIMEOUT_S
         if is_complete(path, file.descriptor, file.stamp.size_bytes) is False:
             return False
         if is_lines(file.descriptor):

@@ -10,7 +10,7 @@ from distroml.runtime.workspace.workdir.backup.ledger import Ledger
 from distroml.runtime.workspace.workdir.detection import saves
 from distroml.runtime.workspace.workdir.detection.boundaries import Ranks
 from distroml.runtime.workspace.workdir.detection.changes import Changes, Finder
-from distroml.runtime.workspace.workdir.detection.saves import PATIENCE_S, QUIET_S
+from distroml.runtime.workspace.workdir.detection.saves import QUIET_S, SAVE_TIMEOUT_S
 from distroml.runtime.workspace.workdir.detection.writers import Scripts, Writers
 
 
@@ -31,7 +31,7 @@ def assess(ledger: Ledger, finder: Finder, ranks: Ranks, writers: Writers) -> Le
         return Left(changes, Basis.END)
     if not changes.has_save:
         return Left(changes, ledger.versions[-1].moment.basis)
-    if basis := _known_whole(ledger, changes, ranks):
+    if basis := _known_complete(ledger, changes, ranks):
         return Left(changes, basis)
     # A step says nothing of what other threads and processes write.
     is_elsewhere = (
@@ -83,7 +83,7 @@ def unlike_before(ledger: Ledger, changes: Changes, since_ns: int) -> str:
     return ""
 
 
-def _known_whole(ledger: Ledger, changes: Changes, ranks: Ranks) -> Basis | None:
+def _known_complete(ledger: Ledger, changes: Changes, ranks: Ranks) -> Basis | None:
     if changes.saved_ns < ledger.accepted_ns:
         return ledger.accepted
     if changes.saved_ns < ranks.declared_ns and ranks.have_all_declared:
@@ -97,7 +97,7 @@ def _known_whole(ledger: Ledger, changes: Changes, ranks: Ranks) -> Basis | None
 def _doubt(ledger: Ledger, changes: Changes, ranks: Ranks, since_ns: int) -> str:
     if ledger.declared_ns or ranks.declared_ns:
         return "distroml.saved() was not called after the last write"
-    if changes.quiet_s >= PATIENCE_S:
+    if changes.quiet_s >= SAVE_TIMEOUT_S:
         return ""
     if changes.is_being_saved(ranks):
         return "a thread was saving"

@@ -99,7 +99,7 @@ class FileWatcher:
                         if file.freeze():
                             (self._closed if mask & _MOVED_TO else closed)[path] = file.stamp
             self._news.set()
-        if closed and self._writers.are_well():
+        if closed and self._writers.are_healthy():
             self._closed |= closed
 
     def _on_directory(self, path: str, mask: int) -> None:

@@ -63,10 +63,10 @@ class Held:
         descriptor, self.descriptor = self.descriptor, -1
         os.close(descriptor)
 
-    def freeze(self, patience_s: float = 0.0) -> bool:
+    def freeze(self, timeout_s: float = 0.0) -> bool:
         """Keep writers out from now on; False if one has the file open for longer than
-        ``patience_s``."""
-        ends_s = time.monotonic() + patience_s
+        ``timeout_s``."""
+        ends_s = time.monotonic() + timeout_s
         while not self.link and not self._lease():
             if time.monotonic() >= ends_s:
                 return False
@@ -145,8 +145,8 @@ def _open_flags(name: str, wanted: os.stat_result) -> Iterator[tuple[int, int]]:
                     # Scripts have it at another path. The name avoids accessing files that may be remote.
                     is_named_so = os.path.basename(os.readlink(one.path)) == name
                     if is_named_so and os.path.samestat(one.stat(), wanted):
-                        told = Path(f"/proc/{pid}/fdinfo/{one.name}").read_text()
-                        yield pid, int(told.partition("flags:")[2].split()[0], 8)
+                        fdinfo = Path(f"/proc/{pid}/fdinfo/{one.name}").read_text()
+                        yield pid, int(fdinfo.partition("flags:")[2].split()[0], 8)
 
 
 def _maps(pid: int, name: str, inode: int) -> bool:

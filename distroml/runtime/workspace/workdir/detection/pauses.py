@@ -10,7 +10,7 @@ from collections import deque
 from distroml.runtime.workspace.workdir.detection.saves import QUIET_S
 
 REMEMBERED_S = 10.0
-RESTLESS_S = 0.1
+MIN_PAUSE_S = 0.1
 """Shorter pauses are not waited for: scans would miss them."""
 HABIT = 3
 """After this many pauses, a save that is unlike the earlier ones counts as the script's new way of saving."""
@@ -49,7 +49,7 @@ class Pauses:
         if self.waited_s(now_s) < QUIET_S:
             return QUIET_S
         longest_s = self._longest[0][1]
-        return 0.0 if longest_s < RESTLESS_S else min(QUIET_S, longest_s / 2)
+        return 0.0 if longest_s < MIN_PAUSE_S else min(QUIET_S, longest_s / 2)
 
     def settle(self) -> None:
         """All changes are kept."""

@@ -19,9 +19,9 @@ from distroml.model.trees import Entry
 
 QUIET_S = 2.0
 """A save is presumed to be over after a pause of this length."""
-PATIENCE_S = 60.0
+SAVE_TIMEOUT_S = 60.0
 """After this long, what speaks against that no longer counts."""
-DOUBT_S = 1800.0
+TORN_FILE_TIMEOUT_S = 1800.0
 """A file that looks like half a save is waited for this long. It is longer than a script may hang."""
 MAX_PATTERNS, MAX_SHAPES = 4, 32
 MANY = 16

@@ -92,7 +92,7 @@ class Writers:
                 found.append(Record(*_RECORD.unpack(path.read_bytes())))
         return found
 
-    def are_well(self) -> bool:
+    def are_healthy(self) -> bool:
         """Whether each one runs or has done its work, so that none has left a file half written."""
         return self._all(
             lambda one: (

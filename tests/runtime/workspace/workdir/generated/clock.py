@@ -8,15 +8,25 @@ from contextlib import ExitStack, contextmanager
 from types import ModuleType
 from unittest.mock import patch
 
+from distroml.common.backoff import Backoff
 from distroml.runtime.workspace.workdir import working
+from distroml.runtime.workspace.workdir.backup import watching
 
 SCALE = 0.2
 """For the times of scripts and product alike."""
 LARGE_BYTES_PER_S = 100
 """Makes the product take small logs and maps for some megabytes."""
 _SCALED = (
-    *("QUIET_S", "PATIENCE_S", "RESTLESS_S", "REMEMBERED_S", "STILL_S", "OVERLAP_S", "EVERY_S"),
-    *("BUSY_LOOK_S", "IDLE_LOOK_S", "COMMIT_EVERY_S", "PER_NODE_S", "MAX_CONFIRMATION_S"),
+    *(
+        "QUIET_S",
+        "SAVE_TIMEOUT_S",
+        "MIN_PAUSE_S",
+        "REMEMBERED_S",
+        "STILL_S",
+        "OVERLAP_S",
+        "EVERY_S",
+    ),
+    *("BUSY_POLL_S", "IDLE_POLL_S", "COMMIT_EVERY_S", "PER_NODE_S"),
 )
 
 
@@ -28,6 +38,8 @@ def speed_up() -> None:
             setattr(module, constant, getattr(module, constant) * SCALE)
             left.discard(constant)
     assert not left, f"the product has no {left} any more"
+    usual = watching.CONFIRMATION
+    watching.CONFIRMATION = Backoff(usual.first_s * SCALE, usual.limit_s * SCALE)
 
 
 @contextmanager

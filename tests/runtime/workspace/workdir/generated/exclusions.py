@@ -24,5 +24,7 @@ def rule_for(since_s: float, until_s: float, signs: Sequence[Event]) -> str:
     """
     has_signs = any(one.at_s < until_s for one in signs)
     return (
-        WITHOUT_SIGNS if not has_signs and pauses.RESTLESS_S <= until_s - since_s < math.inf else ""
+        WITHOUT_SIGNS
+        if not has_signs and pauses.MIN_PAUSE_S <= until_s - since_s < math.inf
+        else ""
     )
