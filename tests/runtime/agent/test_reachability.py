@@ -289,7 +289,7 @@ async def test_one_closed_door_says_nothing_while_others_are_left(
         await go_on.wait()
         return ""
 
-    monkeypatch.setattr(PortProbes, "_enter", enter)
+    monkeypatch.setattr(PortProbes, "_probe", enter)
     async with nodes(a=["127.0.0.1"]) as made:
         now_s = [0.0]
         made["a"]._links = Links(["127.0.0.1"], ["b"])

@@ -138,7 +138,7 @@ def in_the_loop(act: Callable[[Any, Any], object]) -> Callable[[Any, Any], None]
         (lambda m, o: elastic(m, o, a=[]).register(a=[]), "two objects are registered as 'a'"),
         (lambda m, o: elastic(m, o, save_every=0), "save_every must be an integer of at least 1"),
         (lambda m, o: list(elastic(m, o, save_to=f"{__file__}/x").steps(1)), "cannot save"),
-        (lambda m, o: elastic(m, o).steps(-1), "from 0 on, not -1"),
+        (lambda m, o: elastic(m, o).steps(-1), "at least 0, not -1"),
         (lambda m, o: elastic(m, o).mean(1), "belongs in the loop"),
         (forgets_its_scheduler, "StepLR 'decay' is not registered"),
         (forgets_its_scaler, "GradScaler 'scaler' is not registered"),

@@ -337,7 +337,7 @@ def test_odd_files_do_not_keep_others_from_being_kept(world: World, said: Said) 
 @pytest.mark.parametrize(
     ("limit", "told"),
     [
-        ((versions, "RESERVE_BYTES", 2**62), "no room"),
+        ((versions, "RESERVE_BYTES", 2**62), "no space"),
         ((capturing, "MAX_FILES", 0), "more than 0 files"),
     ],
 )
