@@ -59,9 +59,9 @@ class _Line:
             if part and self._returned:
                 self._text, self._cut = "", 0
                 self._returned, self.is_bar = False, True
-            room = MAX_LINE_CHARS - len(self._text)
-            self._text += part[:room]
-            self._cut += max(0, len(part) - room)
+            capacity = MAX_LINE_CHARS - len(self._text)
+            self._text += part[:capacity]
+            self._cut += max(0, len(part) - capacity)
 
     def __str__(self) -> str:
         return f"{self._text}… [{self._cut} characters cut]" if self._cut else self._text
@@ -175,11 +175,11 @@ class LogTail:
         return skipped, data
 
     def _cut(self) -> None:
-        # The worker appends (O_APPEND), so it goes on at the new end. What it wrote since the read is lost.
+        # The worker appends (O_APPEND), so it continues at the new end. What it wrote since the read is lost.
         with contextlib.suppress(OSError):
             os.truncate(self.path, 0)
             self._offset = 0
-            self._last.append(f"[log over {MAX_FILE_BYTES} bytes: file was cut]")
+            self._last.append(f"[log over {MAX_FILE_BYTES} bytes: file was truncated]")
 
 
 def log_path(root: Path, run_id: str, worker: int) -> Path:

@@ -2,7 +2,7 @@
 
 Ranks listen on ephemeral ports, at an address of their node that others can reach. The settings do
 not say which: a host's name may resolve to loopback, a service's name to another machine, and there
-may be several networks. So each node opens a probe listener (a *door*) on every address that peers
+may be several networks. So each node opens a probe listener (``doors`` in a report) on every address that peers
 are connected to, and lists it in its reports. Other nodes connect and present a token from that
 report, which shows that they reached the right node. ``reach`` evaluates the results.
 """
@@ -25,9 +25,9 @@ from distroml.runtime.agent.reachability import RETRY, Other, ReachTable, names_
 from distroml.runtime.wakeups import wait_and_clear
 
 TRY_TIMEOUT_S = 2.0
-LOOK_S = 0.6
+POLL_S = 0.6
 """Interval between checks for nodes to probe again."""
-MAX_DOORS = 4
+MAX_LISTENERS = 4
 MAX_TRIES_AT_ONCE = 16
 MAX_LINE_BYTES = 512
 WELCOME = b"welcome\n"
@@ -45,7 +45,7 @@ class PortProbes:
 
     Args:
         nodes: all nodes of the cluster.
-        changed: called when others should hear of it.
+        changed: called when others should be notified.
     """
 
     def __init__(
@@ -77,11 +77,11 @@ class PortProbes:
         """Runs from ``start`` to ``stop``."""
 
     def start(self) -> None:
-        """Begin to open doors and to try those of others."""
+        """Start opening listeners and probing those of other nodes."""
         self.task = asyncio.create_task(self._run(), name="doors")
 
     async def stop(self) -> None:
-        """Close all doors."""
+        """Close all listeners."""
         tasks = [*self._tries, *([self.task] if self.task else [])]
         await cancel_all(tasks)
         for server in self._servers.values():
@@ -92,7 +92,7 @@ class PortProbes:
         self._due.set()
 
     def take(self, report: NodeReport) -> None:
-        """Take the doors that another node has reported."""
+        """Record the listeners that another node has reported."""
         if report.node != self._node and self._table.take(report, self._monotonic()):
             self._due.set()
 
@@ -102,7 +102,9 @@ class PortProbes:
             return Reach()
         now_s = self._monotonic()
         return Reach(
-            doors=tuple(str(Address(host, _port(door))) for host, door in self._servers.items()),
+            doors=tuple(
+                str(Address(host, _port(listener))) for host, listener in self._servers.items()
+            ),
             word=self._word,
             host=self.host,
             settled=self._table.is_settled(self.host, now_s),
@@ -111,7 +113,7 @@ class PortProbes:
 
     async def _run(self) -> None:
         while True:
-            await wait_and_clear(self._due, LOOK_S)
+            await wait_and_clear(self._due, POLL_S)
             await self._open()
             nodes, linked = self._nodes(), self._links.connected_peers()
             gone = {name for name, node in nodes.items() if node.status in GONE}
@@ -124,10 +126,10 @@ class PortProbes:
             self._judge()
 
     async def _open(self) -> None:
-        """Open a door at each address at which peers are connected."""
+        """Open a listener at each address at which peers are connected."""
         for host in self._links.addresses_here():
             now_s = self._monotonic()
-            if host in self._servers or len(self._servers) >= MAX_DOORS:
+            if host in self._servers or len(self._servers) >= MAX_LISTENERS:
                 continue
             if now_s < self._unusable.get(host, now_s):
                 continue
@@ -171,7 +173,9 @@ class PortProbes:
             async with asyncio.timeout(TRY_TIMEOUT_S):
                 word, incarnation, name = (await reader.readline()).decode().strip().split(" ", 2)
                 if secrets.compare_digest(word.encode(), self._word.encode()):
-                    host = next(h for h, door in self._servers.items() if _is_of(writer, door))
+                    host = next(
+                        h for h, listener in self._servers.items() if _is_of(writer, listener)
+                    )
                     self._table.came(name, int(incarnation), host)
                     writer.write(WELCOME)
                     await writer.drain()
@@ -180,25 +184,25 @@ class PortProbes:
         writer.close()
 
     async def _try(self, other: Other) -> None:
-        """Probe every door of another node; one failure does not rule out the others."""
+        """Probe every listener of another node; one failure does not rule out the others."""
         failed = ""
         try:
             async with self._places:
-                for door in other.reach.doors[:MAX_DOORS]:
-                    why = await self._enter(door, other.reach.word)
+                for listener in other.reach.doors[:MAX_LISTENERS]:
+                    why = await self._probe(listener, other.reach.word)
                     if not why:
-                        other.entered.add(Address.parse(door).host)
+                        other.entered.add(Address.parse(listener).host)
                     failed = failed or why
         finally:
             other.why, other.trying = failed, False
         self._due.set()
         self._changed()
 
-    async def _enter(self, door: str, word: str) -> str:
-        """Probe one door. Returns why it failed, or empty on success."""
+    async def _probe(self, listener: str, word: str) -> str:
+        """Probe one listener. Returns why it failed, or empty on success."""
         writer: asyncio.StreamWriter | None = None
         try:
-            address = Address.parse(door)
+            address = Address.parse(listener)
             async with asyncio.timeout(TRY_TIMEOUT_S):
                 reader, writer = await asyncio.open_connection(
                     address.host, address.port, limit=MAX_LINE_BYTES
@@ -207,7 +211,7 @@ class PortProbes:
                 said = await reader.readline()
             return "" if said == WELCOME else "another host has this address here"
         except TimeoutError:
-            return f"no answer within {TRY_TIMEOUT_S:g} s"
+            return f"no response within {TRY_TIMEOUT_S:g} s"
         except (OSError, ValueError) as error:
             return getattr(error, "strerror", None) or str(error)
         finally:
@@ -215,12 +219,12 @@ class PortProbes:
                 writer.close()
 
 
-def _port(door: asyncio.Server) -> int:
-    port: int = door.sockets[0].getsockname()[1]
+def _port(listener: asyncio.Server) -> int:
+    port: int = listener.sockets[0].getsockname()[1]
     return port
 
 
-def _is_of(writer: asyncio.StreamWriter, door: asyncio.Server) -> bool:
-    """Whether a connection came through this door."""
+def _is_of(writer: asyncio.StreamWriter, listener: asyncio.Server) -> bool:
+    """Whether a connection came through this listener."""
     here = writer.get_extra_info("sockname")
-    return any(one.getsockname()[:2] == here[:2] for one in door.sockets)
+    return any(one.getsockname()[:2] == here[:2] for one in listener.sockets)

@@ -14,15 +14,15 @@ from distroml.common.backoff import Backoff
 from distroml.common.lru import trim
 from distroml.model.reports import ALL_NODES, NodeReport, Reach
 
-PATIENCE_S = 5.0
+PROBE_TIMEOUT_S = 5.0
 """How long to wait for a peer's probe, once the peer is able to send it."""
-RELAYED_PATIENCE_S = 30.0
+RELAYED_PROBE_TIMEOUT_S = 30.0
 """The same for nodes without a direct link, which learn of this one only through the leader's
 periodic relay."""
-SETTLE_MOST_S = 10.0
+MAX_SETTLE_S = 10.0
 """After this time a node can get ranks even if a linked peer has not responded."""
 RETRY = Backoff(first_s=1.0, limit_s=15.0)
-MAX_CAME = 4096
+MAX_PROBERS = 4096
 """Limit on remembered nodes, known or not, that have probed this one."""
 MAX_APART = 64
 """Names in a report; where there are more, it says that this node can meet nobody."""
@@ -37,13 +37,13 @@ class Other(Struct, kw_only=True):
     entered: set[str] = field(default_factory=set)
     """Its addresses that this node has probed successfully."""
     why: str = ""
-    """What came of the last try that failed."""
+    """Why the last failed probe failed."""
     tries: int = 0
     due_s: float = 0.0
     trying: bool = False
     """Whether a try is under way."""
     again: bool = False
-    """Whether to probe again despite success: its doors have changed, or it does not know of our
+    """Whether to probe again despite success: its listeners have changed, or it does not know of our
     probe."""
 
     @property
@@ -74,7 +74,7 @@ class ReachTable:
         it did."""
 
     def take(self, report: NodeReport, now_s: float) -> bool:
-        """Record another node's doors, and return whether they are new."""
+        """Record another node's listeners, and return whether they are new."""
         if report.reach.doors or report.reach.settled:  # else it is about to open some
             self._heard.add(report.node)
         known = self._others.get(report.node)
@@ -92,7 +92,7 @@ class ReachTable:
         return before != report.reach
 
     def keep(self, names: Collection[str], gone: Collection[str] = ()) -> None:
-        """Forget all other nodes. Some probed this node before it had heard of them, and will not
+        """Drop all other nodes. Some probed this node before it had heard of them, and will not
         do so again.
 
         Args:
@@ -128,7 +128,7 @@ class ReachTable:
             newest, hosts = incarnation, set()
         if incarnation == newest:
             self._came[name] = (newest, hosts | {host})
-        trim(self._came, MAX_CAME)
+        trim(self._came, MAX_PROBERS)
 
     def best(self, candidates: Sequence[str]) -> str:
         """The address at which most others have reached this node; of several, the first."""
@@ -159,7 +159,7 @@ class ReachTable:
             apart, linked = self.apart(host, now_s), self._linked()
             if not linked:
                 return True  # nobody is there to be tried, for now
-            self._settled = now_s - self._began_s >= SETTLE_MOST_S or all(
+            self._settled = now_s - self._began_s >= MAX_SETTLE_S or all(
                 self._is_judged(name, host, apart) for name in linked
             )
         return self._settled
@@ -176,7 +176,7 @@ class ReachTable:
 
 
 def _waited(other: Other, now_s: float, *, linked: bool) -> bool:
-    return now_s - other.since_s >= (PATIENCE_S if linked else RELAYED_PATIENCE_S)
+    return now_s - other.since_s >= (PROBE_TIMEOUT_S if linked else RELAYED_PROBE_TIMEOUT_S)
 
 
 def names_of(apart: Iterable[str]) -> tuple[str, ...]:

@@ -17,7 +17,7 @@ from distroml.runtime.inspection.wire import TakeStacks
 
 MAX_PROCESSES = 64
 """Of one rank."""
-MAX_ANSWER_BYTES = 1024 * 1024
+MAX_RESPONSE_BYTES = 1024 * 1024
 MAX_JOBS_AT_ONCE = 4
 
 
@@ -30,7 +30,7 @@ class LocalStacks:
         self._taking: dict[TakeStacks, asyncio.Future[Stacks]] = {}
 
     async def take(self, asked: TakeStacks) -> Stacks:
-        """Those who ask at the same time share an answer."""
+        """Concurrent requests share one response."""
         if asked not in self._taking:
             ranks = [
                 (local.fact, local.tail.mask)
@@ -56,11 +56,11 @@ def _take(ranks: Sequence[tuple[WorkerFact, Mask]], is_script: bool) -> Stacks:
         for (fact, mask), pids in zip(ranks, processes, strict=True)
         for part in _of_rank(fact, pids, dumps)
     ]
-    return fitted(merged(parts), MAX_ANSWER_BYTES)
+    return fitted(merged(parts), MAX_RESPONSE_BYTES)
 
 
 def _processes(fact: WorkerFact, is_script: bool) -> list[int]:
-    """Parents first. A worker's word on its script counts only for a process of its own."""
+    """Parents first. A worker's report about its script counts only for a process of its own."""
     assert fact.pid is not None
     below = descendants_of(fact.pid)
     if not is_script:

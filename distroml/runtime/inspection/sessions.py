@@ -27,7 +27,7 @@ from distroml.runtime.inspection.wire import LEASE_S, ExecName, StartExec
 
 START_S = 3.5
 """How long a worker may take to start a command."""
-LOOK_S = 0.2
+POLL_S = 0.2
 MAX_PER_WORKER = 16
 MAX_REPLY_BYTES = 8192
 
@@ -119,7 +119,7 @@ class Sessions:
             await asyncio.wait([entry.started], timeout=START_S)
             if self._tickets.pop(ticket, None):
                 entry.started.set_result(
-                    f"its worker did not answer within {START_S:g} s; 'distroml stacks' shows what it does"
+                    f"its worker did not respond within {START_S:g} s; 'distroml stacks' shows what it does"
                 )
             session = entry.started.result()
             while isinstance(session, Session) and not entry.is_ended:
@@ -130,7 +130,7 @@ class Sessions:
                         f"The command was ended with the worker of rank {asked.rank}: the job has ended or is paused, or "
                         f"the rank has failed or moved. See 'distroml job {asked.name.job_id}'."
                     )
-                await asyncio.sleep(LOOK_S)
+                await asyncio.sleep(POLL_S)
         finally:
             self._tickets.pop(ticket, None)
             del self._entries[asked.name]

@@ -1,7 +1,7 @@
 """The end of the user's program in a worker, as Python would end it.
 
 Threads are waited for, exit handlers run, objects are finalized, files are flushed and closed. It is done here step by step
-since Python's own end stops daemon threads first: the one that must still tell the agent, and Gloo's, which may be blocked
+since Python's own end stops daemon threads first: the one that must still report to the agent, and Gloo's, which may be blocked
 for good. All of it is the user's code, so it may raise, and it has ``END_LIMIT_S``.
 """
 
@@ -50,19 +50,19 @@ class ProgramEnd:
         self,
         modules: Iterable[ModuleType],
         overdue: Callable[[], None],
-        patience_s: float,
+        overdue_s: float,
         exit_code: int,
     ) -> None:
         """Return when the program has ended; if the limit expires, end the process.
 
         Args:
             modules: the user's own; what they hold is finalized.
-            overdue: called in a thread if the program has not ended within ``patience_s``; it goes
+            overdue: called in a thread if the program has not ended within ``overdue_s``; it goes
                 on ending.
             exit_code: of the process, if the limit ends it.
         """
         faulthandler.dump_traceback_later(self._limit_s + STUCK_LIMIT_S, exit=True, file=2)
-        watch = partial(self._watch, overdue, patience_s, exit_code)
+        watch = partial(self._watch, overdue, overdue_s, exit_code)
         threading.Thread(target=watch, name="program-end", daemon=True).start()
         for step, work in (
             ("its sys.excepthook", self._call_hook),
@@ -88,11 +88,11 @@ class ProgramEnd:
             sys.excepthook(type(error), error, error.__traceback__)
         traceback.clear_frames(error.__traceback__)
 
-    def _watch(self, overdue: Callable[[], None], patience_s: float, exit_code: int) -> None:
-        if self._done.wait(patience_s):
+    def _watch(self, overdue: Callable[[], None], overdue_s: float, exit_code: int) -> None:
+        if self._done.wait(overdue_s):
             return
         overdue()
-        if self._done.wait(max(0.0, self._limit_s - patience_s)):
+        if self._done.wait(max(0.0, self._limit_s - overdue_s)):
             return
         say(
             f"the program did not end within {self._limit_s:g} s, and is ended now; it waited for {self._step}: "
@@ -102,7 +102,7 @@ class ProgramEnd:
 
 
 def _finalize(modules: list[ModuleType]) -> None:
-    """Drop what the user's modules hold, so that its finalizers run: Python does so when it forgets the modules."""
+    """Drop what the user's modules hold, so that its finalizers run: Python does so when it unloads the modules."""
     # Daemon threads would be stopped by now; here they may miss something, which is no error.
     threading.excepthook = lambda _: None
     for has_finalizer in (True, False):  # finalizers may use the module's other names
@@ -136,7 +136,7 @@ def close_files() -> None:
 def _open_files() -> Iterator[_IOBase]:
     """Those made in this process; what is shared with the forkserver is not listed."""
     for one in gc.get_objects():
-        if issubclass(type(one), _IOBase):  # io.IOBase would be asked about each class anew
+        if issubclass(type(one), _IOBase):  # io.IOBase would be asked about each class again
             with contextlib.suppress(Exception):
                 if not one.closed and one.writable():
                     yield one

@@ -89,7 +89,7 @@ class Fence:
         self._late = frozenset(gate.orders["late"])
         self._used_s = 0
 
-    def put_up(self) -> None:
+    def install(self) -> None:
         for name in ("stat", "lstat", "access", "readlink"):
             self._watch_lookups(name)
         for name in ("__getitem__", "__setitem__", "__delitem__", "__iter__"):
@@ -134,7 +134,7 @@ class Fence:
     def _before_reading(self, path: str) -> None:
         if callers.is_library(path):
             return
-        # Python looks whether the script itself is a zip file, and opens it, before any function runs.
+        # Python checks whether the script itself is a zip file, and opens it, before any function runs.
         is_code = path in self._code or path.endswith(".py") or not any(callers.files())
         settled = path.startswith(_SETTLED) and not path.startswith(self._folder)
         if is_code or settled or _is_directory(path):

@@ -38,7 +38,7 @@ class Versions:
             return Entry(path=path, link=file.portable_link(path), modified_ns=stamp.modified_ns)
         if shutil.disk_usage(self._own.root).free < RESERVE_BYTES + 2 * stamp.size_bytes:
             raise OSError(
-                errno.ENOSPC, f"the disk has no room for a copy of its {stamp.size_bytes:,} bytes"
+                errno.ENOSPC, f"the disk has no space for a copy of its {stamp.size_bytes:,} bytes"
             )
         following, digest, at = self._own.root / "next", blake3(), 0
         try:
@@ -68,16 +68,16 @@ class Versions:
     def hand_over(self, sizes: Mapping[str, int], *, verify: bool) -> set[str]:
         """Turn these into durable blobs of the node, and return the names of those that are
         missing."""
-        lacking = set()
+        missing = set()
         for name in self.blobs.claim(sizes):
             path = self._own.path(name)
             if not (self._own.verify(name) if verify else self._own.has(name)):
-                lacking.add(name)
+                missing.add(name)
             elif verify or not self._link(
                 path
             ):  # a second fsync would not report the first one's failure
                 self.blobs.put_file(path)
-        return lacking
+        return missing
 
     def retain(self, names: Collection[str]) -> None:
         """Remove all others."""
