@@ -279,8 +279,8 @@ MUTANTS: tuple[Mutant, ...] = (
         edits=(
             Edit(
                 module="distroml.runtime.workspace.workdir.restoring",
-                old="self._keeper.assess()",
-                new='self._keeper.assess()._replace(doubt="")',
+                old="self._copier.assess()",
+                new='self._copier.assess()._replace(doubt="")',
             ),
         ),
         caught_by=("saves",),

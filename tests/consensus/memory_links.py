@@ -11,6 +11,7 @@ from distroml.consensus.raft.membership import FOUNDERS, Membership
 from distroml.consensus.transport.authentication import LinkSecurity
 from distroml.consensus.transport.connections import Inbound, Outbound
 from distroml.consensus.transport.frames import (
+    LINK_CHANNEL,
     NEWEST_VERSION,
     NONCE_BYTES,
     OLDEST_VERSION,
@@ -18,6 +19,8 @@ from distroml.consensus.transport.frames import (
     Hello,
     Lane,
     LinkLimits,
+    LinkMessage,
+    encode_frame,
     hello_refusal,
     voters_digest,
 )
@@ -27,6 +30,10 @@ from distroml.security.credentials import ClusterKeys
 KEY, OTHER_KEY = bytes(range(32)), bytes(range(100, 132))
 FRAMES = (b"first frame", b"second frame", b"third")
 WITH_KEY = LinkSecurity(keys=ClusterKeys(KEY))
+
+
+def encode_link_message(message: LinkMessage) -> bytes:
+    return encode_frame(LINK_CHANNEL, msgspec.msgpack.encode(message))
 
 
 def flipped(data: bytes, bit: int) -> bytes:

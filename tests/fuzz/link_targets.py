@@ -29,7 +29,6 @@ from distroml.consensus.transport.frames import (
     Welcome,
     decode_link_message,
     encode_frame,
-    encode_link_message,
     encode_tagged_frame,
 )
 from distroml.errors import UNDECODABLE
@@ -38,7 +37,7 @@ from distroml.runtime.checkpoint.replicas import wire
 from distroml.runtime.coordinator.monitoring.observations import Observations
 from distroml.runtime.history.replication import sync
 from distroml.runtime.storage.peers import messages as peer_messages
-from tests.consensus.memory_links import WITH_KEY, End, Memory, Wire
+from tests.consensus.memory_links import WITH_KEY, End, Memory, Wire, encode_link_message
 from tests.fuzz.target import Target, caught
 from tests.fuzz.typed import encoded
 

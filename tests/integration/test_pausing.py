@@ -204,4 +204,4 @@ async def test_an_elastic_script_goes_on_from_the_step_at_which_it_paused(
     await client.resume(job_id)
     await completed(client, job_id, tmp_path)
     await until_said(cluster, client, job_id, "same bits: True")
-    await until_said(cluster, client, job_id, f"goes on after step {paused['step']},")
+    await until_said(cluster, client, job_id, f"resumes after step {paused['step']},")

@@ -1061,7 +1061,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "barriers",
         "a new leader does not hear who stands where",
         "runtime.agent.barrier_relay:BarrierRelay.on_leader_change",
-        "self._say_again(self._standing.unanswered())",
+        "self._resend(self._standing.unanswered())",
         "pass",
         _BARRIER + "test_a_new_leader_hears_at_once_who_waits",
     ),

@@ -212,10 +212,6 @@ def encode_tagged_frame(channel: int, body: bytes, tag_of: TagOf) -> bytes:
     return b"".join((header, body, tag_of(header, body)))
 
 
-def encode_link_message(message: LinkMessage) -> bytes:
-    return encode_frame(LINK_CHANNEL, msgspec.msgpack.encode(message))
-
-
 def decode_link_message(body: bytes) -> LinkMessage:
     try:
         return _decoder.decode(body)

@@ -33,7 +33,6 @@ from distroml.consensus.transport.frames import (
     Hello,
     Lane,
     Welcome,
-    encode_link_message,
     encode_tagged_frame,
     transcript,
 )
@@ -48,6 +47,7 @@ from tests.consensus.memory_links import (
     End,
     Memory,
     Wire,
+    encode_link_message,
     flipped,
 )
 

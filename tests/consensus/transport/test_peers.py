@@ -27,12 +27,12 @@ from distroml.consensus.transport.frames import (
     agreed_version,
     decode_link_message,
     encode_frame,
-    encode_link_message,
     voters_digest,
 )
 from distroml.consensus.transport.learner_table import FORGET_S
 from distroml.consensus.transport.peers import Address, Channel, LinkLimits, PeerLinks
 from tests.consensus.live import free_addresses, until
+from tests.consensus.memory_links import encode_link_message
 
 # ---------------------------------------------------------------------- pure
 

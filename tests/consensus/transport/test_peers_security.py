@@ -14,14 +14,22 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from distroml.consensus.transport.authentication import LinkSecurity, load_link_security
-from distroml.consensus.transport.frames import encode_frame, encode_link_message
+from distroml.consensus.transport.frames import encode_frame
 from distroml.consensus.transport.peers import Channel, LinkLimits, PeerLinks
 from distroml.consensus.transport.tls import MAX_TLS_HANDSHAKE_BYTES, load_link_tls
 from distroml.errors import ConfigError
 from distroml.security.certificates import make_authority, make_node
 from distroml.security.credentials import ClusterKeys
 from tests.consensus.live import free_addresses, until
-from tests.consensus.memory_links import FRAMES, KEY, OTHER_KEY, WITH_KEY, Wire, flipped
+from tests.consensus.memory_links import (
+    FRAMES,
+    KEY,
+    OTHER_KEY,
+    WITH_KEY,
+    Wire,
+    encode_link_message,
+    flipped,
+)
 
 
 class Pair:
