@@ -14,6 +14,7 @@ import hashlib
 from collections.abc import Coroutine, Sequence
 from typing import Any, TypeVar
 
+from distroml.common.lru import put_newest
 from distroml.errors import StoreError
 from distroml.runtime.checkpoint.replicas.exchange import Exchange
 from distroml.runtime.checkpoint.replicas.local import LocalReplicas
@@ -126,10 +127,7 @@ class ClusterStore:
                 problems.append(error.detail)
                 continue
             if part.size_bytes != ABSENT:
-                self._known.pop(path, None)
-                self._known[path] = (peer, part.size_bytes)
-                if len(self._known) > MAX_KNOWN:
-                    del self._known[next(iter(self._known))]
+                put_newest(self._known, path, (peer, part.size_bytes), MAX_KNOWN)
                 return self._known[path]
         why = f" ({'; '.join(problems)})" if problems else ""
         raise MissingFile(

@@ -9,24 +9,32 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-from collections import deque
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Collection, Iterable, Mapping, Sequence
+from contextlib import aclosing
+from dataclasses import dataclass
 from functools import partial
 
+from distroml.common.tasks import cancel_all
 from distroml.errors import StoreError
 from distroml.runtime.checkpoint.format.manifest import MAX_MANIFEST_BYTES
 from distroml.runtime.checkpoint.replicas.arriving import Arriving, Differs
 from distroml.runtime.checkpoint.replicas.exchange import Exchange
 from distroml.runtime.checkpoint.replicas.local import LocalReplicas
 from distroml.runtime.checkpoint.replicas.wire import ABSENT, MAX_FILES, File
+from distroml.runtime.storage.peers.download import (
+    MAX_PROBLEMS,
+    WINDOW,
+    BadCopy,
+    MissingCopy,
+    failover,
+    read_chunks,
+)
 from distroml.runtime.storage.peers.messages import CHUNK_BYTES
 from distroml.runtime.storage.peers.rpc import RpcError
 from distroml.runtime.storage.stores.interface import Staged
 
 FETCHES = 4
-"""Files that are fetched at a time."""
-WINDOW = 4
-"""Parts of one file requested ahead. With ``FETCHES``, this bounds what queues before a report on a
+"""Files that are fetched at a time. With ``WINDOW``, this bounds what queues before a report on a
 peer's lane."""
 ROUNDS = 2
 """Rounds through all holders without any progress before a file is given up."""
@@ -34,16 +42,23 @@ ENOUGH_S = 2.0
 """After this long, stop waiting for more peers once some have the file: the others' disks
 may hang."""
 RETRY_S = 1.0
-MAX_TOLD = 4
-"""Most problems that an error lists, the last ones."""
 MAX_FETCHING = 4096
 """Most files that are being fetched or wait for it."""
 
 _log = logging.getLogger(__name__)
 
 
-class _Deleted(Exception):
-    """A peer has had the file, and has it no more."""
+@dataclass(frozen=True)
+class _Peer:
+    """Another node as a ``Source``."""
+
+    node: str
+    exchange: Exchange
+    read_bytes: int
+
+    async def read_range(self, name: str, offset: int, length: int) -> bytes | None:
+        part = await self.exchange.read(self.node, name, offset, length)
+        return None if part.size_bytes == ABSENT else part.data
 
 
 class NoGoodCopy(StoreError):
@@ -71,9 +86,7 @@ class Fetcher:
 
     async def stop(self) -> None:
         """Stop all fetching."""
-        for task in tuple(self._under_way.values()):
-            task.cancel()
-        await asyncio.gather(*self._under_way.values(), return_exceptions=True)
+        await cancel_all(self._under_way.values())
 
     async def sizes(
         self,
@@ -115,9 +128,7 @@ class Fetcher:
             while waiting and not all(map(_is_somewhere, found.values())):
                 _, waiting = await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
         finally:
-            for task in waiting:
-                task.cancel()
-            await asyncio.gather(*waiting, return_exceptions=True)
+            await cancel_all(waiting)
         return found
 
     async def fetch(
@@ -180,20 +191,30 @@ class Fetcher:
         ``without``."""
         file = arriving.file
         problems: list[str] = []
+
+        async def take(peer: _Peer) -> bool:
+            try:
+                await self._download(peer, arriving, staged)
+            except (Differs, BadCopy) as error:
+                if isinstance(error, MissingCopy):
+                    problems.append(f"'{peer.node}' does not have it any more")
+                else:
+                    self._on_broken(peer.node, file, error)
+                    problems.append(f"'{peer.node}' has a broken copy: {error}")
+                there.remove(peer.node)
+                without.add(peer.node)
+                arriving.rewind()
+            return arriving.whole
+
         arrival = self._own.arrival(arriving)
         staged = await self._own.run(arrival.__enter__)
         try:
-            fruitless = 0
-            while there and fruitless < ROUNDS:
-                if fruitless:
-                    await asyncio.sleep(RETRY_S)  # a link that broke comes back
-                before = arriving.at
-                if await self._from_each(there, without, arriving, staged, problems):
-                    break
-                fruitless = 0 if arriving.at > before else fruitless + 1
+            await failover(
+                self._rounds(there, arriving), take, lambda _, error: problems.append(error.detail)
+            )
             if not arriving.whole:
                 raise NoGoodCopy(
-                    f"No node has a good copy of {file.path}: {'; '.join(problems[-MAX_TOLD:])}",
+                    f"No node has a good copy of {file.path}: {'; '.join(problems[-MAX_PROBLEMS:])}",
                     file.path,
                     without,
                 )
@@ -201,68 +222,27 @@ class Fetcher:
         finally:
             await asyncio.shield(self._own.run(partial(arrival.__exit__, None, None, None)))
 
-    async def _from_each(
-        self,
-        there: list[str],
-        without: set[str],
-        arriving: Arriving,
-        staged: Staged,
-        problems: list[str],
-    ) -> bool:
-        """Try the holders in turn until the file is complete, dropping any that sends wrong
-        bytes."""
-        for peer in [*there]:
-            try:
-                await self._from(peer, arriving, staged)
-            except (Differs, _Deleted) as error:
-                if isinstance(error, Differs):
-                    self._on_broken(peer, arriving.file, error)
-                    problems.append(f"'{peer}' has a broken copy: {error}")
-                else:
-                    problems.append(f"'{peer}' does not have it any more")
-                there.remove(peer)
-                without.add(peer)
-                arriving.rewind()
-            except RpcError as error:
-                problems.append(error.detail)
-            if arriving.whole:
-                return True
-        return False
+    async def _rounds(self, there: list[str], arriving: Arriving) -> AsyncGenerator[_Peer]:
+        """The nodes that are still in ``there``, again and again, until ``ROUNDS`` made no progress."""
+        fruitless = 0
+        while there and fruitless < ROUNDS:
+            if fruitless:
+                await asyncio.sleep(RETRY_S)  # a link that broke comes back
+            before = arriving.at
+            for node in [*there]:
+                yield _Peer(node, self._exchange, CHUNK_BYTES)
+            fruitless = 0 if arriving.at > before else fruitless + 1
 
-    async def _from(self, peer: str, arriving: Arriving, staged: Staged) -> None:
-        """Take from ``peer`` what is still missing, some parts asked for ahead."""
-        at, path, size_bytes = arriving.at, arriving.file.path, arriving.size_bytes
-        asked: deque[asyncio.Task[bytes]] = deque()
-
-        def ask_ahead() -> None:
-            nonlocal at
-            while at < size_bytes and len(asked) < WINDOW:
-                length = min(CHUNK_BYTES, size_bytes - at)
-                asked.append(asyncio.create_task(self._part(peer, path, at, length)))
-                at += length
-
-        try:
-            ask_ahead()
-            while asked:
-                parts = [await asked.popleft()]
-                while asked and asked[0].done():
-                    parts.append(asked.popleft().result())
-                ask_ahead()  # they come while these are written
+    async def _download(self, peer: _Peer, arriving: Arriving, staged: Staged) -> None:
+        """Write and verify what is still missing."""
+        chunks = read_chunks(
+            peer, arriving.file.path, arriving.at, arriving.size_bytes, batch=WINDOW
+        )
+        async with aclosing(chunks):
+            async for parts in chunks:
                 await self._own.run(partial(_take, arriving, staged, parts))
-        finally:
-            for task in asked:
-                task.cancel()
-            await asyncio.gather(*asked, return_exceptions=True)
 
-    async def _part(self, peer: str, path: str, offset: int, length: int) -> bytes:
-        part = await self._exchange.read(peer, path, offset, length)
-        if part.size_bytes == ABSENT:
-            raise _Deleted
-        if len(part.data) != length:
-            raise Differs(f"it ends after {offset + len(part.data)} bytes")
-        return part.data
-
-    def _on_broken(self, peer: str, file: File, error: Differs) -> None:
+    def _on_broken(self, peer: str, file: File, error: Exception) -> None:
         self.counts["broken"] += 1
         _log.error("copies: node %s has a broken copy of %s: %s", peer, file.path, error)
         self._exchange.doubt(peer, file)

@@ -11,7 +11,7 @@ from distroml.errors import FilesAway
 from distroml.model import Job
 from distroml.model.trees import Entry, Tree
 from distroml.runtime.storage.blobs.service import Blobs
-from distroml.runtime.storage.blobs.transfer.download import Source, blame, offers, parts_of
+from distroml.runtime.storage.blobs.transfer.download import BlobSource, blame, offers, parts_of
 from distroml.runtime.storage.blobs.transfer.sources import Search
 
 VERIFIED_FIRST_BYTES = 32 * 1024**2
@@ -39,7 +39,7 @@ async def contents(blobs: Blobs, job: Job, entry: Entry) -> AsyncGenerator[bytes
         yield chunk
 
 
-async def _holder(entry: Entry, search: Search) -> Source:
+async def _holder(entry: Entry, search: Search) -> BlobSource:
     return await search.ask(
         entry.blob,
         lambda source: offers(source, entry.blob, entry.size_bytes),
@@ -47,7 +47,7 @@ async def _holder(entry: Entry, search: Search) -> Source:
     )
 
 
-async def _passed_on(source: Source, entry: Entry) -> AsyncGenerator[bytes]:
+async def _passed_on(source: BlobSource, entry: Entry) -> AsyncGenerator[bytes]:
     digest, held_back = blake3(), b""
     async with aclosing(parts_of(source, entry.blob, 0, entry.size_bytes)) as parts:
         async for part in parts:

@@ -148,7 +148,7 @@ class RunStore:
 
 @dataclass(frozen=True)
 class Written:
-    """One node's directory as a ``Source``."""
+    """One node's directory as a ``BlobSource``."""
 
     run: RunStore
     node: str
@@ -166,6 +166,9 @@ class Written:
         return await _some_at_once(
             partial(self._ask, piece.name, partial(_read, piece)) for piece in pieces
         )
+
+    async def read_range(self, name: str, offset: int, length: int) -> bytes | None:
+        return await self._ask(name, partial(_read, Piece(name, offset, length)))
 
     async def doubt(self, name: str) -> None:
         await self._ask(name, partial(_drop_if_damaged, name), await self.size(name) or 0)

@@ -4,34 +4,25 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections import deque
-from collections.abc import AsyncGenerator, Iterable, Iterator, Mapping, Sequence
-from contextlib import aclosing
-from itertools import islice
+from collections.abc import AsyncGenerator, Iterator, Mapping, Sequence
+from contextlib import aclosing, suppress
 from typing import Protocol
 
 from distroml.model import trees
 from distroml.runtime.storage.blobs.local.directory import NewBlob
 from distroml.runtime.storage.blobs.local.disk import Disk
 from distroml.runtime.storage.blobs.wire import MAX_PIECES, Piece
-
-WINDOW = 4
-"""Reads that one transfer has open at a time."""
+from distroml.runtime.storage.peers.download import BadCopy, Source, read_ahead, read_chunks
 
 _log = logging.getLogger(__name__)
 
 
-class Source(Protocol):
-    """A peer, or a directory in a shared store. Raises ``RpcError`` where it cannot say."""
+class BlobSource(Source, Protocol):
+    """A source that can also read many small blobs at once."""
 
     @property
     def title(self) -> str:
         """Its name in messages."""
-        ...
-
-    @property
-    def read_bytes(self) -> int:
-        """Most that one read asks for."""
         ...
 
     async def size(self, name: str) -> int | None: ...
@@ -51,12 +42,16 @@ class Transfer:
         for blob in self._begun.values():
             await asyncio.shield(self._disk.run(blob.close))
 
-    async def take_from(self, source: Source) -> bool:
+    async def take_from(self, source: BlobSource) -> bool:
         """Take all that is missing and that ``source`` has a good copy of. Returns whether nothing
         is missing now."""
+
+        async def read(pieces: list[Piece]) -> tuple[list[Piece], list[bytes | None]]:
+            return pieces, await source.read(pieces)
+
         small = {name: size for name, size in self.missing.items() if size <= source.read_bytes}
-        async with aclosing(_read_ahead(source, batches(small, source.read_bytes))) as answers:
-            async for pieces, parts in answers:
+        async with aclosing(read_ahead(map(read, batches(small, source.read_bytes)))) as replies:
+            async for [(pieces, parts)] in replies:
                 kept = await self._disk.run(self._keep_right, pieces, parts)
                 for piece, data in zip(pieces, parts, strict=True):
                     if piece.name in kept:
@@ -75,7 +70,7 @@ class Transfer:
         ]
         return set(self._disk.blobs.put_many(right))
 
-    async def _take_large(self, source: Source, name: str) -> None:
+    async def _take_large(self, source: BlobSource, name: str) -> None:
         disk, size_bytes = self._disk, self.missing[name]
         if not await offers(source, name, size_bytes):
             return
@@ -96,7 +91,7 @@ class Transfer:
             await blame(source, name)
 
 
-async def offers(source: Source, name: str, size_bytes: int) -> bool:
+async def offers(source: BlobSource, name: str, size_bytes: int) -> bool:
     """Whether a source has a blob with its right size."""
     told = await source.size(name)
     if told not in (None, size_bytes):
@@ -104,24 +99,19 @@ async def offers(source: Source, name: str, size_bytes: int) -> bool:
     return told == size_bytes
 
 
-async def blame(source: Source, name: str) -> None:
+async def blame(source: BlobSource, name: str) -> None:
     _log.error("blobs: %s has a damaged copy of %s", source.title, name)
     await source.doubt(name)
 
 
 async def parts_of(
-    source: Source, name: str, offset: int, size_bytes: int
+    source: BlobSource, name: str, offset: int, size_bytes: int
 ) -> AsyncGenerator[bytes]:
     """A blob from ``offset`` on, not verified; ends early where the source's copy does."""
-    reads = (
-        [Piece(name, at, min(source.read_bytes, size_bytes - at))]
-        for at in range(offset, size_bytes, source.read_bytes)
-    )
-    async with aclosing(_read_ahead(source, reads)) as answers:
-        async for (piece,), (data,) in answers:
-            if data is None or len(data) != piece.length:
-                return
-            yield data
+    with suppress(BadCopy):
+        async with aclosing(read_chunks(source, name, offset, size_bytes)) as chunks:
+            async for (data,) in chunks:
+                yield data
 
 
 def batches(sizes: Mapping[str, int], most_bytes: int) -> Iterator[list[Piece]]:
@@ -136,21 +126,3 @@ def batches(sizes: Mapping[str, int], most_bytes: int) -> Iterator[list[Piece]]:
         total += size
     if batch:
         yield batch
-
-
-async def _read_ahead(
-    source: Source, reads: Iterable[list[Piece]]
-) -> AsyncGenerator[tuple[list[Piece], list[bytes | None]]]:
-    """Each read with its answer, in order; the next ones come while the caller writes."""
-    starting = ((pieces, asyncio.create_task(source.read(pieces))) for pieces in reads)
-    asked = deque(islice(starting, WINDOW))
-    try:
-        while asked:
-            pieces, task = asked.popleft()
-            parts = await task
-            asked.extend(islice(starting, 1))
-            yield pieces, parts
-    finally:
-        for _, task in asked:
-            task.cancel()
-        await asyncio.gather(*(task for _, task in asked), return_exceptions=True)

@@ -12,7 +12,7 @@ from distroml.model.trees import Tree
 from distroml.runtime.storage.blobs import roots
 from distroml.runtime.storage.blobs.local.disk import Disk
 from distroml.runtime.storage.blobs.shared_store import RunStores
-from distroml.runtime.storage.blobs.transfer.download import Source, Transfer
+from distroml.runtime.storage.blobs.transfer.download import BlobSource, Transfer
 from distroml.runtime.storage.blobs.transfer.exchange import BlobExchange
 from distroml.runtime.storage.blobs.transfer.sources import Search
 from distroml.runtime.storage.peers.replication import Neighbours
@@ -69,7 +69,7 @@ class Fetcher:
     async def tree(self, name: str, search: Search) -> Tree:
         """A tree, whether or not its blobs are here."""
 
-        async def take(source: Source) -> bool:
+        async def take(source: BlobSource) -> bool:
             size_bytes = await source.size(name)
             if size_bytes is None or size_bytes > trees.MAX_TREE_BYTES:
                 return False

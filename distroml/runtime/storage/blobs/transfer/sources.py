@@ -8,11 +8,13 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass
 
+from distroml.common.tasks import cancel_all
 from distroml.errors import FilesAway, FilesLost, StoreError
 from distroml.runtime.storage.blobs.shared_store import RunStore
-from distroml.runtime.storage.blobs.transfer.download import Source
+from distroml.runtime.storage.blobs.transfer.download import BlobSource
 from distroml.runtime.storage.blobs.transfer.exchange import BlobExchange
 from distroml.runtime.storage.blobs.wire import Piece
+from distroml.runtime.storage.peers.download import MAX_PROBLEMS, failover
 from distroml.runtime.storage.peers.messages import CHUNK_BYTES
 from distroml.runtime.storage.peers.replication import Neighbours
 from distroml.runtime.storage.peers.rpc import RpcError
@@ -20,13 +22,11 @@ from distroml.runtime.storage.peers.rpc import RpcError
 ENOUGH_S = 0.5
 """After this long, peers that have not said whether they have something come last: their disks may
 hang."""
-MAX_TOLD = 4
-"""Most problems that an error lists."""
 
 
 @dataclass(frozen=True)
 class Peer:
-    """Another node as a ``Source``."""
+    """Another node as a ``BlobSource``."""
 
     node: str
     exchange: BlobExchange
@@ -41,6 +41,9 @@ class Peer:
 
     async def read(self, pieces: Sequence[Piece]) -> list[bytes | None]:
         return await self.exchange.read(self.node, pieces)
+
+    async def read_range(self, name: str, offset: int, length: int) -> bytes | None:
+        return (await self.read([Piece(name, offset, length)]))[0]
 
     async def doubt(self, name: str) -> None:
         self.exchange.doubt(self.node, name)
@@ -62,8 +65,8 @@ class Search:
     store: RunStore | None = None
 
     async def ask(
-        self, name: str, take: Callable[[Source], Awaitable[bool]], lacking: Callable[[], str]
-    ) -> Source:
+        self, name: str, take: Callable[[BlobSource], Awaitable[bool]], lacking: Callable[[], str]
+    ) -> BlobSource:
         """Call ``take`` with one source after the other, those with the blob ``name`` first, until
         it returns True.
 
@@ -76,17 +79,21 @@ class Search:
         """
         expected = () if self.store else sorted(self.neighbours.may_have)
         silent = {_title_of(node): f"Node '{node}' cannot be reached." for node in expected}
-        async with aclosing(self._sources(name, silent)) as sources:
-            async for source in sources:
-                try:
-                    if await take(source):
-                        return source
-                    silent.pop(source.title, None)
-                except RpcError as error:
-                    silent[source.title] = error.detail
-        raise self._failure(lacking(), list(silent.values()))
 
-    async def _sources(self, name: str, silent: dict[str, str]) -> AsyncGenerator[Source]:
+        async def attempt(source: BlobSource) -> bool:
+            done = await take(source)
+            silent.pop(source.title, None)
+            return done
+
+        def on_unavailable(source: BlobSource, error: RpcError) -> None:
+            silent[source.title] = error.detail
+
+        found = await failover(self._sources(name, silent), attempt, on_unavailable)
+        if found is None:
+            raise self._failure(lacking(), list(silent.values()))
+        return found
+
+    async def _sources(self, name: str, silent: dict[str, str]) -> AsyncGenerator[BlobSource]:
         """Each source once; a store that fails is noted in ``silent``."""
         others = [node for node in self.exchange.connected() if node != self.first]
         if self.first is not None:
@@ -110,7 +117,7 @@ class Search:
             return FilesAway(f"{start}: it has just started. Try again shortly.")
         if problems:
             return FilesAway(
-                f"{start}: nobody who answers has a good copy of {lacking}. {' '.join(problems[:MAX_TOLD])} Bring back "
+                f"{start}: nobody who answers has a good copy of {lacking}. {' '.join(problems[:MAX_PROBLEMS])} Bring back "
                 f"what does not answer, or {self.remedy}."
             )
         where = f"on any node or in {self.store.title}" if self.store else "on any node"
@@ -135,9 +142,7 @@ async def holders(
             for peer in filter(None, (task.result() for task in done)):
                 yield peer
     finally:
-        for task in asked:
-            task.cancel()
-        await asyncio.gather(*asked, return_exceptions=True)
+        await cancel_all(asked)
 
 
 def _title_of(node: str) -> str:
