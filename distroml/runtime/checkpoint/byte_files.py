@@ -95,7 +95,9 @@ class ByteFiles:
                     self._store.delete(one.path)
             self._store.remove_orphans(self._directory, time.time())
         except StoreError as error:  # the save itself is good, and the next one tries again
-            warnings.warn(f"Old checkpoints stay: {error}", RuntimeWarning, stacklevel=2)
+            warnings.warn(
+                f"Old checkpoints were not deleted: {error}", RuntimeWarning, stacklevel=2
+            )
 
     def load(self, step: int | None) -> LoadedBytes | None:
         """See ``CheckpointManager.load``."""

@@ -29,7 +29,7 @@ class ByteSave:
             raise
 
     def wait(self) -> None:
-        """Block until it has ended, and raise its error unless somebody was told."""
+        """Block until it has ended, and raise its error unless it was already reported."""
         if (error := self._outcome.exception()) and not self._told:
             self._told = True
             raise error

@@ -119,31 +119,33 @@ def recover(
     headers, whose hashes it holds. Only its generation and project cannot be checked, since headers omit them.
 
     Raises:
-        CorruptCheckpoint: the manifest does not match the files; says where they differ.
+        CorruptCheckpoint: the manifest does not match the files; the message shows where they differ.
         StoreError: the store failed, or another version wrote the files.
     """
     path = f"{directory}/{manifest_file}"
     try:
         data = store.read(path)
-        told = decode_manifest(data)
+        claimed = decode_manifest(data)
         facts = [
             ShardFact(
-                step=told.step,
-                cursor=told.cursor,
+                step=claimed.step,
+                cursor=claimed.cursor,
                 rank=shard.rank,
                 file=shard.file,
                 size_bytes=shard.size_bytes,
                 sha256=shard.header_sha256,
             )
-            for shard in told.shards
+            for shard in claimed.shards
         ]
         headers = _by_file(
             lambda file: header_of(store, f"{directory}/{file}"), [fact.file for fact in facts]
         )
         referred = _by_file(
-            partial(_read_referred, store, directory), [one.file for one in told.referred]
+            partial(_read_referred, store, directory), [one.file for one in claimed.referred]
         )
-        found = encode_manifest(compose(told.generation, facts, headers, referred, told.project))
+        found = encode_manifest(
+            compose(claimed.generation, facts, headers, referred, claimed.project)
+        )
         if found != data:
             raise ValueError("its tensors or values differ from those of its shards")
     except MissingFile as error:
@@ -152,7 +154,7 @@ def recover(
         raise of_another_version(path, error) from None
     except ValueError as error:
         raise CorruptCheckpoint(f"{path} is not usable: {error}.", path=path) from None
-    return record_of(told, directory, manifest_file, data)
+    return record_of(claimed, directory, manifest_file, data)
 
 
 def metric_of(manifest: Manifest, name: str) -> float | None:
@@ -243,4 +245,4 @@ def _put(
     for file in file_names(MANIFEST_FILE, generation, scattered=scattered):
         if store.put_if_absent(f"{directory}/{file}", [data]).sha256 == digest:
             return file
-    raise UnfitShards(f"{directory}/{file} exists with other bytes.")
+    raise UnfitShards(f"{directory}/{file} exists with different contents.")

@@ -91,7 +91,7 @@ def verify(
 
     Raises:
         StoreError: the store cannot be read.
-        Stop: ``stopped`` said so.
+        Stop: ``stopped`` returned True.
     """
     referred = [one for one in others if one.directory in checkpoint.refers_to]
     checks: list[FileCheck] = []
@@ -118,7 +118,7 @@ def verify(
 def _difference(store: CheckpointStore, path: str, shard: ShardRecord, stopped: Stopped) -> str:
     """How a file differs from what was committed; empty: not at all."""
 
-    def go_on() -> None:
+    def check_stop() -> None:
         if stopped():
             raise Stop
 
@@ -126,7 +126,7 @@ def _difference(store: CheckpointStore, path: str, shard: ShardRecord, stopped: 
         size = store.size(path)
         if size != shard.size_bytes:
             return f"has {size} bytes instead of {shard.size_bytes}"
-        return damage(store, path, shard.header_sha256, go_on)
+        return damage(store, path, shard.header_sha256, check_stop)
     except MissingFile:
         return "is missing"
 
@@ -149,7 +149,7 @@ def survey(
 
     Raises:
         StoreError: the store cannot be read, or has more than ``MAX_FOUND`` checkpoints.
-        Stop: ``stopped`` said so.
+        Stop: ``stopped`` returned True.
     """
     files: dict[str, set[str]] = defaultdict(set)
     for path in store.list(below):
@@ -169,7 +169,7 @@ def survey(
             raise Stop
         try:
             newest = latest[_parent(directory)]
-            found.append(_look(store, name, directory, files[directory], newest))
+            found.append(_inspect(store, name, directory, files[directory], newest))
         except ValueError as error:
             unusable.append(Unusable(directory=directory, reason=str(error)))
     return _consistent(store, found, unusable, thorough=thorough, stopped=stopped)
@@ -209,17 +209,17 @@ def _consistent(
     )
 
 
-def _look(
+def _inspect(
     store: CheckpointStore, name: str, directory: str, files: set[str], latest: tuple[str, str]
 ) -> Found:
-    """The checkpoint in a directory. Raises ValueError, which says why there is none."""
+    """The checkpoint in a directory. Raises ValueError with the reason if there is none."""
     reasons = []
     for file in _manifests(files, latest[1] if latest[0] == directory.rpartition("/")[2] else ""):
         try:
             return _found(store, name, directory, file)
         except ValueError as error:
             reasons.append(f"{file}: {error}")
-    raise ValueError("; ".join(reasons) or "it has no manifest: it was never whole")
+    raise ValueError("; ".join(reasons) or "it has no manifest: it was never completed")
 
 
 def _manifests(files: Iterable[str], first: str) -> Iterator[str]:
@@ -240,7 +240,7 @@ def _found(store: CheckpointStore, name: str, directory: str, file: str) -> Foun
     data = store.read(path)
     manifest = decode_manifest(data)
     place = _PLACE.match(directory)
-    assert place is not None  # only such directories are looked at
+    assert place is not None  # only such directories are inspected
     if checkpoint_directory(manifest.job_id, manifest.run_id, manifest.step) != directory:
         raise ValueError(
             f"it is of job {manifest.job_id[:64]}, run {manifest.run_id[:64]}, step {manifest.step}"
@@ -263,7 +263,7 @@ def _found(store: CheckpointStore, name: str, directory: str, file: str) -> Foun
 
 
 def _latest(store: CheckpointStore, parent: str) -> tuple[str, str]:
-    """Directory and manifest that ``LATEST`` of a run names; empty where it does not say."""
+    """Directory and manifest that ``LATEST`` of a run names; empty where it names none."""
     try:
         raw = msgspec.json.decode(store.read(f"{parent}/{LATEST_FILE}"), type=dict[str, object])
         return str(raw.get("directory", "")), str(raw.get("manifest", ""))

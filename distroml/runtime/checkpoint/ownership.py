@@ -15,11 +15,11 @@ class Destination(NamedTuple):
     problem: str = ""
     """Why there is none."""
     assumed: bool = False
-    """Nothing says whose the run is."""
+    """The run's project is not recorded anywhere."""
 
 
 def owners_of(state: ClusterState, job_id: str, named: Iterable[str]) -> list[str]:
-    """The projects that a run is said to be of. The cluster knows better than manifests: it may have been given away.
+    """The projects recorded for a run. The cluster's state overrides manifests: the run may have been moved.
 
     Args:
         named: by each of its manifests; those of earlier versions name none.

@@ -1,4 +1,4 @@
-"""Read a committed checkpoint back and verify every byte against what the log and the manifest say.
+"""Read a committed checkpoint back and verify every byte against the log and the manifest.
 
 The manifest's tensors become a list of ranges of files, which threads read in parallel, large ones
 straight into their destination; each piece is hashed by the thread that read it. Nothing is handed
@@ -119,13 +119,13 @@ def read_tensors(
     """
     _check_files(store, checkpoint, manifest)
     window: list[TensorRecord] = []
-    room = WINDOW_BYTES
+    budget = WINDOW_BYTES
     for tensor in sorted(manifest.tensors, key=_place_of):
         window.append(tensor)
-        room -= size_of(tensor.dtype, tensor.shape)
-        if room <= 0:
+        budget -= size_of(tensor.dtype, tensor.shape)
+        if budget <= 0:
             yield from _read_window(store, checkpoint, window)
-            window, room = [], WINDOW_BYTES
+            window, budget = [], WINDOW_BYTES
     yield from _read_window(store, checkpoint, window)
 
 

@@ -1,4 +1,4 @@
-"""A worker's side of a checkpoint: hash, write and fsync this rank's shard while training goes on.
+"""A worker's side of a checkpoint: hash, write and fsync this rank's shard while training continues.
 
 The step loop only copies the shard's tensors into the writer's host buffer, which is allocated once (touching
 fresh memory costs more than the copy). One shard is in flight at a time. All that follows is done by threads of lower
@@ -87,7 +87,7 @@ class ShardWriter:
         self._thread: threading.Thread | None = None
         self._toucher: threading.Thread | None = None
         self._enough = threading.Event()
-        """Tells the pre-faulting thread that the buffer is needed now."""
+        """Notifies the pre-faulting thread that the buffer is needed now."""
         self.durable: tuple[int, int] | None = None
         """Generation and step of the newest shard that is durable."""
 
@@ -242,7 +242,7 @@ class ShardWriter:
             shard.hash()
             if is_shard(self._store, path, shard.header()):
                 return file
-        raise StoreError(f"{directory}/{file} exists with other bytes.")
+        raise StoreError(f"{directory}/{file} exists with different contents.")
 
     def _create(self, path: str, shard: Assembly) -> bool:
         """Create the file; False if it already exists."""

@@ -1,9 +1,9 @@
 """Where a reader of a job's history stands, as a token that any node understands.
 
-A ``Position`` says for each stream which record comes next; its token is opaque to clients and
+A ``Position`` records for each stream which record comes next; its token is opaque to clients and
 means the same at every node, since sequence numbers do. Size is bounded: the oldest generations are
 *folded* (only a number remains) once they are read to the end, and by force beyond
-``MAX_POSITIONS`` streams. Late records of a folded generation, from a node that was away, are not
+``MAX_POSITIONS`` streams. Late records of a folded generation, from a node that was unavailable, are not
 delivered to that reader.
 """
 
@@ -126,7 +126,7 @@ class Position:
         return has_old or (sum(held) > 1 and self.streams() > MAX_POSITIONS)
 
     def fold(self, heads: Mapping[StreamKey, int], kinds: Collection[Kind] = KINDS) -> None:
-        """Forget old generations that were read up to ``heads``, so that the token stays small."""
+        """Drop old generations that were read up to ``heads``, so that the token stays small."""
         self._has_new_generation = False
         unread = {
             (key.run_id, key.generation)

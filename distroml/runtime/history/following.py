@@ -205,7 +205,7 @@ class Follower:
     async def _replay(self) -> None:
         unread = self._unread()
         if not unread:
-            # nothing can be written between the look at the heads and this line, so nothing is lost
+            # nothing can be written between reading the heads and this line, so nothing is lost
             self._reach = {key: reach for key, reach in self._reach.items() if self._ahead(key)}
             self._live = self._store.subscribe(self._position.job_id)
             return

@@ -23,7 +23,7 @@ from distroml.runtime.history.storage.subscriptions import Written
 
 MAX_VALUES = 300_000
 """Limit on values held in memory, about 150 bytes each; the most recently recorded jobs are kept. A search by a metric
-looks at all jobs, and this has room for 20,000 with a dozen metrics."""
+reads all jobs, and this is enough for 20,000 with a dozen metrics."""
 RECENT_JOBS = 1024
 """Jobs that a list reads from disk after a restart."""
 MAX_NAMES = 256
@@ -48,7 +48,7 @@ class _Value(Struct, frozen=True, gc=False):
     value: float
 
 
-class _Told:
+class _JobValues:
     """What is known of one job."""
 
     def __init__(self) -> None:
@@ -77,7 +77,7 @@ class _Told:
 
     @property
     def size(self) -> int:
-        """In values; a job without any takes room too."""
+        """In values; a job without any takes memory too."""
         return 1 + len(self._values)
 
     def newest(self) -> Newest:
@@ -95,7 +95,7 @@ class NewestValues:
         self, store: HistoryStore, is_undone: Callable[[StreamKey], bool] = lambda key: False
     ) -> None:
         self._store, self._is_undone = store, is_undone
-        self._jobs: dict[str, _Told] = {}
+        self._jobs: dict[str, _JobValues] = {}
         self._size = 0
         self._unread = set(store.jobs()[:RECENT_JOBS])
         """Jobs that would be in memory if this node had not restarted."""
@@ -103,8 +103,8 @@ class NewestValues:
 
     def known(self, job_id: str) -> Newest:
         """A job's newest values from memory only; empty if it is not cached."""
-        told = self._jobs.get(job_id)
-        return told.newest() if told else Newest()
+        known = self._jobs.get(job_id)
+        return known.newest() if known else Newest()
 
     async def find(self, job_id: str, *, one_of_many: bool = False) -> Newest:
         """From memory, or else from disk.
@@ -121,24 +121,24 @@ class NewestValues:
 
     def forget(self, job_id: str) -> None:
         """Drop what is known of a job."""
-        if told := self._jobs.pop(job_id, None):
-            self._size -= told.size
+        if known := self._jobs.pop(job_id, None):
+            self._size -= known.size
         self._unread.discard(job_id)
 
-    def _read(self, job_id: str) -> _Told:
+    def _read(self, job_id: str) -> _JobValues:
         self._unread.discard(job_id)
-        told, room = _Told(), READ_RECORDS
+        known, budget = _JobValues(), READ_RECORDS
         heads = self._store.heads(job_id)
         for key in sorted(filter(self._counts, heads), key=lambda key: -key.generation):
-            start = max(self._store.first_seq(key), heads[key] - room)
+            start = max(self._store.first_seq(key), heads[key] - budget)
             records = self._store.read(key, start, READ_RECORDS * MAX_RECORD_BYTES)
-            told.add(key.generation, records)
-            room -= len(records)
-            if room <= 0:
+            known.add(key.generation, records)
+            budget -= len(records)
+            if budget <= 0:
                 break
-        self._jobs[job_id] = told
-        self._grew(told.size)
-        return told
+        self._jobs[job_id] = known
+        self._grew(known.size)
+        return known
 
     def _grew(self, values: int) -> None:
         self._size += values
@@ -149,13 +149,13 @@ class NewestValues:
         key = written.key
         if not self._counts(key):
             return
-        told = self._jobs.get(key.job_id)
-        if told is None:
+        known = self._jobs.get(key.job_id)
+        if known is None:
             self._read(key.job_id)
         else:  # an epoch's evaluation comes as a record of its own
-            before = told.size
-            told.add(key.generation, written.records[-2:])
-            self._grew(told.size - before)
+            before = known.size
+            known.add(key.generation, written.records[-2:])
+            self._grew(known.size - before)
 
     def _counts(self, key: StreamKey) -> bool:
         return key.kind == "metrics" and key.rank == 0 and not self._is_undone(key)

@@ -37,7 +37,7 @@ PORTION_BYTES = 64 * 1024
 INDEX_POINTS = 4_000_000
 """Points (24 bytes each) in all indexes together; beyond it the least recently asked for are thinned, then dropped."""
 THINNED_POINTS = 16_384
-"""Points that are left of a metric when its index is thinned: more than any answer has."""
+"""Points that are left of a metric when its index is thinned: more than any response has."""
 RECORDS_PER_TURN = 500
 """Outline records decoded before yielding to the event loop."""
 COLUMN_POINTS = 30
@@ -71,7 +71,7 @@ class LogLine(Struct, frozen=True):
 
 
 class LogPage(Struct, frozen=True):
-    """Lines in order of time, and the cursor from which to go on."""
+    """Lines in order of time, and the cursor from which to continue."""
 
     lines: list[LogLine]
     cursor: str
@@ -94,7 +94,7 @@ class _RankIndex:
 
 
 class HistoryQueries:
-    """Answers questions about what ``store`` holds; one per node.
+    """Serves queries about what ``store`` holds; one per node.
 
     Args:
         index_points: bound of the index of metrics in memory, in points.
@@ -157,7 +157,7 @@ class HistoryQueries:
     async def metric_extreme(
         self, job_id: str, name: str, *, highest: bool
     ) -> tuple[int, float] | None:
-        """Step and value of a metric's lowest or highest point. A thinned series may lack it, next to a NaN."""
+        """Step and value of a metric's lowest or highest point. A thinned series may omit it, next to a NaN."""
         columns = await self._columns(job_id, self._ranks(job_id), name)
         return extreme(merge(columns, 0, LAST_STEP), highest=highest)
 
@@ -218,14 +218,14 @@ class HistoryQueries:
         return sorted({key.rank for key, head in self._metric_streams(job_id) if head})
 
     async def _indexed(self, job_id: str, rank: int) -> _RankIndex:
-        """The index of one rank, brought up to what the store has now."""
+        """The index of one rank, updated to what the store has now."""
         index = self._indexes.pop((job_id, rank), None) or _RankIndex()
         self._indexes[job_id, rank] = index
         async with index.lock:
             for key, head in self._metric_streams(job_id):
                 if key.rank == rank:
                     await self._index_stream(index, key, head)
-        await self._make_room()
+        await self._evict()
         return index
 
     async def _index_stream(self, index: _RankIndex, key: StreamKey, head: int) -> None:
@@ -257,7 +257,7 @@ class HistoryQueries:
                 columns[key].whole_from = whole_from
         index.reached[key] = max(index.reached.get(key, 0), first_seq)
 
-    async def _make_room(self) -> None:
+    async def _evict(self) -> None:
         """Thin, then drop, the least recently used indexes until the rest fit. The most recent one
         stays."""
         for index in list(self._indexes.values())[:-1]:

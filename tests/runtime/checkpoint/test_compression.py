@@ -51,7 +51,7 @@ def test_sorting_bytes_by_place_makes_floats_smaller() -> None:
     [
         (b"", "."),
         (b"not a frame", "."),
-        (zstandard.ZstdCompressor().compress(b"x" * 100), "of 100 bytes instead of 8"),
+        (zstandard.ZstdCompressor().compress(b"x" * 100), "has 100 bytes instead of 8"),
         (zstandard.ZstdCompressor(write_content_size=False).compress(b"12345678"), "instead of 8"),
         (zstandard.ZstdCompressor().compress(b"12345678") + b"more", "cannot be decompressed"),
         (zstandard.ZstdCompressor().compress(b"12345678")[:-2], "cannot be decompressed"),

@@ -121,7 +121,9 @@ class TestSurvey:
             found = survey(store, "local", thorough=thorough, stopped=never)
             assert [one.checkpoint.step for one in found.found] == left
         reasons = [one.reason for one in found.unusable]
-        for part, reason in zip(("is missing", "have BLAKE3", "never whole"), reasons, strict=True):
+        for part, reason in zip(
+            ("is missing", "have BLAKE3", "never completed"), reasons, strict=True
+        ):
             assert part in reason
         assert good.step == 100
 

@@ -135,7 +135,7 @@ async def test_two_nodes_over_real_links(
 async def test_metrics_are_not_held_back_from_a_reader_at_another_node(
     tmp_path: Path, unused_tcp_port_factory: Callable[[], int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(writeback, "PATIENCE", 1e9)
+    monkeypatch.setattr(writeback, "IDLE_FLUSH_FACTOR", 1e9)
     monkeypatch.setattr(writeback, "EAGER_S", 1e9)
     ports = {name: unused_tcp_port_factory() for name in "ab"}
     origin, other = (LiveNode(tmp_path, name, ports, 1) for name in "ab")

@@ -36,9 +36,9 @@ def decompress_into(target: memoryview, frame: memoryview, item_bytes: int) -> N
 
     np = _numpy()
     try:
-        told = zstandard.frame_content_size(frame)
-        if told != target.nbytes:
-            raise ValueError(f"its frame is of {told} bytes instead of {target.nbytes}")
+        declared = zstandard.frame_content_size(frame)
+        if declared != target.nbytes:
+            raise ValueError(f"its frame has {declared} bytes instead of {target.nbytes}")
         data = zstandard.ZstdDecompressor().decompress(frame, allow_extra_data=False)
     except zstandard.ZstdError as error:
         raise ValueError(f"it cannot be decompressed: {error}") from None

@@ -53,7 +53,7 @@ class DataPosition(Struct, frozen=True, kw_only=True):
 
 
 def position_in(values: Mapping[str, Any]) -> DataPosition | None:
-    """What the values of a manifest say; None where the run read no registered dataset."""
+    """The position that a manifest's values record; None where the run read no registered dataset."""
     try:
         return msgspec.convert(values.get(POSITION_VALUE), DataPosition)
     except msgspec.ValidationError:

@@ -76,7 +76,7 @@ class ReferredRecord(ShardRecord, frozen=True, kw_only=True):
 
 
 class Manifest(Struct, frozen=True, kw_only=True):
-    """Everything that is needed to restore one checkpoint, and to see that it is whole."""
+    """Everything that is needed to restore one checkpoint, and to verify that it is complete."""
 
     format: int = FORMAT
     job_id: str
@@ -204,7 +204,7 @@ def compose(
         referred: the header of each file of earlier checkpoints that the shards refer to.
 
     Raises:
-        ValueError: the shards are not exactly those of one step of one run, or refer to what is not there; says why.
+        ValueError: the shards are not exactly those of one step of one run, or refer to what is not there; the message gives the reason.
     """
     shards = sorted(facts, key=lambda fact: fact.rank)
     if not shards:
@@ -358,7 +358,7 @@ def decode_manifest(data: bytes) -> Manifest:
 
     Raises:
         UnknownFormat: another version wrote it.
-        ValueError: it is not a manifest, or contradicts itself; says why.
+        ValueError: it is not a manifest, or contradicts itself; the message gives the reason.
     """
     if len(data) > MAX_MANIFEST_BYTES:
         raise ValueError(f"it has {len(data)} bytes, the limit is {MAX_MANIFEST_BYTES}")

@@ -104,7 +104,7 @@ def check_cover(name: str, regions: Sequence[Region]) -> None:
     if not all(region.is_inside for region in regions):
         raise ValueError(f"a region of tensor '{name}' lies outside of it")
     if (missing := whole.numel - sum(region.numel for region in regions)) > 0:
-        raise ValueError(f"tensor '{name}' lacks {missing} of its {whole.numel} elements")
+        raise ValueError(f"tensor '{name}' is missing {missing} of its {whole.numel} elements")
     cut = sorted({dimension for region in regions for dimension in region.cut_dimensions})
     if len(cut) > MAX_CUT_DIMENSIONS:
         raise ValueError(

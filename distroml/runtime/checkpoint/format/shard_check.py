@@ -26,7 +26,7 @@ def header_of(store: CheckpointStore, path: str) -> ShardHeader:
     """The header of the shard under ``path``.
 
     Raises:
-        ValueError: it is not a shard; says why.
+        ValueError: it is not a shard; the message gives the reason.
         StoreError: the store cannot be read.
     """
     data = store.read(path, 0, LIKELY_BYTES)
@@ -51,13 +51,13 @@ def damage(
     store: CheckpointStore,
     path: str,
     header_sha256: str,
-    go_on: Callable[[], None] = lambda: None,
+    check_stop: Callable[[], None] = lambda: None,
 ) -> str:
     """What is wrong with the shard under ``path``, "" if nothing is.
 
     Args:
         header_sha256: as reported (``ShardFact.sha256``) or committed (``ShardRecord.header_sha256``).
-        go_on: called before each piece is read; what it raises ends the work.
+        check_stop: called before each piece is read; what it raises ends the work.
 
     Raises:
         StoreError: the store cannot be read.
@@ -73,7 +73,7 @@ def damage(
         return f"it has {found} bytes instead of {header.file_bytes}"
     for place in header.tensors:
         for piece in place.pieces():
-            go_on()
+            check_stop()
             data = store.read(path, piece.offset, piece.length)
             actual = blake3(data).hexdigest()
             if actual != piece.blake3:

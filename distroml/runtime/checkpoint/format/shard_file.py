@@ -1,4 +1,4 @@
-"""The bytes of a shard: a safetensors file whose metadata says what it belongs to.
+"""The bytes of a shard: a safetensors file whose metadata records what it belongs to.
 
 Layout (https://github.com/huggingface/safetensors): 8 bytes little-endian length N, N bytes of JSON naming dtype,
 shape and offsets of each tensor, then the data without gaps. Our metadata is one JSON string under the key
@@ -165,7 +165,7 @@ class TensorRecord(TensorPlace, frozen=True, kw_only=True):
 
 
 def check_place(place: TensorPlace) -> None:
-    """Check that a place is consistent in itself; says nothing about the file that it is in.
+    """Check that a place is consistent in itself, regardless of the file that it is in.
 
     Raises:
         ValueError: it is not; names the tensor.
@@ -287,17 +287,17 @@ def parse_safetensors_header(data: bytes) -> ShardHeader:
     """Read the first ``header_length`` bytes of a shard.
 
     Raises:
-        ValueError: it is not a header that ``encode_header`` could have written; says why.
+        ValueError: it is not a header that ``encode_header`` could have written; the message gives the reason.
     """
     size = header_length(data)
     if len(data) < size:
-        raise ValueError(f"the header is cut: {len(data)} of {size} bytes")
+        raise ValueError(f"the header is truncated: {len(data)} of {size} bytes")
     try:
         raw = _header_decoder.decode(data[LENGTH.size : size])
         metadata = _metadata_decoder.decode(raw.pop("__metadata__", b"{}"))
-        told = metadata.get(METADATA_KEY, "")
-        check_format(told.encode(), {FORMAT, SHARDED_FORMAT}, "shard format")
-        note = _note_decoder.decode(told)
+        declared = metadata.get(METADATA_KEY, "")
+        check_format(declared.encode(), {FORMAT, SHARDED_FORMAT}, "shard format")
+        note = _note_decoder.decode(declared)
         entries = {name: _entry_decoder.decode(value) for name, value in raw.items()}
     except UNDECODABLE as error:
         raise ValueError(f"the header is not that of a shard: {error}") from None
@@ -362,7 +362,7 @@ def check_format(data: bytes, known: set[int], what: str) -> None:
         ValueError: the JSON is invalid; msgspec's errors are ValueErrors too.
         RecursionError: it is nested too deeply.
     """
-    told = _format_decoder.decode(data).format
-    if told not in known:
+    declared = _format_decoder.decode(data).format
+    if declared not in known:
         expected = " and ".join(map(str, sorted(known)))
-        raise UnknownFormat(f"{what} {told} is not known; this version reads {expected}")
+        raise UnknownFormat(f"{what} {declared} is not known; this version reads {expected}")

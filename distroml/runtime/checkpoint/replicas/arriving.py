@@ -20,7 +20,7 @@ from distroml.runtime.checkpoint.format.shard_file import (
 from distroml.runtime.checkpoint.replicas.wire import File
 
 
-class Differs(Exception):
+class ContentMismatch(Exception):
     """The bytes differ from those committed; the message says which, and gives the hashes."""
 
 
@@ -46,7 +46,7 @@ class Arriving:
         self._digest = self._new_digest()
 
     @property
-    def whole(self) -> bool:
+    def complete(self) -> bool:
         """Whether everything has arrived and is as it should be."""
         return self._safe == self.size_bytes and not self._pieces and self._header is None
 
@@ -54,7 +54,7 @@ class Arriving:
         """Take the bytes that follow.
 
         Raises:
-            Differs: the bytes are wrong; call ``rewind`` before feeding more.
+            ContentMismatch: the bytes are wrong; call ``rewind`` before feeding more.
         """
         view = memoryview(data)
         while view:
@@ -78,9 +78,9 @@ class Arriving:
             try:
                 length = header_length(bytes(self._header[: LENGTH.size]))
             except ValueError as error:
-                raise Differs(f"it is not a shard: {error}") from None
+                raise ContentMismatch(f"it is not a shard: {error}") from None
             if length > self.size_bytes:
-                raise Differs(f"its header claims {length} of {self.size_bytes} bytes")
+                raise ContentMismatch(f"its header claims {length} of {self.size_bytes} bytes")
             taken = min(length - begun, len(view))
         self._header += view[:taken]
         self.at += taken
@@ -94,13 +94,15 @@ class Arriving:
             return
         actual = hashlib.sha256(data).hexdigest()
         if actual != self.file.sha256:
-            raise Differs(f"its header has SHA-256 {actual} instead of {self.file.sha256}")
+            raise ContentMismatch(f"its header has SHA-256 {actual} instead of {self.file.sha256}")
         try:
             header = parse_safetensors_header(data)
         except ValueError as error:
-            raise Differs(f"it is not a usable shard: {error}") from None
+            raise ContentMismatch(f"it is not a usable shard: {error}") from None
         if header.file_bytes != self.size_bytes:
-            raise Differs(f"it should have {header.file_bytes} bytes and has {self.size_bytes}")
+            raise ContentMismatch(
+                f"it should have {header.file_bytes} bytes and has {self.size_bytes}"
+            )
         self._pieces.extend(
             (piece.offset + piece.length, piece.blake3)
             for place in header.tensors
@@ -110,7 +112,7 @@ class Arriving:
 
     def _feed_piece(self, view: memoryview) -> int:
         if not self._pieces:
-            raise Differs(f"it is longer than {self.size_bytes} bytes")
+            raise ContentMismatch(f"it is longer than {self.size_bytes} bytes")
         end, expected = self._pieces[0]
         taken = min(end - self.at, len(view))
         self._digest.update(view[:taken])
@@ -119,7 +121,7 @@ class Arriving:
             actual = self._digest.hexdigest()
             if actual != expected:
                 by = "BLAKE3" if self.file.is_shard else "SHA-256"
-                raise Differs(
+                raise ContentMismatch(
                     f"bytes {self._safe} to {end} have {by} {actual} instead of {expected}"
                 )
             self._pieces.popleft()

@@ -1,8 +1,8 @@
 """The store ``local`` as the whole cluster has it: this node's directory, and behind it those of all others.
 
 What is written goes here, and to as many others as the job wants, before it counts as written. What is read comes from here or,
-if it is not here, from whoever has it, as it is: readers verify what they read. Deleting and cleaning is each node's
-own business.
+if it is not here, from whoever has it, as it is: readers verify what they read. Each node deletes and cleans up
+its own files.
 
 The methods block, as all stores' do; the event loop does the asking. They must not be called in its thread.
 """

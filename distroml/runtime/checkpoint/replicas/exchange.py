@@ -22,38 +22,38 @@ from distroml.runtime.checkpoint.replicas.wire import (
 )
 from distroml.runtime.storage.peers.messages import Kept
 from distroml.runtime.storage.peers.rpc import (
-    UNANSWERED,
+    NO_REPLY,
     RpcChannel,
     RpcError,
 )
 
 
-class Answers(Protocol):
+class RequestHandler(Protocol):
     """Serves the requests of peers. Exceptions are sent back to them."""
 
     async def holds(self, files: tuple[File, ...]) -> tuple[int, ...]: ...
     async def part(self, path: str, offset: int, length: int) -> tuple[bytes, int]: ...
     async def keep(self, file: File, sources: tuple[str, ...]) -> None: ...
     async def listing(self, directory: str, after: str) -> tuple[str, ...]: ...
-    async def doubt(self, file: File) -> None: ...
+    async def verify_copy(self, file: File) -> None: ...
 
 
-class Exchange(RpcChannel[Request | VerifyCopy, Answers]):
+class Exchange(RpcChannel[Request | VerifyCopy, RequestHandler]):
     """One node's end of the exchange about files of checkpoints."""
 
     _channel, _fetching = Channel.COPIES, Keep
 
     async def holds(self, peer: str, files: tuple[File, ...]) -> tuple[int, ...]:
         """Sizes of ``files`` (``wire.MAX_FILES`` at most) at a peer, ``wire.ABSENT`` for those it
-        lacks.
+        does not have.
 
         Raises:
             RpcError: as for every request.
         """
-        answer = await self._ask(peer, lambda number: Have(number, files), Holds)
-        if len(answer.sizes) != len(files):
-            raise RpcError(f"Node '{peer}' told of {len(answer.sizes)} files, not {len(files)}.")
-        return answer.sizes
+        response = await self._ask(peer, lambda number: Have(number, files), Holds)
+        if len(response.sizes) != len(files):
+            raise RpcError(f"Node '{peer}' reported {len(response.sizes)} files, not {len(files)}.")
+        return response.sizes
 
     async def read(self, peer: str, path: str, offset: int, length: int) -> Part:
         """A part of a file of a peer."""
@@ -67,35 +67,37 @@ class Exchange(RpcChannel[Request | VerifyCopy, Answers]):
 
     async def listing(self, peer: str, directory: str, after: str) -> tuple[str, ...]:
         """Files of a peer that sort after ``after``, in their order, ``wire.MAX_PATHS`` at most."""
-        answer = await self._ask(peer, lambda number: List(number, directory, after), Listing)
-        return answer.paths
+        response = await self._ask(peer, lambda number: List(number, directory, after), Listing)
+        return response.paths
 
-    def doubt(self, peer: str, file: File) -> None:
+    def verify_copy(self, peer: str, file: File) -> None:
         """Ask a peer to verify its copy."""
         self._send(peer, VerifyCopy(file))
 
     def _take(self, peer: str, body: bytes) -> None:
         message = wire.decode(body)
         if isinstance(message, VerifyCopy):
-            self._take_question(peer, UNANSWERED, message)
+            self._take_question(peer, NO_REPLY, message)
         elif isinstance(message, Request):
             self._take_question(peer, message.number, message)
         else:
             self._take_answer(peer, message.number, message)
 
-    async def _answer(self, question: Request | VerifyCopy, answers: Answers) -> Struct | None:
-        match question:
+    async def _answer(
+        self, request: Request | VerifyCopy, handler: RequestHandler
+    ) -> Struct | None:
+        match request:
             case Have(number, files):
-                return Holds(number, await answers.holds(files))
+                return Holds(number, await handler.holds(files))
             case Read(number, path, offset, length):
-                data, size_bytes = await answers.part(path, offset, length)
+                data, size_bytes = await handler.part(path, offset, length)
                 self.counts["sent_bytes"] += len(data)
                 return Part(number, data, size_bytes)
             case Keep(number, file, sources):
-                await answers.keep(file, sources)
+                await handler.keep(file, sources)
                 return Kept(number)
             case List(number, directory, after):
-                return Listing(number, await answers.listing(directory, after))
+                return Listing(number, await handler.listing(directory, after))
             case VerifyCopy(file):
-                await answers.doubt(file)
+                await handler.verify_copy(file)
                 return None

@@ -1,4 +1,4 @@
-"""Brings one file from whoever has it to this node, verified, durable, under its name; or says why it cannot.
+"""Fetches one checkpoint file from any node that has it, and stores it verified and durable under its name.
 
 If a holder fails midway, the next one continues from the first missing byte. One that sends wrong
 bytes is logged, asked to verify its copy, and not used again for this file.
@@ -17,7 +17,7 @@ from functools import partial
 from distroml.common.tasks import cancel_all
 from distroml.errors import StoreError
 from distroml.runtime.checkpoint.format.manifest import MAX_MANIFEST_BYTES
-from distroml.runtime.checkpoint.replicas.arriving import Arriving, Differs
+from distroml.runtime.checkpoint.replicas.arriving import Arriving, ContentMismatch
 from distroml.runtime.checkpoint.replicas.exchange import Exchange
 from distroml.runtime.checkpoint.replicas.local import LocalReplicas
 from distroml.runtime.checkpoint.replicas.wire import ABSENT, MAX_FILES, File
@@ -62,10 +62,10 @@ class _Peer:
 
 
 class NoGoodCopy(StoreError):
-    """No node that can be reached has the file whole.
+    """No node that can be reached has an intact copy of the file.
 
     Args:
-        without: nodes that said that they do not have it, or sent wrong bytes. Any other one may
+        without: nodes that reported that they do not have it, or sent wrong bytes. Any other one may
             have it.
     """
 
@@ -82,7 +82,7 @@ class Fetcher:
         self._places = asyncio.Semaphore(FETCHES)
         self._under_way: dict[tuple[File, bool], asyncio.Task[None]] = {}
         self.counts = {"fetched": 0, "failed": 0, "broken": 0}
-        """Number of files that were brought here or could not be had, and of peers' copies with wrong bytes."""
+        """Number of files that were fetched or could not be, and of peers' copies with wrong bytes."""
 
     async def stop(self) -> None:
         """Stop all fetching."""
@@ -95,7 +95,7 @@ class Fetcher:
         *,
         enough_s: float | None = None,
     ) -> dict[File, dict[str, int]]:
-        """For each file, its size on each peer that replies; ``ABSENT`` if the peer lacks this
+        """For each file, its size on each peer that replies; ``ABSENT`` if the peer does not have this
         exact file.
 
         Args:
@@ -142,7 +142,7 @@ class Fetcher:
                 to be broken.
 
         Raises:
-            NoGoodCopy: nobody gave it whole; names each and why.
+            NoGoodCopy: no node delivered an intact copy; names each and why.
             StoreError: it cannot be written here.
         """
         key = (file, replace)
@@ -150,7 +150,8 @@ class Fetcher:
         if task is None:
             if len(self._under_way) >= MAX_FETCHING:
                 raise NoGoodCopy(
-                    f"{file.path} is not fetched: {MAX_FETCHING} others are.", file.path
+                    f"{file.path} cannot be fetched: {MAX_FETCHING} other fetches are pending.",
+                    file.path,
                 )
             task = asyncio.create_task(self._fetch(file, tuple(sources), replace))
             self._under_way[key] = task
@@ -167,20 +168,23 @@ class Fetcher:
         async with self._places:
             if not replace and await self._own.run(partial(self._own.size, file)) != ABSENT:
                 return
-            told = dict.fromkeys(sources, file.size_bytes)
+            reported = dict.fromkeys(sources, file.size_bytes)
             if not sources or file.size_bytes is None:
-                told = dict((await self.sizes([file], sources, enough_s=ENOUGH_S))[file])
-            without = {peer for peer, size in told.items() if size == ABSENT}
-            there = [peer for peer in told if peer in set(self._exchange.connected()) - without]
+                reported = dict((await self.sizes([file], sources, enough_s=ENOUGH_S))[file])
+            without = {peer for peer, size in reported.items() if size == ABSENT}
+            there = [peer for peer in reported if peer in set(self._exchange.connected()) - without]
             random.SystemRandom().shuffle(there)
             if not there:
                 raise NoGoodCopy(
                     f"No node that can be reached has {file.path}.", file.path, without
                 )
-            size_bytes = told[there[0]]
+            size_bytes = reported[there[0]]
             assert size_bytes is not None
             if not file.is_shard and size_bytes > MAX_MANIFEST_BYTES:
-                raise NoGoodCopy(f"{file.path} is said to have {size_bytes} bytes.", file.path)
+                raise NoGoodCopy(
+                    f"{file.path} has a reported size of {size_bytes} bytes, which exceeds the limit.",
+                    file.path,
+                )
             await self._from_any(Arriving(file, size_bytes), there, without, replace)
             self.counts["fetched"] += 1
 
@@ -195,7 +199,7 @@ class Fetcher:
         async def take(peer: _Peer) -> bool:
             try:
                 await self._download(peer, arriving, staged)
-            except (Differs, BadCopy) as error:
+            except (ContentMismatch, BadCopy) as error:
                 if isinstance(error, MissingCopy):
                     problems.append(f"'{peer.node}' does not have it any more")
                 else:
@@ -204,7 +208,7 @@ class Fetcher:
                 there.remove(peer.node)
                 without.add(peer.node)
                 arriving.rewind()
-            return arriving.whole
+            return arriving.complete
 
         arrival = self._own.arrival(arriving)
         staged = await self._own.run(arrival.__enter__)
@@ -212,7 +216,7 @@ class Fetcher:
             await failover(
                 self._rounds(there, arriving), take, lambda _, error: problems.append(error.detail)
             )
-            if not arriving.whole:
+            if not arriving.complete:
                 raise NoGoodCopy(
                     f"No node has a good copy of {file.path}: {'; '.join(problems[-MAX_PROBLEMS:])}",
                     file.path,
@@ -245,7 +249,7 @@ class Fetcher:
     def _on_broken(self, peer: str, file: File, error: Exception) -> None:
         self.counts["broken"] += 1
         _log.error("copies: node %s has a broken copy of %s: %s", peer, file.path, error)
-        self._exchange.doubt(peer, file)
+        self._exchange.verify_copy(peer, file)
 
 
 def _is_somewhere(sizes: Mapping[str, int]) -> bool:

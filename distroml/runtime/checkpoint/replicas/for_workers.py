@@ -5,7 +5,7 @@ the history of the steps up to it; until then the agent does not report it. Trai
 for that. Before a restore the worker asks for the files.
 
 An agent that comes back hears of all shards of its workers at once, at a time when its replica may
-know neither job nor other nodes yet. It keeps them until it does: a node that believes it is alone
+know neither job nor other nodes yet. It keeps them until it does: a node that assumes it is alone
 would make no copies.
 """
 
@@ -47,7 +47,7 @@ disks."""
 MAX_KEPT = 64
 """The limit instead if nothing is copied or the log is not known yet: slightly more than one rank
 reports to a restarted agent."""
-SHARE_PATIENCE_S = 2.0
+SHARE_TIMEOUT_S = 2.0
 """How long a shard waits for the history to be replicated; the shard matters more."""
 
 _log = logging.getLogger(__name__)
@@ -103,8 +103,8 @@ class ForWorkers:
     """Serves the local workers; runs entirely in the event loop.
 
     Args:
-        keeper: None, like ``bringer``, if there are no other nodes.
-        state: what the log says, as far as this node knows it.
+        keeper: None, like ``gatherer``, if there are no other nodes.
+        state: the replicated state, as far as this node knows it.
         current: whether that is all that was acknowledged before this node began; once true, it
             stays true.
         shared: returns once other nodes have what this one has recorded of a job by now.
@@ -114,13 +114,13 @@ class ForWorkers:
     def __init__(
         self,
         keeper: Keeper | None,
-        bringer: CheckpointGatherer | None,
+        gatherer: CheckpointGatherer | None,
         state: Callable[[], ClusterState] = ClusterState,
         current: Callable[[], bool] = lambda: True,
         shared: Callable[[str], Awaitable[None]] | None = None,
         handover: Handover | None = None,
     ) -> None:
-        self._keeper, self._bringer, self._handover = keeper, bringer, handover
+        self._keeper, self._gatherer, self._handover = keeper, gatherer, handover
         self._caught_up = asyncio.Event()
         self._state, self._current, self._shared = state, current, shared
         self._lines: dict[tuple[str, int], _Line] = {}
@@ -182,16 +182,16 @@ class ForWorkers:
         owner = (run_id, shard.rank)
         line = self._lines.setdefault(owner, _Line())
         line.waiting.append(_Shard(job_id, shard.step, file, then))
-        self._go_on(owner, line)
+        self._start_ready(owner, line)
 
     def on_applied(self) -> None:
         """The log has changed: continue with what waited for that."""
         if self._current():
             self._caught_up.set()
             for owner, line in list(self._lines.items()):
-                self._go_on(owner, line)
+                self._start_ready(owner, line)
 
-    def _go_on(self, owner: tuple[str, int], line: _Line) -> None:
+    def _start_ready(self, owner: tuple[str, int], line: _Line) -> None:
         """Start the waiting work that can start now."""
         if self._stopped:
             return
@@ -230,13 +230,13 @@ class ForWorkers:
         return newest is not None and shard.step <= newest.step
 
     def supply(
-        self, need: NeedCheckpoint, answer: Callable[[CheckpointHere], None], job_id: str = ""
+        self, need: NeedCheckpoint, reply: Callable[[CheckpointHere], None], job_id: str = ""
     ) -> None:
-        """Fetch the files that a worker of a job asks for, then answer."""
-        if self._bringer is None:
-            answer(CheckpointHere(number=need.number))
+        """Fetch the files that a worker of a job asks for, then reply."""
+        if self._gatherer is None:
+            reply(CheckpointHere(number=need.number))
         else:
-            self._start(self._supply(job_id, need, answer))
+            self._start(self._supply(job_id, need, reply))
 
     async def _secure(self, owner: tuple[str, int], line: _Line, shard: _Shard) -> None:
         problem = ""
@@ -249,7 +249,7 @@ class ForWorkers:
             raise
         finally:
             line.under_way -= 1
-            self._go_on(owner, line)
+            self._start_ready(owner, line)
             if not self._stopped:
                 shard.then(problem)
 
@@ -275,39 +275,39 @@ class ForWorkers:
         if self._shared is None:
             return
         try:
-            async with asyncio.timeout(SHARE_PATIENCE_S):
+            async with asyncio.timeout(SHARE_TIMEOUT_S):
                 await self._shared(job_id)
         except TimeoutError:
             _log.warning(
-                "job %s: no other node has had its newest records within %g s",
+                "job %s: no other node has received its newest records within %g s",
                 job_id,
-                SHARE_PATIENCE_S,
+                SHARE_TIMEOUT_S,
             )
 
     async def _supply(
-        self, job_id: str, need: NeedCheckpoint, answer: Callable[[CheckpointHere], None]
+        self, job_id: str, need: NeedCheckpoint, reply: Callable[[CheckpointHere], None]
     ) -> None:
-        answered = CheckpointHere(number=need.number)
+        response = CheckpointHere(number=need.number)
         try:
             if self._handover is None:
-                await self._bring(need)
+                await self._gather(need)
             else:
                 job = await self._job(job_id)
                 need = replace(need, checkpoint=_own_checkpoint(job, need.checkpoint))
-                await self._bring(need)
+                await self._gather(need)
                 await self._handover.give(job, need)
         except DistroMLError as error:
             _log.error("a worker's checkpoint is not here: %s", error.detail)
-            answered = CheckpointHere(number=need.number, problem=error.detail, kind=kind_of(error))
-        answer(answered)
+            response = CheckpointHere(number=need.number, problem=error.detail, kind=kind_of(error))
+        reply(response)
 
-    async def _bring(self, need: NeedCheckpoint) -> None:
-        if self._bringer is None or need.checkpoint.store != LOCAL:
+    async def _gather(self, need: NeedCheckpoint) -> None:
+        if self._gatherer is None or need.checkpoint.store != LOCAL:
             return
         if need.manifest_only:
-            await self._bringer.manifest(need.checkpoint)
+            await self._gatherer.manifest(need.checkpoint)
         else:
-            await self._bringer.bring(need.checkpoint, mend=need.mend)
+            await self._gatherer.gather(need.checkpoint, mend=need.mend)
 
     def _start(self, work: Coroutine[Any, Any, None]) -> None:
         task = asyncio.create_task(work)
@@ -317,7 +317,7 @@ class ForWorkers:
     def _ended(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
-            _log.error("copies for a worker failed", exc_info=error)
+            _log.error("checkpoint replication for a worker failed", exc_info=error)
 
 
 def _own_checkpoint(job: Job, asked: Checkpoint) -> Checkpoint:

@@ -3,7 +3,7 @@
 The manifest comes first, by the hash in the log; all else by the hashes in the manifest. A copy
 here that is found to be broken is replaced by another node's. Marking a checkpoint corrupt is
 permanent, so it happens only if every node that may have a good copy was asked and has none;
-otherwise it is reported as away, and asked for again by whoever needs it.
+otherwise it is reported as unavailable, and asked for again by whoever needs it.
 """
 
 from __future__ import annotations
@@ -24,9 +24,9 @@ from distroml.runtime.checkpoint.replicas.wire import ABSENT, File
 from distroml.runtime.storage.peers.replication import Neighbours
 from distroml.runtime.storage.stores.interface import exists
 
-PATIENCE_S = 10.0
-"""How long nodes that are away are waited for in one go: they may just be starting again."""
-COMPLETE_PATIENCE_S = 5.0
+UNAVAILABLE_TIMEOUT_S = 10.0
+"""How long one attempt waits for unavailable nodes: they may just be restarting."""
+NO_COPY_TIMEOUT_S = 5.0
 """The same if all nodes report no copy: one may be in the middle of being replaced."""
 RETRY_S = 0.5
 MAX_NAMED = 8
@@ -49,7 +49,7 @@ def shard_files(checkpoint: Checkpoint, manifest: Manifest) -> list[File]:
 
 
 class CheckpointGatherer:
-    """Brings the files of checkpoints to this node."""
+    """Fetches the files of checkpoints to this node."""
 
     def __init__(
         self, node: str, own: LocalReplicas, fetcher: Fetcher, neighbours: Callable[[], Neighbours]
@@ -59,12 +59,14 @@ class CheckpointGatherer:
         self.counts = {"mended": 0}
         """Number of broken copies here that were replaced."""
 
-    async def manifest(self, checkpoint: Checkpoint, *, patience_s: float = PATIENCE_S) -> Manifest:
-        """Bring the manifest to this node and return it.
+    async def manifest(
+        self, checkpoint: Checkpoint, *, patience_s: float = UNAVAILABLE_TIMEOUT_S
+    ) -> Manifest:
+        """Fetch the manifest to this node and return it.
 
         Raises:
-            CorruptCheckpoint: nobody has it whole.
-            CheckpointAway: nobody that answers has it whole.
+            CorruptCheckpoint: no node has an intact copy.
+            CheckpointAway: no reachable node has an intact copy.
             StoreError: the disk failed, or another version wrote it.
         """
         file = manifest_file(checkpoint)
@@ -72,15 +74,15 @@ class CheckpointGatherer:
         data = await self._own.run(partial(self._own.store.read, file.path))
         return decode_committed(checkpoint, file.path, data)
 
-    async def bring(self, checkpoint: Checkpoint, *, mend: bool) -> None:
-        """Bring all files of a checkpoint to this node.
+    async def gather(self, checkpoint: Checkpoint, *, mend: bool) -> None:
+        """Fetch all files of a checkpoint to this node.
 
         Args:
             mend: what is here already is read and compared, and replaced if it is broken.
 
         Raises:
-            CorruptCheckpoint: nobody has one of them whole; names it.
-            CheckpointAway: nobody that answers has one of them whole; names it, and who may have it.
+            CorruptCheckpoint: no node has an intact copy of one of them; names it.
+            CheckpointAway: no reachable node has an intact copy of one of them; names it, and who may have it.
             StoreError: the disk failed.
         """
         manifest = await self.manifest(checkpoint)
@@ -105,7 +107,9 @@ class CheckpointGatherer:
 
     async def _have_all(self, checkpoint: Checkpoint, files: list[File], mend: bool) -> None:
         having = [
-            asyncio.ensure_future(self._have(checkpoint, one, mend=mend, patience_s=PATIENCE_S))
+            asyncio.ensure_future(
+                self._have(checkpoint, one, mend=mend, patience_s=UNAVAILABLE_TIMEOUT_S)
+            )
             for one in files
         ]
         try:
@@ -116,8 +120,8 @@ class CheckpointGatherer:
     async def _have(
         self, checkpoint: Checkpoint, file: File, *, mend: bool, patience_s: float
     ) -> None:
-        """Bring one file to this node."""
-        here, broken = await self._own.run(partial(self._look, file, thoroughly=mend))
+        """Fetch one file to this node."""
+        here, broken = await self._own.run(partial(self._check_local, file, thoroughly=mend))
         if here:
             return
         if broken:
@@ -127,7 +131,7 @@ class CheckpointGatherer:
             self.counts["mended"] += 1
             _log.warning("copies: %s is replaced by another node's", file.path)
 
-    def _look(self, file: File, *, thoroughly: bool) -> tuple[bool, str]:
+    def _check_local(self, file: File, *, thoroughly: bool) -> tuple[bool, str]:
         """Whether a good copy is here, and what is wrong with one that is not good."""
         try:
             if not exists(self._own.store, file.path):
@@ -143,7 +147,7 @@ class CheckpointGatherer:
         self, checkpoint: Checkpoint, file: File, broken: str, patience_s: float
     ) -> None:
         now_s = asyncio.get_running_loop().time
-        begun_s = all_said_s = now_s()
+        begun_s = all_replied_s = now_s()
         while True:
             try:
                 await self._fetcher.fetch(file, replace=bool(broken))
@@ -154,15 +158,15 @@ class CheckpointGatherer:
                 silent = near.may_have - error.without
                 may_come = bool(silent) or not near.complete
                 if may_come:
-                    all_said_s = now_s()
-                waited_s = now_s() - (begun_s if may_come else all_said_s)
-                worth_s = PATIENCE_S if may_come else COMPLETE_PATIENCE_S
+                    all_replied_s = now_s()
+                waited_s = now_s() - (begun_s if may_come else all_replied_s)
+                worth_s = UNAVAILABLE_TIMEOUT_S if may_come else NO_COPY_TIMEOUT_S
                 alone = near.complete and not near.may_have
                 if alone or waited_s >= min(patience_s, worth_s):
-                    raise self._given_up(checkpoint, file, error, broken, near) from None
+                    raise self._failure(checkpoint, file, error, broken, near) from None
             await asyncio.sleep(RETRY_S)
 
-    def _given_up(
+    def _failure(
         self,
         checkpoint: Checkpoint,
         file: File,
@@ -170,15 +174,15 @@ class CheckpointGatherer:
         broken: str,
         near: Neighbours,
     ) -> StoreError:
-        told = f"Checkpoint of step {checkpoint.step}: {error.detail}"
+        detail = f"Checkpoint of step {checkpoint.step}: {error.detail}"
         if broken:
-            told += f" The copy of node '{self._node}' is broken: {broken}."
+            detail += f" The copy of node '{self._node}' is broken: {broken}."
         kind: type[StoreError] = CorruptCheckpoint
         silent = near.may_have - error.without
         if not near.complete:
             kind = CheckpointAway
-            told += " This node does not know all others yet."
+            detail += " This node does not know all others yet."
         elif silent:
             kind = CheckpointAway
-            told += f" Nodes that do not answer and may have it: {', '.join(sorted(silent)[:MAX_NAMED])}."
-        return kind(told, path=file.path, checkpoint_step=checkpoint.step)
+            detail += f" Nodes that do not respond and may have it: {', '.join(sorted(silent)[:MAX_NAMED])}."
+        return kind(detail, path=file.path, checkpoint_step=checkpoint.step)

@@ -135,10 +135,12 @@ class LocalReplicas:
             if not self.damage(file):
                 return  # somebody was faster
             if not replace and self._is_sound(file.path):
-                raise StoreError(f"{file.path} is here with other bytes.", path=file.path)
+                raise StoreError(
+                    f"{file.path} exists on this node with different contents.", path=file.path
+                )
             self.store.delete(file.path)
             if not staged.publish():
-                raise StoreError(f"{file.path} is being written by somebody else.", path=file.path)
+                raise StoreError(f"{file.path} is being written by another writer.", path=file.path)
         self._landed(file.path)
 
     def _is_sound(self, path: str) -> bool:

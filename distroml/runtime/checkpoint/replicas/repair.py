@@ -25,7 +25,7 @@ from distroml.runtime.storage.peers.placement import Repair
 from distroml.runtime.storage.peers.repair import (
     RECHECK_S,
     RETRY_S,
-    Look,
+    Check,
     Rounds,
 )
 from distroml.runtime.storage.peers.rpc import RpcError
@@ -40,7 +40,7 @@ _Kept = tuple[Checkpoint, int | None]
 
 
 class CheckpointRepair(Rounds[_Kept]):
-    """Looks after the copies of checkpoints.
+    """Checks and repairs the copies of checkpoints.
 
     Args:
         voters: nodes that all others have links with.
@@ -54,7 +54,7 @@ class CheckpointRepair(Rounds[_Kept]):
         own: LocalReplicas,
         exchange: Exchange,
         fetcher: Fetcher,
-        bringer: CheckpointGatherer,
+        gatherer: CheckpointGatherer,
         state: Callable[[], ClusterState],
         leads: Callable[[], bool],
         monotonic: Callable[[], float],
@@ -62,19 +62,19 @@ class CheckpointRepair(Rounds[_Kept]):
         super().__init__(lambda: {node, *exchange.connected()}, state, leads, monotonic)
         self._node, self._voters = node, voters
         self._own, self._exchange = own, exchange
-        self._fetcher, self._bringer = fetcher, bringer
+        self._fetcher, self._gatherer = fetcher, gatherer
         self._places = asyncio.Semaphore(COPIES_AT_ONCE)
 
     def _items(self, state: ClusterState) -> dict[str, _Kept]:
         return {one.directory: (one, replicas) for one, replicas in _listed(state)}
 
-    async def _look_after(self, item: _Kept, nodes: Mapping[str, Node]) -> Look:
+    async def _repair(self, item: _Kept, nodes: Mapping[str, Node]) -> Check:
         checkpoint, replicas = item
         lacking = lost = 0
         try:
             held_by = await self._holders(checkpoint)
         except DistroMLError as error:
-            _log.error("copies of step %d cannot be looked after: %s", checkpoint.step, error)
+            _log.error("copies of step %d cannot be checked: %s", checkpoint.step, error)
             lost, held_by = 1, {}
         staying = {name for name, node in nodes.items() if node.status is NodeStatus.ALIVE}
         copies = placement.wanted(replicas, len(staying))
@@ -91,10 +91,10 @@ class CheckpointRepair(Rounds[_Kept]):
         pause_s = (
             RETRY_S if lacking or lost else RECHECK_S * random.SystemRandom().uniform(0.75, 1.25)
         )
-        return Look(nodes, lacking, lost, self._monotonic() + pause_s)
+        return Check(nodes, lacking, lost, self._monotonic() + pause_s)
 
     async def _holders(self, checkpoint: Checkpoint) -> dict[File, set[str]]:
-        manifest = await self._bringer.manifest(checkpoint, patience_s=0.0)
+        manifest = await self._gatherer.manifest(checkpoint, patience_s=0.0)
         files = [manifest_file(checkpoint), *shard_files(checkpoint, manifest)]
         found = await self._fetcher.sizes(files)
         here = await self._own.run(partial(self._own.sizes, files))

@@ -1,6 +1,6 @@
 """Replicates a file written on this node before it counts as durable.
 
-A node that is full, dies or does not answer is skipped for the next in the file's order. If there
+A node that is full, dies or does not respond is skipped for the next in the file's order. If there
 are fewer nodes than wanted copies, each gets one, and ``repair`` adds the rest later.
 """
 
@@ -23,7 +23,7 @@ class Keeper:
     """Asks other nodes to keep copies.
 
     Args:
-        replicas: ``checkpointing.replicas`` of the job with this id; None: it does not say.
+        replicas: ``checkpointing.replicas`` of the job with this id; None: not set.
     """
 
     def __init__(

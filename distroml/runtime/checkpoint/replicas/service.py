@@ -1,4 +1,4 @@
-"""All of this package on one node: builds its parts, answers its peers, starts and stops."""
+"""All of this package on one node: builds its parts, serves its peers, starts and stops."""
 
 from __future__ import annotations
 
@@ -68,23 +68,23 @@ class Copies:
         self.exchange = Exchange(links)
         self._fetcher = Fetcher(self.own, self.exchange)
         self._keeper = Keeper(node, self.exchange, self.neighbours, self._replicas)
-        self.bringer = CheckpointGatherer(node, self.own, self._fetcher, self.neighbours)
+        self.gatherer = CheckpointGatherer(node, self.own, self._fetcher, self.neighbours)
         self.store = ClusterStore(self.own, self.exchange, self._keeper)
-        self.for_workers = ForWorkers(self._keeper, self.bringer, state, current, shared, handover)
+        self.for_workers = ForWorkers(self._keeper, self.gatherer, state, current, shared, handover)
         self.upkeep = CheckpointRepair(
             node,
             voters,
             own=self.own,
             exchange=self.exchange,
             fetcher=self._fetcher,
-            bringer=self.bringer,
+            gatherer=self.gatherer,
             state=state,
             leads=leads,
             monotonic=time.monotonic,
         )
 
     def start(self) -> None:
-        """Answer peers and look after copies from now on."""
+        """Serve peers and repair copies from now on."""
         self.exchange.start(self)
         self.store.start()
         self.upkeep.start()
@@ -130,7 +130,7 @@ class Copies:
         return {
             **{f"copies_{name}": count for name, count in kept.items()},
             **fetched,
-            "mended": self.bringer.counts["mended"],
+            "mended": self.gatherer.counts["mended"],
             "restored": self.upkeep.counts["restored"],
             "not_restored": self.upkeep.counts["failed"],
             "messages_refused": self.exchange.counts["refused"],
@@ -162,7 +162,7 @@ class Copies:
     async def listing(self, directory: str, after: str) -> tuple[str, ...]:
         return await self.own.run(partial(self.own.listing, directory, after))
 
-    async def doubt(self, file: File) -> None:
+    async def verify_copy(self, file: File) -> None:
         problem = await self.own.run(partial(self.own.drop_if_broken, file))
         if problem:
             _log.error(

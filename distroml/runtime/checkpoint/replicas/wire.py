@@ -1,6 +1,6 @@
-"""What nodes say to each other about copies of checkpoint files; every message may be lost, doubled or late.
+"""Messages between nodes about copies of checkpoint files; every message may be lost, duplicated or late.
 
-Whoever wants bytes asks for them, in pieces of bounded size: nobody is sent what it has no room for. ``Keep`` asks a
+Whoever wants bytes asks for them, in pieces of bounded size: nobody is sent more than it can buffer. ``Keep`` asks a
 node to fetch a file by itself, so there is one way only in which a file travels.
 """
 
@@ -42,7 +42,7 @@ Path = Annotated[str, Meta(min_length=1, max_length=MAX_PATH_CHARS)]
 
 
 class File(Struct, frozen=True, array_like=True):
-    """A file of a checkpoint, by what the log or a manifest says of it."""
+    """A file of a checkpoint, as the log or a manifest describes it."""
 
     path: Path
     """Relative to the store's root."""
@@ -120,8 +120,8 @@ class Listing(Struct, frozen=True, array_like=True, tag=11):
 
 
 Request = Have | Read | Keep | List
-Answer = Holds | Part | Working | Kept | Failed | Listing
-Message = Request | Answer | VerifyCopy
+Response = Holds | Part | Working | Kept | Failed | Listing
+Message = Request | Response | VerifyCopy
 
 _decoder: msgspec.msgpack.Decoder[Message] = msgspec.msgpack.Decoder(Message)
 
@@ -152,11 +152,11 @@ def check_file(file: File) -> File:
         StoreError: its path is not that of a shard or manifest, or its size is impossible.
     """
     if not _COPIED.match(file.path):
-        raise StoreError(f"{file.path!r} is not the place of a shard or a manifest.")
+        raise StoreError(f"{file.path!r} is not the path of a shard or a manifest.")
     if file.is_shard and file.size_bytes is None:
-        raise StoreError(f"The size of {file.path} is not told.")
+        raise StoreError(f"The size of {file.path} is missing.")
     if not file.is_shard and (file.size_bytes or 0) > MAX_MANIFEST_BYTES:
-        raise StoreError(f"{file.path} is said to have {file.size_bytes} bytes.")
+        raise StoreError(f"{file.path} has an invalid size of {file.size_bytes} bytes.")
     return file
 
 

@@ -1,6 +1,6 @@
-"""Before a job's history is read, fetches what other nodes recorded while this one was away.
+"""Before a job's history is read, fetches what other nodes recorded while this one was unavailable.
 
-A node that was down or partitioned lacks what was recorded meanwhile, and a series with a gap looks
+A node that was down or partitioned is missing what was recorded meanwhile, and a series with a gap looks
 complete. So the first read of a job after a link comes up asks the peer how much it has, and waits
 until this node has as much. From then on the peer pushes new records.
 """
@@ -21,11 +21,11 @@ from distroml.runtime.history.replication.sync import Heads
 COMPARISON_S = 3.0
 """How long a reader waits for a comparison. A later reader waits again only if more has arrived meanwhile."""
 ASK_AGAIN_S = 0.5
-LOOK_S = 0.05
+POLL_S = 0.05
 
 
 class _Comparison(Struct):
-    """A peer's answer about a job."""
+    """A peer's reply about a job."""
 
     number: int
     """Request id, echoed in the reply: the reply to an earlier request may still be arriving."""
@@ -33,9 +33,9 @@ class _Comparison(Struct):
     """When the question was sent."""
     due: dict[StreamKey, int] = {}
     """By stream: the sequence number after its newest record there."""
-    told: bool = False
+    replied: bool = False
     """Whether the reply is complete."""
-    lacked: float = math.inf
+    missing_before: float = math.inf
     """Number of records still missing when a reader timed out."""
 
 
@@ -75,11 +75,11 @@ class CatchingUp:
         due_s = self._clock() + COMPARISON_S
         while waiting := self._waiting(job_id):
             if self._clock() >= due_s:
-                self._let_go(waiting, job_id)
+                self._release_reader(waiting, job_id)
                 return
             self._news.clear()
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(LOOK_S):
+                async with asyncio.timeout(POLL_S):
                     await self._news.wait()
 
     def _waiting(self, job_id: str) -> list[str]:
@@ -92,9 +92,9 @@ class CatchingUp:
             comparison = self._open.get((peer, job_id))
             if comparison is None:
                 comparison = self._open[peer, job_id] = _Comparison(next(self._numbers))
-            if not comparison.told:
+            if not comparison.replied:
                 self._ask_for(comparison, peer, job_id)
-            if comparison.told and self._lacking(comparison) == 0:
+            if comparison.replied and self._missing(comparison) == 0:
                 self._end(peer, job_id)
             else:
                 waiting.append(peer)
@@ -106,17 +106,17 @@ class CatchingUp:
         if not asked and self._ask(peer, job_id, comparison.number):
             comparison.asked_s = now_s
 
-    def _lacking(self, comparison: _Comparison) -> int:
+    def _missing(self, comparison: _Comparison) -> int:
         return sum(self._lacks(*due) for due in comparison.due.items())
 
-    def _let_go(self, waiting: Iterable[str], job_id: str) -> None:
+    def _release_reader(self, waiting: Iterable[str], job_id: str) -> None:
         """Release a reader that has timed out. Later readers wait only if there has been
         progress."""
         for peer in waiting:
             comparison = self._open[peer, job_id]
-            lacking = self._lacking(comparison)
-            if comparison.told and lacking < comparison.lacked:
-                comparison.lacked = lacking
+            missing = self._missing(comparison)
+            if comparison.replied and missing < comparison.missing_before:
+                comparison.missing_before = missing
             else:
                 self._end(peer, job_id)
 
@@ -133,7 +133,7 @@ class CatchingUp:
         for job_id in heads.complete:
             comparison = self._open.get((peer, job_id))
             if comparison is not None and comparison.number == heads.number:
-                comparison.told = True
+                comparison.replied = True
         self._news.set()
 
     def written(self) -> None:

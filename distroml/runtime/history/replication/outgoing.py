@@ -38,7 +38,7 @@ class Outgoing:
         return dropped
 
     def take(self, span: SpanOf) -> Iterator[Records]:
-        """Take everything out, as messages of at most ``MAX_BODY_BYTES`` of records each. ``span`` says what is held in
+        """Take everything out, as messages of at most ``MAX_BODY_BYTES`` of records each. ``span`` returns what is held in
         all.
         """
         taken = tuple(self.queue)
@@ -50,17 +50,17 @@ class Outgoing:
 def _packed(written: Iterable[Written], span: SpanOf) -> Iterator[Records]:
     """Pushes of at most ``MAX_BODY_BYTES`` of records each."""
     chunks: list[Chunk] = []
-    room = sync.MAX_BODY_BYTES
+    budget = sync.MAX_BODY_BYTES
     for batch in written:
         first, head = span(batch.key)
         seq = start = batch.first_seq
         for record in batch.records:
-            if len(record) > room or len(chunks) >= sync.MAX_CHUNKS - 1:
+            if len(record) > budget or len(chunks) >= sync.MAX_CHUNKS - 1:
                 if seq > start:
                     chunks.append(_chunk(batch, start, seq, first, head))
                 yield Records(0, tuple(chunks))
-                chunks, room, start = [], sync.MAX_BODY_BYTES, seq
-            room -= len(record)
+                chunks, budget, start = [], sync.MAX_BODY_BYTES, seq
+            budget -= len(record)
             seq += 1
         chunks.append(_chunk(batch, start, seq, first, head))
     if chunks:

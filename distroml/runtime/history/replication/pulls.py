@@ -1,4 +1,4 @@
-"""Tracks which peers have records that this node lacks, and requests them: the pull half of
+"""Tracks which peers have records that this node is missing, and requests them: the pull half of
 ``service``."""
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from distroml.runtime.history.storage.store import HistoryStore
 PULLS_PER_PEER = 2
 PULL_TIMEOUT_S = 5.0
 SKIP_AFTER_S = 10.0
-"""How long to look for records that a peer has dropped, before going on without them."""
+"""How long to search for records that a peer has dropped, before continuing without them."""
 MAX_OFFERS = 2048
 """Limit on offers remembered per peer; the rest are found again by the next comparison."""
 
@@ -86,12 +86,12 @@ class Pulls:
         offers[span.key] = Offer(span.first, span.next, since)
 
     def pump(self) -> None:
-        """Ask for what is missing, as far as pulls in flight and the disk allow; give up on late answers."""
+        """Ask for what is missing, as far as pulls in flight and the disk allow; give up on late replies."""
         now = self._clock()
         for number, pull in list(self._in_flight.items()):
             if pull.deadline <= now:
                 self._counts.timeouts += 1
-                self._end(number, answered=False)
+                self._end(number, replied=False)
         if self._store.pending_bytes > self._store.limits.pending_bytes // 2:
             return
         slots = dict.fromkeys(self._reachable(), PULLS_PER_PEER)
@@ -129,7 +129,7 @@ class Pulls:
             self.note(peer, chunk.span)
         if pull is not None:
             empty = not any(chunk.records or chunk.before for chunk in message.chunks)
-            self._end(message.number, answered=not empty)
+            self._end(message.number, replied=not empty)
 
     def forget(self, job_id: str) -> None:
         """A job was removed."""
@@ -141,10 +141,10 @@ class Pulls:
         """The link with ``peer`` came up or went down: discard its offers and pending pulls."""
         self._offers.pop(peer, None)
         for number in [n for n, pull in self._in_flight.items() if pull.peer == peer]:
-            self._end(number, answered=False)
+            self._end(number, replied=False)
 
     def _wanted(self, key: StreamKey) -> int | None:
-        """The next sequence number that this node lacks; None for what it does not keep.
+        """The next sequence number that this node is missing; None for what it does not keep.
 
         A job that is still unknown here is requested by the first comparison after it becomes
         known.
@@ -164,11 +164,11 @@ class Pulls:
         self._store.append(key, chunk.from_seq, chunk.records, local=False)
         self._counts.pulled += self._store.next_seq(key) - before
 
-    def _end(self, number: int, answered: bool) -> None:
+    def _end(self, number: int, replied: bool) -> None:
         """Finish a pull. Without a useful reply, the peer's offers are dropped until it repeats
         them."""
         pull = self._in_flight.pop(number)
-        if not answered:
+        if not replied:
             offers = self._offers.get(pull.peer, {})
             for key in pull.wants:
                 offers.pop(key, None)

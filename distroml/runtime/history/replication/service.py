@@ -3,7 +3,7 @@
 Push: what this node has just written of its own streams goes to every connected peer, once, without
 a queue that could grow: a peer that misses it sees the gap and pulls. Pull: when a link comes up
 and every few seconds, nodes compare digests of jobs, then heads where those differ, and ask for
-what they lack in bounded chunks. So a voter that was down catches up, and a dead node's records
+what they are missing in bounded chunks. So a voter that was down catches up, and a dead node's records
 reach all nodes if they reached any.
 """
 
@@ -115,7 +115,7 @@ class HistoryReplicator:
         )
         self._next_compare = 0.0
         self._rotation = 0
-        self._readers_told_until: dict[str, float] = {}
+        self._readers_announced_until: dict[str, float] = {}
         self._wake = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
         store.listen(self._on_written)
@@ -141,8 +141,8 @@ class HistoryReplicator:
             await wait_and_clear(self._wake, TICK_S)
             try:
                 self.tick()
-            except Exception:  # a defect must not end replication for good
-                log.exception("history: replication failed; going on")
+            except Exception:  # a defect must not end replication permanently
+                log.exception("history: replication failed; continuing")
                 await asyncio.sleep(TICK_S)
 
     def tick(self) -> None:
@@ -268,18 +268,18 @@ class HistoryReplicator:
 
     def _on_pull(self, peer: str, message: Pull) -> None:
         chunks: list[Chunk] = []
-        room, outlines_room = sync.MAX_BODY_BYTES, sync.MAX_OUTLINES_BYTES
+        budget, outlines_budget = sync.MAX_BODY_BYTES, sync.MAX_OUTLINES_BYTES
         for want in message.wants:
-            if room <= 0 or outlines_room <= 0:
+            if budget <= 0 or outlines_budget <= 0:
                 break  # it will ask again
             first, head = self._store.span(want.key)
             before = self._store.before_first(want.key) if want.skip else []
-            outlines_room -= sum(map(len, before))
-            if outlines_room < 0:
+            outlines_budget -= sum(map(len, before))
+            if outlines_budget < 0:
                 break
-            records = self._store.read(want.key, want.from_seq, room)
+            records = self._store.read(want.key, want.from_seq, budget)
             chunks.append(Chunk(Span(want.key, first, head), want.from_seq, records, before))
-            room -= sum(map(len, records))
+            budget -= sum(map(len, records))
         self.counts.served += sum(len(chunk.records) for chunk in chunks)
         self._send(peer, Records(message.number, tuple(chunks)))
 
@@ -289,16 +289,16 @@ class HistoryReplicator:
         self._pulls.take(peer, message)
         self._pulls.pump()
         if message.number == 0:
-            self._tell_of_readers(peer, message)
+            self._announce_readers(peer, message)
 
-    def _tell_of_readers(self, origin: str, pushed: Records) -> None:
+    def _announce_readers(self, origin: str, pushed: Records) -> None:
         """A node that is asked for heads stops collecting its metrics for ``EAGER_S``, so readers here get them live."""
         now = self._clock()
-        if now < self._readers_told_until.get(origin, now):
+        if now < self._readers_announced_until.get(origin, now):
             return
         keys = (chunk.span.key for chunk in pushed.chunks)
         if followed := tuple(key for key in keys if self._store.is_followed(key.job_id)):
-            self._readers_told_until[origin] = now + EAGER_S / 2
+            self._readers_announced_until[origin] = now + EAGER_S / 2
             self._send(origin, AskHeadsOf(followed))
 
     # --- links -------------------------------------------------------------------------------------------------
@@ -306,7 +306,7 @@ class HistoryReplicator:
     def _on_link(self, peer: str, up: bool) -> None:
         self._pulls.link_changed(peer)
         self._catching_up.link_changed(peer)
-        self._readers_told_until.pop(peer, None)
+        self._readers_announced_until.pop(peer, None)
         if up:
             self._next_compare = 0.0
             self._wake.set()
@@ -318,7 +318,7 @@ class HistoryReplicator:
             message = sync.decode(body)
         except sync.Undecodable as error:
             self.counts.malformed += 1
-            log.warning("history: message of %s refused: %s", peer, error)
+            log.warning("history: message from %s refused: %s", peer, error)
             return
         match message:
             case Digests():

@@ -46,18 +46,18 @@ class Sharing:
         """Wait until other nodes have this node's records of a job so far. Returns at once if there
         are no others."""
         due = self._store.own_heads(job_id)
-        while self._others() and (lacking := self._lacking(due)):
-            for key in lacking:
+        while self._others() and (missing := self._missing(due)):
+            for key in missing:
                 self._held.setdefault(key, 0)
             trim(self._held, MAX_HELD)
             self._store.hurry()
             self._told.clear()
-            self._ask(tuple(lacking[:MAX_SPANS]))
+            self._ask(tuple(missing[:MAX_SPANS]))
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(ASK_AGAIN_S):
                     await self._told.wait()
 
-    def _lacking(self, due: dict[StreamKey, int]) -> list[StreamKey]:
+    def _missing(self, due: dict[StreamKey, int]) -> list[StreamKey]:
         return [key for key, head in due.items() if self._held.get(key, 0) < head]
 
     def take(self, spans: Iterable[Span]) -> None:

@@ -62,7 +62,7 @@ class Digests(Struct, frozen=True, array_like=True, tag=1):
 
 
 class AskHeads(Struct, frozen=True, array_like=True, tag=2):
-    """Tell the sender all heads of these jobs."""
+    """Send back all heads of these jobs."""
 
     jobs: Annotated[tuple[Id, ...], Meta(max_length=MAX_DIGESTS)]
     digests: Annotated[tuple[bytes, ...], Meta(max_length=MAX_DIGESTS)] = ()
@@ -83,14 +83,14 @@ class Heads(Struct, frozen=True, array_like=True, tag=3):
 
 
 class Pull(Struct, frozen=True, array_like=True, tag=4):
-    """Send records; answered by one ``Records`` with the same number."""
+    """Send records; the reply is one ``Records`` with the same number."""
 
     number: int
     wants: Annotated[tuple[Want, ...], Meta(max_length=MAX_WANTS)]
 
 
 class Records(Struct, frozen=True, array_like=True, tag=5):
-    """Records: the answer to a ``Pull``, or (number 0) what the sender has just written itself."""
+    """Records: the reply to a ``Pull``, or (number 0) what the sender has just written itself."""
 
     number: int
     chunks: Annotated[tuple[Chunk, ...], Meta(max_length=MAX_CHUNKS)]
@@ -133,7 +133,7 @@ class Offer(Struct, frozen=True):
 def choose(
     wanted: int, offers: Mapping[str, Offer], skip_before: float
 ) -> tuple[str, int, bool] | None:
-    """Choose the peer to ask for a stream and the record to begin with, and say whether that gives up older records.
+    """Choose the peer to ask for a stream and the record to begin with, and return whether that gives up older records.
 
     Among the peers that have the next record, the one with the most is chosen. Records are given up
     only if all peers with newer records have dropped the next one, and one has reported that since
@@ -141,16 +141,16 @@ def choose(
 
     Args:
         wanted: this node's next sequence number of the stream.
-        offers: what each reachable peer said of it.
+        offers: what each reachable peer reported about it.
     """
     newer = {peer: offer for peer, offer in offers.items() if offer.next > wanted}
     whole = {peer: offer for peer, offer in newer.items() if offer.first <= wanted}
     if whole:
         return max(whole, key=lambda peer: (whole[peer].next, peer)), wanted, False
-    told = {peer: offer for peer, offer in newer.items() if offer.since <= skip_before}
-    if told:
-        peer = min(told, key=lambda peer: (told[peer].first, peer))
-        return peer, told[peer].first, True
+    overdue = {peer: offer for peer, offer in newer.items() if offer.since <= skip_before}
+    if overdue:
+        peer = min(overdue, key=lambda peer: (overdue[peer].first, peer))
+        return peer, overdue[peer].first, True
     return None
 
 

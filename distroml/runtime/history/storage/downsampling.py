@@ -115,14 +115,14 @@ def _extremes(
     ]
 
 
-def fold(path: Path, gone: Sequence[Path], told: Sequence[bytes] = ()) -> None:
+def fold(path: Path, gone: Sequence[Path], peer_outline: Sequence[bytes] = ()) -> None:
     """Add to an outline the segments about to be removed, and older records received from another
     node.
 
     Raises:
         OSError: the outline cannot be written; it is as before.
     """
-    raws = [*read_outline(path), *told]
+    raws = [*read_outline(path), *peer_outline]
     for segment in gone:
         with contextlib.suppress(FileNotFoundError):
             raws += _records_in(segment)

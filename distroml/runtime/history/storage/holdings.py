@@ -22,7 +22,7 @@ class Holdings:
 
     Args:
         directory: made if missing.
-        doom: removes files or directories in the background.
+        schedule_removal: removes files or directories in the background.
         clock: Unix seconds.
     """
 
@@ -30,11 +30,11 @@ class Holdings:
         self,
         directory: Path,
         *,
-        doom: Callable[[Iterable[Path]], None],
+        schedule_removal: Callable[[Iterable[Path]], None],
         clock: Callable[[], float],
     ) -> None:
         self._directory = directory
-        self._doom = doom
+        self._doom = schedule_removal
         self._clock = clock
         self.touched: dict[str, float] = {}
         """When each job that has history here was last written."""
@@ -54,7 +54,7 @@ class Holdings:
             elif valid_id(entry.name):
                 self.touched[entry.name] = entry.stat().st_mtime
         for job_id in self.evicted & self.touched.keys():
-            self.let_go(job_id)  # died between the mark and the removal
+            self.remove(job_id)  # died between the mark and the removal
 
     async def measure(self) -> None:
         """Measure each job's size, without overwriting sizes that became known meanwhile."""
@@ -83,18 +83,18 @@ class Holdings:
         self.sizes[job_id] = size_bytes
 
     def mark_evicted(self, job_id: str) -> None:
-        """Remember that a job was evicted; ``let_go`` then removes its files."""
-        with contextlib.suppress(OSError):  # then it is forgotten at the next start
+        """Remember that a job was evicted; ``remove`` then deletes its files."""
+        with contextlib.suppress(OSError):  # then the record is lost at the next start
             (self._directory / f"{job_id}{EVICTED}").mkdir(exist_ok=True)
         self.evicted.add(job_id)
 
-    def forget_eviction(self, job_id: str) -> None:
+    def clear_eviction(self, job_id: str) -> None:
         """Drop the eviction mark of a job that no longer exists."""
         if job_id in self.evicted:
             self.evicted.discard(job_id)
             self._doom([self._directory / f"{job_id}{EVICTED}"])
 
-    def let_go(self, job_id: str) -> None:
+    def remove(self, job_id: str) -> None:
         """Remove a job's files."""
         self.total_bytes -= self.sizes.pop(job_id, 0)
         if self.touched.pop(job_id, None) is None:

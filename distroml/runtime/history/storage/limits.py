@@ -34,7 +34,7 @@ class HistoryLimits(Struct, frozen=True, kw_only=True):
     subscriptions: int = 1024
     flush_s: float = 0.05
     """How long accepted records may wait for a write to start. The metrics of a job that trains steadily, and that nobody
-    follows, may wait ``writeback.PATIENCE`` times as long."""
+    follows, may wait ``writeback.IDLE_FLUSH_FACTOR`` times as long."""
 
 
 def trim(

@@ -34,7 +34,7 @@ _decoder = msgspec.msgpack.Decoder(list[bytes])
 
 
 class Segment(Struct, frozen=True):
-    """One file of a stream; ``size_bytes`` of it are whole frames."""
+    """One file of a stream; ``size_bytes`` of it are complete frames."""
 
     first_seq: int
     size_bytes: int

@@ -62,7 +62,9 @@ class HistoryStore:
             segment_bytes=self.limits.segment_bytes,
             flush_s=self.limits.flush_s,
         )
-        self._held = Holdings(directory, doom=self._writeback.doom, clock=clock)
+        self._held = Holdings(
+            directory, schedule_removal=self._writeback.schedule_removal, clock=clock
+        )
 
     async def start(self) -> None:
         """Measure what is there and write in the background from now on (until then only ``flush`` writes)."""
@@ -89,7 +91,7 @@ class HistoryStore:
         """Accept the records that come next in their stream; returns the next sequence wanted.
 
         Records before the wanted one are duplicates and ignored. Nothing is accepted when ``first_seq`` lies
-        beyond it (a gap) or when too much waits for the disk: the caller looks at the returned number and
+        beyond it (a gap) or when too much waits for the disk: the caller checks the returned number and
         offers again from there. Where this node does not keep the stream any more (evicted job, generation
         below the floor), all is accepted and discarded.
 
@@ -102,7 +104,7 @@ class HistoryStore:
         try:
             stream = self._stream_for(key)
         except OSError as error:  # nothing accepted, as with a full disk
-            log.error("history: cannot make %s: %s", key, error)
+            log.error("history: cannot create %s: %s", key, error)
             return self.next_seq(key)
         if stream is None:
             return first_seq + len(records)
@@ -115,21 +117,21 @@ class HistoryStore:
             self._writeback.mark(stream, is_awaited=is_awaited)
         return stream.accepted
 
-    def skip_to(self, key: StreamKey, seq: int, told: Sequence[bytes] = ()) -> int:
+    def skip_to(self, key: StreamKey, seq: int, peer_outline: Sequence[bytes] = ()) -> int:
         """Give up on records before ``seq``, which no reachable node holds; returns the next sequence wanted.
 
         What is held is dropped, so that a stream never has a hole. Does nothing while records of the stream
         wait to be written: call again later.
 
         Args:
-            told: another node's outline of those records (``before_first`` there).
+            peer_outline: another node's outline of those records (``before_first`` there).
         """
         stream = self._stream_for(key)
         if stream is None:
             return seq
         if stream.accepted < seq and not stream.pending and not stream.in_flight:
             held_bytes = stream.size_bytes
-            self._drop(stream, stream.restart_at(seq), told)
+            self._drop(stream, stream.restart_at(seq), peer_outline)
             self._grew(self._jobs[key.job_id], -held_bytes)
             self._writeback.mark(stream)
         return stream.accepted
@@ -170,18 +172,20 @@ class HistoryStore:
                 self._writeback.mark(stream)
             self._grew(job, 0)
         self._drop_damaged()
-        self._make_room()
+        self._free_space()
         for write in writes:
             if write.records:
                 news = Written(write.stream.key, write.first_seq, write.records)
                 self._publish(news, write.stream.local)
 
-    def _drop(self, stream: Stream, files: Sequence[Path], told: Sequence[bytes] = ()) -> None:
+    def _drop(
+        self, stream: Stream, files: Sequence[Path], peer_outline: Sequence[bytes] = ()
+    ) -> None:
         """Schedule the removal of segments that a stream has dropped."""
         if stream.key.kind == "logs":
-            self._writeback.doom(files)
-        elif files or told:
-            self._writeback.outline(outline_path(stream.directory, stream.key), files, told)
+            self._writeback.schedule_removal(files)
+        elif files or peer_outline:
+            self._writeback.outline(outline_path(stream.directory, stream.key), files, peer_outline)
             self._jobs[stream.key.job_id].unmeasured.add(stream.key)
 
     def _bound_outlines(self, job: JobHistory) -> None:
@@ -192,7 +196,7 @@ class HistoryStore:
                 job.outlines[key] = outline_path(job.directory, key).stat().st_size
         job.unmeasured.clear()
         for key in retention.surplus_outlines(job, self.limits):
-            self._writeback.doom([outline_path(job.directory, key)])
+            self._writeback.schedule_removal([outline_path(job.directory, key)])
             del job.outlines[key]
         job.size_bytes += sum(job.outlines.values()) - before
 
@@ -279,7 +283,7 @@ class HistoryStore:
         return self._digests[job_id]
 
     def digest_known(self, job_id: str) -> bool:
-        """Whether ``digest`` answers without opening files."""
+        """Whether ``digest`` returns without opening files."""
         return job_id in self._digests or job_id in self._jobs or job_id not in self._held.touched
 
     def read(self, key: StreamKey, from_seq: int, max_bytes: int = READ_BYTES) -> list[bytes]:
@@ -343,26 +347,28 @@ class HistoryStore:
     def remove(self, job_id: str) -> None:
         """Delete a job's history and eviction mark, and end its followers."""
         check_id(job_id, "job_id")
-        self._let_go(job_id)
-        self._held.forget_eviction(job_id)
+        self._remove_job(job_id)
+        self._held.clear_eviction(job_id)
         self._subscriptions.end_job(job_id)
 
-    def _let_go(self, job_id: str) -> None:
+    def _remove_job(self, job_id: str) -> None:
         job = self._jobs.pop(job_id, None)
         for key, stream in job.streams.items() if job else ():
             self._writeback.forget(stream)
             self._damaged.pop(key, None)
         self._digests.pop(job_id, None)
-        self._held.let_go(job_id)
+        self._held.remove(job_id)
 
-    def _make_room(self) -> None:
+    def _free_space(self) -> None:
         excess = self._held.total_bytes - self.limits.total_bytes
         if excess > 0:
             active = self._active()
             for job_id in retention.to_evict(self._held.sizes, self._held.touched, active, excess):
-                log.warning("history: job %s makes room (%d bytes over)", job_id, excess)
+                log.warning(
+                    "history: job %s is evicted to free disk space (%d bytes over)", job_id, excess
+                )
                 self._held.mark_evicted(job_id)
-                self._let_go(job_id)
+                self._remove_job(job_id)
         self.close_idle_jobs()
 
     def close_idle_jobs(self) -> None:
@@ -420,9 +426,11 @@ class HistoryStore:
         if len(job.streams) > self.limits.streams_per_job:
             for dropped in job.raise_floor(self.limits.streams_per_job):
                 self._writeback.forget(dropped)
-                self._writeback.doom(dropped.path(segment) for segment in dropped.segments)
+                self._writeback.schedule_removal(
+                    dropped.path(segment) for segment in dropped.segments
+                )
             for outlined in [one for one in job.outlines if job.below_floor(one)]:
-                self._writeback.doom([outline_path(job.directory, outlined)])
+                self._writeback.schedule_removal([outline_path(job.directory, outlined)])
                 job.size_bytes -= job.outlines.pop(outlined)
             self._grew(job, 0)
         return job.streams.get(key)

@@ -144,7 +144,7 @@ class Stream:
         return [self.path(segment) for segment in dropped if segment not in kept]
 
     def restart_at(self, seq: int) -> list[Path]:
-        """Forget all that is held and continue with ``seq``; returns the files to remove."""
+        """Discard all that is held and continue with ``seq``; returns the files to remove."""
         gone = [self.path(segment) for segment in self.segments]
         self.segments = (Segment(seq, 0),)
         self.written = self.accepted = seq
@@ -217,7 +217,7 @@ def open_stream(key: StreamKey, directory: Path, first_seqs: Sequence[int]) -> S
     for first in sorted(first_seqs):
         try:
             size = stream.path(Segment(first, 0)).stat().st_size
-        except FileNotFoundError:  # dropped, and removed while we look
+        except FileNotFoundError:  # dropped, and removed while we read
             held.clear()
             continue
         held.append(Segment(first, size))

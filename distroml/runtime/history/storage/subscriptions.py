@@ -78,7 +78,7 @@ class Subscription:
         return written
 
     async def get(self) -> Written | None:
-        """The next batch; None when the subscription has ended (look at ``slow``)."""
+        """The next batch; None when the subscription has ended (check ``slow``)."""
         while (written := self.take()) is None:
             if self.closed:
                 return None

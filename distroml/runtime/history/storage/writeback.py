@@ -28,7 +28,7 @@ log = logging.getLogger(__name__)
 
 RETRY_S = 1.0
 """Pause after the disk refused a write."""
-PATIENCE = 12
+IDLE_FLUSH_FACTOR = 12
 """Writes of records that nobody waits for are this many times ``flush_s`` apart: one costs the same for one step and for many."""
 EAGER_S = 1.0
 """For how long all records count as awaited after a sign of readers."""
@@ -40,12 +40,12 @@ class _Removal(NamedTuple):
     paths: tuple[Path, ...]
     outline: Path | None = None
     """Where the outline of the metrics in them is kept."""
-    told: tuple[bytes, ...] = ()
+    peer_outline: tuple[bytes, ...] = ()
     """Older records for the outline, as another node has them."""
 
 
 class Writeback:
-    """Writes dirty streams and removes doomed files.
+    """Writes dirty streams and removes the files scheduled for removal.
 
     Args:
         committed: called in the event loop with what has just become readable.
@@ -63,7 +63,7 @@ class Writeback:
         self._flush_s = flush_s
         self._dirty: dict[StreamKey, Stream] = {}
         self._failing: set[StreamKey] = set()
-        self._doomed: list[_Removal] = []
+        self._removals: list[_Removal] = []
         self._due = asyncio.Event()
         self._timer: asyncio.TimerHandle | None = None
         self._eager_until_s = 0.0
@@ -80,18 +80,18 @@ class Writeback:
         """Schedule a write of the stream if it has pending data."""
         if stream.dirty:
             self._dirty[stream.key] = stream
-            self._awaken(is_awaited=is_awaited)
+            self._wake(is_awaited=is_awaited)
 
-    def doom(self, paths: Iterable[Path]) -> None:
+    def schedule_removal(self, paths: Iterable[Path]) -> None:
         """Schedule the removal of files or directories."""
         if gone := tuple(paths):
-            self._doomed.append(_Removal(gone))
-            self._awaken()
+            self._removals.append(_Removal(gone))
+            self._wake()
 
-    def outline(self, path: Path, gone: Iterable[Path], told: Iterable[bytes] = ()) -> None:
+    def outline(self, path: Path, gone: Iterable[Path], peer_outline: Iterable[bytes] = ()) -> None:
         """Schedule the removal of metric segments, saving their outline at ``path``."""
-        self._doomed.append(_Removal(tuple(gone), path, tuple(told)))
-        self._awaken()
+        self._removals.append(_Removal(tuple(gone), path, tuple(peer_outline)))
+        self._wake()
 
     def forget(self, stream: Stream) -> None:
         """Drop what is pending of a stream. What is being written is ignored when it is done."""
@@ -104,8 +104,8 @@ class Writeback:
         """Write in the background from now on."""
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="history")
         self._task = asyncio.create_task(self._run(), name="history-writeback")
-        if self._dirty or self._doomed:
-            self._awaken()
+        if self._dirty or self._removals:
+            self._wake()
 
     async def close(self) -> None:
         """Stop the background task, then write what is pending."""
@@ -133,7 +133,7 @@ class Writeback:
             self._due.set()
 
     async def settled(self) -> None:
-        """Return once everything accepted and doomed so far is dealt with."""
+        """Return once all writes and removals accepted so far are done."""
         await self._idle.wait()
 
     def flush(self) -> None:
@@ -145,11 +145,11 @@ class Writeback:
         if self._task is not None:
             raise RuntimeError("flush() is for a store whose background task is not running")
         batch = self._take()
-        self._commit(batch, _write(batch, self._take_doomed()))
-        _write([], self._take_doomed())
-        self._rest()
+        self._commit(batch, _write(batch, self._take_removals()))
+        _write([], self._take_removals())
+        self._set_idle_if_done()
 
-    def _awaken(self, *, is_awaited: bool = True) -> None:
+    def _wake(self, *, is_awaited: bool = True) -> None:
         self._idle.clear()
         if self._task is None:
             return
@@ -159,7 +159,9 @@ class Writeback:
             if self._timer is not None:
                 return
             self._is_collecting, written_s = True, self._written_s
-            wait_s = max(wait_s, written_s + aligned_s(PATIENCE * wait_s, written_s) - now_s)
+            wait_s = max(
+                wait_s, written_s + aligned_s(IDLE_FLUSH_FACTOR * wait_s, written_s) - now_s
+            )
         if self._timer is None or now_s + wait_s < self._timer.when():
             self._cancel_timer()
             self._timer = loop.call_at(now_s + wait_s, self._due.set)
@@ -169,8 +171,8 @@ class Writeback:
             self._timer.cancel()
             self._timer = None
 
-    def _rest(self) -> None:
-        if not self._dirty and not self._doomed:
+    def _set_idle_if_done(self) -> None:
+        if not self._dirty and not self._removals:
             self._idle.set()
 
     async def _run(self) -> None:
@@ -178,10 +180,10 @@ class Writeback:
             await self._due.wait()
             self._due.clear()
             self._cancel_timer()
-            batch, doomed = self._take(), self._take_doomed()
+            batch, removals = self._take(), self._take_removals()
             loop = asyncio.get_running_loop()
             self._written_s, self._is_collecting = loop.time(), False
-            write = loop.run_in_executor(self._thread, _write, batch, doomed)
+            write = loop.run_in_executor(self._thread, _write, batch, removals)
             try:
                 failed = await asyncio.shield(write)
             except asyncio.CancelledError:
@@ -189,7 +191,7 @@ class Writeback:
                 self._commit(batch, await write)
                 raise
             self._commit(batch, failed)
-            self._rest()
+            self._set_idle_if_done()
             if failed:
                 await asyncio.sleep(RETRY_S)
 
@@ -197,9 +199,9 @@ class Writeback:
         dirty, self._dirty = self._dirty, {}
         return [stream.take(self._segment_bytes) for stream in dirty.values()]
 
-    def _take_doomed(self) -> list[_Removal]:
-        doomed, self._doomed = self._doomed, []
-        return doomed
+    def _take_removals(self) -> list[_Removal]:
+        removals, self._removals = self._removals, []
+        return removals
 
     def _commit(self, batch: list[StreamWrite], failed: dict[StreamKey, OSError]) -> None:
         done: list[StreamWrite] = []
@@ -225,7 +227,7 @@ class Writeback:
         self._committed(done)
 
 
-def _write(batch: list[StreamWrite], doomed: list[_Removal]) -> dict[StreamKey, OSError]:
+def _write(batch: list[StreamWrite], removals: list[_Removal]) -> dict[StreamKey, OSError]:
     """Runs on the thread; touches files only. Returns the streams that could not be written."""
     failed: dict[StreamKey, OSError] = {}
     for write in batch:
@@ -234,7 +236,7 @@ def _write(batch: list[StreamWrite], doomed: list[_Removal]) -> dict[StreamKey, 
                 write_at(path, offset, data)
         except OSError as error:
             failed[write.stream.key] = error
-    for removal in doomed:
+    for removal in removals:
         _remove(removal)
     return failed
 
@@ -242,7 +244,7 @@ def _write(batch: list[StreamWrite], doomed: list[_Removal]) -> dict[StreamKey, 
 def _remove(removal: _Removal) -> None:
     if removal.outline is not None:
         try:
-            fold(removal.outline, removal.paths, removal.told)
+            fold(removal.outline, removal.paths, removal.peer_outline)
         except FileNotFoundError:  # the job was removed meanwhile
             return
         except OSError as error:  # on a full disk, freeing space matters more

@@ -22,12 +22,12 @@ from distroml.runtime.storage.blobs.roots import Roots
 from distroml.runtime.storage.blobs.shared_store import RunStore, RunStores
 from distroml.runtime.storage.blobs.transfer.fetching import Fetcher
 
-LOOK_S = 10.0
+ROUND_INTERVAL_S = 10.0
 """Pause between two rounds."""
 PAUSE_PARTS = 20.0
 """A pause is also this many times as long as the round before it: a node may have millions of blobs."""
 MAX_PAUSE_S = 300.0
-STORE_DELETIONS_PER_LOOK = 1024
+STORE_DELETIONS_PER_ROUND = 1024
 """The run's next upload waits for them."""
 
 _log = logging.getLogger(__name__)
@@ -52,7 +52,7 @@ class Collector:
         self._state, self._leads = state, leads
         self._confirm, self._monotonic = confirm, monotonic
         self._marked: tuple[set[str], set[str]] = (set(), set())
-        """The trees that were needed at the last look, and their blobs."""
+        """The trees that were needed in the last round, and their blobs."""
         self.tasks: list[asyncio.Task[None]] = []
         self.deleted = 0
 
@@ -69,14 +69,14 @@ class Collector:
     async def _repeat(self, clean: Callable[[], Awaitable[None]]) -> None:
         took_s = 0.0
         while True:
-            await asyncio.sleep(min(MAX_PAUSE_S, max(LOOK_S, PAUSE_PARTS * took_s)))
+            await asyncio.sleep(min(MAX_PAUSE_S, max(ROUND_INTERVAL_S, PAUSE_PARTS * took_s)))
             began_s = self._monotonic()
             try:
                 await clean()
             except Unavailable as error:
                 _log.debug("no blobs are collected for now: %s", error)
                 continue
-            except Exception:  # one bad look must not end collection
+            except Exception:  # one failed round must not end collection
                 _log.exception("blobs could not be collected")
             took_s = self._monotonic() - began_s
 
@@ -85,9 +85,9 @@ class Collector:
         disk = self._disk
         if listing := await disk.run(disk.blobs.listing):
             await self._confirm()
-        await self._export_forgotten()
+        await self._export_removed()
         state = self._state()
-        trees, superseded = self._roots.look(state.jobs.values(), self._monotonic())
+        trees, superseded = self._roots.scan(state.jobs.values(), self._monotonic())
         trees.update(roots.indexes_of(state))
         trees = await disk.run(lambda: set(filter(disk.blobs.has, trees)))
         if trees != self._marked[0]:
@@ -98,8 +98,8 @@ class Collector:
         deleted = await disk.run(disk.blobs.remove_unclaimed, listed)
         self.deleted += deleted
 
-    async def _export_forgotten(self) -> None:
-        for job in self._roots.forgotten(self._state().jobs):
+    async def _export_removed(self) -> None:
+        for job in self._roots.removed_jobs(self._state().jobs):
             try:
                 await self._disk.run(export_folder, self._disk.blobs, job)
             except DistroMLError as error:
@@ -110,7 +110,7 @@ class Collector:
     async def clean_stores(self) -> None:
         """One round in shared stores. What jobs that were removed have there is their owner's, like checkpoints."""
         jobs = self._state().jobs
-        self._stores.forget_others(jobs)
+        self._stores.retain(jobs)
         failed: set[str] = set()
         for job in jobs.values():
             if self._is_due(job) and job.spec.checkpointing.store not in failed:
@@ -151,7 +151,7 @@ class Collector:
             for name in names - needed
             if run.may_delete(run.path(node, name))
         ]
-        due = run.garbage.due_in_store(unneeded, self._monotonic())[:STORE_DELETIONS_PER_LOOK]
+        due = run.garbage.due_in_store(unneeded, self._monotonic())[:STORE_DELETIONS_PER_ROUND]
         await run.delete(due)
         self.deleted += len(due)
         if job.terminal and not unneeded:

@@ -11,7 +11,12 @@ from distroml.errors import FilesAway
 from distroml.model import Job
 from distroml.model.trees import Entry, Tree
 from distroml.runtime.storage.blobs.service import Blobs
-from distroml.runtime.storage.blobs.transfer.download import BlobSource, blame, offers, parts_of
+from distroml.runtime.storage.blobs.transfer.download import (
+    BlobSource,
+    offers,
+    parts_of,
+    report_damaged,
+)
 from distroml.runtime.storage.blobs.transfer.sources import Search
 
 VERIFIED_FIRST_BYTES = 32 * 1024**2
@@ -30,7 +35,7 @@ async def contents(blobs: Blobs, job: Job, entry: Entry) -> AsyncGenerator[bytes
         if not await disk.run(disk.blobs.verify, entry.blob):
             await blobs.fetcher.blobs(Tree(entries=(entry,)), sizes, search)
     elif await disk.run(disk.blobs.missing, sizes):
-        async with aclosing(_passed_on(await _holder(entry, search), entry)) as parts:
+        async with aclosing(_relayed(await _holder(entry, search), entry)) as parts:
             async for part in parts:
                 yield part
         return
@@ -47,7 +52,7 @@ async def _holder(entry: Entry, search: Search) -> BlobSource:
     )
 
 
-async def _passed_on(source: BlobSource, entry: Entry) -> AsyncGenerator[bytes]:
+async def _relayed(source: BlobSource, entry: Entry) -> AsyncGenerator[bytes]:
     digest, held_back = blake3(), b""
     async with aclosing(parts_of(source, entry.blob, 0, entry.size_bytes)) as parts:
         async for part in parts:
@@ -55,7 +60,7 @@ async def _passed_on(source: BlobSource, entry: Entry) -> AsyncGenerator[bytes]:
                 yield held_back
             digest.update(held_back := part)
     if digest.hexdigest() != entry.blob:
-        await blame(source, entry.blob)
+        await report_damaged(source, entry.blob)
         raise FilesAway(
             f"The copy of {entry.path!r} at {source.title} was damaged or is gone; try again."
         )

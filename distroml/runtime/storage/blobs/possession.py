@@ -16,7 +16,7 @@ from distroml.common.lru import put_newest
 from distroml.model import trees
 
 MAX_PROOFS = 3 * trees.MAX_ENTRIES
-"""Beyond these the oldest is forgotten, and its blob is asked for again."""
+"""Beyond these the oldest is evicted, and its blob is asked for again."""
 
 
 class Sender(Struct, frozen=True):
@@ -39,7 +39,7 @@ class Proofs:
         for blob in blobs:
             put_newest(self._known, (sender.subject, blob), None, MAX_PROOFS)
 
-    def lacking(self, sender: Sender | None, tree: str, blobs: Iterable[str] = ()) -> set[str]:
+    def missing(self, sender: Sender | None, tree: str, blobs: Iterable[str] = ()) -> set[str]:
         """What the sender has yet to show, of a tree and these blobs of it. No sender: anybody's may be used."""
         if sender is None or tree in sender.code:
             return set()

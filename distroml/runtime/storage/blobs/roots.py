@@ -44,7 +44,7 @@ def index_root(tree: str) -> Root:
 
 
 def indexes_of(state: ClusterState) -> list[str]:
-    """The indexes of all datasets. That of a removed one stays while a job has it: it tells where its checkpoints stand."""
+    """The indexes of all datasets. That of a removed one stays while a job has it: it locates where its checkpoints stand."""
     registered = (one for shelf in state.datasets.values() for one in shelf.all_versions())
     pinned = (one.dataset for job in state.jobs.values() for one in job.datasets)
     earlier = (one for job in state.jobs.values() for versions in job.lineage for one in versions)
@@ -106,15 +106,15 @@ class Roots:
         if job.folder and not is_shared(job):
             self._owners[job.job_id] = job
 
-    def forgotten(self, job_ids: Container[str]) -> list[Job]:
+    def removed_jobs(self, job_ids: Container[str]) -> list[Job]:
         """Jobs that are no longer among these. Their folders are needed until ``release``."""
         return [job for job_id, job in self._owners.items() if job_id not in job_ids]
 
     def release(self, job: Job) -> None:
         del self._owners[job.job_id]
 
-    def look(self, jobs: Iterable[Job], now_s: float) -> tuple[set[str], set[str]]:
-        """Trees that are needed now, and those of folders that have ceased to be since the last look."""
+    def scan(self, jobs: Iterable[Job], now_s: float) -> tuple[set[str], set[str]]:
+        """Trees that are needed now, and those of folders that have ceased to be since the last scan."""
         named: set[str] = set()
         for job in jobs:
             named.update(code_of(job))

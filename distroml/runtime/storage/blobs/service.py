@@ -1,4 +1,4 @@
-"""All of this package on one node: brings trees here, makes them durable, answers its peers, starts and stops."""
+"""All of this package on one node: fetches trees, makes them durable, serves its peers, starts and stops."""
 
 from __future__ import annotations
 
@@ -84,7 +84,7 @@ class Blobs:
         )
 
     def start(self) -> None:
-        """Answer peers and look after copies from now on."""
+        """Serve peers and repair copies from now on."""
         self.exchange.start(self)
         self.upkeep.start()
         self.collector.start()
@@ -115,7 +115,7 @@ class Blobs:
 
         Raises:
             FilesLost: no good copy of something is left.
-            FilesAway: one may be where nobody answers now.
+            FilesAway: one may be on a node or store that is unavailable now.
             StoreError: this node's disk failed.
         """
         try:
@@ -179,7 +179,7 @@ class Blobs:
         size_bytes = await disk.run(disk.blobs.size, name)
         left = tree.blobs | {name: size_bytes or 0}
         async with run.lock:
-            run.garbage.reprieve(run.path(self.node, blob) for blob in left)
+            run.garbage.mark_needed(run.path(self.node, blob) for blob in left)
             # Committed blobs are already in the store. Recheck after each upload, since the commit
             # may have been superseded.
             while new := left.keys() - await disk.blobs_of(self._committed(job)):
@@ -219,5 +219,5 @@ class Blobs:
         await self.fetcher.whole(tree, self.fetcher.search(tree, first=source))
         await self.disk.run(self.disk.blobs.sync)
 
-    async def doubt(self, name: str) -> None:
+    async def verify_copy(self, name: str) -> None:
         await self.disk.run(self.disk.blobs.verify, name)

@@ -3,7 +3,7 @@
 Each node writes, and while the job runs deletes, in a directory of its own only. So nobody can delete a blob that another
 node has just found there and does not send again, though stores have no locks. Readers take a blob from any directory.
 
-``<job>/<run>/PROJECT`` tells whose they are, for people who find them once the log is lost.
+``<job>/<run>/PROJECT`` records whose they are, for people who find them once the log is lost.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ class RunStores:
     def is_used(self, job: Job) -> bool:
         return job.job_id in self._runs
 
-    def forget_others(self, job_ids: Container[str]) -> None:
+    def retain(self, job_ids: Container[str]) -> None:
         self._runs = {job_id: run for job_id, run in self._runs.items() if job_id in job_ids}
 
     def close(self) -> None:
@@ -100,7 +100,7 @@ class RunStore:
     async def put(self, node: str, blobs: BlobDirectory, sizes: Mapping[str, int]) -> None:
         """Upload these local blobs to this node's directory; they are durable on return."""
         if any(self.path(node, name) in self._deleting for name in sizes):
-            raise StoreError(f"A deletion in {self.title} has not been answered yet.")
+            raise StoreError(f"A deletion in {self.title} has not completed yet.")
         if self._owner is not None:
             path, content = self._owner
             await self.call(lambda store: store.put_if_absent(path, [content]))
@@ -170,7 +170,7 @@ class Written:
     async def read_range(self, name: str, offset: int, length: int) -> bytes | None:
         return await self._ask(name, partial(_read, Piece(name, offset, length)))
 
-    async def doubt(self, name: str) -> None:
+    async def verify_copy(self, name: str) -> None:
         await self._ask(name, partial(_drop_if_damaged, name), await self.size(name) or 0)
 
     async def _ask(

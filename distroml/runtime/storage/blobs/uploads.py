@@ -1,4 +1,4 @@
-"""Takes code from a client: first its tree, then the blobs that the cluster lacks; and makes it
+"""Takes code from a client: first its tree, then the blobs that the cluster is missing; and makes it
 durable before a submit."""
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ class Upload(Struct, frozen=True, kw_only=True):
     """Blobs that are yet to be sent."""
 
 
-def _or_elsewhere(
+def _disk_errors_as_unavailable(
     step: Callable[Concatenate[Uploads, _P], Coroutine[Any, Any, _T]],
 ) -> Callable[Concatenate[Uploads, _P], Coroutine[Any, Any, _T]]:
     """A disk that fails is this node's matter: ``Unavailable`` sends a client to another one, if there is any."""
@@ -83,7 +83,7 @@ class Uploads:
     def has_peers(self) -> bool:
         return bool(self._blobs.exchange.connected())
 
-    @_or_elsewhere
+    @_disk_errors_as_unavailable
     async def offer(self, encoded: bytes, sender: Sender | None = None) -> Upload:
         """Take a tree. If a peer has all of it, it comes from there and nothing is missing.
 
@@ -97,14 +97,14 @@ class Uploads:
             readable = await disk.blobs_of(sender.code[:RECENT_TREES])
             self._proofs.add(sender, (name, *readable.intersection(tree.blobs)))
         upload = await self._progress(name, tree, sender)
-        proved = not self._proofs.lacking(sender, name, tree.blobs)
+        proved = not self._proofs.missing(sender, name, tree.blobs)
         if upload.missing and proved and await self._is_at_peer(name):
             with contextlib.suppress(FilesLost, FilesAway):
                 await blobs.bring(name, None)
             return await self._progress(name, tree, sender)
         return upload
 
-    @_or_elsewhere
+    @_disk_errors_as_unavailable
     async def receive(
         self, name: str, chunks: AsyncIterator[bytes], sender: Sender | None = None
     ) -> Upload:
@@ -112,9 +112,9 @@ class Uploads:
 
         Raises:
             CodeMissing: it was not offered.
-            InvalidRequest: the stream has something else, or other bytes than the tree says.
+            InvalidRequest: the stream has something else, or bytes that do not match the tree.
         """
-        tree = None if self._proofs.lacking(sender, name) else await self._disk.tree(name)
+        tree = None if self._proofs.missing(sender, name) else await self._disk.tree(name)
         if tree is None:
             raise CodeMissing(
                 f"Node '{self._blobs.node}' does not know the code {name}; POST /api/code to this node first."
@@ -140,16 +140,16 @@ class Uploads:
         await self._disk.run(self._disk.blobs.put_many, small)
         return await self._progress(name, tree, sender)
 
-    @_or_elsewhere
+    @_disk_errors_as_unavailable
     async def secure(
         self, name: str, replicas: int | None = None, sender: Sender | None = None
     ) -> int:
-        """Wait until code is whole here, and would survive the loss of this node. Returns the bytes that it takes.
+        """Wait until code is complete here, and would survive the loss of this node. Returns the bytes that it takes.
 
         The only voter waits for no learner, since the job would be lost with it anyway; upkeep makes the copies.
 
         Raises:
-            CodeMissing: no node that answers has all of it.
+            CodeMissing: no reachable node has all of it.
             Unavailable: no other node takes a copy.
         """
         if not trees.is_name(name):
@@ -160,7 +160,7 @@ class Uploads:
         blobs = self._blobs
         try:
             if not await self._is_proved(name, sender):
-                raise _not_whole(name)
+                raise _incomplete(name)
             blobs.lease(name)
             size_bytes = sum(trees.check_code(await blobs.bring(name, None)).blobs.values())
             if blobs.voters == {blobs.node}:
@@ -168,7 +168,7 @@ class Uploads:
                 return size_bytes
             placed = await blobs.replicate(roots.code_root(name, replicas), None)
         except (FilesLost, FilesAway):
-            raise _not_whole(name) from None
+            raise _incomplete(name) from None
         except InvalidTree as error:
             raise InvalidTree(f"code: {error.detail}", field="code") from None
         if not placed.held:
@@ -181,13 +181,13 @@ class Uploads:
     async def _is_proved(self, name: str, sender: Sender | None) -> bool:
         if sender is None or name in sender.code:
             return True
-        tree = None if self._proofs.lacking(sender, name) else await self._disk.tree(name)
-        return tree is not None and not self._proofs.lacking(sender, name, tree.blobs)
+        tree = None if self._proofs.missing(sender, name) else await self._disk.tree(name)
+        return tree is not None and not self._proofs.missing(sender, name, tree.blobs)
 
     async def _progress(self, name: str, tree: Tree, sender: Sender | None) -> Upload:
         self._blobs.lease(name)
         blobs = tree.blobs
-        wanted = self._proofs.lacking(sender, name, blobs).union(await self._disk.claim(blobs))
+        wanted = self._proofs.missing(sender, name, blobs).union(await self._disk.claim(blobs))
         missing = [blob for blob in blobs if blob in wanted]
         return Upload(
             name=name, files=len(tree.entries), size_bytes=tree.size_bytes, missing=missing
@@ -245,9 +245,9 @@ class UploadStream:
             self._buffer += chunk
 
 
-def _not_whole(name: str) -> CodeMissing:
+def _incomplete(name: str) -> CodeMissing:
     return CodeMissing(
-        f"code: no node that answers has all of {name}. Send it again: {_HOW}.", field="code"
+        f"code: no reachable node has all of {name}. Send it again: {_HOW}.", field="code"
     )
 
 
@@ -255,5 +255,5 @@ def _check(tree: Tree, expected: str, actual: str) -> None:
     if actual != expected:
         path = next(entry.path for entry in tree.entries if entry.blob == expected)
         raise InvalidRequest(
-            f"{path!r} has other contents than when it was listed. If it changed while it was sent, submit again."
+            f"{path!r} has different contents than when it was listed. If it changed while it was sent, submit again."
         )

@@ -1,4 +1,4 @@
-"""What nodes say to each other about blobs; every message may be lost, doubled or late.
+"""Messages between nodes about blobs; every message may be lost, duplicated or late.
 
 As with checkpoints, whoever wants bytes asks for them, and ``Working``, ``Kept`` and ``Failed`` are the same. The channel is
 another one, whose frames a node of an older version drops unread.
@@ -71,7 +71,7 @@ class Parts(Struct, frozen=True, array_like=True, tag=4):
 
 
 class Keep(Struct, frozen=True, array_like=True, tag=5):
-    """Have this tree with all of its blobs: fetch what you lack."""
+    """Have this tree with all of its blobs: fetch what is missing."""
 
     number: Number
     tree: Name
@@ -86,8 +86,8 @@ class VerifyCopy(Struct, frozen=True, array_like=True, tag=9):
     name: Name
 
 
-Question = Have | Read | Keep | VerifyCopy
-Message = Question | Holds | Parts | Working | Kept | Failed
+Request = Have | Read | Keep | VerifyCopy
+Message = Request | Holds | Parts | Working | Kept | Failed
 
 _decoder: msgspec.msgpack.Decoder[Message] = msgspec.msgpack.Decoder(Message)
 

@@ -12,7 +12,7 @@ from collections.abc import Collection, Iterable
 from msgspec import Struct
 
 DEFAULT_COPIES = 2
-"""Number of copies of each file, where a job does not say (``checkpointing.replicas``)."""
+"""Number of copies of each file, where a job sets none (``checkpointing.replicas``)."""
 
 
 class Repair(Struct, frozen=True):

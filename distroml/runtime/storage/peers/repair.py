@@ -21,21 +21,21 @@ from distroml.common.tasks import cancel_all
 from distroml.consensus.state import ClusterState
 from distroml.model import Node, NodeStatus
 
-LOOK_S = 2.0
+ROUND_INTERVAL_S = 2.0
 """Pause between two rounds, give or take a quarter."""
-PATIENCE_S = 10.0
-"""How long a node may be away before what it has counts as lost."""
+ABSENCE_GRACE_S = 10.0
+"""How long a node may be unavailable before what it has counts as lost."""
 ITEMS_PER_ROUND = 32
 RETRY_S = 5.0
-"""How long until a checkpoint that lacks copies is looked at again."""
+"""How long until a checkpoint with missing copies is checked again."""
 RECHECK_S = 120.0
-"""The same for one that lacks none, while no node comes or goes: disks lose files too."""
+"""The same for one with all its copies, while no node comes or goes: disks lose files too."""
 _log = logging.getLogger(__name__)
 _Item = TypeVar("_Item")
 
 
-class Look(Struct, frozen=True):
-    """What was seen when an item was last looked at."""
+class Check(Struct, frozen=True):
+    """What was seen when an item was last checked."""
 
     nodes: Mapping[str, Node]
     """Nodes that could be asked then, as the log knew them."""
@@ -62,16 +62,16 @@ class Rounds(ABC, Generic[_Item]):
     ) -> None:
         self._reachable = reachable
         self._state, self._leads, self._monotonic = state, leads, monotonic
-        self._looks: dict[str, Look] = {}
+        self._checks: dict[str, Check] = {}
         self._absences = _Absences()
         self.task: asyncio.Task[None] | None = None
         self.counts = {"restored": 0, "failed": 0}
 
     @property
     def lacking(self) -> int:
-        """Copies that are lacking, as this leader saw last; 0 elsewhere.
+        """Copies that are missing, as this leader saw last; 0 elsewhere.
 
-        What it has not looked at since a drain began counts as one: operators stop the node once this is 0.
+        What it has not checked since a drain began counts as one: operators stop the node once this is 0.
         """
         state = self._state()
         draining = {
@@ -79,18 +79,18 @@ class Rounds(ABC, Generic[_Item]):
         }
         listed = self._items(state) if draining and self._leads() else ()
         unseen = sum(
-            (look := self._looks.get(item)) is None
+            (check := self._checks.get(item)) is None
             or any(
-                look.nodes[one].status is NodeStatus.ALIVE for one in draining & look.nodes.keys()
+                check.nodes[one].status is NodeStatus.ALIVE for one in draining & check.nodes.keys()
             )
             for item in listed
         )
-        return unseen + sum(look.lacking for look in self._looks.values())
+        return unseen + sum(check.lacking for check in self._checks.values())
 
     @property
     def lost(self) -> int:
         """Files that no node had, as this leader saw last; 0 elsewhere."""
-        return sum(look.lost for look in self._looks.values())
+        return sum(check.lost for check in self._checks.values())
 
     def start(self) -> None:
         """Begin the rounds."""
@@ -103,21 +103,21 @@ class Rounds(ABC, Generic[_Item]):
 
     async def _run(self) -> None:
         while True:
-            await asyncio.sleep(LOOK_S * random.SystemRandom().uniform(0.75, 1.25))
+            await asyncio.sleep(ROUND_INTERVAL_S * random.SystemRandom().uniform(0.75, 1.25))
             try:
                 await self.round()
-            except Exception:  # one bad look must not end upkeep
-                _log.exception("copies could not be looked after")
+            except Exception:  # one failed round must not end upkeep
+                _log.exception("copies could not be checked and repaired")
 
     async def round(self) -> None:
-        """Look at the items that are due, as many as fit."""
+        """Check the items that are due, as many as fit."""
         if not self._leads():
-            self._looks.clear()
+            self._checks.clear()
             self._absences.clear()
             return
         now_s, state = self._monotonic(), self._state()
         listed = self._items(state)
-        self._looks = {name: look for name, look in self._looks.items() if name in listed}
+        self._checks = {name: check for name, check in self._checks.items() if name in listed}
         reachable = self._reachable()
         if self._absences.wait(state.nodes, reachable, now_s):
             return
@@ -125,28 +125,28 @@ class Rounds(ABC, Generic[_Item]):
         due = [name for name in listed if self._is_due(name, nodes, now_s)]
         for name in due[:ITEMS_PER_ROUND]:
             if self._leads():
-                self._looks[name] = await self._look_after(listed[name], nodes)
+                self._checks[name] = await self._repair(listed[name], nodes)
 
     def _is_due(self, name: str, nodes: Mapping[str, Node], now_s: float) -> bool:
-        look = self._looks.get(name)
-        return look is None or look.nodes != nodes or now_s >= look.again_s
+        check = self._checks.get(name)
+        return check is None or check.nodes != nodes or now_s >= check.again_s
 
     @abstractmethod
     def _items(self, state: ClusterState) -> Mapping[str, _Item]:
         """The items to replicate, by unique name."""
 
     @abstractmethod
-    async def _look_after(self, item: _Item, nodes: Mapping[str, Node]) -> Look:
+    async def _repair(self, item: _Item, nodes: Mapping[str, Node]) -> Check:
         """Find what too few nodes have, and have it copied."""
 
 
 class _Absences:
-    """Who is away, and whether it is worth waiting for."""
+    """Which nodes are unavailable, and whether they are worth waiting for."""
 
     def __init__(self) -> None:
         self._since_s: dict[str, float] = {}
         """When each absence was first seen; kept until the node has been back for as long as it may
-        be away."""
+        be unavailable."""
         self._back_s: dict[str, float] = {}
 
     def clear(self) -> None:
@@ -158,15 +158,15 @@ class _Absences:
         for name in [name for name in self._since_s if name not in nodes]:
             del self._since_s[name]
             self._back_s.pop(name, None)
-        away = []
+        absent_since_s = []
         for name, node in nodes.items():
             if name in reachable:
                 if (
                     name in self._since_s
-                    and now_s - self._back_s.setdefault(name, now_s) >= PATIENCE_S
+                    and now_s - self._back_s.setdefault(name, now_s) >= ABSENCE_GRACE_S
                 ):
                     del self._since_s[name], self._back_s[name]
             elif node.status is not NodeStatus.LEFT:
                 self._back_s.pop(name, None)
-                away.append(self._since_s.setdefault(name, now_s))
-        return any(now_s - since_s < PATIENCE_S for since_s in away)
+                absent_since_s.append(self._since_s.setdefault(name, now_s))
+        return any(now_s - since_s < ABSENCE_GRACE_S for since_s in absent_since_s)

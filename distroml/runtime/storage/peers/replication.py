@@ -11,11 +11,11 @@ from msgspec import Struct
 from distroml.runtime.storage.peers import placement
 from distroml.runtime.storage.peers.rpc import RpcError
 
-PATIENCE_S = 10.0
+TIMEOUT_S = 10.0
 """How long to retry an absent or refusing node before settling for fewer copies."""
 RETRY_S = 0.5
 """Pause before a node that did not take a copy is asked for it again."""
-LOOK_S = 0.1
+POLL_S = 0.1
 
 
 _log = logging.getLogger(__name__)
@@ -41,13 +41,13 @@ class Neighbours(Struct, frozen=True):
 
 
 class Placed(Struct, frozen=True):
-    """What came of asking other nodes for copies."""
+    """The outcome of asking other nodes for copies."""
 
     held: list[str]
     lacking: int
     refusals: int
     why: str
-    """Why copies are lacking, if they are."""
+    """Why copies are missing, if they are."""
 
     @property
     def shortfall(self) -> str:
@@ -70,15 +70,15 @@ async def place(
     """
     held: list[str] = []
     asking = _Asking(asyncio.get_running_loop().time)
-    while (lack := copies() - len(held)) > 0:
+    while (missing := copies() - len(held)) > 0:
         there = others() - set(held)
         ready = asking.ready(there & set(connected()))
         if not ready:
             if not asking.worth_waiting(there):
                 break
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_S)
             continue
-        asked = placement.order(key, ready)[:lack]
+        asked = placement.order(key, ready)[:missing]
         outcomes = await asyncio.gather(*(_problem_of(ask, node) for node in asked))
         for node, problem in zip(asked, outcomes, strict=True):
             if problem:
@@ -86,7 +86,7 @@ async def place(
             else:
                 held.append(node)
     why = "; ".join(asking.problems.values()) or "no other node can be reached"
-    return Placed(held, max(0, lack), asking.refusals, why)
+    return Placed(held, max(0, missing), asking.refusals, why)
 
 
 async def _problem_of(ask: Callable[[str], Awaitable[None]], node: str) -> str:
@@ -117,14 +117,14 @@ class _Asking:
         return [
             node
             for node in nodes
-            if now_s - self._first_s.get(node, now_s) < PATIENCE_S
+            if now_s - self._first_s.get(node, now_s) < TIMEOUT_S
             and now_s - self._last_s.get(node, -RETRY_S) >= RETRY_S
         ]
 
     def worth_waiting(self, nodes: Iterable[str]) -> bool:
         """Whether one of ``nodes`` may yet take it."""
         now_s = self._monotonic()
-        return any(now_s - self._first_s.get(one, self._begun_s) < PATIENCE_S for one in nodes)
+        return any(now_s - self._first_s.get(one, self._begun_s) < TIMEOUT_S for one in nodes)
 
     def refused(self, node: str, problem: str) -> None:
         """Record that a node refused the copy."""

@@ -22,15 +22,15 @@ from distroml.errors import DistroMLError
 from distroml.runtime.storage.peers import messages
 from distroml.runtime.storage.peers.messages import MAX_PROBLEM_CHARS, Failed, Working
 
-ANSWER_S = 10.0
-"""Time within which an answer, or word that it is being worked on, must come."""
+RESPONSE_TIMEOUT_S = 10.0
+"""Time within which a response, or a ``Working`` message, must arrive."""
 WORKING_S = 2.0
-"""Pause between two messages that an answer is being worked on."""
+"""Pause between two ``Working`` messages about one request."""
 STALLED_S = 20.0
-"""Time within which an answer must come, or bytes must reach a node that fetches a copy."""
-MAX_ANSWERING = 256
-"""Most questions, of all peers together, that are being answered at a time."""
-UNANSWERED = 0
+"""Time within which a response must arrive, or bytes must reach a node that fetches a copy."""
+MAX_SERVING = 256
+"""Most requests, of all peers together, that are being served at a time."""
+NO_REPLY = 0
 """The id of a message that expects no reply; no request uses it."""
 _log = logging.getLogger(__name__)
 _A = TypeVar("_A", bound=Struct)
@@ -39,7 +39,7 @@ _S = TypeVar("_S")
 
 
 class RpcError(DistroMLError):
-    """A node did not give what it was asked for: it is gone, slow, or says why it cannot."""
+    """A request failed: the node is unreachable, timed out, or responded with an error."""
 
 
 class Links(Protocol):
@@ -52,11 +52,11 @@ class Links(Protocol):
 
 
 @dataclass(slots=True)
-class _Asked:
+class _Pending:
     peer: str
-    answer: asyncio.Future[Struct]
+    response: asyncio.Future[Struct]
     heard_s: float
-    got_on_s: float
+    progressed_s: float
     come_bytes: int = 0
 
 
@@ -69,24 +69,24 @@ class RpcChannel(ABC, Generic[_Q, _S]):
 
     def __init__(self, links: Links) -> None:
         self._links = links
-        self._answers: _S | None = None
-        self._asked: dict[int, _Asked] = {}
+        self._handler: _S | None = None
+        self._pending: dict[int, _Pending] = {}
         self._next = 1
-        self._answering: set[asyncio.Task[None]] = set()
+        self._serving: set[asyncio.Task[None]] = set()
         self.counts = {"sent_bytes": 0, "received_bytes": 0, "malformed": 0, "refused": 0}
 
-    def start(self, answers: _S) -> None:
-        """Answer from now on."""
-        self._answers = answers
+    def start(self, handler: _S) -> None:
+        """Start serving requests."""
+        self._handler = handler
         self._links.subscribe(self._channel, self._on_body)
         self._links.on_link(self._on_link)
 
     async def stop(self) -> None:
-        """Answer and await nothing more."""
-        self._answers = None
-        for asked in self._asked.values():
-            asked.answer.cancel()
-        await cancel_all(self._answering)
+        """Stop serving, and cancel open requests."""
+        self._handler = None
+        for pending in self._pending.values():
+            pending.response.cancel()
+        await cancel_all(self._serving)
 
     def connected(self) -> list[str]:
         """Peers that can be asked now."""
@@ -97,38 +97,42 @@ class RpcChannel(ABC, Generic[_Q, _S]):
         """Pass a frame on to ``_take_question`` or ``_take_answer``; raises ``ValueError`` where it is neither."""
 
     @abstractmethod
-    async def _answer(self, question: _Q, answers: _S) -> Struct | None: ...
+    async def _answer(self, request: _Q, handler: _S, /) -> Struct | None: ...
 
     # --- asking ------------------------------------------------------------------------------------------------
 
-    async def _ask(self, peer: str, question: Callable[[int], Struct], kind: type[_A]) -> _A:
+    async def _ask(self, peer: str, request: Callable[[int], Struct], kind: type[_A]) -> _A:
         loop = asyncio.get_running_loop()
         number, self._next = self._next, self._next + 1
-        asked = _Asked(peer, loop.create_future(), loop.time(), loop.time())
-        self._asked[number] = asked
+        pending = _Pending(peer, loop.create_future(), loop.time(), loop.time())
+        self._pending[number] = pending
         try:
-            if not self._send(peer, question(number)):
+            if not self._send(peer, request(number)):
                 raise RpcError(f"Node '{peer}' cannot be reached.")
-            answer = await self._await(asked)
+            response = await self._await(pending)
         finally:
-            del self._asked[number]
-        if isinstance(answer, Failed):
-            raise RpcError(f"Node '{peer}': {answer.problem}")
-        if not isinstance(answer, kind):
-            raise RpcError(f"Node '{peer}' gave an unexpected answer.")
-        return answer
+            del self._pending[number]
+        if isinstance(response, Failed):
+            raise RpcError(f"Node '{peer}': {response.problem}")
+        if not isinstance(response, kind):
+            raise RpcError(f"Node '{peer}' sent an unexpected response.")
+        return response
 
-    async def _await(self, asked: _Asked) -> Struct:
+    async def _await(self, pending: _Pending) -> Struct:
         loop = asyncio.get_running_loop()
         while True:
-            until_s = min(asked.heard_s + ANSWER_S, asked.got_on_s + STALLED_S)
-            done, _ = await asyncio.wait([asked.answer], timeout=max(0.0, until_s - loop.time()))
+            until_s = min(pending.heard_s + RESPONSE_TIMEOUT_S, pending.progressed_s + STALLED_S)
+            done, _ = await asyncio.wait(
+                [pending.response], timeout=max(0.0, until_s - loop.time())
+            )
             if done:
-                return asked.answer.result()
-            if loop.time() >= asked.heard_s + ANSWER_S:
-                raise RpcError(f"Node '{asked.peer}' has not answered for {ANSWER_S:g} s.")
-            if loop.time() >= asked.got_on_s + STALLED_S:
-                raise RpcError(f"Node '{asked.peer}' has made no progress for {STALLED_S:g} s.")
+                return pending.response.result()
+            if loop.time() >= pending.heard_s + RESPONSE_TIMEOUT_S:
+                raise RpcError(
+                    f"Node '{pending.peer}' has not responded for {RESPONSE_TIMEOUT_S:g} s."
+                )
+            if loop.time() >= pending.progressed_s + STALLED_S:
+                raise RpcError(f"Node '{pending.peer}' has made no progress for {STALLED_S:g} s.")
 
     def _send(self, peer: str, message: Struct) -> bool:
         return self._links.send(peer, self._channel, messages.encode(message))
@@ -136,52 +140,52 @@ class RpcChannel(ABC, Generic[_Q, _S]):
     # --- what comes --------------------------------------------------------------------------------------------
 
     def _on_link(self, peer: str, up: bool) -> None:
-        for asked in self._asked.values() if not up else ():
-            if asked.peer == peer and not asked.answer.done():
+        for pending in self._pending.values() if not up else ():
+            if pending.peer == peer and not pending.response.done():
                 gone = RpcError(f"The connection with node '{peer}' broke.")
-                asked.answer.set_exception(gone)
+                pending.response.set_exception(gone)
 
     def _on_body(self, peer: str, body: bytes) -> None:
         try:
             self._take(peer, body)
         except ValueError as error:
             self.counts["malformed"] += 1
-            _log.warning("copies: a message of %s is refused: %s", peer, error)
+            _log.warning("copies: a message from %s is refused: %s", peer, error)
 
-    def _take_answer(self, peer: str, number: int, answer: Struct) -> None:
-        asked = self._asked.get(number)
-        if asked is None or asked.peer != peer or asked.answer.done():
+    def _take_answer(self, peer: str, number: int, response: Struct) -> None:
+        pending = self._pending.get(number)
+        if pending is None or pending.peer != peer or pending.response.done():
             return  # late, or not for us
-        if isinstance(answer, Working):
-            asked.heard_s = asyncio.get_running_loop().time()
-            if answer.come_bytes > asked.come_bytes:
-                asked.come_bytes, asked.got_on_s = answer.come_bytes, asked.heard_s
+        if isinstance(response, Working):
+            pending.heard_s = asyncio.get_running_loop().time()
+            if response.come_bytes > pending.come_bytes:
+                pending.come_bytes, pending.progressed_s = response.come_bytes, pending.heard_s
         else:
-            asked.answer.set_result(answer)
+            pending.response.set_result(response)
 
-    def _take_question(self, peer: str, number: int, question: _Q) -> None:
-        if self._answers is None or len(self._answering) >= MAX_ANSWERING:
+    def _take_question(self, peer: str, number: int, request: _Q) -> None:
+        if self._handler is None or len(self._serving) >= MAX_SERVING:
             self.counts["refused"] += 1
-            if number != UNANSWERED:
-                self._send(peer, Failed(number, "it is busy with others' copies"))
+            if number != NO_REPLY:
+                self._send(peer, Failed(number, "it is busy with other requests"))
             return
-        task = asyncio.create_task(self._respond(peer, number, question, self._answers))
-        self._answering.add(task)
-        task.add_done_callback(self._answering.discard)
+        task = asyncio.create_task(self._respond(peer, number, request, self._handler))
+        self._serving.add(task)
+        task.add_done_callback(self._serving.discard)
 
-    async def _respond(self, peer: str, number: int, question: _Q, answers: _S) -> None:
-        work = asyncio.ensure_future(self._answer(question, answers))
+    async def _respond(self, peer: str, number: int, request: _Q, handler: _S) -> None:
+        work = asyncio.ensure_future(self._answer(request, handler))
         try:
             while not (await asyncio.wait([work], timeout=WORKING_S))[0]:
-                fetches = isinstance(question, self._fetching)
+                fetches = isinstance(request, self._fetching)
                 self._send(peer, Working(number, self.counts["received_bytes"] if fetches else 0))
-            answer = work.result()
+            response = work.result()
         except DistroMLError as error:
-            answer = Failed(number, error.detail[:MAX_PROBLEM_CHARS])
+            response = Failed(number, error.detail[:MAX_PROBLEM_CHARS])
         except Exception as error:
-            _log.exception("copies: a question of %s could not be answered", peer)
-            answer = Failed(number, f"{type(error).__name__}: {error}"[:MAX_PROBLEM_CHARS])
+            _log.exception("copies: a request from %s could not be served", peer)
+            response = Failed(number, f"{type(error).__name__}: {error}"[:MAX_PROBLEM_CHARS])
         finally:
             work.cancel()
-        if answer is not None:
-            self._send(peer, answer)
+        if response is not None:
+            self._send(peer, response)

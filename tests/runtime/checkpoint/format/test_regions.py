@@ -63,7 +63,7 @@ def test_a_cover_has_each_element_once(shape: tuple[int, ...], data: st.DataObje
 @pytest.mark.parametrize(
     ("parts", "error"),
     [
-        ([Region((4,), (0,), (3,))], "lacks 1 of its 4 elements"),
+        ([Region((4,), (0,), (3,))], "is missing 1 of its 4 elements"),
         ([Region.whole((4,))] * 2, "overlap"),
         ([Region.whole(())] * 2, "overlap"),
         ([Region((4,), (-1,), (4,))], "lies outside"),

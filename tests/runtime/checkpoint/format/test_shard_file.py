@@ -65,7 +65,7 @@ def test_the_safetensors_library_reads_our_shards(tmp_path) -> None:
     ("damage", "message"),
     [
         (lambda d: d[:4], "only 4 bytes"),
-        (lambda d: d[:40], "the header is cut"),
+        (lambda d: d[:40], "the header is truncated"),
         (lambda d: LENGTH.pack(1 << 40) + d[8:], "its header claims"),
         (lambda d: d[:8] + b"[" + d[9:], "not that of a shard"),
         (lambda d: d.replace(b'"F32"', b'"F64"'), "wrong size, type or place"),

@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from distroml.runtime.checkpoint.reader import read_manifest
-from distroml.runtime.checkpoint.replicas.arriving import Arriving, Differs
+from distroml.runtime.checkpoint.replicas.arriving import Arriving, ContentMismatch
 from distroml.runtime.checkpoint.replicas.gathering import manifest_file, shard_files
 from distroml.runtime.checkpoint.replicas.wire import File
 from distroml.runtime.storage.stores.file import FileStore
@@ -44,9 +44,9 @@ def test_what_is_right_is_whole_however_it_is_cut(
     for file, content in contents:
         arriving = Arriving(file, len(content))
         for part in parts(content, cuts):
-            assert not arriving.whole
+            assert not arriving.complete
             arriving.feed(part)
-        assert arriving.whole
+        assert arriving.complete
 
 
 @settings(max_examples=300)
@@ -58,22 +58,22 @@ def test_a_wrong_bit_is_noticed_and_only_its_piece_comes_again(
     wrong = bytearray(content)
     wrong[at % len(content)] ^= 1 << bit
     arriving = Arriving(file, len(content))
-    with pytest.raises(Differs):
+    with pytest.raises(ContentMismatch):
         feed(arriving, bytes(wrong), cuts)
     begin = arriving.rewind()
     assert begin <= at % len(content)
     assert bytes(wrong[:begin]) == content[:begin]
     feed(arriving, content[begin:], cuts)
-    assert arriving.whole
+    assert arriving.complete
 
 
 def test_more_or_less_than_the_file_is_not_the_file(contents: list[tuple[File, bytes]]) -> None:
     for file, content in contents:
         longer = Arriving(file, len(content) + 1)
-        with pytest.raises(Differs):
+        with pytest.raises(ContentMismatch):
             longer.feed(content + b"x")
         shorter = Arriving(file, len(content))
         shorter.feed(content[:-1])
-        assert not shorter.whole
-        with pytest.raises(Differs):
+        assert not shorter.complete
+        with pytest.raises(ContentMismatch):
             Arriving(file, len(content)).feed(content + b"x")

@@ -35,13 +35,13 @@ BIG: list[TensorBytes] = [tensor("model.weight", [float(n) for n in range(40_000
 def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(fetching, "CHUNK_BYTES", 4096)
     monkeypatch.setattr(fetching, "RETRY_S", 0.05)
-    monkeypatch.setattr(replication, "PATIENCE_S", 0.6)
+    monkeypatch.setattr(replication, "TIMEOUT_S", 0.6)
     monkeypatch.setattr(replication, "RETRY_S", 0.05)
-    monkeypatch.setattr(replication, "LOOK_S", 0.01)
-    monkeypatch.setattr(gathering, "PATIENCE_S", 0.3)
-    monkeypatch.setattr(gathering, "COMPLETE_PATIENCE_S", 0.1)
+    monkeypatch.setattr(replication, "POLL_S", 0.01)
+    monkeypatch.setattr(gathering, "UNAVAILABLE_TIMEOUT_S", 0.3)
+    monkeypatch.setattr(gathering, "NO_COPY_TIMEOUT_S", 0.1)
     monkeypatch.setattr(gathering, "RETRY_S", 0.05)
-    monkeypatch.setattr(rpc, "ANSWER_S", 1.0)
+    monkeypatch.setattr(rpc, "RESPONSE_TIMEOUT_S", 1.0)
     monkeypatch.setattr(rpc, "WORKING_S", 0.1)
     monkeypatch.setattr(rpc, "STALLED_S", 0.5)
     monkeypatch.setattr(fetching, "ENOUGH_S", 0.2)
@@ -148,7 +148,7 @@ async def test_wrong_bytes_on_the_way_are_not_taken(tmp_path: Path) -> None:
 async def test_lost_messages_cost_time_only(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(rpc, "ANSWER_S", 0.2)
+    monkeypatch.setattr(rpc, "RESPONSE_TIMEOUT_S", 0.2)
     async with World(tmp_path, "ab") as world:
         _, files = saved_at(world, "a", state=BIG, world_size=1)
         count = 0
@@ -278,11 +278,11 @@ async def test_what_a_learner_wrote_is_always_on_a_voter_that_other_learners_can
         checkpoint, files = saved_at(world, "l")
         assert world.nodes["l"].for_workers.must_secure(JOB)
         with pytest.raises(CheckpointAway, match=r"may have it: l\b"):
-            await world.nodes["m"].bringer.bring(checkpoint, mend=False)
+            await world.nodes["m"].gatherer.gather(checkpoint, mend=False)
         for file in files:
             (voter,) = await kept(world, file, by="l")
             assert voter in "abc"
-        await world.nodes["m"].bringer.bring(checkpoint, mend=False)
+        await world.nodes["m"].gatherer.gather(checkpoint, mend=False)
 
 
 async def test_a_name_that_others_bytes_have_is_not_taken_from_them(tmp_path: Path) -> None:
@@ -330,7 +330,7 @@ async def test_any_node_brings_a_checkpoint_from_wherever_its_files_are(tmp_path
             await world.nodes["c"]._fetcher.fetch(manifest)
             await asyncio.to_thread((tmp_path / "a" / one.path).unlink)
             await asyncio.to_thread((tmp_path / "a" / manifest.path).unlink)
-            await world.nodes["l"].bringer.bring(checkpoint, mend=False)
+            await world.nodes["l"].gatherer.gather(checkpoint, mend=False)
         await asyncio.to_thread(verify, world.store("l"), checkpoint)
         assert {path for name, path in world.landed if name == "l"} == {
             manifest.path, one.path, other.path,
@@ -343,10 +343,10 @@ async def test_a_broken_copy_is_passed_over_named_and_dropped(
     async with World(tmp_path, "abc") as world:
         checkpoint, (_, shard) = saved_at(world, "a", state=BIG, world_size=1)
         async with within():
-            await world.nodes["b"].bringer.bring(checkpoint, mend=False)
+            await world.nodes["b"].gatherer.gather(checkpoint, mend=False)
             await asyncio.to_thread(flip, tmp_path / "b" / shard.path, -9)
             for _ in range(20):  # whoever is asked first
-                await world.nodes["c"].bringer.bring(checkpoint, mend=False)
+                await world.nodes["c"].gatherer.gather(checkpoint, mend=False)
                 assert world.holders(shard) == "ac"
                 if "broken" in caplog.text:
                     break
@@ -361,13 +361,13 @@ async def test_a_broken_copy_here_is_replaced_by_anothers(tmp_path: Path, what: 
     async with World(tmp_path, "ab") as world:
         checkpoint, (manifest, shard) = saved_at(world, "a", state=BIG, world_size=1)
         async with within():
-            await world.nodes["b"].bringer.bring(checkpoint, mend=False)
+            await world.nodes["b"].gatherer.gather(checkpoint, mend=False)
             broken = tmp_path / "b" / (manifest if what == "manifest" else shard).path
             if what == "missing":
                 await asyncio.to_thread(broken.unlink)
             else:
                 await asyncio.to_thread(flip, broken, -9 if what == "shard" else 60)
-            await world.nodes["b"].bringer.bring(checkpoint, mend=True)
+            await world.nodes["b"].gatherer.gather(checkpoint, mend=True)
         await asyncio.to_thread(verify, world.store("b"), checkpoint)
         assert world.nodes["b"].counts["mended"] == (what != "missing")
 
@@ -376,11 +376,11 @@ async def test_it_is_corrupt_only_if_nobody_has_it_whole(tmp_path: Path) -> None
     async with World(tmp_path, "ab") as world:
         checkpoint, (_, shard) = saved_at(world, "a", state=BIG, world_size=1)
         async with within():
-            await world.nodes["b"].bringer.bring(checkpoint, mend=False)
+            await world.nodes["b"].gatherer.gather(checkpoint, mend=False)
             for name in "ab":
                 await asyncio.to_thread(flip, tmp_path / name / shard.path, -9)
             with pytest.raises(CorruptCheckpoint, match=r"worker_0\.safetensors") as caught:
-                await world.nodes["b"].bringer.bring(checkpoint, mend=True)
+                await world.nodes["b"].gatherer.gather(checkpoint, mend=True)
         assert "'b' is broken" in str(caught.value)
         assert caught.value.extra["checkpoint_step"] == checkpoint.step
 
@@ -393,7 +393,7 @@ async def test_one_of_another_version_is_not_corrupt_and_stays(
         monkeypatch.setattr(manifest, "FORMAT", 4)
         for mend in (False, True):
             with pytest.raises(StoreError, match="is of another version") as caught:
-                await world.nodes["b"].bringer.bring(checkpoint, mend=mend)
+                await world.nodes["b"].gatherer.gather(checkpoint, mend=mend)
             assert not isinstance(caught.value, CorruptCheckpoint | CheckpointAway)
         assert all("a" in world.holders(file) for file in files)
 
@@ -405,7 +405,7 @@ async def test_a_restore_does_not_wait_for_a_node_whose_disk_hangs(
     async with World(tmp_path) as world, within():
         checkpoint, _ = saved_at(world, "a")
         hang(world, "c")
-        await world.nodes["b"].bringer.bring(checkpoint, mend=False)
+        await world.nodes["b"].gatherer.gather(checkpoint, mend=False)
         await asyncio.to_thread(verify, world.store("b"), checkpoint)
 
 
@@ -415,7 +415,7 @@ async def test_what_only_a_node_whose_disk_hangs_may_have_is_away(tmp_path: Path
         await asyncio.to_thread((tmp_path / "a" / shard.path).unlink)
         hang(world, "c")
         with pytest.raises(CheckpointAway, match=r"may have it: c\b"):
-            await world.nodes["b"].bringer.bring(checkpoint, mend=False)
+            await world.nodes["b"].gatherer.gather(checkpoint, mend=False)
         with pytest.raises(StoreError, match="'c' has made no progress"):
             await asyncio.to_thread(world.nodes["b"].store.list, "")
 
@@ -423,11 +423,11 @@ async def test_what_only_a_node_whose_disk_hangs_may_have_is_away(tmp_path: Path
 async def test_a_holder_that_comes_back_in_time_is_waited_for(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(gathering, "PATIENCE_S", 10.0)
+    monkeypatch.setattr(gathering, "UNAVAILABLE_TIMEOUT_S", 10.0)
     async with World(tmp_path, "abc") as world:
         checkpoint, _ = saved_at(world, "a")
         await world.stop("a")
-        bringing_it = asyncio.create_task(world.nodes["b"].bringer.bring(checkpoint, mend=False))
+        bringing_it = asyncio.create_task(world.nodes["b"].gatherer.gather(checkpoint, mend=False))
         async with within():
             await until(lambda: world.nodes["b"].counts["failed"] > 0)
             world.start("a")
@@ -438,15 +438,15 @@ async def test_a_holder_that_comes_back_in_time_is_waited_for(
 async def test_who_can_ask_everybody_does_not_wait_for_anybody(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(gathering, "PATIENCE_S", 1000.0)
+    monkeypatch.setattr(gathering, "UNAVAILABLE_TIMEOUT_S", 1000.0)
     async with World(tmp_path, "abc") as world:
         checkpoint, (_, shard, *_) = saved_at(world, "a")
         await asyncio.to_thread((tmp_path / "a" / shard.path).unlink)
         async with within():
             with pytest.raises(CorruptCheckpoint):
-                await world.nodes["b"].bringer.bring(checkpoint, mend=False)
+                await world.nodes["b"].gatherer.gather(checkpoint, mend=False)
             await world.stop("c")
-            waiting = asyncio.create_task(world.nodes["b"].bringer.bring(checkpoint, mend=False))
+            waiting = asyncio.create_task(world.nodes["b"].gatherer.gather(checkpoint, mend=False))
             failed = world.nodes["b"].counts["failed"]
             await until(lambda: world.nodes["b"].counts["failed"] >= failed + 8)
             assert not waiting.done(), "c may have it"
@@ -471,14 +471,14 @@ async def test_what_a_node_that_is_away_may_have_is_not_corrupt(
             world.set_status("a", status, at=long_ago)
             now_s = begun_s + LEFT_S - 1
             with pytest.raises(CheckpointAway, match="may have it: a") as caught:
-                await world.nodes["b"].bringer.bring(checkpoint, mend=False)
+                await world.nodes["b"].gatherer.gather(checkpoint, mend=False)
             assert caught.value.extra["checkpoint_step"] == checkpoint.step
         now_s = begun_s + LEFT_S
         with pytest.raises(CheckpointAway if "a" in voters else CorruptCheckpoint):
-            await world.nodes["b"].bringer.bring(checkpoint, mend=False)
+            await world.nodes["b"].gatherer.gather(checkpoint, mend=False)
         world.set_status("a", NodeStatus.LEFT, at=now_s - 1)
         with pytest.raises(CheckpointAway):
-            await world.nodes["b"].bringer.bring(checkpoint, mend=False)
+            await world.nodes["b"].gatherer.gather(checkpoint, mend=False)
 
 
 async def test_a_voter_that_the_log_does_not_know_yet_may_have_it(tmp_path: Path) -> None:
@@ -487,14 +487,14 @@ async def test_a_voter_that_the_log_does_not_know_yet_may_have_it(tmp_path: Path
         await world.stop("a")
         world.forget("a")
         with pytest.raises(CheckpointAway, match="may have it: a"):
-            await world.nodes["b"].bringer.bring(checkpoint, mend=False)
+            await world.nodes["b"].gatherer.gather(checkpoint, mend=False)
 
 
 @pytest.mark.parametrize("how", ["it is busy", "its lane is full", "it breaks off"])
 async def test_a_holder_that_did_not_answer_may_have_it_and_nothing_is_corrupt(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, how: str
 ) -> None:
-    monkeypatch.setattr(gathering, "COMPLETE_PATIENCE_S", 0.0)
+    monkeypatch.setattr(gathering, "NO_COPY_TIMEOUT_S", 0.0)
     async with World(tmp_path) as world, within():
         checkpoint, (_, shard) = saved_at(world, "a", state=BIG, world_size=1)
         links = world.network.links["b"]
@@ -513,13 +513,13 @@ async def test_a_holder_that_did_not_answer_may_have_it_and_nothing_is_corrupt(
         else:
             world.network.tamper = busy if how == "it is busy" else break_off
         with pytest.raises(CheckpointAway, match=r"may have it: a\b"):
-            await world.nodes["b"].bringer.bring(checkpoint, mend=False)
+            await world.nodes["b"].gatherer.gather(checkpoint, mend=False)
 
 
 async def test_who_comes_back_while_the_others_are_asked_is_asked_too(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(gathering, "PATIENCE_S", 10.0)
+    monkeypatch.setattr(gathering, "UNAVAILABLE_TIMEOUT_S", 10.0)
     async with World(tmp_path) as world, within():
         checkpoint, _ = saved_at(world, "a")
         await world.stop("a")
@@ -527,12 +527,12 @@ async def test_who_comes_back_while_the_others_are_asked_is_asked_too(
 
         async def asked_before(*arguments: Any, **options: Any) -> None:
             monkeypatch.setattr(fetching.Fetcher, "fetch", fetch)
-            await asyncio.sleep(gathering.COMPLETE_PATIENCE_S)
+            await asyncio.sleep(gathering.NO_COPY_TIMEOUT_S)
             world.start("a")
             raise NoGoodCopy("b and c have nothing", "", "bc")
 
         monkeypatch.setattr(fetching.Fetcher, "fetch", asked_before)
-        await world.nodes["b"].bringer.bring(checkpoint, mend=False)
+        await world.nodes["b"].gatherer.gather(checkpoint, mend=False)
         await asyncio.to_thread(verify, world.store("b"), checkpoint)
 
 
@@ -540,7 +540,7 @@ async def test_what_is_wanted_twice_comes_once(tmp_path: Path) -> None:
     async with World(tmp_path, "ab") as world:
         checkpoint, files = saved_at(world, "a", state=BIG, world_size=1)
         async with within():
-            bring = world.nodes["b"].bringer.bring
+            bring = world.nodes["b"].gatherer.gather
             await asyncio.gather(*(bring(checkpoint, mend=False) for _ in range(8)))
         sizes = sum((tmp_path / "a" / file.path).stat().st_size for file in files)
         assert world.nodes["b"].bytes_moved["received"] == sizes

@@ -109,7 +109,7 @@ async def test_a_shard_counts_once_the_records_up_to_it_are_elsewhere_too(
 async def test_a_shard_does_not_wait_for_records_without_end(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(for_workers, "SHARE_PATIENCE_S", 0.05)
+    monkeypatch.setattr(for_workers, "SHARE_TIMEOUT_S", 0.05)
     async with World(tmp_path, "ab") as world:
         world.records_shared.clear()
         settled: list[str] = []
@@ -156,7 +156,7 @@ class TestAnAgentThatComesBack:
                 )
             assert settled == {}
             world.catch_up("a")
-            async with within(replication.PATIENCE_S / 2):
+            async with within(replication.TIMEOUT_S / 2):
                 await until(lambda: settled == {fact.step: "" for fact in facts})
             assert world.holders(file_of(facts[-1])) == "ab"
             assert world.nodes["a"].counts["copies_refused"] == 0
@@ -189,8 +189,8 @@ class TestAnAgentThatComesBack:
     async def test_it_calls_no_checkpoint_corrupt_that_nodes_it_does_not_know_may_have(
         self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        monkeypatch.setattr(gathering, "PATIENCE_S", 0.3)
-        monkeypatch.setattr(gathering, "COMPLETE_PATIENCE_S", 0.1)
+        monkeypatch.setattr(gathering, "UNAVAILABLE_TIMEOUT_S", 0.3)
+        monkeypatch.setattr(gathering, "NO_COPY_TIMEOUT_S", 0.1)
         async with World(tmp_path, "a", learners="l") as world:
             checkpoint, _ = saved_at(world, "l")
             world.network.cut("l")
@@ -214,7 +214,7 @@ def file_of(fact: ShardFact) -> File:
 async def test_a_worker_hears_whether_its_checkpoint_is_here(
     tmp_path: Path, whole: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(gathering, "COMPLETE_PATIENCE_S", 0.1)
+    monkeypatch.setattr(gathering, "NO_COPY_TIMEOUT_S", 0.1)
     async with World(tmp_path, "ab") as world:
         checkpoint, (_, shard, *_) = saved_at(world, "a")
         if not whole:

@@ -68,7 +68,7 @@ async def test_copies_of_a_dead_node_are_made_again_once_it_has_been_away_for_lo
         assert [len(one) for one in care.holders] == [2 - (lost in one) for one in first], (
             "it may be back any moment"
         )
-        await care.round(repair.PATIENCE_S)
+        await care.round(repair.ABSENCE_GRACE_S)
         assert care.counts == [2, 2, 2]
 
 
@@ -78,9 +78,9 @@ async def test_a_node_that_is_soon_back_costs_nothing(tmp_path: Path) -> None:
         await care.round()
         restored = care.upkeep.counts["restored"]
         await world.stop("b")
-        await care.round(repair.PATIENCE_S / 2)
+        await care.round(repair.ABSENCE_GRACE_S / 2)
         world.start("b")
-        await care.round(repair.PATIENCE_S / 2)
+        await care.round(repair.ABSENCE_GRACE_S / 2)
         assert care.counts == [3, 3, 3]
         assert care.upkeep.counts["restored"] == restored
 
@@ -90,7 +90,7 @@ async def test_a_node_that_comes_and_goes_holds_up_nothing_for_ever(tmp_path: Pa
         care = Care(world)
         for _ in range(4):
             await world.stop("d")
-            await care.round(repair.PATIENCE_S / 2)
+            await care.round(repair.ABSENCE_GRACE_S / 2)
             world.start("d")
             await care.round(0.5)
         await world.stop("d")
@@ -162,7 +162,7 @@ async def test_a_copy_that_another_one_found_broken_is_made_again(tmp_path: Path
         shard: File = care.files[1]
         (other,) = world.holders(shard).replace("a", "")
         flip(tmp_path / other / shard.path, -9)
-        await world.nodes[other].doubt(shard)
+        await world.nodes[other].verify_copy(shard)
         assert world.holders(shard) == "a"
         await care.round(repair.RECHECK_S * 2)
         assert len(world.holders(shard)) == 2

@@ -293,7 +293,7 @@ def test_idle_jobs_are_closed_and_opened_again(tmp_path: Path) -> None:
 async def test_steady_metrics_are_collected_until_there_is_a_sign_of_readers(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, sign: str
 ) -> None:
-    monkeypatch.setattr(writeback, "PATIENCE", 1e9)
+    monkeypatch.setattr(writeback, "IDLE_FLUSH_FACTOR", 1e9)
     series = key(kind="metrics")
     async with HistoryStore(tmp_path, HistoryLimits(flush_s=0.001)) as store, asyncio.timeout(30):
         store.append(series, 0, [metric(0)])

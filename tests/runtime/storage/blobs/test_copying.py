@@ -91,7 +91,7 @@ async def test_the_next_node_goes_on_where_one_broke_off(tmp_path: Path, damaged
 async def test_a_node_that_says_nothing_is_not_waited_for(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for limit in ("ANSWER_S", "STALLED_S"):
+    for limit in ("RESPONSE_TIMEOUT_S", "STALLED_S"):
         monkeypatch.setattr(rpc, limit, 1000.0)
     monkeypatch.setattr("distroml.runtime.storage.blobs.transfer.sources.ENOUGH_S", 1000.0)
     async with BlobWorld(tmp_path) as world, within():
@@ -118,9 +118,7 @@ async def test_code_that_cannot_be_fetched_says_why_and_what_to_do(tmp_path: Pat
         name = world.write("a", FILES)
         world.change(spec=replace(world.job.spec, code=name))
         await world.stop("a")
-        with pytest.raises(
-            FilesAway, match=r"Node 'a' cannot be reached\. Bring back .*, or submit"
-        ):
+        with pytest.raises(FilesAway, match=r"Node 'a' cannot be reached\. Restore .*, or submit"):
             await world.blobs["c"].bring(name, world.job)
         world.start("a")
         world.damage("a", SMALL)
@@ -149,7 +147,7 @@ async def test_copies_of_a_lost_node_are_made_again(tmp_path: Path) -> None:
         await world.lose("b")
         await world.blobs["a"].upkeep.round()
         assert world.having(*ALL) == "c", "it may be back in a moment"
-        world.now_s += repair.PATIENCE_S
+        world.now_s += repair.ABSENCE_GRACE_S
         await world.blobs["a"].upkeep.round()
         assert len(world.having(*ALL)) == len(world.having(b"code")) == 2
         assert world.blobs["a"].upkeep.lacking == 0

@@ -2,7 +2,7 @@
 
 A blob gets its name only when its contents are durable. Whoever reads it verifies it, and removes it if it is damaged, so
 that it is fetched again. Whoever is going to rely on a blob *claims* it, which renews its modification time: the
-collector removes only what was not claimed since it looked.
+collector removes only what was not claimed since its scan.
 """
 
 from __future__ import annotations
@@ -261,7 +261,7 @@ class BlobDirectory:
                 self.path(name).unlink()
 
     def _place(self, name: str) -> str:
-        """As text, since making a ``Path`` takes longer than looking at the file."""
+        """As text, since making a ``Path`` takes longer than checking the file."""
         if not trees.is_name(name):
             raise InvalidTree(f"{name[:100]!r} is not the name of a blob.")
         return f"{self.root}/{name}"

@@ -52,7 +52,7 @@ class Disk:
         """Claim the blobs of a tree that is leased or named by a job, and return those that are
         missing.
 
-        Only those whose grace has begun need a claim on the disk: no other is deleted before a look that sees the tree.
+        Only those whose grace has begun need a claim on the disk: no other is deleted before a scan that sees the tree.
         """
         if endangered := {name: size for name, size in sizes.items() if name in self.garbage}:
             await self.run(self.blobs.claim, endangered)

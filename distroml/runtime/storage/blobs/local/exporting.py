@@ -1,4 +1,4 @@
-"""Leaves what a script wrote as plain files when the cluster forgets its job: like checkpoints, they are their owner's then."""
+"""Leaves what a script wrote as plain files when the cluster removes its job: like checkpoints, they are their owner's then."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from distroml.runtime.storage.blobs.local.directory import BlobDirectory, Missin
 
 
 def export_folder(blobs: BlobDirectory, job: Job) -> None:
-    """Put what is whole here beside the blobs: each node's part into ``<job>/<run>/files/<node>``, and what was set aside into
+    """Put what is complete here beside the blobs: each node's part into ``<job>/<run>/files/<node>``, and what was set aside into
     ``<job>/<run>/set-aside``. Blocking; can be repeated.
 
     Raises:

@@ -62,7 +62,7 @@ class Garbage:
             claim, until_s = self._unneeded[name]
             self._unneeded[name] = (claim, max(until_s, now_s + SUPERSEDED_GRACE_S))
 
-    def reprieve(self, names: Iterable[str]) -> None:
+    def mark_needed(self, names: Iterable[str]) -> None:
         """These were needed just now."""
         for name in names:
             self._unneeded.pop(name, None)

@@ -27,11 +27,11 @@ class BlobSource(Source, Protocol):
 
     async def size(self, name: str) -> int | None: ...
     async def read(self, pieces: Sequence[Piece]) -> list[bytes | None]: ...
-    async def doubt(self, name: str) -> None: ...
+    async def verify_copy(self, name: str) -> None: ...
 
 
 class Transfer:
-    """Blobs on their way to this node. Where one source breaks off, the next goes on; ``aclose`` must be called."""
+    """Blobs on their way to this node. Where one source breaks off, the next resumes; ``aclose`` must be called."""
 
     def __init__(self, disk: Disk, sizes: Mapping[str, int]) -> None:
         self._disk = disk
@@ -57,7 +57,7 @@ class Transfer:
                     if piece.name in kept:
                         del self.missing[piece.name]
                     elif data is not None:
-                        await blame(source, piece.name)
+                        await report_damaged(source, piece.name)
         for name in [name for name in self.missing if name not in small]:
             await self._take_large(source, name)
         return not self.missing
@@ -88,20 +88,20 @@ class Transfer:
         if name in self.missing and offset:  # the wrong bytes may be those of the source before
             await self._take_large(source, name)
         elif name in self.missing:
-            await blame(source, name)
+            await report_damaged(source, name)
 
 
 async def offers(source: BlobSource, name: str, size_bytes: int) -> bool:
     """Whether a source has a blob with its right size."""
-    told = await source.size(name)
-    if told not in (None, size_bytes):
-        await blame(source, name)
-    return told == size_bytes
+    reported = await source.size(name)
+    if reported not in (None, size_bytes):
+        await report_damaged(source, name)
+    return reported == size_bytes
 
 
-async def blame(source: BlobSource, name: str) -> None:
+async def report_damaged(source: BlobSource, name: str) -> None:
     _log.error("blobs: %s has a damaged copy of %s", source.title, name)
-    await source.doubt(name)
+    await source.verify_copy(name)
 
 
 async def parts_of(

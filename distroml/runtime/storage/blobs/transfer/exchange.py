@@ -17,27 +17,27 @@ from distroml.runtime.storage.blobs.wire import (
     Keep,
     Parts,
     Piece,
-    Question,
     Read,
+    Request,
     VerifyCopy,
 )
 from distroml.runtime.storage.peers.messages import Kept
-from distroml.runtime.storage.peers.rpc import UNANSWERED, Links, RpcChannel, RpcError
+from distroml.runtime.storage.peers.rpc import NO_REPLY, Links, RpcChannel, RpcError
 
 READS_PER_PEER = 8
 """Concurrent reads per peer; this bounds the blob data queued before a report on its lane."""
 
 
-class Answers(Protocol):
+class RequestHandler(Protocol):
     """Serves the requests of peers. Exceptions are sent back to them."""
 
     async def holds(self, name: str, *, whole: bool) -> int | None: ...
     async def parts(self, pieces: Sequence[Piece]) -> list[bytes | None]: ...
     async def keep(self, tree: str, source: str | None) -> None: ...
-    async def doubt(self, name: str) -> None: ...
+    async def verify_copy(self, name: str) -> None: ...
 
 
-class BlobExchange(RpcChannel[Question, Answers]):
+class BlobExchange(RpcChannel[Request, RequestHandler]):
     """One node's end. Requests may raise ``RpcError``."""
 
     _channel, _fetching = Channel.BLOBS, Keep
@@ -51,7 +51,7 @@ class BlobExchange(RpcChannel[Question, Answers]):
         return (await self._ask(peer, lambda number: Have(number, name, whole), Holds)).size_bytes
 
     async def has(self, peer: str, name: str, *, whole: bool = False) -> bool:
-        """Whether a peer says that it has a blob; never raises."""
+        """Whether a peer reports that it has a blob; never raises."""
         try:
             return await self.holds(peer, name, whole=whole) is not None
         except RpcError:
@@ -69,31 +69,31 @@ class BlobExchange(RpcChannel[Question, Answers]):
         """Have a peer fetch a tree with its blobs; returns when they are durable there."""
         await self._ask(peer, lambda number: Keep(number, tree, source), Kept)
 
-    def doubt(self, peer: str, name: str) -> None:
+    def verify_copy(self, peer: str, name: str) -> None:
         self._send(peer, VerifyCopy(name))
 
     def _take(self, peer: str, body: bytes) -> None:
         match message := wire.decode(body):
             case VerifyCopy():
-                self._take_question(peer, UNANSWERED, message)
+                self._take_question(peer, NO_REPLY, message)
             case Have() | Read() | Keep():
                 self._take_question(peer, message.number, message)
             case _:
                 self._take_answer(peer, message.number, message)
 
-    async def _answer(self, question: Question, answers: Answers) -> Struct | None:
-        match question:
+    async def _answer(self, request: Request, handler: RequestHandler) -> Struct | None:
+        match request:
             case Have(number, name, whole):
-                return Holds(number, await answers.holds(name, whole=whole))
+                return Holds(number, await handler.holds(name, whole=whole))
             case Read(number, pieces):
-                parts = Parts(number, await answers.parts(pieces))
+                parts = Parts(number, await handler.parts(pieces))
                 self.counts["sent_bytes"] += _size_of(parts)
                 return parts
             case Keep(number, tree, source):
-                await answers.keep(tree, source)
+                await handler.keep(tree, source)
                 return Kept(number)
             case VerifyCopy(name):
-                await answers.doubt(name)
+                await handler.verify_copy(name)
                 return None
 
 

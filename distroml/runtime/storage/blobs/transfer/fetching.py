@@ -33,7 +33,7 @@ class Fetcher:
         self._turns: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
     def search(self, tree: str, job: Job | None = None, first: str | None = None) -> Search:
-        """Where to look for a tree of this job, and what to say if that is in vain."""
+        """Where to look for a tree of this job, and what to report if it is not found."""
         what, remedy, store = f"the tree {tree[:12]}", "send it again", None
         if job is not None and tree == job.spec.code:
             what, remedy = "the job's code", "submit the job again, which sends the code again"

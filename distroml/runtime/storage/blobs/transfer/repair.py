@@ -12,9 +12,9 @@ from distroml.errors import DistroMLError
 from distroml.model import Node, NodeStatus
 from distroml.runtime.storage.blobs import roots
 from distroml.runtime.storage.blobs.roots import Root
-from distroml.runtime.storage.blobs.transfer.exchange import Answers, BlobExchange
+from distroml.runtime.storage.blobs.transfer.exchange import BlobExchange, RequestHandler
 from distroml.runtime.storage.peers import placement
-from distroml.runtime.storage.peers.repair import RECHECK_S, RETRY_S, Look, Rounds
+from distroml.runtime.storage.peers.repair import RECHECK_S, RETRY_S, Check, Rounds
 
 _log = logging.getLogger(__name__)
 
@@ -23,7 +23,7 @@ class TreeRepair(Rounds[Root]):
     """A copy is a tree with all of its blobs.
 
     Args:
-        own: answers for this node what ``exchange`` asks the others.
+        own: serves for this node what ``exchange`` asks the others.
     """
 
     def __init__(
@@ -31,7 +31,7 @@ class TreeRepair(Rounds[Root]):
         node: str,
         voters: Set[str],
         *,
-        own: Answers,
+        own: RequestHandler,
         exchange: BlobExchange,
         state: Callable[[], ClusterState],
         leads: Callable[[], bool],
@@ -49,9 +49,9 @@ class TreeRepair(Rounds[Root]):
         self._backwards = not self._backwards
         return dict(reversed(found.items())) if self._backwards else found
 
-    async def _look_after(self, item: Root, nodes: Mapping[str, Node]) -> Look:
-        answers = await asyncio.gather(*(self._has(node, item.tree) for node in nodes))
-        holders = {node for node, has in zip(nodes, answers, strict=True) if has}
+    async def _repair(self, item: Root, nodes: Mapping[str, Node]) -> Check:
+        replies = await asyncio.gather(*(self._has(node, item.tree) for node in nodes))
+        holders = {node for node, has in zip(nodes, replies, strict=True) if has}
         # Where no node has all of it, they may still have it together.
         if not holders and await self._make(self._node, item.tree, None):
             holders.add(self._node)
@@ -62,7 +62,7 @@ class TreeRepair(Rounds[Root]):
                 holders.add(repair.target)
         lacking = placement.lacking(holders, staying, copies, self._voters) if holders else 0
         pause_s = RETRY_S if lacking else RECHECK_S * random.SystemRandom().uniform(0.75, 1.25)
-        return Look(nodes, lacking, int(not holders), self._monotonic() + pause_s)
+        return Check(nodes, lacking, int(not holders), self._monotonic() + pause_s)
 
     async def _has(self, node: str, tree: str) -> bool:
         if node != self._node:

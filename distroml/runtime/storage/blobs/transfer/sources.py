@@ -20,7 +20,7 @@ from distroml.runtime.storage.peers.replication import Neighbours
 from distroml.runtime.storage.peers.rpc import RpcError
 
 ENOUGH_S = 0.5
-"""After this long, peers that have not said whether they have something come last: their disks may
+"""After this long, peers that have not replied are tried last: their disks may
 hang."""
 
 
@@ -45,8 +45,8 @@ class Peer:
     async def read_range(self, name: str, offset: int, length: int) -> bytes | None:
         return (await self.read([Piece(name, offset, length)]))[0]
 
-    async def doubt(self, name: str) -> None:
-        self.exchange.doubt(self.node, name)
+    async def verify_copy(self, name: str) -> None:
+        self.exchange.verify_copy(self.node, name)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -59,22 +59,22 @@ class Search:
     what: str
     """The tree's name in messages."""
     remedy: str
-    """What the user can do if it is gone for good, as a clause."""
+    """What the user can do if it is permanently lost, as a clause."""
     first: str | None = None
     """A peer that is known to have it."""
     store: RunStore | None = None
 
     async def ask(
-        self, name: str, take: Callable[[BlobSource], Awaitable[bool]], lacking: Callable[[], str]
+        self, name: str, take: Callable[[BlobSource], Awaitable[bool]], missing: Callable[[], str]
     ) -> BlobSource:
         """Call ``take`` with one source after the other, those with the blob ``name`` first, until
         it returns True.
 
         Args:
-            lacking: describes what ``take`` still needs, for messages.
+            missing: describes what ``take`` still needs, for messages.
 
         Raises:
-            FilesLost: all who could have it have answered.
+            FilesLost: all who could have it have responded.
             FilesAway: some have not.
         """
         expected = () if self.store else sorted(self.neighbours.may_have)
@@ -90,7 +90,7 @@ class Search:
 
         found = await failover(self._sources(name, silent), attempt, on_unavailable)
         if found is None:
-            raise self._failure(lacking(), list(silent.values()))
+            raise self._failure(missing(), list(silent.values()))
         return found
 
     async def _sources(self, name: str, silent: dict[str, str]) -> AsyncGenerator[BlobSource]:
@@ -111,23 +111,23 @@ class Search:
         for node in others:
             yield Peer(node, self.exchange)
 
-    def _failure(self, lacking: str, problems: list[str]) -> FilesAway | FilesLost:
+    def _failure(self, missing: str, problems: list[str]) -> FilesAway | FilesLost:
         start = f"Node '{self.node}' cannot fetch {self.what}"
         if not self.neighbours.complete:
             return FilesAway(f"{start}: it has just started. Try again shortly.")
         if problems:
             return FilesAway(
-                f"{start}: nobody who answers has a good copy of {lacking}. {' '.join(problems[:MAX_PROBLEMS])} Bring back "
-                f"what does not answer, or {self.remedy}."
+                f"{start}: no source that responds has a good copy of {missing}. {' '.join(problems[:MAX_PROBLEMS])} Restore "
+                f"the unavailable nodes or stores, or {self.remedy}."
             )
         where = f"on any node or in {self.store.title}" if self.store else "on any node"
-        return FilesLost(f"{start}: no good copy of {lacking} is left {where}; {self.remedy}.")
+        return FilesLost(f"{start}: no good copy of {missing} is left {where}; {self.remedy}.")
 
 
 async def holders(
     exchange: BlobExchange, peers: Sequence[str], name: str, *, whole: bool = False
 ) -> AsyncGenerator[str]:
-    """Those of ``peers`` that say within ``ENOUGH_S`` that they have a blob, the quickest first."""
+    """Those of ``peers`` that report within ``ENOUGH_S`` that they have a blob, the quickest first."""
 
     async def ask(peer: str) -> str | None:
         with contextlib.suppress(TimeoutError):
