@@ -297,7 +297,7 @@ class Composition:
                 reconciler=reconciler_settings(settings),
             ),
         )
-        self.files = CheckpointFiles(stores, config.data_dir / "exports", self.copies.bringer)
+        self.files = CheckpointFiles(stores, config.data_dir / "exports", self.copies.gatherer)
         self.collector = Collector(
             Stores(config.store_dir, config.stores),  # each node cleans its own "local" store
             state=lambda: self.replica.state,

@@ -34,7 +34,7 @@ from distroml.runtime.checkpoint.format.shard_file import (
     size_of,
 )
 from distroml.runtime.checkpoint.format.whole_tensors import stored_name
-from distroml.runtime.checkpoint.replicas.arriving import Arriving, Differs
+from distroml.runtime.checkpoint.replicas.arriving import Arriving, ContentMismatch
 from distroml.runtime.checkpoint.replicas.wire import File
 from distroml.runtime.control import messages as control
 from distroml.runtime.control.forkserver_messages import FromForkserver, Spawn
@@ -352,15 +352,15 @@ def arriving_shard(data: bytes) -> None:
         taken += piece
         try:
             arriving.feed(piece)
-        except Differs:
+        except ContentMismatch:
             assert taken != _SHARD[: len(taken)]
             begin = arriving.rewind()
             assert taken[:begin] == _SHARD[:begin]
             arriving.feed(_SHARD[begin:])
-            assert arriving.whole
+            assert arriving.complete
             return
         assert len(taken) <= len(_SHARD)
-    assert arriving.whole == (taken == _SHARD)
+    assert arriving.complete == (taken == _SHARD)
 
 
 def worker_heartbeat(data: bytes) -> None:

@@ -77,7 +77,7 @@ class BackupFiles:
         """Its checkpoints, its code and what its script wrote."""
         for checkpoint in checkpoints_on_disks(job):
             try:
-                manifest = await self._copies.bringer.manifest(checkpoint, patience_s=0.0)
+                manifest = await self._copies.gatherer.manifest(checkpoint, patience_s=0.0)
                 for file in (manifest_file(checkpoint), *shard_files(checkpoint, manifest)):
                     if file.path not in self._given:
                         yield f"{STORE}/{file.path}", await self._checkpoint_file(file)

@@ -69,7 +69,7 @@ async def test_code_may_be_submitted_at_another_node(api: Api, world: BlobWorld)
 async def test_no_job_is_taken_while_its_code_is_on_one_node(
     api: Api, world: BlobWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(replication, "PATIENCE_S", 0.01)
+    monkeypatch.setattr(replication, "TIMEOUT_S", 0.01)
     world.write("a", FILES)
     world.wires.cut("a")
     refused = await submit(api, checkpointing={"replicas": 1})
@@ -116,8 +116,8 @@ BAD_UPLOADS = {
     "has no blob": upload_of(b"something else"),
     "sent twice": upload_of(SCRIPT, SCRIPT),
     "ends in the middle": upload_of(LARGE)[:-1],
-    "'train.py' has other contents": upload_of(SCRIPT)[:-1] + b"!",
-    "'out/model.pt' has other contents": upload_of(LARGE)[:-4] + b"edit",
+    "'train.py' has different contents": upload_of(SCRIPT)[:-1] + b"!",
+    "'out/model.pt' has different contents": upload_of(LARGE)[:-4] + b"edit",
 }
 
 

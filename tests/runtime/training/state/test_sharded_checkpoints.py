@@ -244,7 +244,7 @@ def test_a_manifest_too_large_to_be_read_is_not_committed(
     [
         (lambda told: told.update(format=3), "only there"),
         (lambda told: told.pop("regions"), "only there"),
-        (lambda told: told["regions"].popitem(), "lacks 3 of its 9"),
+        (lambda told: told["regions"].popitem(), "is missing 3 of its 9"),
         (lambda told: told["tensors"].pop(), "is not the region"),
         (
             lambda told: told["regions"]["strategy.mask[0:3]"].update(offsets=[3]),
