@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
+import secrets
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -51,8 +52,30 @@ def replacing(path: Path, draft: Path) -> Iterator[Path]:
 
 
 def replace_durably(draft: Path, path: Path) -> None:
-    """Give a finished file its name: after a loss of power ``path`` is whole, and once this returns it is the new one."""
+    """Give a finished file its name: after a loss of power ``path`` is complete, and once this returns it is the new one."""
     with draft.open("rb") as file:
         os.fsync(file.fileno())
     draft.replace(path)
+    sync_directory(path.parent)
+
+
+def write_durably(path: Path, data: bytes, *, mode: int, overwrite: bool) -> None:
+    """Write a file atomically and durably. It has ``mode`` from the start, so a secret is never exposed.
+
+    Raises:
+        FileExistsError: ``path`` exists, and ``overwrite`` is false.
+    """
+    draft = path.with_name(f".{path.name}.{secrets.token_hex(4)}")
+    descriptor = os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, mode)
+    try:
+        with open(descriptor, "wb") as file:
+            file.write(data)
+            file.flush()
+            os.fsync(descriptor)
+        if overwrite:
+            draft.replace(path)
+        else:
+            os.link(draft, path)  # unlike a rename this fails if the file exists
+    finally:
+        draft.unlink(missing_ok=True)
     sync_directory(path.parent)

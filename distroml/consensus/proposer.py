@@ -49,12 +49,10 @@ MAX_OWN_IN_FLIGHT = 512
 """The same for what the node itself proposes: a flood of clients must not keep it from forming generations."""
 MAX_DECISION_BYTES = 128 * 1024
 """Limit of an encoded entry that no client wrote: a generation of ``spec.MAX_WORKERS`` ranks takes up to 85 KiB."""
-RETRY_FIRST_S = 0.5
-"""Delay before an entry is resent to the leader, in case it was lost in transit."""
-RETRY_MOST_S = 2.0
-"""Longest delay between two attempts. Also used once this node's own log has accepted the entry: it
-can then be lost only through a change of leader, of which we are notified, or through an abandoned
-leadership transfer."""
+RETRY = Backoff(first_s=0.5, limit_s=2.0)
+"""Delays before an entry is resent to the leader, in case it was lost in transit. The longest is also
+used once this node's own log has accepted the entry: it can then be lost only through a change of
+leader, of which we are notified, or through an abandoned leadership transfer."""
 RETRY_TOGETHER_S = 0.01
 """Entries that are due within this time are offered together, since finding them takes a look at all."""
 _CAN_WAIT = (SubmitJob, LabelJob, ImportCheckpoints, CreateProject, ChangeProject)
@@ -91,7 +89,7 @@ class _Proposal:
         self.timeout_s, self.deadline = timeout_s, deadline
         self.outcome: asyncio.Future[Outcome] = asyncio.get_running_loop().create_future()
         self.offered = False
-        self.pause_s = RETRY_FIRST_S
+        self.pause_s = RETRY.first_s
         self.due_s = deadline
         """When it is offered again or given up, by the loop's clock."""
 
@@ -244,9 +242,9 @@ class Proposer:
         taken = self._offer(proposal.data)
         proposal.offered = proposal.offered or taken
         here = taken and self._raft.is_leader
-        wait_s = RETRY_MOST_S if here else proposal.pause_s
+        wait_s = RETRY.limit_s if here else proposal.pause_s
         proposal.due_s = min(now_s + wait_s, proposal.deadline)
-        proposal.pause_s = Backoff(RETRY_FIRST_S, RETRY_MOST_S).after(proposal.pause_s)
+        proposal.pause_s = RETRY.after(proposal.pause_s)
         self._wake_by(proposal.due_s)
 
     def _wake_by(self, due_s: float) -> None:

@@ -7,8 +7,6 @@ extra and imported when it is needed. Keys are ECDSA P-256, which every TLS libr
 from __future__ import annotations
 
 import ipaddress
-import os
-import secrets
 from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -16,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec import Struct
 
-from distroml.common.files import make_directory, sync_directory
+from distroml.common.files import make_directory, write_durably
 from distroml.common.text.decoding import recoded
 from distroml.errors import ConfigError
 from distroml.security.credentials import cluster_uri, node_uri, read_private, read_public, read_uri
@@ -363,26 +361,13 @@ def _write_pair(
 
 
 def write_new(path: Path, data: bytes, *, mode: int, force: bool) -> None:
-    """Writes a file whole or not at all; an existing one only with ``force``.
+    """Write a file atomically; replace an existing one only with ``force``.
 
     Raises:
         ConfigError: it exists, or the operating system refuses.
     """
-    fresh = path.with_name(f".{path.name}.{secrets.token_hex(4)}")
     try:
-        descriptor = os.open(fresh, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, mode)
-        try:
-            with open(descriptor, "wb") as file:
-                file.write(data)
-                file.flush()
-                os.fsync(descriptor)
-            if force:
-                fresh.replace(path)
-            else:
-                os.link(fresh, path)  # unlike a rename this fails if the file exists
-        finally:
-            fresh.unlink(missing_ok=True)
-        sync_directory(path.parent)
+        write_durably(path, data, mode=mode, overwrite=force)
     except FileExistsError:
         raise ConfigError(f"{path} exists; --force replaces it.") from None
     except OSError as error:

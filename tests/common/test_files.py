@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from distroml.common.files import make_directory, replace_durably, replacing
+from distroml.common.files import make_directory, replace_durably, replacing, write_durably
 from distroml.security.certificates import write_new
 
 
@@ -28,6 +28,16 @@ def synced(monkeypatch: pytest.MonkeyPatch) -> list[tuple[Path, list[str]]]:
 def test_a_new_key(tmp_path: Path, synced: list[object], force: bool) -> None:
     write_new(tmp_path / "key", b"x", mode=0o600, force=force)
     assert synced[-1] == (tmp_path, ["key"])
+
+
+def test_an_existing_file_stays_unless_it_is_to_be_overwritten(tmp_path: Path) -> None:
+    path = tmp_path / "key"
+    write_durably(path, b"first", mode=0o600, overwrite=False)
+    with pytest.raises(FileExistsError):
+        write_durably(path, b"second", mode=0o600, overwrite=False)
+    assert (path.read_bytes(), os.listdir(tmp_path)) == (b"first", ["key"])
+    write_durably(path, b"third", mode=0o400, overwrite=True)
+    assert (path.read_bytes(), path.stat().st_mode & 0o777) == (b"third", 0o400)
 
 
 def test_a_file_in_new_directories(tmp_path: Path, synced: list[object]) -> None:

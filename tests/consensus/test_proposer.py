@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
+from dataclasses import replace
 
 import msgspec
 import pytest
@@ -162,7 +163,7 @@ async def test_settled_never_passes_a_proposal_that_still_waits(world: World) ->
 async def test_a_new_leader_is_offered_the_same_entry_at_once(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(module, "RETRY_FIRST_S", 60.0)
+    monkeypatch.setattr(module, "RETRY", replace(module.RETRY, first_s=60.0))
     world.raft.leader = None
     task = world.propose(submit("x"))
     await asyncio.sleep(0)
@@ -180,7 +181,7 @@ async def test_a_new_leader_is_offered_the_same_entry_at_once(
 async def test_an_entry_that_nobody_answers_is_offered_again(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(module, "RETRY_MOST_S", 0.001)
+    monkeypatch.setattr(module, "RETRY", replace(module.RETRY, limit_s=0.001))
     task = world.propose(submit("x"))
     await until(lambda: len(world.raft.taken) >= 3, "the entry to be offered three times")
     assert len(set(world.raft.taken)) == 1
@@ -192,7 +193,7 @@ async def test_an_entry_that_nobody_answers_is_offered_again(
 async def test_an_entry_that_was_sent_away_is_sent_again_sooner_than_one_that_is_in_the_log(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(module, "RETRY_FIRST_S", 0.001)
+    monkeypatch.setattr(module, "RETRY", replace(module.RETRY, first_s=0.001))
     world.propose(submit("x"))
     await until(lambda: world.raft.taken, "the entry to be appended here")
     world.lead("b")
@@ -217,7 +218,7 @@ async def test_an_entry_that_was_handed_over_may_still_happen_and_that_is_said(
 
 
 async def test_a_full_leader_is_asked_again(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "RETRY_FIRST_S", 0.001)
+    monkeypatch.setattr(module, "RETRY", replace(module.RETRY, first_s=0.001))
     world.raft.full = True
     task = world.propose(submit("x"))
     await asyncio.sleep(0.005)

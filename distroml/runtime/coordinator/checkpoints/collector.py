@@ -56,9 +56,8 @@ JOBS_PER_ROUND = 64
 """Most jobs that are looked at in one store per round."""
 DELETIONS_PER_ROUND = 256
 """Most deletions in one store per round."""
-RETRY_S = 30.0
+RETRY = Backoff(first_s=30.0, limit_s=600.0)
 """How long a store is left alone after it failed; doubles with each failure until something succeeds."""
-RETRY_LIMIT_S = 600.0
 CONFIRMED_S = 2.0
 """Age up to which a confirmation allows a deletion."""
 CALL_LIMIT_S = 300.0
@@ -381,14 +380,14 @@ class Collector:
     def _failed(self, job: Job, error: Exception) -> None:
         self._back_off(job.spec.checkpointing.store, job.job_id, error)
         now_s = self._monotonic()
-        self._looks[job.job_id] = _Look(None, now_s + RETRY_S, at_s=now_s)
+        self._looks[job.job_id] = _Look(None, now_s + RETRY.first_s, at_s=now_s)
 
     def _back_off(self, name: str, job_id: str, error: Exception) -> None:
         _log.warning("garbage of job %s stays for now: %s", job_id, error)
         self.counts["failed"] += 1
         before = self._troubles.get(name)
         failures = 1 if before is None else before.failures + 1
-        pause_s = Backoff(RETRY_S, RETRY_LIMIT_S).pause_s(failures)
+        pause_s = RETRY.pause_s(failures)
         self._troubles[name] = _Trouble(failures, self._monotonic() + pause_s)
 
     def _is_garbage(self, job_id: str, directory: str, step: int) -> bool:

@@ -30,9 +30,7 @@ from distroml.runtime.storage.stores.opening import LOCAL, Stores
 from distroml.runtime.storage.stores.threads import StoreThreads
 
 PROPOSE_TIMEOUT_S = 5.0
-RETRY_PAUSE_S = 0.5
-"""Pause after the first failed attempt. It doubles with each one that follows."""
-RETRY_LIMIT_S = 5.0
+RETRY = Backoff(first_s=0.5, limit_s=5.0)
 PATIENCE_S = 60.0
 """How long a store may keep failing before a checkpoint is abandoned; the next one starts
 afresh."""
@@ -139,7 +137,7 @@ class Committer:
                 self._give_up(key, f"the commit was refused: {outcome.detail}")
         except (Unavailable, TooManyRequests) as error:
             _log.warning("commit of %s is tried again: %s", key, error)
-            await asyncio.sleep(RETRY_PAUSE_S)
+            await asyncio.sleep(RETRY.first_s)
         except UnfitShards as error:
             self._give_up(key, str(error))
         except (DistroMLError, OSError) as error:
@@ -192,7 +190,7 @@ class Committer:
         trouble = _Trouble(before.since_s, before.attempts + 1)
         _remember(self._troubles, key, trouble)
         _log.warning("the manifest of %s is written again soon: %s", key, error)
-        await asyncio.sleep(pause_s(trouble.attempts))
+        await asyncio.sleep(RETRY.pause_s(trouble.attempts))
 
     def _give_up(self, key: CheckpointKey, reason: str) -> None:
         _log.error("checkpoint %s could not be committed: %s", key, reason)
@@ -221,11 +219,6 @@ class Committer:
         task = asyncio.ensure_future(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
-
-
-def pause_s(failures: int) -> float:
-    """The backoff after this many failed attempts."""
-    return Backoff(RETRY_PAUSE_S, RETRY_LIMIT_S).pause_s(failures)
 
 
 def _remember(known: dict[CheckpointKey, _T], key: CheckpointKey, value: _T) -> None:

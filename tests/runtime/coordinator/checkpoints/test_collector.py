@@ -307,7 +307,7 @@ async def test_a_store_that_fails_is_tried_again_later(
     await world.collector.round()
     await world.collector.round()
     assert (world.steps, len(deleted)) == ([20, 30], 2)
-    world.now_s += collector.RETRY_S
+    world.now_s += collector.RETRY.first_s
     await world.collector.round()
     assert world.steps == [30]
 
@@ -344,7 +344,7 @@ async def test_a_call_that_hangs_is_not_waited_for_nor_repeated(
     try:
         await world.collector.round()
         assert world.collector.counts["failed"] == 1
-        world.now_s += collector.RETRY_S
+        world.now_s += collector.RETRY.first_s
         await world.collector.round()
         assert hung.asked == ["old"]
     finally:
@@ -418,7 +418,7 @@ async def test_a_store_that_is_gone_is_asked_once_and_less_and_less_often(world:
         await world.collector.round()
         await world.collector.round()
         assert len(dead.asked) == asked
-        world.now_s += collector.RETRY_S * 2 ** (asked - 1)
+        world.now_s += collector.RETRY.first_s * 2 ** (asked - 1)
     assert len(set(dead.asked)) == 4, "each time about another job"
     dead.answer = lambda _: []
     await world.collector.round()
@@ -437,7 +437,7 @@ async def test_a_job_that_cannot_be_listed_keeps_no_other_of_its_store_waiting(
     world.ended("s3://there/x", "old-0", "old-1", "old-2")
     for _ in range(3):
         await world.collector.round()
-        world.now_s += collector.RETRY_S
+        world.now_s += collector.RETRY.first_s
     assert store.asked.count("old-0") == 1
     assert store.asked.count("old-2") == 1
 
@@ -514,6 +514,6 @@ class TestForgottenJobs:
         for leads, store in ((False, world.store), (True, unmounted), (True, world.store)):
             assert world.log.state.leftovers
             world.leads, world.stores.others[NFS] = leads, store
-            world.now_s += collector.RETRY_S
+            world.now_s += collector.RETRY.first_s
             await world.collector.round()
         assert (world.steps, world.log.state.leftovers) == ([], {})

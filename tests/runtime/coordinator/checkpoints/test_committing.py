@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 from msgspec import UNSET
 
+from distroml.common.backoff import Backoff
 from distroml.consensus.state import ClusterState
 from distroml.errors import StoreError
 from distroml.model import Checkpoint
@@ -109,7 +110,7 @@ class World:
 
 @pytest.fixture
 async def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[World]:
-    monkeypatch.setattr(committing, "RETRY_PAUSE_S", 0.0)
+    monkeypatch.setattr(committing, "RETRY", Backoff(first_s=0.0, limit_s=0.0))
     world = World(tmp_path).saved()
     yield world
     world.leads = False
@@ -235,10 +236,10 @@ async def test_who_leads_no_more_does_not_try_again(world: World) -> None:
 
 
 def test_pauses_between_attempts_grow_to_a_limit() -> None:
-    pauses = [committing.pause_s(failures) for failures in range(1, 40)]
+    pauses = [committing.RETRY.pause_s(failures) for failures in range(1, 40)]
     assert pauses[:3] == [0.5, 1.0, 2.0]
     assert pauses == sorted(pauses)
-    assert max(pauses) == committing.RETRY_LIMIT_S
+    assert max(pauses) == committing.RETRY.limit_s
 
 
 @pytest.mark.parametrize(("levels", "project"), [([10], "default"), ([9], UNSET), ([9, 10], UNSET)])
