@@ -291,10 +291,10 @@ class LocalCluster:
         *,
         timeout_s: float = 30.0,
     ) -> Any:
-        """Ask until ``holds(answer)``, and return that answer.
+        """Poll until ``holds`` accepts the result, and return that result.
 
         Raises:
-            TimeoutError: names what was awaited, the last answer, and each node's log tail.
+            TimeoutError: names what was awaited, the last result, and each node's log tail.
         """
         deadline = time.monotonic() + timeout_s
         answer: Any = None
@@ -307,7 +307,7 @@ class LocalCluster:
                 answer = error
             await asyncio.sleep(POLL_S)
         raise TimeoutError(
-            f"waited {timeout_s:g} s for {what}; last answer: {answer!r}\n{self.log_tails()}"
+            f"waited {timeout_s:g} s for {what}; last result: {answer!r}\n{self.log_tails()}"
         )
 
     def log_tails(self, lines: int = LOG_TAIL_LINES) -> str:

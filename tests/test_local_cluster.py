@@ -89,7 +89,7 @@ async def test_a_wait_in_vain_names_what_was_awaited_and_the_last_answer(tmp_pat
     async def refuse() -> int:
         raise Unavailable("no leader")
 
-    with pytest.raises(TimeoutError, match=r"waited 0\.05 s for eight; last answer: 7\n--- a"):
+    with pytest.raises(TimeoutError, match=r"waited 0\.05 s for eight; last result: 7\n--- a"):
         await cluster.until(ask, lambda answer: answer == 8, "eight", timeout_s=0.05)
     with pytest.raises(TimeoutError, match="no leader"):
         await cluster.until(refuse, lambda _: True, "an answer", timeout_s=0.05)

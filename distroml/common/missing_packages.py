@@ -1,4 +1,4 @@
-"""Packages that ``distroml`` brings and ``distroml-client`` does not, and what people are told where they are needed."""
+"""Packages that ``distroml`` installs and ``distroml-client`` does not, and the error where one is needed."""
 
 from __future__ import annotations
 

@@ -39,7 +39,7 @@ def _followed(flight: Future[bytes]) -> bytes:
     try:
         error = flight.exception(FOLLOW_LIMIT_S)
     except TimeoutError:
-        raise DataAway(f"A chunk has been on its way for {FOLLOW_LIMIT_S:.0f} s.") from None
+        raise DataAway(f"A chunk has been in flight for {FOLLOW_LIMIT_S:.0f} s.") from None
     if error is not None:
         raise copy(error)  # a traceback of its own
     return flight.result()

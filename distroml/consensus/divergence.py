@@ -1,4 +1,4 @@
-"""Checks that all nodes derive the same state from the same log, and says what a node does if they do not. Pure.
+"""Checks that all nodes derive the same state from the same log, and defines what a node does if they do not. Pure.
 
 They must, whatever their versions. Each node periodically computes a digest of its state, after the
 same entry as the others, and includes it in its reports. The timestamps in the log determine which
@@ -30,7 +30,7 @@ def span_of(at: float) -> int:
 
 
 class Divergence(NamedTuple):
-    """Why a node must not answer from its state."""
+    """Why a node must not serve requests from its state."""
 
     reason: str
     outvoted: bool
@@ -92,7 +92,7 @@ class Comparison:
             self._compare(node)
 
     def keep(self, nodes: Mapping[str, object]) -> None:
-        """Forget all nodes except these."""
+        """Drop all nodes except these."""
         for name in self._heard.keys() - nodes.keys():
             del self._heard[name]
             self._differing.pop(name, None)

@@ -2,7 +2,7 @@
 
 ``propose`` wraps the command in an ``Entry`` named by (node, incarnation, sequence) and offers it to the leader,
 again after a while or when the leader changes, until this node's own replica applies it. Repeats do no harm: the
-state machine applies a name once. So the answer is known as soon as the entry is applied here, which also gives
+state machine applies a name once. So the outcome is known as soon as the entry is applied here, which also gives
 the caller read-your-writes on this node.
 
 Names are only unique once the cluster knows this incarnation, so nothing else is proposed before ``RegisterNode``.
@@ -54,9 +54,9 @@ RETRY = Backoff(first_s=0.5, limit_s=2.0)
 used once this node's own log has accepted the entry: it can then be lost only through a change of
 leader, of which we are notified, or through an abandoned leadership transfer."""
 RETRY_TOGETHER_S = 0.01
-"""Entries that are due within this time are offered together, since finding them takes a look at all."""
+"""Entries that are due within this time are offered together, since finding them scans all of them."""
 _CAN_WAIT = (SubmitJob, LabelJob, ImportCheckpoints, CreateProject, ChangeProject)
-"""Writes that come in numbers and free nothing. They must not take the last room from those that do."""
+"""Writes that come in numbers and free nothing. They must not take the last disk space from those that do."""
 
 _log = logging.getLogger(__name__)
 
@@ -138,14 +138,14 @@ class Proposer:
     async def propose(
         self, command: AnyCommand, timeout_s: float = 10.0, *, term: int | None = None
     ) -> Outcome:
-        """Get ``command`` applied and return what the state machine answered.
+        """Get ``command`` applied and return the state machine's outcome.
 
         Args:
             term: offer it only while this node leads in this term. For a leader's decisions: a
                 leader that was partitioned must not pass stale ones to its successor.
 
         Raises:
-            Unavailable: no leader took it in time, or the disk has no room for it; nothing was done.
+            Unavailable: no leader took it in time, or the disk has no space for it; nothing was done.
             OutcomeUnknown: a leader was offered it, but its outcome did not come in time.
             TooManyRequests: this node has reached its limit of pending proposals.
             InvalidSpec: the encoded command is over ``MAX_ENTRY_BYTES`` (``MAX_DECISION_BYTES`` if
@@ -158,14 +158,16 @@ class Proposer:
             raise early
         if self._reserve is not None and self._reserve.is_low and isinstance(command, _CAN_WAIT):
             raise Unavailable(
-                f"The disk of node '{self._name}' is full, and its log keeps the rest of its reserve for making room: "
+                f"The disk of node '{self._name}' is full, and its log keeps the rest of its reserve for writes that free space: "
                 "cancel or remove jobs, or delete files there. Nothing was changed."
             )
         is_write = isinstance(command, Write)
         waiting = self._writes_waiting if is_write else len(self._waiting) - self._writes_waiting
         limit = MAX_IN_FLIGHT if is_write else MAX_OWN_IN_FLIGHT
         if waiting >= limit:
-            raise TooManyRequests(f"{limit} writes of this node wait for the log; try again.")
+            raise TooManyRequests(
+                f"{limit} writes of this node are waiting for the log; try again."
+            )
         self._sequence += 1
         proposal = _Proposal(
             sequence=self._sequence,
@@ -248,7 +250,7 @@ class Proposer:
         self._wake_by(proposal.due_s)
 
     def _wake_by(self, due_s: float) -> None:
-        """All proposals share one timer: nearly all are answered before they are due."""
+        """All proposals share one timer: nearly all are resolved before they are due."""
         if self._timer is not None:
             if self._timer.when() <= due_s:
                 return
@@ -270,10 +272,10 @@ class Proposer:
                 "repeat it with the same Idempotency-Key."
             )
         if not self._may_offer(proposal.term):
-            return Unavailable(f"Node '{self._name}' does not lead any more; nothing was changed.")
+            return Unavailable(f"Node '{self._name}' is no longer the leader; nothing was changed.")
         if trouble := self._trouble():
             return Unavailable(
-                f"The log of node '{self._name}' stands still ({trouble}); nothing was changed."
+                f"The log of node '{self._name}' is stalled ({trouble}); nothing was changed."
             )
         return Unavailable(
             f"No leader was reachable within {proposal.timeout_s:g} s; nothing was changed."

@@ -44,7 +44,7 @@ def indispensable(state: ClusterState, job: Job) -> dict[int, str]:
 
 
 def begun_with_jobs(state: ClusterState) -> dict[str, str]:
-    """The jobs, forgotten ones too, with whose checkpoint a job begins that has not ended; each with the id of such a job."""
+    """The jobs, removed ones too, with whose checkpoint a job begins that has not ended; each with the id of such a job."""
     return {
         job.initial.directory.partition("/")[0]: job.job_id
         for job in state.jobs.values()

@@ -1,6 +1,6 @@
 """The live copy of ``ClusterState`` on one node: what Raft applies to and everyone else reads from.
 
-Feeds each committed entry to the pure state machine, keeps the newest state, and tells listeners
+Feeds each committed entry to the pure state machine, keeps the newest state, and notifies listeners
 what changed. Listeners run inside the event loop's turn and must only record the change and wake
 tasks; they never raise.
 """
@@ -82,7 +82,7 @@ class Replica:
         applied = self._batch.pop(index, None) or machine.apply_entry(self.state, index, entry)
         self.state, self._applied_at = applied.state, entry.at
         self._keep(applied.events)
-        self._tell(entry, applied.outcome, applied.events)
+        self._notify(entry, applied.outcome, applied.events)
 
     def snapshot(self) -> bytes:
         """The state's encoding, for a Raft snapshot."""
@@ -103,7 +103,7 @@ class Replica:
                     self._drop_events(
                         job_id
                     )  # changed by an entry that this node never saw, so events are missing
-            self._tell(None, Outcome(index), ())
+            self._notify(None, Outcome(index), ())
             self._sync()
 
     def recent_events(self, job_id: str) -> Iterable[Event]:
@@ -146,7 +146,7 @@ class Replica:
     def _drop_events(self, job_id: str) -> None:
         self._events_kept -= len(self._events.pop(job_id, ()))
 
-    def _tell(self, entry: Entry | None, outcome: Outcome, events: tuple[Event, ...]) -> None:
+    def _notify(self, entry: Entry | None, outcome: Outcome, events: tuple[Event, ...]) -> None:
         for listener in self._listeners:
             try:
                 listener(entry, outcome, events)

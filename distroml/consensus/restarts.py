@@ -1,7 +1,7 @@
 """What came of a script's restart, in the words of reasons and incidents. Pure.
 
-Only the script knows where it goes on, and it shows that after its generation has begun to train. The generation's reason
-then gets the outcome, and so records that it was told. These texts enter the state: another wording needs another level.
+Only the script knows where it resumes, and it shows that after its generation has begun to train. The generation's reason
+then gets the outcome, and so records that it is known. These texts enter the state: another wording needs another level.
 """
 
 from __future__ import annotations
@@ -12,25 +12,25 @@ from distroml.model import Generation, Job
 from distroml.model.datasets.task_jobs import runs_the_program
 
 LEVEL: Final = 8
-_TOLD: Final = "; after this restart "
+_OUTCOME: Final = "; after this restart "
 _PENDING: Final = "; it is not known yet whether its script resumed or started over"
 _UNKNOWN_SOURCE: Final = "not known whether it resumed or started over"
 
 
 def is_restart(job: Job, level: int) -> bool:
-    """Whether the job's generation starts a user's script again, after a failure or a pause, and is to say what came of it."""
+    """Whether the job's generation starts a user's script again, after a failure or a pause, and is to report the outcome."""
     is_script = job.spec.script is not None and not runs_the_program(job.spec)
     return is_script and level >= LEVEL and job.generation_number > 1
 
 
-def is_told(generation: Generation) -> bool:
+def is_recorded(generation: Generation) -> bool:
     """Whether its outcome is recorded, if only as unknown."""
-    return _TOLD in generation.reason
+    return _OUTCOME in generation.reason
 
 
 def is_news(generation: Generation, resume_step: int | None) -> bool:
     """Whether that is more than was recorded. A script may print a step before its optimizer shows where it resumed."""
-    told = generation.reason.partition(_TOLD)[2]
+    told = generation.reason.partition(_OUTCOME)[2]
     return not told or (told == _clause(None) and resume_step is not None)
 
 
@@ -42,7 +42,7 @@ def outcome(resume_step: int | None) -> str:
 
 
 def source(resume_step: int | None, how: str) -> str:
-    """An incident's ``source``: the outcome, and what the workers said of their start."""
+    """An incident's ``source``: the outcome, and what the workers reported about their start."""
     return f"{outcome(resume_step)} ({how})" if how else outcome(resume_step)
 
 
@@ -52,18 +52,18 @@ def revised_source(before: str, resume_step: int | None) -> str:
 
 
 def pending(reason: str) -> str:
-    """The reason of a job whose script has yet to show where it goes on."""
+    """The reason of a job whose script has yet to show where it resumes."""
     return reason + _PENDING
 
 
 def with_outcome(reason: str, resume_step: int | None) -> str:
     """The reason of a job or its generation, with this outcome in place of an earlier one."""
-    return f"{reason.removesuffix(_PENDING).partition(_TOLD)[0]}{_TOLD}{_clause(resume_step)}"
+    return f"{reason.removesuffix(_PENDING).partition(_OUTCOME)[0]}{_OUTCOME}{_clause(resume_step)}"
 
 
 def at_the_end(reason: str, generation: Generation) -> str:
     """The reason of a job that ends with this generation."""
-    clause = generation.reason.partition(_TOLD)[2] or _clause(None)
+    clause = generation.reason.partition(_OUTCOME)[2] or _clause(None)
     return f"{reason}; after its last restart {clause}"
 
 

@@ -35,7 +35,7 @@ MAX_JOBS = 20_000
 """Limit on jobs, including finished ones; the oldest finished ones are evicted. Projects share it (``shares``), as
 they do the limits on keys and on the bytes of ended jobs."""
 MAX_KEYS = 20_000
-"""Idempotency keys remembered; the oldest is forgotten first."""
+"""Idempotency keys remembered; the oldest is evicted first."""
 MAX_OUTSTANDING = 4096
 """Unsettled results remembered per proposer; proposers keep fewer in flight."""
 MAX_ENDED_BYTES = 256 * 1024 * 1024
@@ -89,7 +89,7 @@ class ClusterState(Struct, frozen=True, kw_only=True):
     node_failures: dict[str, int] = {}
     """By node: how many failures of jobs began there."""
     uid: str = ""
-    """Random, unlike the setting ``cluster_id``: tells clusters apart in one database. Empty until one is used."""
+    """Random, unlike the setting ``cluster_id``: distinguishes clusters in one database. Empty until one is used."""
     datasets: dict[str, Catalog] = {}
     """By project."""
     dataset_tasks: dict[str, DatasetTask] = {}
@@ -102,7 +102,7 @@ class ClusterState(Struct, frozen=True, kw_only=True):
     """By the id of the job that they were of."""
     last_backup: LastBackup | None = None
     files_read_at: float = 0.0
-    """When a backup last said that it reads files. Garbage waits for it."""
+    """When a backup last reported that it reads files. Garbage waits for it."""
     refoundings: tuple[Refounding, ...] = ()
     """The last ones, the oldest first."""
 
@@ -118,7 +118,7 @@ class ClusterState(Struct, frozen=True, kw_only=True):
     def slots_used(self, *, but_for: str | None = None) -> dict[str, int]:
         """Slots that ranks of current generations occupy, by node; ``but_for`` leaves one job out.
 
-        Spares and the survivors of a failed generation occupy none: they make room where ranks need it.
+        Spares and the survivors of a failed generation occupy none: they give way where ranks need it.
         """
         used: dict[str, int] = {}
         for job in self.jobs.values():

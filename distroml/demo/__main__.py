@@ -23,7 +23,7 @@ from distroml.client import Json
 from distroml.common.text.printable import printable
 from distroml.demo import report
 from distroml.demo.leftovers import Mark
-from distroml.demo.patience import STANDSTILL_S, Patience
+from distroml.demo.progress_timeout import NO_PROGRESS_S, ProgressTimeout
 from distroml.demo.story import EVERY_N_STEPS, DemoFailed, Facts, Story
 from distroml.errors import DistroMLError
 from distroml.local_cluster import LocalCluster
@@ -38,7 +38,7 @@ LEAST_STEPS = 8 * EVERY_N_STEPS
 EXIT_FAILED = 1
 EXIT_INTERRUPTED = 130
 PICTURES_PER_S = 8
-MAX_SAID = 12
+MAX_LINES = 12
 
 
 class Screen:
@@ -48,7 +48,7 @@ class Screen:
         self._begun = time.monotonic()
         self._plain = PlainLines(self._stamp)
         self._progress: JobProgress | None = None
-        self._said: deque[str] = deque(maxlen=MAX_SAID)
+        self._said: deque[str] = deque(maxlen=MAX_LINES)
         self._live = sys.stdout.isatty()
         if self._live:
             from rich.live import Live
@@ -86,8 +86,8 @@ class Screen:
 
 async def perform(cluster: LocalCluster, mark: Mark, facts: Facts, screen: Screen) -> str:
     """Run the story for as long as it makes progress; return what went wrong, or empty."""
-    deadline = asyncio.timeout(STANDSTILL_S)
-    story = Story(cluster, mark, facts, screen.say, screen.watch, Patience(deadline))
+    deadline = asyncio.timeout(NO_PROGRESS_S)
+    story = Story(cluster, mark, facts, screen.say, screen.watch, ProgressTimeout(deadline))
     task = asyncio.current_task()
     assert task is not None
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
@@ -97,7 +97,7 @@ async def perform(cluster: LocalCluster, mark: Mark, facts: Facts, screen: Scree
     except TimeoutError as error:
         if str(error):
             return str(error)
-        return f"No progress for {STANDSTILL_S:.0f} s; it was waiting for {story.awaited}."
+        return f"No progress for {NO_PROGRESS_S:.0f} s; it was waiting for {story.awaited}."
     except DemoFailed as error:
         return f"{error}."
     except DistroMLError as error:

@@ -35,7 +35,7 @@ class Mark:
 
     def on(self, pid: int) -> bool:
         """Whether a running process carries the mark; true if that cannot be determined."""
-        if not _can_tell():
+        if not _has_proc():
             return True
         wanted = f"{VARIABLE}={self._value}".encode()
         try:
@@ -45,7 +45,7 @@ class Mark:
 
     def kill_all(self) -> list[int]:
         """SIGKILL every process that carries the mark; returns their ids."""
-        if not _can_tell():
+        if not _has_proc():
             return []
         pids = [int(entry.name) for entry in _PROC.iterdir() if entry.name.isdigit()]
         return [pid for pid in pids if pid != os.getpid() and self.on(pid) and kill(pid)]
@@ -75,7 +75,7 @@ def kill(pid: int) -> bool:
     return True
 
 
-def _can_tell() -> bool:
+def _has_proc() -> bool:
     return (_PROC / "self/environ").exists()
 
 

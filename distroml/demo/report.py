@@ -38,7 +38,7 @@ def judge(facts: Facts, copies: Copies) -> list[Verdict]:
     job, reached = facts.job, accuracy(facts.job)
     recovered = [one for one in facts.incidents if one["recovered_at"] is not None]
     by_worker, by_leader = _caused_by_worker(facts), _caused_by_leader(facts)
-    whole = [one for one in facts.checkpoints if _manifest_is_whole(copies, one)]
+    whole = [one for one in facts.checkpoints if _manifest_is_intact(copies, one)]
     restarts = sum(one["steps_lost"] or 0 for one in recovered)
     return [
         Verdict("the job is COMPLETED", job.get("status") == "COMPLETED", _status(job)),
@@ -135,7 +135,7 @@ def _caused_by_leader(facts: Facts) -> types.IncidentView | None:
     return next((one for one in others if one["cause"].get("node") == facts.killed_leader), None)
 
 
-def _manifest_is_whole(copies: Copies, checkpoint: types.CheckpointView) -> bool:
+def _manifest_is_intact(copies: Copies, checkpoint: types.CheckpointView) -> bool:
     """Whether at least one node has the manifest, and every copy is intact."""
     files = copies(f"{checkpoint['directory']}/{checkpoint['manifest']}")
     try:

@@ -14,7 +14,7 @@ from distroml.cli.commands.watch import follow
 from distroml.cli.progress import JobProgress
 from distroml.client import Json
 from distroml.demo.leftovers import Mark, kill
-from distroml.demo.patience import Patience
+from distroml.demo.progress_timeout import ProgressTimeout
 from distroml.errors import DistroMLError, Unavailable
 from distroml.local_cluster import LocalCluster
 from distroml.model import TERMINAL, NodeStatus
@@ -34,7 +34,7 @@ Say = Callable[[str], None]
 
 
 class DemoFailed(Exception):
-    """The story cannot go on; says why."""
+    """The demo cannot continue; the message has the reason."""
 
 
 class Facts(Struct):
@@ -63,7 +63,7 @@ class Story:
         facts: filled in on the way, so that a failure leaves what was known.
         say: shows one line to the person who watches.
         watch: is given the job's progress when there is one, and draws it from then on.
-        patience: is notified of progress.
+        timeout: is notified of progress.
     """
 
     def __init__(
@@ -73,14 +73,14 @@ class Story:
         facts: Facts,
         say: Say,
         watch: Callable[[JobProgress, Json], None],
-        patience: Patience,
+        timeout: ProgressTimeout,
     ) -> None:
         self._cluster = cluster
         self._mark = mark
         self._facts = facts
         self._say = say
         self._watch = watch
-        self._patience = patience
+        self._timeout = timeout
         self._client = cluster.client(timeout_s=CALL_TIMEOUT_S)
         self._killed: set[str] = set()
         self.awaited = "all nodes to be ready"
@@ -99,8 +99,8 @@ class Story:
             progress = JobProgress(job)
             following = asyncio.create_task(self._follow(progress))
             try:
-                await self._hurt_worker(progress)
-                await self._hurt_leader(progress)
+                await self._kill_worker(progress)
+                await self._kill_leader(progress)
                 await self._until("the job's end", lambda: self._ended(progress))
             finally:
                 if self._facts.job["status"] not in TERMINAL:
@@ -130,7 +130,7 @@ class Story:
         self._took("submit_to_first_step", begun)
         return dict(running)
 
-    async def _hurt_worker(self, progress: JobProgress) -> None:
+    async def _kill_worker(self, progress: JobProgress) -> None:
         await self._reach(WORKER_FAULT_AT, progress, saved_after=0)
         leader = await self._leader()
         job: Mapping[str, Any] = await self._client.job(progress.job["job_id"])
@@ -151,7 +151,7 @@ class Story:
         )
         self._took("worker_recovered", begun)
 
-    async def _hurt_leader(self, progress: JobProgress) -> None:
+    async def _kill_leader(self, progress: JobProgress) -> None:
         newest = (await self._client.job(progress.job["job_id"]))["checkpoints"]["newest_step"]
         await self._reach(LEADER_FAULT_AT, progress, saved_after=newest or 0)
         leader = await self._until("a leader", self._leader)
@@ -180,9 +180,9 @@ class Story:
             "the recovery from the leader's death", lambda: self._recovered(2, progress)
         )
         self._took("leader_recovered", begun)
-        await self._bring_back(leader)
+        await self._restart(leader)
 
-    async def _bring_back(self, name: str) -> None:
+    async def _restart(self, name: str) -> None:
         before = (await self._node(name))["incarnation"]
         begun = time.monotonic()
         self._cluster.nodes[name].start()
@@ -207,19 +207,19 @@ class Story:
         self._facts.checkpoints = (await self._client.checkpoints(job_id))["checkpoints"]
         self._facts.incidents = (await self._client.incidents(job_id))["incidents"]
 
-    # -- what is waited for; each answers something true once it has come about
+    # -- what is waited for; each returns something true once it has happened
 
     async def _leader(self) -> str | None:
-        answer = await self._client.leader()
-        return str(answer["leader"]) if answer["leader"] else None
+        response = await self._client.leader()
+        return str(response["leader"]) if response["leader"] else None
 
     async def _node(self, name: str) -> types.NodeView:
         nodes = (await self._client.nodes())["nodes"]
         return next(node for node in nodes if node["name"] == name)
 
     async def _recovered(self, count: int, progress: JobProgress) -> bool:
-        answer = await self._client.incidents(progress.job["job_id"])
-        self._facts.incidents = answer["incidents"]
+        response = await self._client.incidents(progress.job["job_id"])
+        self._facts.incidents = response["incidents"]
         done = [one for one in self._facts.incidents if one["recovered_at"] is not None]
         if len(done) < count:
             await self._still_active(progress)
@@ -238,7 +238,7 @@ class Story:
 
     async def _still_active(self, progress: JobProgress) -> Mapping[str, Any]:
         job = await self._client.job(progress.job["job_id"])
-        self._patience.reached(job["step"])
+        self._timeout.reached(job["step"])
         if job["status"] in TERMINAL:
             self._facts.job = job
             raise DemoFailed(
@@ -248,7 +248,7 @@ class Story:
 
     async def _ended(self, progress: JobProgress) -> bool:
         self._facts.job = await self._client.job(progress.job["job_id"])
-        self._patience.reached(self._facts.job["step"])
+        self._timeout.reached(self._facts.job["step"])
         return bool(self._facts.job["status"] in TERMINAL)
 
     async def _until(
@@ -257,7 +257,7 @@ class Story:
         condition: Callable[[], Awaitable[Any]],
     ) -> Any:
         self.awaited = what
-        self._patience.renew()
+        self._timeout.renew()
         while True:
             for node in self._cluster.nodes.values():
                 if not node.running and node.name not in self._killed:
@@ -266,8 +266,8 @@ class Story:
                     )
             # an election may be on: the client has then tried all nodes already
             with suppress(Unavailable):
-                if answer := await condition():
-                    return answer
+                if response := await condition():
+                    return response
             await asyncio.sleep(POLL_S)
 
     async def _follow(self, progress: JobProgress) -> None:

@@ -2,7 +2,7 @@
 
 These frozen records are what the log replicates and the API shows. They hold facts and decisions, no
 behaviour beyond small derived properties; ``consensus.machine`` is the only place that makes new
-versions of them. They cannot form cycles, so the garbage collector need not look at them (``gc=False``): with
+versions of them. They cannot form cycles, so the garbage collector need not track them (``gc=False``): with
 thousands of jobs a full collection would otherwise stand still for longer than an election timeout. Times are Unix seconds, taken where a command was proposed (never read on apply).
 """
 

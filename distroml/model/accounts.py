@@ -91,7 +91,7 @@ class Token(Struct, frozen=True, gc=False, kw_only=True):
     revoked_at: float | None = None
     last_used_at: float | None = None
     pinned: bool = False
-    """A node has it in a file and may offer it at every start, so its revocation is never forgotten."""
+    """A node has it in a file and may offer it at every start, so its revocation is never evicted."""
 
     def status(self, now: float) -> TokenStatus:
         """Whether it works at that time."""
@@ -113,7 +113,7 @@ class Token(Struct, frozen=True, gc=False, kw_only=True):
 
 
 class Accounts(Struct, frozen=True, gc=False, kw_only=True):
-    """The part of the replicated state that says who may ask."""
+    """The part of the replicated state that defines who may make requests."""
 
     required: bool = False
     """Every node asks for credentials, whatever its own settings are."""

@@ -68,7 +68,7 @@ class Missing(Struct, kw_only=True):
 
 
 class Backup(Struct, frozen=True, kw_only=True):
-    """A file that was read to its end, and found whole."""
+    """A file that was read to its end, and found intact."""
 
     header: Header
     state: bytes

@@ -6,7 +6,7 @@ from msgspec import Struct
 
 
 class LastBackup(Struct, frozen=True, gc=False, kw_only=True):
-    """The newest backup that a client has received whole, and verified."""
+    """The newest backup that a client has received completely, and verified."""
 
     at: float
     """When its state was read."""

@@ -33,18 +33,18 @@ FIRST: Final = 1
 NEWEST: Final = 10
 """The highest level that this version knows."""
 
-BROUGHT: Final[dict[int, str]] = {
+INTRODUCED: Final[dict[int, str]] = {
     1: "what every version knows that can be upgraded node by node",
     2: "time limits, early stopping, evaluation by steps, precision, accumulated and clipped gradients, weights from a "
     "file, and stopping a job that recovers",
-    3: "ended jobs make room for new ones many at a time, and how long a run took is measured by one clock",
-    4: "people's own scripts with their folders and environments, shipped code, variables and secrets",
+    3: "ended jobs are evicted in batches, and a run's duration is measured by one clock",
+    4: "users' own scripts with their working directories and environments, uploaded code, variables and secrets",
     5: "accounts, projects with quotas, pausing, tags, webhooks, trackers, and groups of workers that others start",
     6: "strategies other than data_parallel, and compression of gradients",
     7: "registered datasets, and logical shards that stay with their ranks",
     8: "the files of a script as of one moment on all nodes, files that are set aside, jobs on one node, a job's own hang "
     "limit, jobs that follow or continue another, the stacks of a hang, and commands beside a rank",
-    9: "the second arithmetic of adapters, and results that say what their bits depend on and when the loss was not finite",
+    9: "the second arithmetic of adapters, and results that report what bitwise reproducibility depends on and when the loss was not finite",
     10: "changes of voters, backups, selectors, hosts that are set aside, drains with a deadline, turns that large jobs "
     "keep, limits that projects share, more options for reading datasets, and stored files that name their project "
     "and count after their job is removed",
@@ -230,7 +230,7 @@ VALUES: Final[dict[str, dict[object, int]]] = {
     "early_stopping.best_is": {"min": 2, "max": 2},
     "parsing.format": {"audio": 10, "npy": 10},
 }
-"""Every choice in a specification, with the level that brought it. Older nodes would read a newer one and ignore it."""
+"""Every choice in a specification, with the level that introduced it. Older nodes would read a newer one and ignore it."""
 
 OTHER_VALUES: Final[dict[str, int]] = {
     "dataset": 7,
@@ -244,7 +244,7 @@ DATA_SOURCES: Final = 10
 
 
 class _Need(NamedTuple):
-    """Something that a specification sets, and the level that brought it."""
+    """Something that a specification sets, and the level that introduced it."""
 
     field: str
     level: int
@@ -308,7 +308,7 @@ def without_defaults(spec: JobSpec) -> JobSpec:
 
 
 def of_field(kind: type[Struct], name: str) -> int:
-    """The level that brought a field, which is listed under the class that declares it."""
+    """The level that introduced a field, which is listed under the class that declares it."""
     return max(FIELDS.get(f"{base.__name__}.{name}", FIRST) for base in kind.__mro__)
 
 

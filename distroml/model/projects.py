@@ -32,7 +32,7 @@ class Quota(Struct, frozen=True, gc=False, kw_only=True):
 
 
 class PreemptionPolicy(Struct, frozen=True, gc=False, kw_only=True):
-    """When a running job of a project has to make room for one that waits."""
+    """When a running job of a project is preempted for one that waits."""
 
     by_priority: bool = False
     """For a job of the same project that has a higher priority."""
@@ -62,9 +62,9 @@ class Project(Struct, frozen=True, gc=False, kw_only=True):
     worker_memory_bytes: int | None = None
     """The most memory that one of its workers may use, with all that it starts."""
     worker_cpus: float | None = None
-    """The same for CPU time, in processors."""
+    """The same for CPU time, in CPUs."""
     uid: str = ""
-    """Tells it from earlier projects of its name, whose runs may be in the archive."""
+    """Distinguishes it from earlier projects of its name, whose runs may be in the archive."""
 
 
 class QuotaPatch(Struct, frozen=True, gc=False, kw_only=True, forbid_unknown_fields=True):

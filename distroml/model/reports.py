@@ -216,11 +216,11 @@ class WorkerFact(Struct, frozen=True, gc=False, kw_only=True):
     bereft: bool = False
     """It parked since no rank had the state that the generation was to resume from."""
     has_state: bool = False
-    """Whether it said, when it parked, that it holds a state of the run."""
+    """Whether it reported, when it parked, that it holds a state of the run."""
     step_at: float = 0.0
     """When its last step was heard of (Unix seconds of its agent), or it began to train."""
     waiting_s: float = 0.0
-    """For how long it has been in its present collective, as it said last."""
+    """For how long it has been in its present collective, as it last reported."""
     evaluating: bool = False
     """It evaluates or sends state between two steps, which may take far longer than a step."""
     silent_s: float = 0.0
@@ -231,7 +231,7 @@ class WorkerFact(Struct, frozen=True, gc=False, kw_only=True):
     program_pid: int | None = None
     """Process id of the script that the worker runs."""
     signs_of_life: int = 0
-    """Grows while that script uses its processor or prints something."""
+    """Grows while that script uses CPU time or prints something."""
     program_end: ProgramEnd | None = None
     """How that script failed in the present generation."""
     standby: Standby | None = None
@@ -361,7 +361,7 @@ class NodeReport(Struct, frozen=True, gc=False, kw_only=True):
     memory_limit_bytes: int = 0
     """The memory that the node may use; 0 from an older node."""
     cpus: float = 0.0
-    """The CPU time that the node may use, in processors; 0 from an older node."""
+    """The CPU time that the node may use, in CPUs; 0 from an older node."""
     version: str = ""
     """The program's version; empty from an older node."""
     worker_protocol: int = 1
@@ -375,7 +375,7 @@ class NodeReport(Struct, frozen=True, gc=False, kw_only=True):
     data_cache_bytes: int = 0
     """The budget of its cache of datasets; 0 from an older node."""
     broken: str = ""
-    """Why it must be left out of new generations, such as a full disk. Ranks that train there go on."""
+    """Why it must be left out of new generations, such as a full disk. Ranks that train there continue."""
     condition: Condition | None = None
     """None from an older node."""
     inventory: Inventory = Inventory()

@@ -1,4 +1,4 @@
-"""Webhooks: who wants to be told about jobs, and what is still to be told to them.
+"""Webhooks: who is notified about jobs, and which notifications are pending.
 
 A notification becomes part of the replicated state with the entry that causes it, so no failure can
 come between the two. ``integrations.webhooks`` sends it.
@@ -43,7 +43,7 @@ class Webhook(Struct, frozen=True, gc=False, kw_only=True):
     """None: all jobs of its project."""
 
 
-class JobNews(Struct, frozen=True, gc=False, kw_only=True):
+class JobSummary(Struct, frozen=True, gc=False, kw_only=True):
     """A job as it was when something happened to it. The job may be gone before this is delivered."""
 
     job_id: str
@@ -74,7 +74,7 @@ class Delivery(Struct, frozen=True, gc=False, kw_only=True):
     """None: the job's specification names the receiver."""
     url: str
     event: str
-    job: JobNews | None
+    job: JobSummary | None
     created_at: float
     due_at: float
     """When the next attempt may begin."""

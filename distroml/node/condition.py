@@ -24,7 +24,7 @@ from distroml.runtime.storage.blobs.service import Blobs
 from distroml.security.renewal import ClusterKeyFile, Renewable, keep_current
 
 MEASURE_S: Final = 0.5
-LOG_PATIENCE_S: Final = 3.0
+LOG_STALL_S: Final = 3.0
 """One slow sync is no reason to move ranks."""
 MAX_UNLINKED: Final = 16
 
@@ -96,8 +96,8 @@ class SelfCheck:
         if not trouble or self._log_fails_since_s is None:
             self._log_fails_since_s = now_s if trouble else None
             return ""
-        lasts = now_s - self._log_fails_since_s >= LOG_PATIENCE_S
-        return f"its log stands still ({trouble})" if lasts else ""
+        lasts = now_s - self._log_fails_since_s >= LOG_STALL_S
+        return f"its log is stalled ({trouble})" if lasts else ""
 
     def _condition(self, log_trouble: str) -> Condition:
         raft, links = self._raft.status(), self._links

@@ -1,4 +1,4 @@
-"""Whether a directory can be written, and how much room it has."""
+"""Whether a directory can be written, and how much free space it has."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from msgspec.structs import replace
 
 from distroml.model.reports import DiskFact
 
-LOOK_S: Final = 1.0
-LOOKS_PER_WRITE: Final = 15
+POLL_S: Final = 1.0
+POLLS_PER_WRITE: Final = 15
 """Only a write shows a quota, a failing device or one that hangs."""
 HANG_S: Final = 20.0
 """A sync may wait for seconds behind the checkpoints of a sound disk."""
@@ -25,11 +25,11 @@ FULL_INODES: Final = 16
 
 
 class DiskWatch:
-    """Looks at one directory in a thread of its own, since any call may hang.
+    """Polls one directory in a thread of its own, since any call may hang.
 
     Args:
         mark: a path that is there as long as the disk is mounted; None: the directory need not exist yet.
-        tend: called in that thread before each look.
+        tend: called in that thread before each poll.
     """
 
     def __init__(
@@ -55,37 +55,39 @@ class DiskWatch:
         """What was seen last. Never blocks."""
         since_s = self._looks_since_s
         if since_s is not None and time.monotonic() - since_s > HANG_S:
-            hangs = f"the disk of {self._directory} has not answered for over {HANG_S:g} s"
+            hangs = f"the disk of {self._directory} has not responded for over {HANG_S:g} s"
             return replace(self._fact, trouble=hangs)
         return self._fact
 
     def _run(self) -> None:
-        looks = 0
+        polls = 0
         while not self._stopped.is_set():
             self._looks_since_s = time.monotonic()
             self._tend()
-            self._fact = self._look(writes=looks % LOOKS_PER_WRITE == 0 or bool(self._fact.trouble))
+            self._fact = self._probe(
+                writes=polls % POLLS_PER_WRITE == 0 or bool(self._fact.trouble)
+            )
             self._looks_since_s = None
-            looks += 1
-            self._stopped.wait(LOOK_S)
+            polls += 1
+            self._stopped.wait(POLL_S)
 
-    def _look(self, *, writes: bool) -> DiskFact:
+    def _probe(self, *, writes: bool) -> DiskFact:
         fact = DiskFact(use=self._fact.use)
         try:
             if self._mark is None and not self._directory.exists():
                 return fact
             if self._mark is not None and not self._mark.exists():
                 return replace(fact, trouble=f"{self._mark} is gone: is its disk mounted?")
-            room = os.statvfs(self._directory)
+            space = os.statvfs(self._directory)
             fact = replace(
                 fact,
-                size_bytes=room.f_blocks * room.f_frsize,
-                free_bytes=room.f_bavail * room.f_frsize,
-                inodes=room.f_files,
-                free_inodes=room.f_favail,
+                size_bytes=space.f_blocks * space.f_frsize,
+                free_bytes=space.f_bavail * space.f_frsize,
+                inodes=space.f_files,
+                free_inodes=space.f_favail,
             )
-            if lack := _lack(fact, is_read_only=bool(room.f_flag & os.ST_RDONLY)):
-                return replace(fact, trouble=f"the disk of {self._directory} {lack}")
+            if shortage := _shortage(fact, is_read_only=bool(space.f_flag & os.ST_RDONLY)):
+                return replace(fact, trouble=f"the disk of {self._directory} {shortage}")
             if writes:
                 with tempfile.TemporaryFile(dir=self._directory, buffering=0) as file:
                     file.write(b"\n")
@@ -95,7 +97,7 @@ class DiskWatch:
         return fact
 
 
-def _lack(fact: DiskFact, *, is_read_only: bool) -> str:
+def _shortage(fact: DiskFact, *, is_read_only: bool) -> str:
     if is_read_only:
         return "is read-only"
     if fact.size_bytes and fact.free_bytes < FULL_BYTES:

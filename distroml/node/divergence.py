@@ -15,7 +15,7 @@ class Agreement:
     def __init__(self, raft: RaftNode) -> None:
         self.comparison = Comparison()
         self.doubt = ""
-        """Why this node's state may be wrong; empty if nothing says so."""
+        """Why this node's state may be wrong; empty if nothing indicates that."""
         self._raft = raft
         self._digesting: asyncio.Task[None] | None = None
 

@@ -1,4 +1,4 @@
-"""How a node's process ends if it cannot start, cannot go on, or does not stop in time."""
+"""How a node's process ends if it cannot start, cannot continue, or does not stop in time."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ always safe."""
 SHUTDOWN_LIMIT_S = LEAVE_LIMIT_S + STOP_LIMIT_S
 """Longest time from the signal to the process's exit; operators are told to let their init system
 wait longer."""
-LAST_WORDS_S = 1.0
+FINAL_LOG_TIMEOUT_S = 1.0
 """The node's log may be on the disk that hangs."""
 
 _NOT_HERE = (errno.EADDRNOTAVAIL, socket.EAI_NONAME)
@@ -59,7 +59,7 @@ def address_errors(field: str, address: Address | None) -> Iterator[None]:
     except OSError as error:
         hint = ""
         if address is not None and error.errno in _NOT_HERE:
-            hint = f" No address of this machine has that name; --{field} 0.0.0.0:{address.port} listens at all."
+            hint = f" No address of this machine has that name; --{field} 0.0.0.0:{address.port} listens on all addresses."
         raise ConfigError(
             f"{field} {address} cannot be used: {error.strerror or error}.{hint}", field=field
         ) from None
@@ -76,21 +76,21 @@ async def stopping_parts() -> AsyncIterator[contextlib.AsyncExitStack]:
             try:
                 await stack.aclose()
             except Exception:
-                _log.exception("a part could not be stopped")
+                _log.exception("a component could not be stopped")
             if isinstance(error, Reincarnate):
                 limit.cancel()
             raise
 
 
 def leave_within(limit_s: float, cause: Exception | None = None) -> threading.Timer:
-    """Make sure that the process ends, whatever its disk or a thread does, and says the ``cause``."""
+    """Make sure that the process ends, whatever its disk or a thread does, and log the ``cause``."""
     exit_code = cause.exit_code if isinstance(cause, ConfigError) else 1
 
     def leave() -> None:
-        _after(LAST_WORDS_S, lambda: os._exit(exit_code))
+        _after(FINAL_LOG_TIMEOUT_S, lambda: os._exit(exit_code))
         if cause is not None:
             _log.critical("%s", str(cause) or repr(cause))
-        _log.error("did not stop within %g s; leaving", limit_s)
+        _log.error("did not stop within %g s; exiting", limit_s)
         os._exit(exit_code)
 
     return _after(limit_s, leave)

@@ -20,7 +20,7 @@ from distroml.node.exits import (
     stopping_parts,
 )
 from distroml.node.features.tracing import start_tracing
-from distroml.node.registration import FAREWELL_TIMEOUT_S, MOVE_TIMEOUT_S, SAVE_TIMEOUT_S
+from distroml.node.registration import DEREGISTER_TIMEOUT_S, MOVE_TIMEOUT_S, SAVE_TIMEOUT_S
 from distroml.runtime.wakeups import wait_and_clear
 
 CONVERGE_S = 1.0
@@ -65,12 +65,12 @@ class Node(Composition):
             finally:
                 for task in (stopped, broken, register):
                     task.cancel()
-            await self._farewell()
+            await self._leave_cluster()
 
     async def _start(self, stack: contextlib.AsyncExitStack) -> set[asyncio.Task[None]]:
         """Start each part; whatever was started is stopped in reverse order, also after a failure.
 
-        Returns the tasks without which this node must not go on.
+        Returns the tasks without which this node must not continue.
         """
         if self.archive is not None:  # first, so that it claims a removed job's history in time
             with directory_errors(self.config):
@@ -165,7 +165,7 @@ class Node(Composition):
         elif self.config.settings.log_format == "json":
             self.http.observe(None)
 
-    async def _farewell(self) -> None:
+    async def _leave_cluster(self) -> None:
         """On SIGTERM: leave the cluster and hand leadership over. The exit stack then stops the workers."""
         self.stopping = True
         _log.info("stopping")
@@ -177,7 +177,7 @@ class Node(Composition):
         leave_within(STOP_LIMIT_S)
         if self.raft.is_leader and len(self.raft.voters) > 1:
             with contextlib.suppress(Exception):
-                await self.raft.transfer_leadership(timeout_s=FAREWELL_TIMEOUT_S)
+                await self.raft.transfer_leadership(timeout_s=DEREGISTER_TIMEOUT_S)
         if self.archive is not None:
             await self.archive.drain()
 
@@ -193,7 +193,7 @@ class Node(Composition):
                 self.supervisor.converge(self.replica.state)
             except Exception:  # one bad assignment must not stop the others for ever
                 _log.exception("could not converge the local workers")
-            # With thousands of jobs one look takes milliseconds, and each applied entry asks for one.
+            # With thousands of jobs one pass takes milliseconds, and each applied entry asks for one.
             await asyncio.sleep(
                 min(CONVERGE_PAUSE_PARTS * (time.monotonic() - began_s), CONVERGE_S)
             )

@@ -61,7 +61,7 @@ async def _serve(config: NodeConfig, json_log: JsonFormatter | None = None) -> N
                     json_log.state = node.services.state
                 await node.run(stop)
             except Reincarnate as again:
-                _log.warning("starting anew: %s", again)
+                _log.warning("restarting: %s", again)
                 at_least = again.at_least
     finally:
         directory.close()

@@ -16,14 +16,14 @@ from distroml.model.commands import RegisterNode, SetNodeStatus
 from distroml.node.config.checked import NodeConfig
 from distroml.runtime.agent.assignment import ranks_here, saves_here
 
-FAREWELL_TIMEOUT_S = 2.0
+DEREGISTER_TIMEOUT_S = 2.0
 """How long a stopping node tries to notify the cluster before it exits anyway."""
 MOVE_TIMEOUT_S = 5.0
 """How long a stopping node waits for its ranks to move elsewhere at a step boundary."""
 SAVE_TIMEOUT_S = 20.0
 """How much longer it waits if ranks save their state first, since nobody else has it."""
 LEAVE_MARGIN_S = 1.0
-LEAVE_LIMIT_S = MOVE_TIMEOUT_S + SAVE_TIMEOUT_S + 2 * FAREWELL_TIMEOUT_S + LEAVE_MARGIN_S
+LEAVE_LIMIT_S = MOVE_TIMEOUT_S + SAVE_TIMEOUT_S + 2 * DEREGISTER_TIMEOUT_S + LEAVE_MARGIN_S
 """Upper bound on ``Registration.leave``: all its waits, plus a margin."""
 REGISTER_TIMEOUT_S = 5.0
 REGISTER_PAUSE_S = 0.05
@@ -62,7 +62,7 @@ class Registration:
         """Whether the cluster knows this incarnation."""
 
     async def register(self, workers_since: int = 0) -> None:
-        """Tell the cluster of this incarnation; until then it gets no ranks and proposes nothing else.
+        """Register this incarnation with the cluster; until then it gets no ranks and proposes nothing else.
 
         Args:
             workers_since: the incarnation that spawned workers which still run; 0: there are none.
@@ -86,7 +86,7 @@ class Registration:
             except (Unavailable, TooManyRequests, NotLeader, Overloaded, TimeoutError) as error:
                 if str(error) != told:
                     told = str(error)
-                    _log.info("not registered yet: %s", told or "no answer from the leader")
+                    _log.info("not registered yet: %s", told or "no response from the leader")
                 await asyncio.sleep(REGISTER_PAUSE_S)
                 continue
             if outcome.error == TooManyRequests.slug:
@@ -113,7 +113,7 @@ class Registration:
         return max(seen.incarnation if seen else 0, proposer.incarnation if proposer else 0)
 
     def on_applied(self) -> None:
-        """Look at the state again, since it has changed."""
+        """Check the state again, since it has changed."""
         self._applied.set()
 
     def superseded(self) -> str | None:
@@ -130,7 +130,7 @@ class Registration:
         """Wait for this node's ranks to move, leave the cluster, and check that no rank remains.
 
         The leader learns from the reports that this node is stopping. It moves the ranks if there
-        is room, has them save a checkpoint if no other rank has their state, and otherwise ends
+        is capacity, has them save a checkpoint if no other rank has their state, and otherwise ends
         their generation at once.
 
         Args:
@@ -148,8 +148,8 @@ class Registration:
             reason="stopped by request",
         )
         with contextlib.suppress(Unavailable, TooManyRequests, TimeoutError):
-            await self._proposer.propose(goodbye, FAREWELL_TIMEOUT_S)
-            await self._ranks_taken_away(FAREWELL_TIMEOUT_S)
+            await self._proposer.propose(goodbye, DEREGISTER_TIMEOUT_S)
+            await self._ranks_taken_away(DEREGISTER_TIMEOUT_S)
 
     async def _ranks_taken_away(self, timeout_s: float) -> None:
         """Wait until the leader, who may be this very node, has taken all ranks from here.

@@ -33,7 +33,7 @@ class ClusterFiles(Struct, frozen=True):
 def bootstrap(
     directory: Path, nodes: Mapping[str, Sequence[str]], *, cluster: str = "distroml"
 ) -> ClusterFiles:
-    """Make what ``directory`` lacks, and renew certificates that lack a host or expire soon.
+    """Create what is missing in ``directory``, and renew certificates that lack a host or expire soon.
 
     Args:
         nodes: for each node's name, the hosts at which clients reach its API.

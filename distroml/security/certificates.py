@@ -1,4 +1,4 @@
-"""A small certificate authority for one cluster: its CA, node certificates, and what a certificate says.
+"""A small certificate authority for one cluster: its CA, node certificates, and reading certificates.
 
 Only ``distroml certs`` makes certificates; nodes just read the PEM files, so the ``cryptography`` package is an
 extra and imported when it is needed. Keys are ECDSA P-256, which every TLS library and browser knows.
@@ -173,7 +173,7 @@ def describe_file(path: Path) -> Description:
 
 
 def describe(pem: bytes, where: Path) -> Description:
-    """What the first certificate of a PEM file says. Raises ConfigError if there is none."""
+    """Describe the first certificate of a PEM file. Raises ConfigError if there is none."""
     require_extra()
     from cryptography import x509
 
@@ -269,14 +269,18 @@ def _load_authority(directory: Path) -> tuple[x509.Certificate, ec.EllipticCurve
         key = serialization.load_pem_private_key(key_pem, password=None)
     except (ValueError, TypeError) as error:
         raise ConfigError(f"the CA in {directory} cannot be read: {error}.") from None
-    said = _describe(certificate)
-    if not isinstance(key, ec.EllipticCurvePrivateKey) or not said.authority or not said.cluster:
+    described = _describe(certificate)
+    if (
+        not isinstance(key, ec.EllipticCurvePrivateKey)
+        or not described.authority
+        or not described.cluster
+    ):
         raise ConfigError(f"{certificate_path} is not a CA made by 'distroml certs init'.")
     if key.public_key() != certificate.public_key():
         raise ConfigError(f"{key_path} is not the key of {certificate_path}.")
-    if said.valid_to <= datetime.now(UTC):
-        raise ConfigError(f"the CA in {directory} expired on {said.valid_to:%Y-%m-%d}.")
-    return certificate, key, said.cluster
+    if described.valid_to <= datetime.now(UTC):
+        raise ConfigError(f"the CA in {directory} expired on {described.valid_to:%Y-%m-%d}.")
+    return certificate, key, described.cluster
 
 
 def _describe(certificate: x509.Certificate) -> Description:

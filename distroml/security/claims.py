@@ -25,7 +25,7 @@ class Grant(Struct, frozen=True):
 
 
 def project_role(text: str) -> tuple[str, Role] | None:
-    """What ``vision:submit`` says; None for anything of another form."""
+    """Parse a text such as ``vision:submit``; None for anything of another form."""
     found = _PROJECT_ROLE.fullmatch(text)
     return (found[1], Role(found[2])) if found else None
 

@@ -52,7 +52,7 @@ class ClusterKeys:
 
 
 def key_id(key: bytes) -> str:
-    """Eight characters by which people compare keys; says nothing about the key itself."""
+    """Eight characters by which people compare keys; reveals nothing about the key itself."""
     return hmac.digest(key, b"distroml cluster key id", "sha256").hex()[:8]
 
 

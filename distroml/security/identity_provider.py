@@ -14,8 +14,8 @@ from distroml.security.trust import is_confidential, trusting
 
 TIMEOUT_S: Final = 5.0
 """Less than a client waits for a silent node."""
-MAX_ANSWER_BYTES: Final = 2**20
-MAX_SAID_CHARS: Final = 300
+MAX_RESPONSE_BYTES: Final = 2**20
+MAX_ERROR_CHARS: Final = 300
 _T = TypeVar("_T")
 
 
@@ -60,7 +60,7 @@ class ProviderRefused(Unauthorized):
             if "client_secret" in said
             else ""
         )
-        super().__init__(f"The identity provider refused ({said[:MAX_SAID_CHARS]}).{advice}")
+        super().__init__(f"The identity provider refused ({said[:MAX_ERROR_CHARS]}).{advice}")
         self.code = code
 
 
@@ -69,7 +69,7 @@ async def discover(issuer: str, authorities: str = "") -> Endpoints:
     url = f"{issuer.rstrip('/')}/.well-known/openid-configuration"
     endpoints = await ask(url, Endpoints, authorities)
     if endpoints.issuer.rstrip("/") != issuer.rstrip("/"):
-        raise _unusable(url, f"it calls itself {endpoints.issuer!r}, so oidc_issuer must say that")
+        raise _unusable(url, f"it calls itself {endpoints.issuer!r}, so oidc_issuer must be that")
     return endpoints
 
 
@@ -80,7 +80,7 @@ async def ask(
 
     Raises:
         ProviderRefused: it refused the form.
-        Unavailable: it cannot be reached in a safe way, or its answer makes no sense.
+        Unavailable: it cannot be reached in a safe way, or its response is invalid.
     """
     status, raw = await _exchange(url, authorities, form)
     try:
@@ -118,17 +118,17 @@ async def _exchange(
             raw = bytearray()
             async for chunk in response.content.iter_any():
                 raw += chunk
-                if len(raw) > MAX_ANSWER_BYTES:
-                    raise _unusable(url, f"its answer has more than {MAX_ANSWER_BYTES} bytes")
+                if len(raw) > MAX_RESPONSE_BYTES:
+                    raise _unusable(url, f"its response has more than {MAX_RESPONSE_BYTES} bytes")
             return response.status, bytes(raw)
     except aiohttp.ClientConnectorCertificateError:
         why = "its certificate is not trusted; name its authority with --oidc-ca on nodes, SSL_CERT_FILE on clients"
     except aiohttp.ClientHttpProxyError as error:  # its text may have the proxy's password
-        why = f"the proxy answered HTTP {error.status}"
+        why = f"the proxy returned HTTP {error.status}"
     except (aiohttp.ClientError, OSError, ValueError) as error:
-        why = str(error) or f"no answer within {TIMEOUT_S:g} s"
+        why = str(error) or f"no response within {TIMEOUT_S:g} s"
     raise _unusable(url, why)
 
 
 def _unusable(url: str, why: str) -> Unavailable:
-    return Unavailable(f"The identity provider at {url} cannot be used: {why[:MAX_SAID_CHARS]}.")
+    return Unavailable(f"The identity provider at {url} cannot be used: {why[:MAX_ERROR_CHARS]}.")

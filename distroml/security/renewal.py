@@ -65,7 +65,7 @@ async def keep_current(
     log: logging.Logger,
     interval_s: float = RELOAD_INTERVAL_S,
 ) -> None:
-    """Follow the files, and say each trouble once, as in "``who`` keeps its previous ``what``"."""
+    """Follow the files, and log each problem once, as in "``who`` keeps its previous ``what``"."""
     said: set[str] = set()
     while True:
         try:
@@ -92,7 +92,7 @@ def _troubles(files: Renewable, keeps: str, now: float) -> Iterator[str]:
 
 
 def expiry(fact: CredentialFact, now: float) -> str:
-    """Says that it has expired or soon will; empty otherwise."""
+    """A warning that it has expired or soon will; empty otherwise."""
     if fact.expires_at is None or fact.expires_at - now > EXPIRY_WARNING_S:
         return ""
     verb = "expires" if fact.expires_at > now else "expired"

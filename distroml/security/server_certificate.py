@@ -97,7 +97,7 @@ class ServerCertificate:
         context.set_alpn_protocols(["http/1.1"])
         certificates = certificates_in(chain)
         if not certificates:
-            raise ConfigError(f"{self.path} holds no whole PEM certificate.", field=self._field)
+            raise ConfigError(f"{self.path} holds no complete PEM certificate.", field=self._field)
         try:
             context.load_cert_chain(self.path, self._key_path, password=self._refuse_passphrase)
             valid_from, expires_at = _validity(context, certificates[0])
@@ -148,7 +148,7 @@ def _cause(error: OSError) -> str:
         return "the key does not belong to the first certificate of the file"
     if reason.endswith(("TOO_SMALL", "TOO_WEAK")):
         return "a key is too short, or a signature too weak"
-    return "one of them is cut off, or is not PEM"
+    return "one of them is truncated, or is not PEM"
 
 
 def _digest(chain: bytes, key: bytes) -> bytes:

@@ -29,11 +29,11 @@ def hash_of(token: str) -> str:
     """The SHA-256 of a token's secret.
 
     Raises:
-        ValueError: it is not a whole token.
+        ValueError: it is not a complete token.
     """
     parts = _FORM.fullmatch(token)
     if parts is None or id_of(sha256 := digest(parts[2])) != parts[1]:
-        raise ValueError("not a whole token")
+        raise ValueError("not a complete token")
     return sha256
 
 

@@ -118,7 +118,7 @@ class Resources(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
             ge=1,
             le=MAX_WORKERS,
             description="over how many nodes the workers of a script are spread, as far as there are so many with free slots; "
-            "more are taken where these lack room. Writing 1 sets one_node, unless all fields of resources are written",
+            "more are used if these lack capacity. Writing 1 sets one_node, unless all fields of resources are written",
         ),
         Since(4),
         Scope.SCRIPTS,
@@ -129,7 +129,7 @@ class Resources(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
             Meta(
                 ge=16 * 1024**2,
                 le=2**50,
-                description="most memory of one worker with all that it starts; the project's limit applies if it is lower, "
+                description="memory limit of one worker, including its child processes; the project's limit applies if it is lower, "
                 "or if this is null",
             ),
         ]
@@ -140,7 +140,7 @@ class Resources(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
     cpus: Annotated[
         Annotated[
             float,
-            Meta(ge=0.01, le=4096, description="the same for CPU time, in processors"),
+            Meta(ge=0.01, le=4096, description="the same for CPU time, in CPUs"),
         ]
         | None,
         Since(5),
@@ -149,7 +149,7 @@ class Resources(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
     one_node: Annotated[
         bool,
         Meta(
-            description="all workers run on one node, also after a failure; the job waits until one has room"
+            description="all workers run on one node, also after a failure; the job waits until one has enough free slots"
         ),
         Since(8),
         Scope.BOTH,
@@ -189,7 +189,7 @@ class Hyperparameters(Struct, frozen=True, gc=False, forbid_unknown_fields=True)
             float,
             Meta(
                 gt=0.0,
-                description="largest norm of an optimizer's gradients together; several optimizers are clipped "
+                description="maximum total norm of an optimizer's gradients; several optimizers are clipped "
                 "separately; null: not clipped",
             ),
         ]
@@ -257,7 +257,10 @@ class Checkpointing(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
         ),
     ] = 0
     best_metric: Annotated[
-        str, Meta(min_length=1, max_length=63, description="metric that keep_best goes by")
+        str,
+        Meta(
+            min_length=1, max_length=63, description="metric by which keep_best ranks checkpoints"
+        ),
     ] = "loss"
     best_is: Annotated[str, Meta(description="min or max")] = "min"
     delta: Annotated[
@@ -454,7 +457,7 @@ class JobSpec(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only
         tuple[Annotated[str, Meta(min_length=1, max_length=MAX_PATH_CHARACTERS)], ...],
         Meta(
             max_length=MAX_PATTERNS,
-            description="which of the files that a script writes survive their node, as patterns of .gitignore's kind",
+            description="which of the files that a script writes survive their node, as .gitignore-style patterns",
         ),
         Since(4),
         Scope.SCRIPTS,
@@ -492,7 +495,7 @@ class JobSpec(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only
     preemptible: Annotated[
         bool,
         Meta(
-            description="false: it never has to make room for another job, if its project lets jobs opt out"
+            description="false: it is never preempted for another job, if its project lets jobs opt out"
         ),
         Since(5),
         Scope.BOTH,

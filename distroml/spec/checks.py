@@ -1,4 +1,4 @@
-"""What the types of a job specification cannot say: choices, combinations, and what is not built."""
+"""What the types of a job specification cannot express: choices, combinations, and what is not built."""
 
 from __future__ import annotations
 
@@ -120,7 +120,7 @@ def _plain_types(kind: type[Struct]) -> dict[str, type]:
 
 
 def check(spec: JobSpec) -> None:
-    """Check what types cannot say: choices, combinations and features that are not built."""
+    """Check what types cannot express: choices, combinations and features that are not built."""
     check_script(spec)
     check_tracking(spec.tracking)
     check_selector(spec.node_selector)

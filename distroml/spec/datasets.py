@@ -112,7 +112,7 @@ def _check_mix(dataset: Mix) -> None:
         shown = reference[:MAX_SHOWN]
         field = f"dataset.mix.{shown}"
         if parse_reference(reference) is None:
-            why = "is built in" if reference in BUILT_IN else "is no such name"
+            why = "is built in" if reference in BUILT_IN else "is not a valid name"
             raise InvalidSpec(
                 f"dataset.mix: each part is {_FORMS}; {shown!r} {why}.{lookalike(shown)}",
                 field=field,

@@ -1,4 +1,4 @@
-"""What a field of a specification declares beside its type: the level that brought it, and the jobs that may set it.
+"""What a field of a specification declares beside its type: the level that introduced it, and the jobs that may set it.
 
 Both stand in the field's outermost ``Annotated``, where msgspec ignores them::
 
@@ -17,7 +17,7 @@ from msgspec import Struct
 
 
 class Since(Struct, frozen=True):
-    """The cluster level that brought a field. A field without one is of the first level."""
+    """The cluster level that introduced a field. A field without one is of the first level."""
 
     level: int
 

@@ -50,7 +50,7 @@ def _options(*rows: tuple[str, _Effect, str]) -> dict[str, _Option]:
     }
 
 
-_MEETING: Final = "the cluster places the ranks and brings them together"
+_RENDEZVOUS: Final = "the cluster places the ranks and handles their rendezvous"
 _STARTING: Final = "the nodes start, watch and end the ranks"
 _OUTPUT: Final = "the output of each rank is kept; see 'distroml logs --rank'"
 _DEVICES: Final = "choose GPUs with --env CUDA_VISIBLE_DEVICES=..., and their number with --workers"
@@ -65,7 +65,7 @@ _COMMON: Final = _options(
     (
         "--master-addr= --master-port= --node-rank= --rdzv-backend= --rdzv-conf=",
         _Effect.NEEDLESS,
-        _MEETING,
+        _RENDEZVOUS,
     ),
     ("--monitor-interval= --role=", _Effect.NEEDLESS, _STARTING),
     ("--log-dir= -t= --tee=", _Effect.NEEDLESS, _OUTPUT),
@@ -74,7 +74,7 @@ _TORCHRUN: Final = _COMMON | _options(
     ("--nnodes=", _Effect.SETTING, "nodes"),
     ("--nproc-per-node=", _Effect.SETTING, "per_node"),
     ("--standalone", _Effect.SETTING, "standalone"),
-    ("--rdzv-endpoint= --rdzv-id= --local-addr=", _Effect.NEEDLESS, _MEETING),
+    ("--rdzv-endpoint= --rdzv-id= --local-addr=", _Effect.NEEDLESS, _RENDEZVOUS),
     (
         "--start-method= --run-path --signals-to-handle= --shutdown-timeout=",
         _Effect.NEEDLESS,
@@ -100,14 +100,14 @@ _ACCELERATE: Final = _COMMON | _options(
     ("--dynamo-use-dynamic", _Effect.VARIABLE, "ACCELERATE_DYNAMO_USE_DYNAMIC"),
     ("--dynamo-use-fullgraph", _Effect.VARIABLE, "ACCELERATE_DYNAMO_USE_FULLGRAPH"),
     ("--num-cpu-threads-per-process=", _Effect.VARIABLE, "OMP_NUM_THREADS"),
-    ("--multi-gpu --machine-rank= --same-network", _Effect.NEEDLESS, _MEETING),
-    ("--main-process-ip= --main-process-port=", _Effect.NEEDLESS, _MEETING),
+    ("--multi-gpu --machine-rank= --same-network", _Effect.NEEDLESS, _RENDEZVOUS),
+    ("--main-process-ip= --main-process-port=", _Effect.NEEDLESS, _RENDEZVOUS),
     ("-q --quiet", _Effect.NEEDLESS, _OUTPUT),
     ("--gpu-ids=", _Effect.REFUSED, _DEVICES),
     (
         "--config-file=",
         _Effect.REFUSED,
-        "give what the file says as options, such as --mixed_precision bf16",
+        "pass the file's settings as options, such as --mixed_precision bf16",
     ),
     (
         "--use-fsdp",
@@ -127,7 +127,7 @@ _DEEPSPEED: Final = _COMMON | _options(
     (
         "-H= --hostfile= --force-multi --no-ssh --no-ssh-check --ssh-port=",
         _Effect.NEEDLESS,
-        _MEETING,
+        _RENDEZVOUS,
     ),
     ("--launcher= --launcher-args= --save-pid", _Effect.NEEDLESS, _STARTING),
     ("--enable-each-rank-log=", _Effect.NEEDLESS, _OUTPUT),
@@ -196,7 +196,7 @@ def without_launcher(document: Mapping[str, Any]) -> tuple[dict[str, Any], list[
     ``NAME=value`` before the command becomes a variable, as in a shell.
 
     Args:
-        document: a valid specification. The answer has to be validated again, since it has the launcher's numbers.
+        document: a valid specification. The result has to be validated again, since it has the launcher's numbers.
 
     Raises:
         InvalidSpec: an option is unknown, cannot be followed, or contradicts a field.
@@ -249,17 +249,17 @@ def _launcher_of(words: list[str]) -> tuple[_Launcher, list[str], list[str]] | N
 
 
 def _parse(launcher: _Launcher, arguments: list[str]) -> tuple[dict[str, str], list[str]]:
-    """The launcher's options by their whole names, and the script with its own arguments."""
+    """The launcher's options by their full names, and the script with its own arguments."""
     given, rest = {}, list(arguments)
     while rest and rest[0].startswith("-") and (word := rest.pop(0)) != "--":
         typed, equals, value = word.partition("=")
         if not word.startswith("--") and len(typed) > 2:  # such as -r3
             typed, equals, value = word[:2], "=", word[2:]
-        name = _whole_name(launcher, typed)
+        name = _full_name(launcher, typed)
         option = launcher.options[name]
         if option.effect is _Effect.REFUSED:
             raise _wrong(
-                f"{typed} of {launcher.name} cannot be followed here. Leave it out and {option.text}."
+                f"{typed} of {launcher.name} is not supported here. Leave it out and {option.text}."
             )
         if not option.takes_value and equals:
             raise _wrong(f"{typed} of {launcher.name} takes no value.")
@@ -275,7 +275,7 @@ def _parse(launcher: _Launcher, arguments: list[str]) -> tuple[dict[str, str], l
     return given, rest
 
 
-def _whole_name(launcher: _Launcher, typed: str) -> str:
+def _full_name(launcher: _Launcher, typed: str) -> str:
     """Resolve an option's full name. Launchers accept ``_`` for ``-``, and any unambiguous
     prefix."""
     name = typed.replace("_", "-")
@@ -285,7 +285,7 @@ def _whole_name(launcher: _Launcher, typed: str) -> str:
     if len(begun) == 1:
         return begun[0]
     raise _wrong(
-        f"{typed} is no option of {launcher.name} that is known here{meant(name, launcher.options)}. Leave it out, or set the "
+        f"{typed} is not an option of {launcher.name} that is known here{meant(name, launcher.options)}. Leave it out, or set the "
         "variable that it stands for with --env; options of the script go after its name."
     )
 
@@ -329,7 +329,7 @@ def _set_workers(
         return []
     if workers is None:
         raise _wrong(
-            f"{launcher.name} would start as many ranks as this machine has devices. Say how many the job is to have, with "
+            f"{launcher.name} would start as many ranks as this machine has devices. Set the job's number of ranks with "
             "--workers or resources.workers."
         )
     return [f"There are {workers} ranks, whatever {launcher.name} would find on this machine."]
@@ -387,7 +387,7 @@ def _set(document: dict[str, Any], path: str, value: int | str) -> None:
 
 def _count(text: str, what: str) -> int:
     if not _COUNT.match(text):
-        raise _wrong(f"the number of {what} must be a whole number, not {text!r}.")
+        raise _wrong(f"the number of {what} must be an integer, not {text!r}.")
     return int(text)
 
 

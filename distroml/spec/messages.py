@@ -48,7 +48,7 @@ def wrong_field(error: msgspec.ValidationError, document: Any, kind: type[Struct
         if "." in unknown and field in field_paths(kind):
             parent, _, name = field.rpartition(".")
             return InvalidSpec(
-                f"Write {name!r} inside {parent!r}; {field!r} is no name of a field.", field=field
+                f"Write {name!r} inside {parent!r}; {field!r} is not a field name.", field=field
             )
         perhaps = meant(field, field_paths(kind))
         others = "" if perhaps else _fields_of(field.rpartition(".")[0], kind)

@@ -38,6 +38,6 @@ WebhookUrl = Annotated[
     Meta(
         min_length=1,
         max_length=1000,
-        description="URL that is told when the job ends or recovers; an administrator allows its host",
+        description="URL that is notified when the job ends or recovers; an administrator allows its host",
     ),
 ]

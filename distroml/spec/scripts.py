@@ -60,7 +60,7 @@ def command_of(text: str, field: str = "script") -> list[str]:
     if _SECOND_COMMAND.search(re.sub(r"""'[^']*'|"[^"]*"|\\\r?\n""", "_", text.strip())):
         raise InvalidSpec(
             f"{field} is one command, and its lines look like several. Put them in a shell script and run 'bash run.sh', "
-            "or end a line that goes on with a backslash.",
+            "or end a continued line with a backslash.",
             field=field,
         )
     bare = _OPERATORS.intersection(text.split())  # in quotes it is meant as an argument
@@ -105,7 +105,7 @@ def check_script(spec: JobSpec) -> None:
         if path == "dataset" and not is_built_in(spec.dataset):
             continue  # what ``distroml.dataset()`` gives the script
         if path not in _read_by_scripts(type(spec)):
-            raise InvalidSpec(_unheeded(path), field=path)
+            raise InvalidSpec(_why_unused(path), field=path)
 
 
 @functools.cache
@@ -148,12 +148,12 @@ def _needs_script(path: str) -> str:
     return f"{path} is for jobs that have a script."
 
 
-def _unheeded(path: str) -> str:
+def _why_unused(path: str) -> str:
     if path == "resources.spares":
         return "resources.spares is not for scripts, whose workers keep a process ready each; see standby."
     if path == "entrypoint":
         return "A job has either an entrypoint or a script."
-    return f"{path} says nothing to a script, which decides on that itself; leave it out."
+    return f"{path} has no effect on a script, which decides that itself; leave it out."
 
 
 def _changed(value: Struct, default: Struct, parent: str) -> Iterator[str]:

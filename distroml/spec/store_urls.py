@@ -80,7 +80,7 @@ def parse_store(name: str, field: str) -> StoreUrl:
     """The store of checkpoints that ``name`` means; touches nothing.
 
     Raises:
-        InvalidSpec: it is not a valid store name; says what is wrong without repeating it, and
+        InvalidSpec: it is not a valid store name; explains what is wrong without repeating it, and
             names ``field``.
     """
     return _parsed(name, field, _OPTIONS)

@@ -109,7 +109,7 @@ class Distributed(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
                 ge=1,
                 le=2,
                 description="zero: 1 shards optimizer state, 2 gradients too (stage 3 is the strategy fsdp); null: 2 unless "
-                "the adapter may need whole gradients",
+                "the adapter may need unsharded gradients",
             ),
         ]
         | None,
@@ -118,7 +118,7 @@ class Distributed(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
     gather_after_update: Annotated[
         bool,
         Meta(
-            description="zero: train_step has whole weights after optimizer.step(), and each step copies the worker's pieces"
+            description="zero: train_step has unsharded weights after optimizer.step(), and each step copies the worker's pieces"
         ),
         Since(6),
     ] = False

@@ -53,7 +53,7 @@ class End:
         self.counters[counter] = total = self.counters.get(counter, 0) + by
         return total
 
-    def count_loudly(self, counter: str, peer: str) -> tuple[int, bool]:
+    def count_and_warn(self, counter: str, peer: str) -> tuple[int, bool]:
         return self.count(counter), True
 
     def admit(self, connection: Inbound, hello: Hello) -> str | None:

@@ -294,7 +294,7 @@ class TestFence:
         task = world.propose(self.lost, term=1)
         await asyncio.sleep(0)
         world.lead("b")
-        with pytest.raises(Unavailable, match="does not lead"):
+        with pytest.raises(Unavailable, match="is no longer the leader"):
             await task
         assert not world.links.sent
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from distroml.demo.patience import Patience
+from distroml.demo.progress_timeout import ProgressTimeout
 
 
 class Deadline:
@@ -20,9 +20,9 @@ class Deadline:
 
 async def moves(steps: list[int]) -> int:
     deadline = Deadline()
-    patience = Patience(deadline)
+    timeout = ProgressTimeout(deadline)
     for step in steps:
-        patience.reached(step)
+        timeout.reached(step)
     return deadline.moved
 
 

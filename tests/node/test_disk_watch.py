@@ -21,7 +21,7 @@ from tests.consensus.live import until
 async def watched(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[tuple[DiskWatch, Path]]:
-    monkeypatch.setattr(disk_watch, "LOOK_S", 0.005)
+    monkeypatch.setattr(disk_watch, "POLL_S", 0.005)
     with mounted(tmp_path / "store", "size=4m,nr_inodes=100") as place:
         (place / "mark").touch()
         watch = DiskWatch("store", place, mark=place / "mark")
@@ -74,6 +74,6 @@ async def test_a_write_that_hangs_and_then_fails(
 
     monkeypatch.setattr(disk_watch, "HANG_S", 0.05)
     monkeypatch.setattr(os, "fdatasync", sync)
-    await until(lambda: "has not answered" in watch.fact().trouble, "the hang is noticed")
+    await until(lambda: "has not responded" in watch.fact().trouble, "the hang is noticed")
     given_up.set()
     await until(lambda: "Input/output error" in watch.fact().trouble, "the error is noticed")

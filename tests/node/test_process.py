@@ -54,7 +54,7 @@ async def test_the_limit_of_the_stop_begins_after_ranks_have_saved_their_state(
 
     monkeypatch.setattr(lifecycle, "leave_within", told.append)
     monkeypatch.setattr(node.registration, "leave", leave)
-    await node._farewell()
+    await node._leave_cluster()
     assert told == ["left", exits.STOP_LIMIT_S]
 
 
@@ -76,6 +76,6 @@ async def test_a_node_is_given_the_time_for_all_its_waits_and_no_more(
         await process._serve(_config(tmp_path))
     (limit_s,) = limits
     saved_s = registration.MOVE_TIMEOUT_S + registration.SAVE_TIMEOUT_S
-    said_goodbye_s = saved_s + 2 * registration.FAREWELL_TIMEOUT_S
+    said_goodbye_s = saved_s + 2 * registration.DEREGISTER_TIMEOUT_S
     assert said_goodbye_s + exits.STOP_LIMIT_S < limit_s
     assert f"{limit_s:g} s" in OPERATIONS.read_text(), "who sets up an init system reads it there"

@@ -42,8 +42,8 @@ def options(model: str = "mlp", **given: object) -> dict[str, Any]:
         (options(vocabulary=5), "dataset_options.vocabulary", "no option"),
         (options("transformer", side=8), "dataset_options.side", "no option"),
         ({"dataset_options": {"transform": "a:b"}}, "dataset_options.transform", "no option"),
-        ({"script": "a.py", "dataset": "digits"}, "dataset", "says nothing to a script"),
-        ({"script": "a.py", **options(inputs="x")}, "dataset_options", "says nothing to a script"),
+        ({"script": "a.py", "dataset": "digits"}, "dataset", "has no effect on a script"),
+        ({"script": "a.py", **options(inputs="x")}, "dataset_options", "has no effect on a script"),
     ],
 )
 def test_refusals(document: dict[str, Any], field: str, said: str) -> None:

@@ -74,7 +74,7 @@ def test_what_is_dropped_is_named() -> None:
     ("typed", "told"),
     [
         ("torchrun --nprocs-per-node 2 t.py", "perhaps --nproc-per-node"),
-        ("torchrun --nproc-per-node two t.py", "whole number, not 'two'"),
+        ("torchrun --nproc-per-node two t.py", "an integer, not 'two'"),
         ("torchrun --nproc-per-node gpu t.py", "--workers"),
         ("accelerate launch t.py", "--workers"),
         ("torchrun --nnodes --standalone t.py", "needs a value"),
@@ -149,5 +149,5 @@ def test_every_option_of_the_installed_torchrun_is_known() -> None:
     options = re.findall(r'^ {8}"(--?[a-z][\w-]*)",$', source, re.MULTILINE)
     assert "--nnodes" in options
     for option in options:
-        with pytest.raises(InvalidSpec, match=r"needs a value|no script|cannot be followed"):
+        with pytest.raises(InvalidSpec, match=r"needs a value|no script|is not supported here"):
             without_launcher({"script": f"torchrun {option}"})

@@ -105,7 +105,7 @@ def test_what_is_not_an_object_is_refused(body: bytes) -> None:
     ("body", "says"),
     [
         (b"name: x", "YAML and TOML are for 'distroml submit'"),
-        (b'{"seed": 1,\n}', "line 2 column 1 (char 12). Perhaps this helps: no comma follows"),
+        (b'{"seed": 1,\n}', "line 2 column 1 (char 12). Hint: no comma follows"),
         (b'{"name": "a b"}', "Expected 1 to 63 letters, digits, '.', '_' or '-'"),
         (b'{"seed": "1"}', "Expected `int`, got `str`; '1' was given"),
     ],
@@ -146,7 +146,7 @@ def test_a_whole_number_may_have_a_point_in_options_too() -> None:
         ({"script": "python a.py > out"}, "bash -c"),
         ({"script": "python 'a.py"}, "cannot be read"),
         ({"script": " "}, "is empty"),
-        ({"script": "a.py", "steps": 5}, "steps says nothing to a script"),
+        ({"script": "a.py", "steps": 5}, "steps has no effect on a script"),
         ({"script": "a.py", "env": {"RANK": 0}}, "set for each rank"),
         ({"script": "a.py", "environment": "requirements.txt"}, "has no code"),
         ({"on_restart": "--resume"}, "for jobs that have a script"),

@@ -1,4 +1,4 @@
-"""How many processors and how much memory this process may use, which may be far less than the machine has."""
+"""How many CPUs and how much memory this process may use, which may be far less than the machine has."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class Capacity(Struct, frozen=True, kw_only=True):
     """What may be used here."""
 
     processors: frozenset[int]
-    """The processors on which this process may run."""
+    """The CPUs on which this process may run."""
     quota: Quota | None
     """The smallest one that applies; None where none does."""
     memory_bytes: int
@@ -34,13 +34,13 @@ class Capacity(Struct, frozen=True, kw_only=True):
 
     @property
     def cpus(self) -> float:
-        """Available CPU time, as a number of processors."""
+        """Available CPU time, as a number of CPUs."""
         have = float(len(self.processors))
         return min(have, self.quota.processors) if self.quota else have
 
     @property
     def slots(self) -> int:
-        """Workers that can compute at the same time: each one needs a whole processor, as all wait for the slowest."""
+        """Workers that can compute at the same time: each one needs a full CPU, as all wait for the slowest."""
         return max(1, min(int(self.cpus), MAX_SLOTS))
 
 

@@ -1,4 +1,4 @@
-"""Tells a file from its copies."""
+"""Distinguishes a file from its copies."""
 
 from __future__ import annotations
 
@@ -36,10 +36,10 @@ def fingerprint(path: Path) -> str:
         OSError: the file cannot be opened.
     """
     with path.open("rb") as file:
-        return f"{inode_of(file.fileno())}-{_born(file.fileno())}"
+        return f"{inode_of(file.fileno())}-{_birth_time(file.fileno())}"
 
 
-def _born(descriptor: int) -> str:
+def _birth_time(descriptor: int) -> str:
     found = ctypes.create_string_buffer(_STATX.size)
     if _statx is None or _statx(descriptor, b"", _AT_EMPTY_PATH, _STATX_BTIME, found):
         return ""

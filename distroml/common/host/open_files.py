@@ -19,7 +19,7 @@ from typing import Any
 INHERITED = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
 """The limit that this process started with. Workers get it back: the user's code may be one of
 those old programs."""
-TELL_AGAIN_S = 60.0
+WARN_AGAIN_S = 60.0
 RESERVE = 4
 _EXHAUSTED = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM})
 
@@ -57,7 +57,7 @@ class AcceptErrorHandler:
         self._reserve: list[int] = []
         self._refill()
         self._turned_away = 0
-        self._told_s: float | None = None
+        self._warned_s: float | None = None
 
     def handle(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         """The callback for ``loop.set_exception_handler``."""
@@ -73,11 +73,11 @@ class AcceptErrorHandler:
             loop.call_soon(self._refill)
             return
         now_s = loop.time()
-        if self._told_s is None or now_s - self._told_s >= TELL_AGAIN_S:
-            self._told_s = now_s
+        if self._warned_s is None or now_s - self._warned_s >= WARN_AGAIN_S:
+            self._warned_s = now_s
             _log.warning(
-                "no connection can be taken: %s (this process may open %d; see LimitNOFILE= or ulimit -Hn). "
-                "Turned away so far: %d",
+                "cannot accept connections: %s (this process may open %d; see LimitNOFILE= or ulimit -Hn). "
+                "Rejected so far: %d",
                 error.strerror,
                 limit(),
                 self._turned_away,

@@ -1,4 +1,4 @@
-"""Room on a file system that is taken in advance, so that its owner can write when others have filled the rest."""
+"""Disk space that is allocated in advance, so that its owner can write when others have filled the rest."""
 
 from __future__ import annotations
 
@@ -43,13 +43,13 @@ class Reserve:
         """Whether the disk is full and half of the reserve is gone, as of the last ``refill``."""
 
     def refill(self) -> None:
-        """Take what is lacking, as far as it is free. Does nothing until the owner's directory exists."""
+        """Allocate what is missing, as far as it is free. Does nothing until the owner's directory exists."""
         with contextlib.suppress(OSError):  # the next call tries again
             self._directory.mkdir(mode=0o700, exist_ok=True)
             self._refill_bytes()
         with contextlib.suppress(OSError):
-            lacking = {str(n) for n in range(SPARE_FILES)} - set(os.listdir(self._directory))
-            for name in sorted(lacking)[: max(0, self._inodes_to_spare())]:
+            missing = {str(n) for n in range(SPARE_FILES)} - set(os.listdir(self._directory))
+            for name in sorted(missing)[: max(0, self._inodes_to_spare())]:
                 (self._directory / name).touch(0o600)
 
     def spend(self, action: Callable[[], _T]) -> _T:
@@ -62,10 +62,10 @@ class Reserve:
                     raise
 
     def release(self, error: OSError, needed_bytes: int = 0, to: int | None = None) -> bool:
-        """Free room if ``error`` is for lack of it; returns whether trying again may help.
+        """Free space if ``error`` reports a full disk; returns whether trying again may help.
 
         Args:
-            to: a file that is about to grow by ``needed_bytes``. It gets the room at once: a job that tries again and
+            to: a file that is about to grow by ``needed_bytes``. It gets the space at once: a job that tries again and
                 again would have taken it before the file is written.
         """
         if error.errno not in FULL:
@@ -102,12 +102,12 @@ class Reserve:
     def _refill_bytes(self) -> None:
         with os.scandir(self._owner) as entries:
             owned_bytes = sum(one.stat().st_size for one in entries if one.is_file())
-        room = os.statvfs(self._directory)
-        most_bytes = room.f_blocks * room.f_frsize // MAX_PARTS
+        space = os.statvfs(self._directory)
+        most_bytes = space.f_blocks * space.f_frsize // MAX_PARTS
         wanted_bytes = min(BASE_BYTES + COPIES * owned_bytes, most_bytes)
         with self._bytes.open("ab", buffering=0) as file:
             held_bytes = file.tell()
-            size_bytes = min(wanted_bytes, held_bytes + room.f_bavail * room.f_frsize)
+            size_bytes = min(wanted_bytes, held_bytes + space.f_bavail * space.f_frsize)
             self.is_low = size_bytes < wanted_bytes // 2
             if held_bytes > wanted_bytes + BASE_BYTES:
                 file.truncate(wanted_bytes)
@@ -118,11 +118,11 @@ class Reserve:
         return list(self._directory.glob("[0-9]*"))
 
     def _inodes_to_spare(self) -> int:
-        room = os.statvfs(self._directory)
-        return room.f_favail - LEFT_INODES if room.f_files else SPARE_FILES
+        space = os.statvfs(self._directory)
+        return space.f_favail - LEFT_INODES if space.f_files else SPARE_FILES
 
 
 def _allocate_ahead(descriptor: int, offset: int, length: int) -> None:
     """Give a file blocks beyond its end, without changing its size."""
-    with contextlib.suppress(OSError):  # not every file system can; the write itself tells
+    with contextlib.suppress(OSError):  # not every file system can; the write itself will fail
         system_calls.call("fallocate", descriptor, _FALLOC_FL_KEEP_SIZE, offset, length)

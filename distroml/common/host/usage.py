@@ -13,10 +13,10 @@ from distroml.common.host.capacity import Capacity, meminfo
 from distroml.common.host.cgroups import groups_of, read_text
 
 MEASURE_S = 1.0
-"""CPU time is counted in hundredths of seconds, so shorter times tell little."""
+"""CPU time is counted in hundredths of seconds, so shorter intervals are imprecise."""
 _TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 _WORKING = (0, 1, 2, 5, 6)
-"""Columns of ``/proc/stat`` in which a processor works: user, nice, system, irq, softirq (proc_stat(5))."""
+"""Columns of ``/proc/stat`` in which a CPU is busy: user, nice, system, irq, softirq (proc_stat(5))."""
 
 
 class Use(Struct, frozen=True):
@@ -28,7 +28,7 @@ class Use(Struct, frozen=True):
 
 
 class Usage:
-    """Measures at most once in ``MEASURE_S``; in between, the last measurement is the answer.
+    """Measures at most once in ``MEASURE_S``; in between, the last measurement is returned.
 
     Args:
         root: the file system root; overridden in tests.
@@ -67,10 +67,10 @@ def _meter(capacity: Capacity, root: Path) -> Callable[[], float]:
     """A function that returns the CPU seconds used so far out of this node's allowance.
 
     Under a quota that is the usage of the group with the quota; otherwise that of everything on the
-    same processors.
+    same CPUs.
     """
     if capacity.quota is None:
-        return lambda: processors_s(read_text(root / "proc/stat"), capacity.processors)
+        return lambda: busy_cpu_s(read_text(root / "proc/stat"), capacity.processors)
     group = capacity.quota.group
     if read_text(group / "cpu.max"):
         return lambda: _field(read_text(group / "cpu.stat"), "usage_usec") / 1e6
@@ -81,8 +81,8 @@ def _meter(capacity: Capacity, root: Path) -> Callable[[], float]:
     return lambda: int(read_text(counted / "cpuacct.usage") or 0) / 1e9
 
 
-def processors_s(stat: str, processors: frozenset[int]) -> float:
-    """Busy seconds of the given processors since boot, from the text of ``/proc/stat``."""
+def busy_cpu_s(stat: str, processors: frozenset[int]) -> float:
+    """Busy seconds of the given CPUs since boot, from the text of ``/proc/stat``."""
     ticks = 0
     for line in stat.splitlines():
         name, *columns = line.split()

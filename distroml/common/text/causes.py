@@ -9,17 +9,17 @@ from distroml.common.text.lookalikes import lookalike
 _LINE = re.compile(r"line (\d+)")
 _FENCE = "```"
 _LONGEST = 4096
-"""Characters of a line that are looked at."""
+"""Characters of a line that are examined."""
 _AFTER_NAME = r"(?:[:=\[,]|^)\s*"
-_HABITS = tuple(
+_COMMON_MISTAKES = tuple(
     (frozenset(forms.split()), re.compile(pattern), hint)
     for forms, pattern, hint in (
         ("json yaml toml", r"\{\{|\{%|<%", "fill in the template first"),
         ("json yaml", r"\$\{", "write the value itself; variables are not filled in"),
         ("json", r"^\s*(?://|#|/\*)|\s(?://|#|/\*)", "JSON has no comments"),
         ("json", r",\s*[}\]]", "no comma follows the last value"),
-        ("json toml", _AFTER_NAME + r"(?:True|False|TRUE|FALSE)\b", "write true and false in small letters"),
-        ("json", _AFTER_NAME + r"(?:None|Null|NULL)\b", "write null in small letters"),
+        ("json toml", _AFTER_NAME + r"(?:True|False|TRUE|FALSE)\b", "write true and false in lower case"),
+        ("json", _AFTER_NAME + r"(?:None|Null|NULL)\b", "write null in lower case"),
         ("toml", r"=\s*(?:null|None|~)\s*$", "TOML has no null; leave the field out"),
         ("json toml", r"[:=]\s*[-+]?\.[0-9]", "write a 0 before the point"),
         ("json toml", r"[:=]\s*[-+]?0[0-9]", "a number does not begin with 0"),
@@ -50,7 +50,7 @@ def cause(text: str, form: str, reason: str) -> str:
             return f"{strange[:-1]} (line {number})."
     last, line = lines[wrong - 1].rstrip(), lines[wrong]
     places = [line, last if form == "yaml" else last[-1:] + line.lstrip()]
-    for forms, pattern, hint in _HABITS:
+    for forms, pattern, hint in _COMMON_MISTAKES:
         if form in forms and any(map(pattern.search, places)):
-            return f" Perhaps this helps: {hint}."
+            return f" Hint: {hint}."
     return ""

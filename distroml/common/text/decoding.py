@@ -36,7 +36,9 @@ def decode(raw: bytes) -> str:
         if encoding.startswith("utf-8"):
             reason = f"not UTF-8 text (byte 0x{raw[error.start]:02X}); save the file as UTF-8"
             raise Unreadable(reason, line=raw.count(b"\n", 0, error.start) + 1) from None
-        raise Unreadable(f"begins as {encoding.upper()} text and does not go on so") from None
+        raise Unreadable(
+            f"begins as {encoding.upper()} text, but the rest is not valid in that encoding"
+        ) from None
     return _without_end_marks(text.replace("\r\n", "\n").replace("\r", "\n"))
 
 
@@ -56,7 +58,7 @@ def saved_as(raw: bytes) -> str:
     elif encoding != "utf-8":
         how = f"as {encoding.upper()}"
     elif b"\r" in raw and b"\n" not in raw:
-        how = "with line ends of old Macs"
+        how = "with classic Mac line endings (CR)"
     else:
         return ""
     return f" It is saved {how}; save it as plain UTF-8."

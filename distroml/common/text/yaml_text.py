@@ -48,7 +48,7 @@ def parse(text: str, types: Types) -> Any:
         loader = Loader(text)
     except yaml.reader.ReaderError as error:
         line, code = text.count("\n", 0, error.position) + 1, ord(text[error.position])
-        reason = f"it has a character that no YAML has (U+{code:04X}); remove it"
+        reason = f"it has a character that YAML does not allow (U+{code:04X}); remove it"
         raise Unreadable(reason, line=line) from None
     try:
         root = loader.get_single_node()

@@ -1,4 +1,4 @@
-"""How projects share the tables of the state that have a limit: whoever has more than an equal part makes room. Pure.
+"""How projects share the tables of the state that have a limit: entries are evicted from whoever has more than an equal part. Pure.
 
 What one project does not use of its part, the others share (max-min fairness). So a project alone may fill a table.
 """
@@ -31,7 +31,7 @@ def beyond_their_part(
 ) -> Iterator[str]:
     """The first of ``entries`` (name, project, size) whose projects have too much.
 
-    Each of those gives up a hundredth of its part more than it has to, so that not every new entry has to look for room.
+    Each of those gives up a hundredth of its part more than it has to, so that not every new entry causes an eviction.
     """
     part = equal_part(sizes.values(), room)
     excess = {name: size - part + part // 100 for name, size in sizes.items() if size > part}

@@ -148,7 +148,7 @@ def _useful_s(totals: Totals) -> float:
 
 
 def _with_node_failure(state: ClusterState, cause: Cause) -> ClusterState:
-    """Also drops the counts of nodes that the cluster has forgotten."""
+    """Also drops the counts of nodes that the cluster has removed."""
     node = cause.node
     if node is None or cause.kind in BLAMELESS:
         return state

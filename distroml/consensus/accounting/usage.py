@@ -73,7 +73,7 @@ def spares_of(job: Job) -> Usage:
 
 
 def exceeded(quota: Quota, wanted: Usage, used: Usage = _NOTHING) -> str:
-    """The first limit that has no room for ``wanted`` beside ``used``, such as ``4 slots``; else empty."""
+    """The first limit that ``wanted`` and ``used`` together exceed, such as ``4 slots``; else empty."""
     for name, noun in _NOUNS.items():
         limit, more = getattr(quota, name), getattr(wanted, name)
         if limit is not None and more and getattr(used, name) + more > limit:
@@ -82,7 +82,7 @@ def exceeded(quota: Quota, wanted: Usage, used: Usage = _NOTHING) -> str:
 
 
 def workers_allowed(quota: Quota, usage: Usage, wanted: int, *, gpus: bool) -> int:
-    """How many of ``wanted`` more workers a quota has room for."""
+    """How many of ``wanted`` more workers a quota allows."""
     by_slots = math.inf if quota.slots is None else quota.slots - usage.slots
     by_gpus = math.inf if quota.gpus is None or not gpus else quota.gpus - usage.gpus
     return max(0, int(min(wanted, by_slots, by_gpus)))

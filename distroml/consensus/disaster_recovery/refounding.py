@@ -76,7 +76,7 @@ def refound(
     A log that is there is kept in its subdirectory `before-TIMELINE`.
 
     Args:
-        revived: former voters may still run, so nodes go on dialing all that their flags name.
+        revived: former voters may still run, so nodes keep dialing all that their flags name.
 
     Raises:
         StorageCorrupt, StorageInUse, OSError

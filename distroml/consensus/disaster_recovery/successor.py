@@ -1,6 +1,6 @@
 """The state with which a cluster is founded anew, from a backup or from the log of one survivor. Pure.
 
-The lost cluster went on after that state, and nobody knows how far. What it left in stores, databases, trackers and on
+The lost cluster continued after that state, and nobody knows how far. What it left in stores, databases, trackers and on
 the disks of nodes that come back is named by log index, generation and incarnation. So all these numbers leap beyond
 any that it can have reached. The leap grows with the time that has passed: it also clears an earlier restore of the
 same backup.

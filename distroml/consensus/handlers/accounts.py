@@ -18,7 +18,7 @@ MAX_TOKENS: Final = 5000
 MAX_PROJECT_TOKENS: Final = 500
 """Active tokens that name one project, so that its admin cannot fill the table."""
 MAX_ENDED_TOKENS: Final = 1000
-"""Revoked and expired tokens that stay listed; the oldest is forgotten first."""
+"""Revoked and expired tokens that stay listed; the oldest is evicted first."""
 MAX_PINNED_TOKENS: Final = 1000
 """Tokens from the files of nodes. They have a limit of their own, as they are the way back in."""
 MAX_SESSIONS: Final = 4096

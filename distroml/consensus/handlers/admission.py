@@ -25,7 +25,7 @@ def find_project(state: ClusterState, name: str) -> Project:
 
 
 def check_submission(state: ClusterState, spec: JobSpec, code_bytes: int) -> None:
-    """Refuse a job that its project could never run, or whose code it has no room for."""
+    """Refuse a job that its project could never run, or whose code exceeds its storage quota."""
     project = find_project(state, spec.project)
     if project.quota != Quota() and (limit := usage.exceeded(project.quota, usage.least_of(spec))):
         raise Refused(

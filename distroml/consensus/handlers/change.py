@@ -95,7 +95,7 @@ def without_jobs(state: ClusterState, removed: Iterable[str]) -> dict[str, Job]:
 def forgotten(
     state: ClusterState, context: Context, job_ids: Sequence[str]
 ) -> tuple[ClusterState, tuple[Event, ...]]:
-    """The state without some ended jobs, in a new table, and the events for that. Their files go on counting."""
+    """The state without some ended jobs, in a new table, and the events for that. Their files still count towards quotas."""
     state = with_leftovers_of(state, (state.jobs[job_id] for job_id in job_ids), context.at)
     events = tuple(new_event(context, "removed", job_id=job_id) for job_id in job_ids)
     return replace(state, jobs=without_jobs(state, job_ids)), events
@@ -132,7 +132,7 @@ def unstarted_event(context: Context, job: Job) -> Event:
 
 
 def needed_jobs(state: ClusterState) -> dict[str, Job]:
-    """The ids of the jobs that may not be forgotten yet, each with a job that needs it. None below level 8."""
+    """The ids of the jobs that may not be removed yet, each with a job that needs it. None below level 8."""
     return {other: job for job in state.jobs.values() if (other := job.needs) is not None}
 
 
@@ -202,7 +202,7 @@ def moved(
 
 
 def told(state: ClusterState, job: Job, context: Context, reason: str, **changes: Any) -> Change:
-    """The job with ``changes`` in the status that it has, and the event that tells why."""
+    """The job with ``changes`` in the status that it has, and the event that records why."""
     generation = changes.get("generation", job.generation)
     event = new_event(
         context,

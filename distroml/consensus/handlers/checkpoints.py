@@ -65,7 +65,7 @@ def _begin_checkpoint(state: ClusterState, context: Context, command: c.BeginChe
 def _commit_checkpoint(
     state: ClusterState, context: Context, command: c.CommitCheckpoint
 ) -> Change:
-    # A RECOVERING job's last generation may still commit what was whole before it failed.
+    # A RECOVERING job's last generation may still commit what was complete before it failed.
     job = current_job(
         state,
         command.job_id,

@@ -149,7 +149,7 @@ def _ended(
     reason: str,
     **changes: Any,
 ) -> ClusterState:
-    """Ended tasks are kept in the order of their ends, so the one that a client waits for is the last to be forgotten."""
+    """Ended tasks are kept in the order of their ends, so the one that a client waits for is the last to be evicted."""
     tasks = {job_id: one for job_id, one in state.dataset_tasks.items() if job_id != task.job_id}
     tasks[task.job_id] = replace(
         task,

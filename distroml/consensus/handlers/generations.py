@@ -196,7 +196,7 @@ def _mark_running(state: ClusterState, context: Context, command: c.MarkRunning)
 def _mark_stepped(state: ClusterState, context: Context, command: c.MarkStepped) -> Change:
     job = current_job(state, command.job_id, command.generation, *ASSIGNED)
     if restarts.is_restart(job, state.level):
-        return _tell_outcome(state, context, job, command)
+        return _record_outcome(state, context, job, command)
     last = job.incidents[-1] if job.incidents else None
     if last is None or last.next_generation != command.generation:
         raise Refused("wrong-status", f"generation {command.generation} ends no incident")
@@ -208,7 +208,7 @@ def _mark_stepped(state: ClusterState, context: Context, command: c.MarkStepped)
     return Change(updated(state, job, context, incidents=incidents), (event,), job.job_id)
 
 
-def _tell_outcome(
+def _record_outcome(
     state: ClusterState, context: Context, job: Job, command: c.MarkStepped
 ) -> Change:
     """Record what came of a script's restart. One after a pause has no incident, and ``stepped_at`` 0 means no step."""
@@ -280,7 +280,7 @@ def _finish_run(state: ClusterState, context: Context, command: c.FinishRun) -> 
     if (
         job.generation is not None
         and restarts.is_restart(job, state.level)
-        and (command.status is S.COMPLETED or restarts.is_told(job.generation))
+        and (command.status is S.COMPLETED or restarts.is_recorded(job.generation))
     ):
         reason = restarts.at_the_end(reason, job.generation)
     change = moved(

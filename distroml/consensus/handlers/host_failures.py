@@ -38,7 +38,7 @@ OUTLIVES: Final = 5
 """A job of their program runs well once it has run so many times as long as they did, and ``SETTLED_S``."""
 SETTLED_S: Final = 10.0
 MAX_COMPARED: Final = 256
-"""The newest jobs of a project that are looked at for that."""
+"""The newest jobs of a project that are considered for that."""
 _TRAINING: Final = (JobStatus.RUNNING, JobStatus.CHECKPOINTING)
 
 

@@ -11,7 +11,7 @@ from distroml.model.commands.inspection import ExecInJob
 
 
 def without_ranks(job: Job) -> str:
-    """Why there is no process of a job to look into, and what to do; empty if there are some."""
+    """Why there is no process of a job to inspect, and what to do; empty if there are some."""
     if job.status in ASSIGNED and job.at_work is not None:
         return ""
     name = job.job_id

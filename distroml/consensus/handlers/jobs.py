@@ -78,7 +78,7 @@ def _name_of(actor: Actor | None) -> str:
 
 
 def with_new_job(state: ClusterState, context: Context, job: Job) -> Change:
-    """The state with one more job in it. Raises Refused where there is no room."""
+    """The state with one more job in it. Raises Refused if the table is full."""
     removed = _to_make_room(state, job)
     gone: tuple[Event, ...] = ()
     if removed:
@@ -136,7 +136,7 @@ def _to_make_room(state: ClusterState, new: Job) -> list[str]:
 
 
 def _dispensable(state: ClusterState, new: Job, jobs: Iterable[Job]) -> list[Job]:
-    """Those of ``jobs`` that may be forgotten, the first to have ended first."""
+    """Those of ``jobs`` that may be evicted, the first to have ended first."""
     ended = [job for job in jobs if job.status in TERMINAL]
     needed = {*needed_jobs(state), new.needs} if ended else ()
     return sorted(
@@ -147,7 +147,7 @@ def _dispensable(state: ClusterState, new: Job, jobs: Iterable[Job]) -> list[Job
 def _of_the_largest_projects(state: ClusterState, new: Job, count: int) -> list[str]:
     """Up to ``count`` ended jobs of projects that have more than an equal part of ``MAX_JOBS``.
 
-    Jobs that have not ended cannot make room. So that they keep nobody out, a project within its part gets in beyond the
+    Jobs that have not ended cannot be evicted. So that they keep nobody out, a project within its part gets in beyond the
     limit. Beyond twice the limit that part is the one of ``MAX_PROJECTS`` projects, which bounds the table.
     """
     project = new.project

@@ -1,4 +1,4 @@
-"""Jobs are forgotten, and what they have left in stores is counted until somebody has it deleted."""
+"""Jobs are removed, and what they have left in stores is counted until somebody has it deleted."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _LEVEL: Final = levels.of_field(ClusterState, "leftovers")
 
 
 def with_leftovers_of(state: ClusterState, jobs: Iterable[Job], at: float) -> ClusterState:
-    """The state with a record of what these jobs, which are being forgotten, have in their stores."""
+    """The state with a record of what these jobs, which are being removed, have in their stores."""
     if state.level < _LEVEL:
         return state
     new = {job.job_id: one for job in jobs if (one := _leftover(state, job, at))}

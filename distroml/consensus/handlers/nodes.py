@@ -74,7 +74,7 @@ def _with_ranks(state: ClusterState) -> set[str]:
 
 
 def _longest_gone(state: ClusterState) -> str:
-    """The node to forget: the one that has been gone for longest and has no rank."""
+    """The node to evict: the one that has been gone for longest and has no rank."""
     members = _with_ranks(state)
     gone = [
         node

@@ -19,7 +19,7 @@ from distroml.model.webhooks import (
     TEST_EVENT,
     Delivery,
     DeliveryStatus,
-    JobNews,
+    JobSummary,
     Occasion,
     Outbox,
     Webhook,
@@ -78,7 +78,7 @@ def _announce(state: ClusterState, context: Context, job: Job, occasion: Occasio
     outbox = state.notifications.of(job.project)
     if not outbox.webhooks and job.spec.webhook is None:
         return state
-    # By URL, so that a receiver which is named twice is told once.
+    # By URL, so that a receiver which is named twice is notified once.
     receivers: dict[str, str | None] = {
         one.url: webhook_id
         for webhook_id, one in outbox.webhooks.items()
@@ -86,7 +86,7 @@ def _announce(state: ClusterState, context: Context, job: Job, occasion: Occasio
     }
     if job.spec.webhook is not None:
         receivers[job.spec.webhook] = None
-    news = _news(job)
+    news = _summary(job)
     if job.terminal and state.refoundings and job.submit_index < state.refoundings[-1].index:
         news = replace(news, reason=f"{news.reason} ({_PERHAPS_AGAIN})")
     outbox = _queued(
@@ -110,12 +110,12 @@ def _announce(state: ClusterState, context: Context, job: Job, occasion: Occasio
     return _with(state, job.project, outbox).state
 
 
-def _news(job: Job) -> JobNews:
+def _summary(job: Job) -> JobSummary:
     if job.terminal:
         reason, step = job.reason, job.result.step if job.result else None
     else:
         reason, step = job.incidents[-1].reason, job.incidents[-1].resume_step
-    return JobNews(
+    return JobSummary(
         job_id=job.job_id,
         run_id=job.run_id,
         name=job.name,

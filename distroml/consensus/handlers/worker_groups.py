@@ -114,7 +114,7 @@ def _at_previous_checkpoint(group: WorkerGroup) -> WorkerGroup:
 def _seat(group: WorkerGroup, command: c.RegisterWorker) -> WorkerGroup:
     """Give a worker its rank. The ranks of lost members are open again, for their successors.
 
-    Arrivals are forgotten, since they may be of an earlier launch. Workers that live repeat theirs.
+    Arrivals are discarded, since they may be of an earlier launch. Workers that live repeat theirs.
     """
     held = group.workers.get(command.rank)
     worker = replace(command.worker, replaced=held.session if held else "")

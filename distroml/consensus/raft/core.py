@@ -47,7 +47,7 @@ MAX_READS: Final = 4_096
 TRANSFER_LIMIT_S: Final = 2.0
 """A transfer is abandoned if the successor has not taken over in this time; no entries are accepted
 meanwhile."""
-_ANSWERED_HERE: Final = (
+_HANDLED_HERE: Final = (
     ReadProbe,
     ReadEcho,
     ReadRequest,
@@ -69,7 +69,7 @@ class Turn(msgspec.Struct):
     messages: list[tuple[str, Message]]
     """(peer, message): may leave only after `disk` is durable."""
     reads: list[tuple[int, int]]
-    """(token, index): local reads that are answered once `index` is applied; 0 means refused."""
+    """(token, index): local reads that complete once `index` is applied; 0 means refused."""
     again: bool
     """There is more to do without any further input."""
     wake_at: float
@@ -78,7 +78,7 @@ class Turn(msgspec.Struct):
 
 class _Read(msgspec.Struct):
     peer: str | None
-    """Follower to answer; None for a read of this node."""
+    """Follower to reply to; None for a read of this node."""
     token: int
     index: int
     nonce: int
@@ -165,7 +165,7 @@ class RaftCore:
         self.raft.begin(self._clock())
 
     def receive(self, peer: str, message: Message) -> None:
-        if not isinstance(message, _ANSWERED_HERE):
+        if not isinstance(message, _HANDLED_HERE):
             self.raft.receive(peer, message)
             return
         match message:
@@ -177,7 +177,7 @@ class RaftCore:
                 if peer in self.raft.nodes and (refused := self._change_voters(message)):
                     self.raft.emit(self.raft.nodes[peer], refused)
             case ChangeRefused():
-                self._tell_refused(message)
+                self._notify_refused(message)
             case _:
                 may_say = isinstance(message, ReadRequest) or self.raft.may_lead(peer)
                 if peer == self.name or peer not in self.raft.nodes or not may_say:
@@ -227,7 +227,7 @@ class RaftCore:
             self.raft.submissions.append(entry)
 
     def request_read(self, token: int) -> None:
-        """Asks for a read index; the answer comes in some `Turn.reads`, or never (time it out)."""
+        """Asks for a read index; the reply comes in some `Turn.reads`, or never (time it out)."""
         if self.raft.role == LEADER:
             self._accept_read(None, token)
         elif self.leader is not None and len(self._forwarded) < MAX_READS:
@@ -272,14 +272,14 @@ class RaftCore:
             if self.raft.leader_node is not None:
                 self.raft.emit(self.raft.leader_node, request)
         elif refused := self._change_voters(request):
-            self._tell_refused(refused)
+            self._notify_refused(refused)
 
     def _change_voters(self, request: ChangeRequest) -> ChangeRefused | None:
         if self.handing_over:
             return None
         return self.raft.change_voters(request, hand_over=lambda: self.transfer(None))
 
-    def _tell_refused(self, refused: ChangeRefused) -> None:
+    def _notify_refused(self, refused: ChangeRefused) -> None:
         for handler in self.refusal_handlers:
             handler(refused)
 
@@ -360,7 +360,7 @@ class RaftCore:
         self._reads.append(_Read(peer, token, index=0, nonce=0))
 
     def _advance_reads(self) -> None:
-        """Raft dissertation, 6.4: note the commit index, prove leadership, answer."""
+        """Raft dissertation, 6.4: note the commit index, prove leadership, reply."""
         raft = self.raft
         if not self._reads:
             return

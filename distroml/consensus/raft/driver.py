@@ -158,7 +158,7 @@ class RaftNode:
         self._links.subscribe(Channel.RAFT, self._on_frame)
         self._links.on_link(self._on_link)
         self._links.on_membership(self._on_membership)
-        self._tell_links()
+        self._notify_links()
         for peer in self._links.connected_peers():  # connected while the disk was being read
             self._on_link(peer, True)
         self._wake.set()  # always run a first turn: it sets the first timer
@@ -265,7 +265,7 @@ class RaftNode:
     # ------------------------------------------------------------------ requests
 
     def append(self, entry: bytes) -> None:
-        """Puts an entry into the leader's log; `machine.apply` tells when it is committed.
+        """Puts an entry into the leader's log; `machine.apply` is called when it is committed.
 
         Raises NotLeader (with a hint), EntryTooLarge, Overloaded. Not raising promises nothing: if
         leadership is lost the entry may or may not be committed, so the proposer must retry under
@@ -356,7 +356,7 @@ class RaftNode:
     def _on_membership(self, peer: str, membership: Membership) -> None:
         self._post(partial(self.core.raft.hear, peer, membership))
 
-    def _tell_links(self) -> None:
+    def _notify_links(self) -> None:
         raft = self.core.raft
         self._links.follow(None if raft.log.blank else raft.membership)
 
@@ -408,7 +408,7 @@ class RaftNode:
         if turn.disk:
             if not await self._sync.persist(turn.disk):
                 return  # stopped before the turn was durable, so send nothing
-            self._tell_links()
+            self._notify_links()
         self._release(turn.messages)
         self._schedule(turn)
         self._reads.confirm(turn.reads, self.leader)

@@ -274,7 +274,7 @@ class RaftLog:
         self._pending.append(NonceRecord(self.nonce, held))
 
     def disprove(self, nonce: int) -> None:
-        """The directory has forgotten something, and is another one from now on."""
+        """The directory has lost data, and is another one from now on."""
         self._image.proven, self._image.nonce = False, nonce
         self._flush_pending()
         self._ops.append(RewriteLog(self._image.copy()))

@@ -36,7 +36,7 @@ class Membership(msgspec.Struct, frozen=True, array_like=True):
     timeline: _Number = 0
     """Grows when the cluster is founded anew from its own state (`refounding`). Logs of two timelines never meet."""
     revived: bool = False
-    """Voters of the timeline before may still run, and have to be told."""
+    """Voters of the timeline before may still run, and have to be notified."""
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -74,7 +74,7 @@ def change_refusal(
     """Why `name` may not become a voter (`votes`) or cease to be one; empty if it may.
 
     Args:
-        working: the nodes that answer the leader and whose directories count, the leader included.
+        working: the nodes that respond to the leader and whose directories count, the leader included.
     """
     after = {*voters, name} if votes else set(voters) - {name}
     if not after:
@@ -85,6 +85,6 @@ def change_refusal(
         return ""
     missing = ", ".join(sorted(after.difference(working)))
     return (
-        f"That would cost the majority: of the voters {', '.join(sorted(after))}, these are down, cut off or still "
-        f"catching up: {missing}. Bring them back, or remove them first."
+        f"That would lose the quorum: of the voters {', '.join(sorted(after))}, these are down, cut off or still "
+        f"catching up: {missing}. Restore them, or remove them first."
     )

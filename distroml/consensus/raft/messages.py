@@ -41,7 +41,7 @@ class PreVote(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
 
 class VoteReply(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """Answer to PreVote, and the refusal of any vote. Carries the answerer's own term."""
+    """Reply to PreVote, and the refusal of any vote. Carries the sender's own term."""
 
     term: Number
     granted: bool

@@ -26,43 +26,43 @@ class ReadBarriers:
     def ask(self) -> tuple[int, asyncio.Future[int]]:
         """A new read: the token to give to the core, and what to await."""
         token = next(self._tokens)
-        answer = self._asked[token] = asyncio.get_running_loop().create_future()
-        return token, answer
+        future = self._asked[token] = asyncio.get_running_loop().create_future()
+        return token, future
 
     def forget(self, token: int) -> bool:
-        """Drop a read. Returns whether the core had yet to answer it."""
+        """Drop a read. Returns whether the core had yet to reply to it."""
         return self._asked.pop(token, None) is not None
 
     def confirm(self, answers: list[tuple[int, int]], leader: str | None) -> None:
         """Takes (token, index) from the core; index 0 means that nobody could confirm."""
         for token, index in answers:
-            answer = self._asked.pop(token, None)
-            if answer is None or answer.done():
+            future = self._asked.pop(token, None)
+            if future is None or future.done():
                 continue
             if index:
-                self._waiting.append((index, answer))
+                self._waiting.append((index, future))
             else:
-                answer.set_exception(NotLeader(leader))
+                future.set_exception(NotLeader(leader))
 
     def release(self, applied_index: int) -> None:
         """Ends the reads whose index has been applied."""
         if not self._waiting:
             return
         waiting = []
-        for index, answer in self._waiting:
-            if answer.done():
+        for index, future in self._waiting:
+            if future.done():
                 continue
             if index > applied_index:
-                waiting.append((index, answer))
+                waiting.append((index, future))
             else:
-                answer.set_result(index)
+                future.set_result(index)
         self._waiting = waiting
 
     def refuse_all(self) -> None:
         """Fail the pending reads: this node can no longer confirm any."""
-        answers = [*self._asked.values(), *(answer for _, answer in self._waiting)]
+        answers = [*self._asked.values(), *(future for _, future in self._waiting)]
         self._asked.clear()
         self._waiting.clear()
-        for answer in answers:
-            if not answer.done():
-                answer.set_exception(NotLeader(None))
+        for future in answers:
+            if not future.done():
+                future.set_exception(NotLeader(None))

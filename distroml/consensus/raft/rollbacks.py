@@ -72,6 +72,6 @@ class Rollbacks(LibraryFields):
                 return
             if term > anchor_term if index < anchor else term != log.term_at(index):
                 raise Diverged(
-                    f"The leader {leader.id} contradicts committed entry {index}: it lacks acknowledged writes that this "
+                    f"The leader {leader.id} contradicts committed entry {index}: it is missing acknowledged writes that this "
                     f"node has (its log is committed up to entry {committed}). Probably the disk of a voter was rolled back."
                 )

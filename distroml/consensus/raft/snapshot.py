@@ -2,7 +2,7 @@
 
 A snapshot is named by (index, term, sha256). A stream of chunks is bound to that name and to byte
 offsets, so chunks of two snapshots, or of two attempts, can never be joined; nothing is handed to
-the state machine before the whole has the announced hash.
+the state machine before the complete snapshot has the announced hash.
 """
 
 from __future__ import annotations
@@ -186,7 +186,7 @@ class IncomingSnapshot:
         """Transfers whose joined bytes did not have the announced hash."""
 
     def receive(self, chunk: SnapshotChunk, voters: list[str]) -> Snapshot | None:
-        """Takes a chunk; returns the snapshot once it is whole and has the announced hash."""
+        """Takes a chunk; returns the snapshot once it is complete and has the announced hash."""
         name = (chunk.index, chunk.snapshot_term, chunk.sha256, chunk.size_bytes)
         if name != self._name:
             self._name, self._parts = name, bytearray()

@@ -134,7 +134,7 @@ class RaftSettings(msgspec.Struct, frozen=True, kw_only=True):
                 f"({3 * self.heartbeat_s:.3f}), or a late heartbeat starts an election"
             )
         if self.election_max_s <= self.election_min_s:
-            raise ValueError("election_max_s must exceed election_min_s, or votes split for ever")
+            raise ValueError("election_max_s must exceed election_min_s, or votes split forever")
         if self.check_quorum_s <= self.heartbeat_s:
             raise ValueError("check_quorum_s must exceed heartbeat_s")
         positive = (

@@ -45,7 +45,7 @@ async def change_voters(
             if refusals and not refusals[0].for_now:
                 raise VotersUnchanged(refusals[0].reason)
             if is_late:
-                raise ChangeNotConfirmed(refusals[0].reason if refusals else "No leader answers.")
+                raise ChangeNotConfirmed(refusals[0].reason if refusals else "No leader responds.")
             post(ask)
             await asyncio.sleep(ASK_AGAIN_S)
     finally:

@@ -15,7 +15,7 @@ still has the directory that the entry names has therefore forgotten nothing sin
 founded. It is proven by holding the entry, committed or not. Until then it votes for candidates
 that hold it.
 
-*The first entry of a leader that all voters elected* lets a cluster go on of which most directories
+*The first entry of a leader that all voters elected* lets a cluster resume of which most directories
 are copies, as after a move. As in the founding, both rounds come from the same directories, so each
 voter had forgotten what it has forgotten before the others voted. If any voter that acknowledged an
 entry, or voted in this term, still remembers, the candidate has that entry, or is refused. So a
@@ -69,7 +69,7 @@ _decoder = msgspec.msgpack.Decoder(dict[str, Number])
 
 
 def new_nonce(rng: random.Random, *, copy: bool) -> int:
-    """The nonces of copies have a range of their own, so that others can tell them in any reply."""
+    """The nonces of copies have a range of their own, so that others can recognize them in any reply."""
     return _FIRST_OF_COPIES + rng.getrandbits(60) if copy else 1 + rng.getrandbits(61)
 
 

@@ -1,4 +1,4 @@
-"""Who a node's peers are, and where: by its flags, the membership in its log, and those that its peers have told it. Pure."""
+"""Who a node's peers are, and where: by its flags, the membership in its log, and those that its peers have announced. Pure."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class AddressBook:
         self.own: Membership | None = FOUNDERS
         """The newest in this node's log; None while that is blank."""
         self.heard: dict[str, Membership] = {}
-        """What peers last said of theirs."""
+        """What peers last announced of theirs."""
 
     @property
     def timeline(self) -> int:
@@ -33,7 +33,7 @@ class AddressBook:
         return max((self.own or FOUNDERS, *self.heard.values()), key=Membership.order)
 
     def address_for(self, peer: str) -> Address | None:
-        """What this node tells `peer` as its address. A founder has to once it votes no more, if the peer came later."""
+        """The address that this node announces to `peer`. A founder has to once it votes no more, if the peer came later."""
         if self.advertise or peer in self.given:
             return self.advertise
         newest = self.newest

@@ -1,7 +1,7 @@
 """The two ends of one TCP connection between nodes, as asyncio protocols.
 
 A connection carries frames one way only: from the node that dialed to the node that accepted. The
-other way carries the handshake's answer and, above all, EOF: a killed peer is noticed at once.
+other way carries the handshake's reply and, above all, EOF: a killed peer is noticed at once.
 `peers.py` owns policy (whom to dial, which connection counts); this module only speaks the
 protocol.
 """
@@ -58,17 +58,17 @@ from distroml.model import levels
 
 logger = logging.getLogger(__name__)
 
-_TOLD: Final = {
-    "wrong_key": "it says that this node does not have its cluster's key",
-    "wrong_certificate": "it says that this node's certificate names another node",
-    "cluster": "it is of another cluster",
+_REFUSALS: Final = {
+    "wrong_key": "it reports that this node does not have its cluster's key",
+    "wrong_certificate": "it reports that this node's certificate names another node",
+    "cluster": "it belongs to another cluster",
     "unknown_peer": "it does not have this node among its peers",
     "other_voters": "it was given other voters in --peers than this node",
     "other_timeline": "one of the two has the log of a cluster that was restored or revived since",
     "name_taken": "there is already another node with this node's name",
-    "too_many_learners": "it has as many learners as it takes",
+    "too_many_learners": "it has reached its limit of learners",
     "learner_address": "it cannot use the address that this learner gave",
-    "wrong_target": "it has another name than this node believes",
+    "wrong_target": "its name is not the one that this node expects",
     "version": "it speaks another version of the protocol",
     "too_old": "the cluster is at a level that this version does not know: upgrade this node",
     "tampered": "a frame did not arrive as this node sent it",
@@ -77,7 +77,7 @@ _TOLD: Final = {
 quoted."""
 
 
-_TOLD_AT_LENGTH: Final = {"too_old": "the cluster was upgraded: upgrade this node, too"}
+_SPELLED_OUT: Final = {"too_old": "the cluster was upgraded: upgrade this node, too"}
 """Reasons that are sent as a sentence, because the peer's version does not know their names. Such a
 peer displays only 64 characters."""
 
@@ -94,14 +94,14 @@ class Owner(Protocol):
     @property
     def membership(self) -> Membership | None: ...
     def count(self, counter: str, by: int = 1) -> int: ...
-    def count_loudly(self, counter: str, peer: str) -> tuple[int, bool]:
+    def count_and_warn(self, counter: str, peer: str) -> tuple[int, bool]:
         """Count an event. Returns the total and whether to log a warning about this peer ("": a stranger)."""
 
     def admit(self, connection: Inbound, hello: Hello) -> str | None:
         """Why this hello is refused, as a counter's name, or None."""
 
     def hear(self, peer: str, membership: Membership | None) -> bool:
-        """Take what an authenticated peer says of its log. False: it is of another timeline."""
+        """Take what an authenticated peer reports about its log. False: it is of another timeline."""
 
     def established_inbound(self, connection: Inbound) -> None: ...
     def closed_inbound(self, connection: Inbound) -> None: ...
@@ -238,22 +238,22 @@ class _Connection(asyncio.Protocol):
         if frames and self.transport is not None and not self.transport.is_closing():
             self.transport.write(frames if self._tls is None else self._tls.encrypt(frames))
 
-    def say(self, message: LinkMessage) -> None:
+    def send_message(self, message: LinkMessage) -> None:
         self.write(LINK_CHANNEL, msgspec.msgpack.encode(message))
 
     def refuse(self, reason: str, detail: str, told: str = "") -> None:
-        """Count and log the reason, tell the other end (`told`, by default the reason), and close."""
+        """Count and log the reason, notify the other end (`told`, by default the reason), and close."""
         if self.closing:
             return
         self._log(f"refused_{reason}", f"closes a connection: {detail}")
         if self._tls is None or self._tls.secured:
-            self.say(Refused(told or reason))
+            self.send_message(Refused(told or reason))
         assert self.transport is not None
         self.transport.close()
 
     def was_refused(self, reason: str, counter: str) -> None:
         """Count and log why the other end refused this one, and close."""
-        meaning = _TOLD.get(reason, f"reason {reason[:64]!r}")
+        meaning = _REFUSALS.get(reason, f"reason {reason[:64]!r}")
         self._log(counter, f"was refused by {self.other}: {meaning}")
         self.abort()
 
@@ -267,7 +267,7 @@ class _Connection(asyncio.Protocol):
 
     def _log(self, counter: str, what: str) -> None:
         """Count, and warn now and then: a stranger must not fill the log."""
-        total, loud = self.owner.count_loudly(counter, self.known_as)
+        total, loud = self.owner.count_and_warn(counter, self.known_as)
         level = logging.WARNING if loud else logging.DEBUG
         logger.log(level, "%s %s (%s, %d so far)", self.owner.name, what, counter, total)
 
@@ -282,7 +282,7 @@ class _Connection(asyncio.Protocol):
 
 
 class Outbound(_Connection):
-    """The dialing end: says hello, then only sends."""
+    """The dialing end: sends a hello, then only sends."""
 
     def __init__(self, owner: Owner, hello: Hello) -> None:
         tls = owner.security.tls
@@ -304,7 +304,7 @@ class Outbound(_Connection):
             detail = f"{self.other} shows the certificate of {self._certified()}"
             self.refuse("wrong_certificate", detail)
             return
-        self.say(self.hello)
+        self.send_message(self.hello)
 
     def on_frame(self, channel: int, body: bytes) -> None:
         if channel != LINK_CHANNEL:
@@ -321,8 +321,12 @@ class Outbound(_Connection):
         welcome = proved(welcome)
         reason = welcome_refusal(welcome, expected=self.hello.target, level=self.owner.level)
         if reason is not None:
-            what = "has to be upgraded" if reason == "too_old" else "did not answer as itself"
-            self.refuse(reason, f"{self.other} {what}", _TOLD_AT_LENGTH.get(reason, ""))
+            what = (
+                "has to be upgraded"
+                if reason == "too_old"
+                else "replied with an unexpected identity"
+            )
+            self.refuse(reason, f"{self.other} {what}", _SPELLED_OUT.get(reason, ""))
             return
         spoken = transcript(self.hello, welcome)
         secrets = self.owner.security.as_dialer(spoken, welcome.proof)
@@ -331,11 +335,11 @@ class Outbound(_Connection):
             return
         self.peer_incarnation, self.peer_level = welcome.incarnation, welcome.level
         self.version = welcome.version
-        self.say(Confirm(secrets.dialer_proof))
+        self.send_message(Confirm(secrets.dialer_proof))
         self._establish(MAX_HANDSHAKE_BYTES, secrets.dialer_tag_key, secrets.acceptor_tag_key)
-        # Only after the confirmation, without which a peer of an earlier timeline would not believe the hello.
+        # Only after the confirmation, without which a peer of an earlier timeline would not trust the hello.
         if not self.owner.hear(self.peer, welcome.membership):
-            self.refuse("other_timeline", f"{self.other} is of another timeline")
+            self.refuse("other_timeline", f"{self.other} belongs to another timeline")
         elif not self.ready.done():
             self.ready.set_result(True)
 
@@ -374,7 +378,7 @@ class Outbound(_Connection):
         """Send a ping if nothing was sent since the last call."""
         idle, self._idle = self._idle, True
         if idle and self.transport is not None and self.transport.get_write_buffer_size() == 0:
-            self.say(Ping())
+            self.send_message(Ping())
 
 
 class Inbound(_Connection):
@@ -427,8 +431,8 @@ class Inbound(_Connection):
         reason = self._certificate_refusal(hello) or self.owner.admit(self, hello)
         if reason is not None:
             said = f"it is {hello.name!r} of cluster {hello.cluster_id!r}, incarnation {hello.incarnation}"
-            told = about_versions(hello) if reason == "version" else _TOLD_AT_LENGTH.get(reason, "")
-            self.refuse(reason, f"{self.other} says that {said}{_about(reason, hello)}", told)
+            told = about_versions(hello) if reason == "version" else _SPELLED_OUT.get(reason, "")
+            self.refuse(reason, f"{self.other} claims that {said}{_about(reason, hello)}", told)
             return
         self.hello = hello
         owner, version = self.owner, agreed_version(hello) or OLDEST_VERSION
@@ -437,7 +441,7 @@ class Inbound(_Connection):
             version, owner.name, owner.incarnation, nonce, b"", levels.NEWEST, owner.membership
         )
         self._secrets = owner.security.as_acceptor(transcript(hello, welcome))
-        self.say(msgspec.structs.replace(welcome, proof=self._secrets.acceptor_proof))
+        self.send_message(msgspec.structs.replace(welcome, proof=self._secrets.acceptor_proof))
 
     def _certificate_refusal(self, hello: Hello) -> str | None:
         tls = self.owner.security.tls
@@ -458,7 +462,7 @@ class Inbound(_Connection):
     def _hear(self, membership: Membership | None) -> bool:
         same_timeline = self.owner.hear(self.peer, membership)
         if not same_timeline:
-            self.refuse("other_timeline", f"{self.other} is of another timeline")
+            self.refuse("other_timeline", f"{self.other} belongs to another timeline")
         return same_timeline
 
     def connection_lost(self, error: Exception | None) -> None:

@@ -124,12 +124,12 @@ class LinkLimits(msgspec.Struct, frozen=True, kw_only=True):
     """A ping is sent after this long without traffic, so a connection is never silent for twice as
     long."""
     idle_timeout_s: float = 5.0
-    """Silence after which a connection counts as dead, whatever TCP believes."""
+    """Silence after which a connection counts as dead, whatever its TCP state."""
     frame_timeout_s: float = 30.0
-    """Time within which a whole frame must arrive; a trickle of bytes does not count as a sign of
+    """Time within which a complete frame must arrive; a trickle of bytes does not count as a sign of
     life."""
     pending_handshakes: int = 1024
-    """Accepted connections that have not yet said who they are. All learners may dial at once, on both lanes."""
+    """Accepted connections that have not yet identified themselves. All learners may dial at once, on both lanes."""
 
 
 class Hello(msgspec.Struct, frozen=True, array_like=True, tag=1):
@@ -271,7 +271,10 @@ class FrameReader:
         assert self._tag_of is not None
         tag = bytes(self._buffer[end : end + self._tag_bytes])
         if not hmac.compare_digest(tag, self._tag_of(header, body)):
-            raise BadFrame("tampered", "a frame's tag is wrong: someone else wrote or changed it")
+            raise BadFrame(
+                "tampered",
+                "a frame's authentication tag is wrong: someone else wrote or changed it",
+            )
 
 
 def transcript(hello: Hello, welcome: Welcome) -> bytes:

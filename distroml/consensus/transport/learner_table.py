@@ -1,6 +1,6 @@
 """The learners known to a node's links, in addition to its configured peers.
 
-A learner says in its hello where it listens; it is then dialed like any peer. It is forgotten once it has been away
+A learner announces in its hello where it listens; it is then dialed like any peer. It is removed once it has been disconnected
 for long, so the table stays small. Names are unique: a second living node of one name is refused.
 """
 
@@ -13,11 +13,11 @@ from distroml.consensus.transport.frames import Address, Hello
 
 MAX_LEARNERS: Final = 512
 FORGET_S: Final = 600.0
-"""A learner that has not been connected for this long is forgotten; it may come back as if it were new."""
+"""A learner that has not been connected for this long is removed; it may come back as if it were new."""
 
 
 class LearnerTable:
-    """`connected` tells whether a learner has an established connection to this node now."""
+    """`connected` returns whether a learner has an established connection to this node now."""
 
     def __init__(self, connected: Callable[[str], bool]) -> None:
         self._connected = connected
@@ -60,7 +60,7 @@ class LearnerTable:
         return changed
 
     def forgettable(self, now: float) -> list[str]:
-        """Learners that have been away for `FORGET_S`. Those that are connected count as seen now."""
+        """Learners that have been disconnected for `FORGET_S`. Those that are connected count as seen now."""
         for name in self._addresses:
             if self._connected(name):
                 self._seen_at[name] = now

@@ -5,7 +5,7 @@ those it accepted. A peer is *connected* while its control lane is up in both di
 newest connection per peer and lane counts, so frames of an old one are never delivered. Everything
 is bounded: frames, queues, handshakes, reconnect attempts per second.
 
-The peers are those that the flags name, and learners that dial. Once the voters have changed, nodes tell each other the
+The peers are those that the flags name, and learners that dial. Once the voters have changed, nodes send each other the
 membership in their logs, and dial the voters of all these (`address_book`).
 """
 
@@ -47,7 +47,7 @@ __all__ = ["Address", "Channel", "Lane", "LinkLimits", "LinkSecurity", "PeerLink
 logger = logging.getLogger(__name__)
 
 WARN_AGAIN_S: Final = 60.0
-"""A refusal that goes on is logged at least this often."""
+"""A refusal that persists is logged at least this often."""
 
 FrameHandler = Callable[[str, bytes], None]
 LinkHandler = Callable[[str, bool], None]
@@ -113,7 +113,7 @@ class PeerLinks:
         self._link_handlers.append(handler)
 
     def on_membership(self, handler: MembershipHandler) -> None:
-        """`handler(peer, membership)` is called with what an authenticated peer says of its log, also of another timeline."""
+        """`handler(peer, membership)` is called with what an authenticated peer reports about its log, also of another timeline."""
         self._membership_handlers.append(handler)
 
     @property
@@ -121,13 +121,13 @@ class PeerLinks:
         return self._book.own
 
     def follow(self, membership: Membership | None) -> None:
-        """This node's log has this membership now: tell the peers, and dial its voters."""
+        """This node's log has this membership now: notify the peers, and dial its voters."""
         if membership == self.membership:
             return
         self._book.own = membership
         for (_, lane), outbound in self._outbound.items():
             if lane is Lane.CONTROL:
-                self._tell_membership(outbound)
+                self._notify_membership(outbound)
         self._drop_other_timelines()
         self._update_peers()
 
@@ -216,7 +216,7 @@ class PeerLinks:
         self.counters[counter] = total = self.counters.get(counter, 0) + by
         return total
 
-    def count_loudly(self, counter: str, peer: str) -> tuple[int, bool]:
+    def count_and_warn(self, counter: str, peer: str) -> tuple[int, bool]:
         """Count an event. Returns the total and whether to log a warning about this peer ("": all strangers together).
 
         A warning is due the 1st, 2nd, 4th, 8th … time, and after `WARN_AGAIN_S` without one.
@@ -245,9 +245,9 @@ class PeerLinks:
             self._update_peers()
         return peer in book.heard
 
-    def _tell_membership(self, outbound: Outbound) -> None:
+    def _notify_membership(self, outbound: Outbound) -> None:
         if outbound.version >= 4:
-            outbound.say(Members(self.membership))
+            outbound.send_message(Members(self.membership))
 
     def _drop_other_timelines(self) -> None:
         timeline, heard = self._book.timeline, self._book.heard
@@ -315,7 +315,7 @@ class PeerLinks:
                 backoff_s = backoff.first_s
                 self._outbound[peer, lane] = connection
                 if connection.hello.membership != self.membership:
-                    self._tell_membership(connection)
+                    self._notify_membership(connection)
                 self._refresh(peer)
                 await asyncio.shield(connection.closed)
                 self._outbound.pop((peer, lane), None)
@@ -428,7 +428,7 @@ class PeerLinks:
         # the hello.
         reason = self.admit(connection, hello)
         if reason is not None:
-            connection.refuse(reason, f"{connection.other} has proved itself too late")
+            connection.refuse(reason, f"{connection.other} authenticated too late")
             return
         self._pending.discard(connection)
         if hello.learner_at:
@@ -503,16 +503,16 @@ class PeerLinks:
     # ------------------------------------------------------------------ up and down
 
     def _refresh(self, peer: str, *, broken: bool = False) -> None:
-        """Tells subscribers when the pair of control connections came up or went down."""
+        """Notifies subscribers when the pair of control connections came up or went down."""
         both = (peer, Lane.CONTROL) in self._inbound and (peer, Lane.CONTROL) in self._outbound
         if peer in self._up and (broken or not both):
             self._up.discard(peer)
-            self._tell(peer, False)
+            self._notify(peer, False)
         if both and peer not in self._up:
             self._up.add(peer)
-            self._tell(peer, True)
+            self._notify(peer, True)
 
-    def _tell(self, peer: str, up: bool) -> None:
+    def _notify(self, peer: str, up: bool) -> None:
         self.count("links_up" if up else "links_down")
         if self._closed:
             return

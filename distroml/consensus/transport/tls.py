@@ -106,7 +106,7 @@ class TlsEndpoint:
             self._heard_bytes += len(data)
             if not self.handshake():
                 if self._heard_bytes > MAX_TLS_HANDSHAKE_BYTES:
-                    raise BadFrame("oversize", "a TLS handshake does not end")
+                    raise BadFrame("oversize", "a TLS handshake does not complete")
                 return b""
         return self._read()
 
@@ -300,7 +300,7 @@ def _words(error: Exception) -> str:
 
 
 def _meet(server: ssl.SSLContext, client: ssl.SSLContext) -> TlsEndpoint:
-    """The dialing end after a whole handshake in memory. Raises BadFrame."""
+    """The dialing end after a complete handshake in memory. Raises BadFrame."""
     dialer, acceptor = TlsEndpoint(client, server_side=False), TlsEndpoint(server, server_side=True)
     _greet(dialer, acceptor)
     acceptor.receive(dialer.outgoing())

@@ -64,8 +64,8 @@ def run(
         min_learners: the fewest.
         namespace: that of the learners.
         scale_down_delay_s: how long a learner stays after it was last needed.
-        interval_s: how often jobs and learners are looked at.
-        health_url: where to answer a liveness probe.
+        interval_s: how often jobs and learners are polled.
+        health_url: where to serve the liveness probe.
     """
     if min_learners > max_learners:
         raise ConfigError(

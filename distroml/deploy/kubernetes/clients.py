@@ -76,8 +76,8 @@ class Kubernetes:
         except (aiohttp.ClientError, TimeoutError, ValueError) as error:
             # Not its repr, which has the request's headers.
             cause = str(error) or "timed out"
-            raise Unavailable(f"Kubernetes did not answer {method} {path}: {cause}") from None
+            raise Unavailable(f"Kubernetes did not respond to {method} {path}: {cause}") from None
         if not response.ok:
             message = str(answer.get("message", response.reason))[:MAX_ERROR_CHARACTERS]
-            raise _ERRORS.get(response.status, Unavailable)(f"Kubernetes answered: {message}")
+            raise _ERRORS.get(response.status, Unavailable)(f"Kubernetes responded: {message}")
         return answer

@@ -24,7 +24,7 @@ _IGNORE_ALL = b"# Keys of a DistroML cluster.\n*\n"
 def write_secrets(
     directory: Path, *, namespace: str, voters: int, learners: int, hosts: Sequence[str] = ()
 ) -> None:
-    """Make what ``directory`` lacks. The CA's key is in none of the Secrets.
+    """Create what is missing in ``directory``. The CA's key is in none of the Secrets.
 
     Raises:
         ConfigError: a name is wrong, or the directory cannot be used.

@@ -55,7 +55,7 @@ class Jobs:
         try:
             async with Cluster(token=await self._token(namespace)) as member:
                 # The key covers a request that is still on its way. The tag covers the rest,
-                # because keys are forgotten in time and belong to one token.
+                # because keys are evicted eventually and belong to one token.
                 found = await _tagged(member, resource)
                 return found or await member.submit(submission(resource), key=uid)
         except Unauthorized:

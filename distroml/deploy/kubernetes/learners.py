@@ -62,7 +62,7 @@ class Autoscaler:
         max_slots = scaling.other_slots(nodes) + bounds.max_learners * bounds.learner_slots
         demand = await self._demand(max_slots)
         with_workers = {worker["node"] for worker in (await self._cluster.workers())["workers"]}
-        # Only a learner that runs can tell when a secret or a label has been added.
+        # Only a learner that runs can report that a secret or a label has been added.
         own_slots = max(demand.get("pool_slots", 0), min(1, demand.get("unsuited", 0)))
         one_node = demand.get("one_node", ())
         return scaling.needed(

@@ -71,7 +71,7 @@ def _others(nodes: Sequence[Node]) -> list[Node]:
 
 
 def _to_hold(bounds: Bounds, sizes: Sequence[int], nodes: Sequence[Node]) -> int:
-    """The learners that it takes to put each of these jobs on the first node with room, other nodes before learners."""
+    """The learners that it takes to put each of these jobs on the first node with capacity, other nodes before learners."""
     up = {node.ordinal: node for node in nodes if node.status not in GONE}
     others = [node.slots - node.slots_used for node in _others(nodes)]
     free = others + [

@@ -101,13 +101,13 @@ def of_error(resource: Document, error: DistroMLError, now: str) -> dict[str, An
 
 
 def events(old: Document, new: Document) -> list[Event]:
-    """What is worth telling of a change of status."""
+    """What is worth reporting about a change of status."""
     found = []
     synced = _conditions(new)[SYNCED]
     if synced["reason"] != _conditions(old).get(SYNCED, {}).get("reason"):
         kind = "Normal" if synced["status"] == "True" else "Warning"
         found.append(Event(kind, synced["reason"], synced["message"]))
-    # Most recoveries are over before the next look, so the phase does not show them.
+    # Most recoveries are over before the next poll, so the phase does not show them.
     if new.get("restarts", 0) > old.get("restarts", 0):
         message = f"Restart {new['restarts']}; see 'distroml incidents {new['jobId']}'."
         found.append(Event("Warning", "Restarted", message))

@@ -1,4 +1,4 @@
-"""What Slurm says about an allocation, through its variables and its commands."""
+"""What Slurm reports about an allocation, through its variables and its commands."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ def live_state(job_id: str) -> str | None:
     try:
         lines = _call("squeue", "--noheader", "--states=all", "--format=%A %T", f"--jobs={job_id}")
     except Unavailable as error:
-        if "Invalid job id" in error.detail:  # Slurm forgets a job minutes after its end
+        if "Invalid job id" in error.detail:  # Slurm purges a job minutes after its end
             return None
         raise
     # The id of an array lists all of its tasks.

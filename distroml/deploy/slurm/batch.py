@@ -42,7 +42,7 @@ class Interruption(StrEnum):
 
     TIME_LIMIT = "The time limit is near"
     HOSTS_LOST = "Too many hosts were lost"
-    TERMINATED = "The allocation was told to end"
+    TERMINATED = "The allocation was terminated"
 
 
 _SIGNALS: Final = {
@@ -93,7 +93,7 @@ class Batch:
 
     def _why_not_requeue(self) -> str:
         if self._interruption is Interruption.TERMINATED:
-            return "it was told to end"
+            return "it was terminated"
         if not self._has_begun:
             return "the time was up before anything could run, so ask for a longer --time"
         if self.allocation.restarts >= self.max_requeues:
@@ -114,7 +114,7 @@ class Batch:
         if job and own:
             output = asyncio.create_task(runs.show_output(cluster.client, job, self.say))
             stack.callback(output.cancel)
-        await self._attend(cluster)
+        await self._supervise(cluster)
         if job is None or self._interruption:
             return None
         if output:
@@ -134,7 +134,7 @@ class Batch:
         addresses = await asyncio.to_thread(allocation.addresses, self.allocation)
         gpus = await asyncio.to_thread(allocation.gpus, self.allocation)
         tasks = await stack.enter_async_context(step.running(self.state, addresses, gpus, self.say))
-        if warning := layout.processor_warning(tasks.offers):
+        if warning := layout.cpu_warning(tasks.offers):
             self.say(warning)
         cluster = await stack.enter_async_context(started(tasks, addresses, self.state))
         stack.push_async_callback(self._save, cluster)
@@ -180,12 +180,12 @@ class Batch:
             self.say(line)
         return job
 
-    async def _attend(self, cluster: Cluster) -> None:
+    async def _supervise(self, cluster: Cluster) -> None:
         """Until no job is left that fits into the allocation, or lost hosts keep all from running."""
         could_run_at = progress_due_at = time.monotonic()
         while time.monotonic() - could_run_at < STALL_LIMIT_S:
             with contextlib.suppress(Unavailable):
-                jobs = await runs.going_on(cluster.client)
+                jobs = await runs.running_or_waiting(cluster.client)
                 needs = [runs.slots_needed(job["spec"]) for job in jobs]
                 fewest = min((need for need in needs if need <= cluster.slots), default=0)
                 if not fewest and self.arguments:
@@ -208,9 +208,9 @@ class Batch:
             except DistroMLError as error:
                 where = f"not written: {error.detail}"
             self.say(f"Results of {ended['name']}: {where}")
-        if not await receivers.all_told(client):
+        if not await receivers.all_delivered(client):
             self.say(
-                "A tracker or webhook does not have everything yet; the next allocation with this state directory goes on sending."
+                "A tracker or webhook has not received everything yet; the next allocation with this state directory sends the rest."
             )
         if job["status"] not in TERMINAL:
             return EXIT_UNFINISHED

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 CALL_TIMEOUT_S: Final = 120.0
 """Generous, because a call that fails can cost an allocation that was long waited for."""
-LOOK_LIMIT_S: Final = 5.0
+POLL_TIMEOUT_S: Final = 5.0
 
 
 @dataclass(frozen=True)
@@ -47,7 +47,7 @@ class Cluster:
 
         async def missing() -> set[str]:
             try:
-                views = await asyncio.wait_for(self._alive(), LOOK_LIMIT_S)
+                views = await asyncio.wait_for(self._alive(), POLL_TIMEOUT_S)
             except (TimeoutError, Unavailable, Unauthorized):
                 views = []  # they are starting, or have yet to learn the token
             if to_train:

@@ -69,14 +69,14 @@ def place(offers: Sequence[Offer], addresses: Mapping[str, str]) -> list[Node]:
     return nodes
 
 
-def processor_warning(offers: Sequence[Offer]) -> str:
-    """What to tell the owner if workers will wait for processors; Slurm gives a host one unless it is asked for more."""
+def cpu_warning(offers: Sequence[Offer]) -> str:
+    """A warning if workers will wait for CPUs; Slurm gives a host one unless it is asked for more."""
     for offer in sorted(offers, key=lambda offer: offer.host):
         # Beside a GPU's worker, something has to load its data.
         if offer.processors < offer.slots + bool(offer.slots and offer.gpus):
             option = "--cpus-per-gpu" if offer.gpus else "--cpus-per-task"
             return (
-                f"Warning: {offer.host} has too few processors ({offer.processors}) for its slots ({offer.slots}), so "
+                f"Warning: {offer.host} has too few CPUs ({offer.processors}) for its slots ({offer.slots}), so "
                 f"training will be slow. Ask sbatch for more with {option}."
             )
     return ""

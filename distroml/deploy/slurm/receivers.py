@@ -23,7 +23,7 @@ from distroml.model.webhooks import DeliveryStatus
 from distroml.spec.names import DEFAULT_PROJECT
 from distroml.spec.tracking import Tracking
 
-TELLING_LIMIT_S: Final = 90.0
+DELIVERY_TIMEOUT_S: Final = 90.0
 
 
 async def allow(client: AsyncClient, spec: Json) -> None:
@@ -54,7 +54,7 @@ async def _destinations(text: str) -> list[str]:
     return sorted(hosts)
 
 
-async def all_told(client: AsyncClient, limit_s: float = TELLING_LIMIT_S) -> bool:
+async def all_delivered(client: AsyncClient, limit_s: float = DELIVERY_TIMEOUT_S) -> bool:
     """Wait until trackers and webhooks have everything about the jobs that have ended; False if that takes too long."""
     with contextlib.suppress(TimeoutError, Unavailable):
         async with asyncio.timeout(limit_s):

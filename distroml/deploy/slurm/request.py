@@ -43,7 +43,7 @@ class Request(Struct, frozen=True):
 
 
 def earlier_job(request: Request, tagged: Sequence[Json]) -> Json | None:
-    """The job that answers a request, of those with ``TAG``; None if a new one is due.
+    """The job that matches a request, of those with ``TAG``; None if a new one is due.
 
     Raises:
         Conflict: another request's job is unfinished. Most likely its file was edited since.

@@ -40,7 +40,7 @@ async def listed(
             return jobs
 
 
-async def going_on(client: AsyncClient) -> list[Json]:
+async def running_or_waiting(client: AsyncClient) -> list[Json]:
     """Jobs that have slots or wait for them."""
     return await listed(client, status=",".join(ACTIVE - {JobStatus.PAUSED}))
 
@@ -49,7 +49,7 @@ async def pause_all(client: AsyncClient, state: StateDirectory) -> None:
     """Returns once every job is saved; the caller limits the time."""
     while True:
         with contextlib.suppress(Unavailable):
-            if not (jobs := await going_on(client)):
+            if not (jobs := await running_or_waiting(client)):
                 return
             await _pause(client, state, [job for job in jobs if not job["pause_requested"]])
         await asyncio.sleep(POLL_S)
@@ -93,7 +93,7 @@ async def keep_results(client: AsyncClient, job: Json, state: StateDirectory) ->
     """Write what a finished job made as plain files, since no API is left after the allocation."""
     job_id: str = job["job_id"]
     folder = state.results / job_id
-    record = folder / "job.json"  # written last: with it, the folder is whole
+    record = folder / "job.json"  # written last: with it, the folder is complete
     if record.exists():
         return folder
     folder.mkdir(parents=True, exist_ok=True)

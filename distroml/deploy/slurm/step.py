@@ -38,7 +38,7 @@ _SHARES: Final = (
 
 
 class Step:
-    """A running srun, and what its tasks have said."""
+    """A running srun, and what its tasks have reported."""
 
     def __init__(self, srun: Process, say: Callable[[str], None]) -> None:
         assert srun.stdin is not None
@@ -56,7 +56,7 @@ class Step:
         deadline = time.monotonic() + START_LIMIT_S
         while hosts := await missing():
             if self._failure or self.ended.done():
-                raise Unavailable(self._failure or "srun has ended; its messages above say why.")
+                raise Unavailable(self._failure or "srun has ended; see its messages above.")
             if time.monotonic() > deadline:
                 raise Unavailable(
                     f"The nodes on {', '.join(sorted(hosts))} were not ready within {START_LIMIT_S:g} s; "
@@ -96,7 +96,7 @@ async def running(
     if gpus.per_host:
         # A step inherits --gpus-per-task. One that names GPUs inherits no other generic resource, so this is not the first choice.
         choices.append(["--overlap", f"--gpus-per-node={gpus.per_host}"])
-    # A step that overlaps does not get all of --gpus. Before 26.05.3 it also loses GPUs on sockets where the job has no processor.
+    # A step that overlaps does not get all of --gpus. Before 26.05.3 it also loses GPUs on sockets where the job has no CPU.
     choices.append([f"--gpus={gpus.total}"])
     for options in choices:
         async with _started(state, hosts, options, say) as step:

@@ -42,12 +42,12 @@ _TIMEOUTS: Final = {"DISTROML_ELECTION_TIMEOUT_MS": "1500", "DISTROML_NODE_TIMEO
 
 
 def offer(host: str, ports: tuple[int, ...], environ: Mapping[str, str]) -> Offer:
-    """It has a slot for each GPU that the task has on this host; without GPUs, one for each processor."""
+    """It has a slot for each GPU that the task has on this host; without GPUs, one for each CPU."""
     processors = int(environ["SLURM_CPUS_ON_NODE"])
     gpus = int(environ.get("SLURM_GPUS_ON_NODE") or 0)
     given = environ.get("DISTROML_SLOTS", "").strip()
     if given and not given.isdecimal():
-        raise ConfigError(f"DISTROML_SLOTS must be a whole number, not {given!r}.")
+        raise ConfigError(f"DISTROML_SLOTS must be an integer, not {given!r}.")
     return Offer(host, int(given or gpus or processors), ports, processors, gpus)
 
 
@@ -113,7 +113,7 @@ def _reserve_port(stack: contextlib.ExitStack) -> int:
 def _serve(host: str, state: StateDirectory, stack: contextlib.ExitStack) -> None:
     if not state.nodes.is_dir():
         raise ConfigError(
-            f"{state.root} is not there; put the state directory on a file system that all hosts share."
+            f"{state.root} does not exist; put the state directory on a file system that all hosts share."
         )
     ports = tuple(_reserve_port(stack) for _ in range(PORTS_PER_HOST))
     print(msgspec.json.encode(offer(host, ports, os.environ)).decode(), flush=True)

@@ -36,7 +36,7 @@ _OPTIONS: Final = (
 )
 _LOADER: Final = "import json, sys; exec(json.loads(sys.stdin.buffer.readline()))"
 _ADVICE: Final = {
-    "IDENTIFICATION HAS CHANGED": "Its host key has changed. Find out why before you trust it; '{ssh}' says more.",
+    "IDENTIFICATION HAS CHANGED": "Its host key has changed. Find out why before you trust it; '{ssh}' shows details.",
     "Host key verification failed": "Run '{ssh}' once, and check its fingerprint.",
     "Permission denied": "'{ssh}' must work without a password: see ssh-copy-id and ssh-add.",
     "Could not resolve": "Check its name in the hosts file.",
@@ -76,10 +76,10 @@ def call(
     line, whole, _ = rest.partition(b"\n")
     if not (marked and whole):
         raise HostError(_explain(cluster, host, done))
-    answer = json.loads(line)
-    if "error" in answer:
-        raise HostError(answer["error"])
-    return answer["result"]
+    response = json.loads(line)
+    if "error" in response:
+        raise HostError(response["error"])
+    return response["result"]
 
 
 def on_each(
@@ -117,7 +117,7 @@ def _run(command: list[str], stdin: bytes, timeout_s: float) -> subprocess.Compl
     try:
         return subprocess.run(command, input=stdin, capture_output=True, timeout=timeout_s)
     except subprocess.TimeoutExpired:
-        raise HostError(f"no answer within {timeout_s:g} s. Check its load and disks.") from None
+        raise HostError(f"no response within {timeout_s:g} s. Check its load and disks.") from None
     except OSError as error:
         raise ConfigError(f"ssh cannot be run: {error.strerror}. Install OpenSSH.") from None
 
@@ -125,7 +125,7 @@ def _run(command: list[str], stdin: bytes, timeout_s: float) -> subprocess.Compl
 def _explain(cluster: Cluster, host: Host, done: subprocess.CompletedProcess[bytes]) -> str:
     said = on_host.last_lines(done.stderr or done.stdout, 2)
     if done.returncode != _SSH_FAILED:
-        return f"{said}\nPython did not answer there. Name one of 3.11 or newer with --python."
+        return f"{said}\nPython did not respond there. Name one of 3.11 or newer with --python."
     usual = "Check that '{ssh}' works."
     if host.port:  # MPICH writes slots so
         usual += f" ':{host.port}' is the port of ssh; slots are written as slots=N."

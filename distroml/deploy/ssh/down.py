@@ -18,8 +18,8 @@ def stop_nodes(
     """Stop the named nodes, or all. Returns whether each was running, and why others failed.
 
     Args:
-        delete: remove their data and forget them; with the last one, the cluster.
-        force: also forget those that failed.
+        delete: remove their data and their records; with the last one, the cluster.
+        force: also drop the records of those that failed.
 
     Raises:
         NotFound: a name is not a node's; nothing was stopped.

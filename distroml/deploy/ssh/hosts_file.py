@@ -114,5 +114,5 @@ def _host(text: str) -> str:
 
 def _number(text: str, what: str, least: int, most: int) -> int:
     if not (text.isdecimal() and least <= int(text) <= most):
-        raise ValueError(f"{what} must be a whole number from {least} to {most}, not '{text}'")
+        raise ValueError(f"{what} must be an integer from {least} to {most}, not '{text}'")
     return int(text)

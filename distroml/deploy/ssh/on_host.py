@@ -1,4 +1,4 @@
-"""The program that runs on a host: one request from standard input, one answer.
+"""The program that runs on a host: one request from standard input, one response.
 
 It is sent with each request, and runs where nothing is installed yet: it needs only Python 3.8.
 """
@@ -175,7 +175,7 @@ class Node:
         if not (
             self._end(signal.SIGTERM, STOP_TIMEOUT_S) or self._end(signal.SIGKILL, KILL_TIMEOUT_S)
         ):
-            raise HostError(f"process {self._pid()} does not end. Check the host's disks.")
+            raise HostError(f"process {self._pid()} does not exit. Check the host's disks.")
         if delete and self._directory.exists():
             _run("chmod", "-R", "u+rwX", str(self._directory))  # jobs may leave read-only folders
             shutil.rmtree(self._directory)
@@ -214,7 +214,7 @@ class Node:
 
 
 def last_lines(output: bytes, count: int = 10) -> str:
-    """Where programs say why they failed."""
+    """Where programs report why they failed."""
     return "\n".join(output.decode(errors="replace").strip().splitlines()[-count:])
 
 
@@ -252,7 +252,7 @@ def _configure(place: Path, python: str, settings: dict[str, Any], files: dict[s
 
 
 def _write(path: Path, content: bytes) -> str:
-    """Whole or not at all, and for this user only."""
+    """Atomically, and for this user only."""
     with tempfile.NamedTemporaryFile(dir=path.parent, delete=False) as file:
         file.write(content)
         file.flush()
@@ -291,10 +291,10 @@ def _why_not_ready(host: str, port: int, trust: ssl.SSLContext) -> str:
     api = http.client.HTTPSConnection(host, port, timeout=CONNECT_TIMEOUT_S, context=trust)
     try:
         api.request("GET", "/ready")
-        answer = api.getresponse()
-        return "" if answer.status == 200 else str(json.load(answer)["detail"])
+        response = api.getresponse()
+        return "" if response.status == 200 else str(json.load(response)["detail"])
     except (OSError, ValueError, http.client.HTTPException) as error:
-        return f"its API does not answer: {error}."
+        return f"its API does not respond: {error}."
     finally:
         api.close()
 
@@ -311,10 +311,10 @@ def _unreached(voters: list[tuple[str, int]]) -> str:
 def main() -> None:
     node, action, arguments = json.loads(sys.stdin.buffer.readline())
     try:
-        answer = {"result": getattr(Node(**node), action)(**arguments)}
+        response = {"result": getattr(Node(**node), action)(**arguments)}
     except (HostError, OSError, subprocess.SubprocessError) as error:
-        answer = {"error": str(error)}
-    print(MARK + json.dumps(answer))
+        response = {"error": str(error)}
+    print(MARK + json.dumps(response))
 
 
 if __name__ == "__main__":

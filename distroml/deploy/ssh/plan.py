@@ -24,7 +24,7 @@ _OWN_SETTINGS: Final = frozenset(
 
 
 class Cluster(Struct, frozen=True, kw_only=True):
-    """What ``up`` has been told and has chosen, over all its runs."""
+    """What ``up`` was given and has chosen, over all its runs."""
 
     name: str
     hosts: dict[str, Host] = {}
@@ -61,7 +61,7 @@ def with_options(cluster: Cluster, options: Mapping[str, Any]) -> Cluster:
         raise ConfigError(f"Remove {', '.join(taken)} from --config: 'distroml up' decides that.")
     for key, value in new.settings.items():
         if not isinstance(value, str | int | float):
-            raise ConfigError(f"--config: {key} must be a text, a number, true or false.")
+            raise ConfigError(f"--config: {key} must be a string, a number, true or false.")
     return new
 
 
@@ -123,7 +123,7 @@ def _voter_count(hosts: int, wanted: int | None) -> int:
 
 def _fixed(cluster: Cluster, option: str) -> ConfigError:
     return ConfigError(
-        f"Cluster '{cluster.name}' was founded with {option}, which cannot change. For another "
+        f"Cluster '{cluster.name}' was created with {option}, which cannot change. For another "
         "cluster, give --cluster NAME."
     )
 

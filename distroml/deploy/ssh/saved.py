@@ -53,7 +53,7 @@ class SavedCluster:
         return sorted(file.parent.name for file in files)
 
     def authority(self) -> str:
-        """The CA's certificate, which tells this cluster from others of its name; empty before it is made."""
+        """The CA's certificate, which distinguishes this cluster from others of its name; empty before it is made."""
         path = self.pki / "ca.crt"
         return read_authorities(path, field="cluster") if path.exists() else ""
 

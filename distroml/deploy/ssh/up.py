@@ -55,7 +55,7 @@ def start_nodes(
         down, lambda host: call(cluster, host, "start", **setups[host.name])
     )
     if failures:
-        raise Unavailable(f"Not all nodes were started; mend this and try again.{listed(failures)}")
+        raise Unavailable(f"Not all nodes were started; fix this and try again.{listed(failures)}")
     note(f"Started {', '.join(started)}." if started else "All nodes are running already.")
     if old := [name for name in current if not current[name] and name not in started]:
         note(

@@ -125,7 +125,7 @@ class Entry(Struct, frozen=True, gc=False, array_like=True):
     """One log entry: a command and who proposed it, so that a retry is applied once.
 
     ``(proposer, incarnation, sequence)`` names the proposal. Results of sequences below ``settled`` have been
-    seen by the proposer and may be forgotten (RIFL, Lee et al., SOSP 2015).
+    seen by the proposer and may be discarded (RIFL, Lee et al., SOSP 2015).
     """
 
     proposer: str
@@ -139,7 +139,7 @@ class Entry(Struct, frozen=True, gc=False, array_like=True):
 
 
 class Outcome(Struct, frozen=True, gc=False):
-    """What ``apply`` answers the proposer; ``error`` is a slug of ``distroml.errors`` or empty."""
+    """What ``apply`` returns to the proposer; ``error`` is a slug of ``distroml.errors`` or empty."""
 
     index: int
     error: str = ""

@@ -28,7 +28,7 @@ class CommitCheckpoint(Command, frozen=True, gc=False, kw_only=True):
 
 
 class AbandonCheckpoint(Command, frozen=True, gc=False, kw_only=True):
-    """The checkpoint of ``step`` will not be completed; training goes on."""
+    """The checkpoint of ``step`` will not be completed; training continues."""
 
     job_id: str
     generation: int

@@ -56,7 +56,7 @@ class IdentifyCluster(Command, frozen=True, gc=False, kw_only=True):
 
 
 class EraseRun(Requested, frozen=True, gc=False, kw_only=True):
-    """A forgotten run is about to be deleted from the database; this is only for the audit trail."""
+    """A removed run is about to be deleted from the database; this is only for the audit trail."""
 
     job_id: str
     project: str

@@ -44,7 +44,7 @@ class FailDatasetTask(Command, frozen=True, gc=False, kw_only=True):
 
 
 class RemoveDataset(Write, frozen=True, gc=False, kw_only=True):
-    """Forget a version. Its files stay where they are."""
+    """Remove a version. Its files stay where they are."""
 
     project: str
     name: str

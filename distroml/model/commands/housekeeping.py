@@ -22,7 +22,7 @@ class LabelJob(Write, frozen=True, gc=False, kw_only=True):
 
 
 class PurgeJobs(Write, frozen=True, gc=False, kw_only=True):
-    """Forget the first ``PURGE_BATCH`` ended jobs that are selected when it is applied. Its outcome names them."""
+    """Delete the first ``PURGE_BATCH`` ended jobs that are selected when it is applied. Its outcome names them."""
 
     selection: Selection
     ended_before: float | None = None

@@ -1,4 +1,4 @@
-"""Looking into a running job."""
+"""Inspecting a running job."""
 
 from __future__ import annotations
 

@@ -46,7 +46,7 @@ class StopRecovering(Write, frozen=True, gc=False, kw_only=True):
 
 
 class RemoveJob(Write, frozen=True, gc=False, kw_only=True):
-    """Forget a finished job."""
+    """Delete a finished job."""
 
     job_id: str
 

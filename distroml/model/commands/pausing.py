@@ -1,4 +1,4 @@
-"""A run gives up its slots and goes on later: on request, or because the coordinator says so."""
+"""A run gives up its slots and resumes later: on request, or by a decision of the coordinator."""
 
 from __future__ import annotations
 

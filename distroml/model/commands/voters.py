@@ -12,7 +12,7 @@ class AddVoter(Requested, frozen=True, gc=False, kw_only=True):
 
 
 class RemoveVoter(Requested, frozen=True, gc=False, kw_only=True):
-    """A node does not vote any more. If it is gone, the cluster forgets it."""
+    """A node does not vote any more. If it is gone, the cluster removes it."""
 
     name: str
 

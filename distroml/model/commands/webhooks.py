@@ -14,14 +14,14 @@ class AllowWebhooks(Write, frozen=True, gc=False, kw_only=True):
 
 
 class AddWebhook(Write, frozen=True, gc=False, kw_only=True):
-    """Tell a receiver about a project's jobs, or about one of them."""
+    """Notify a receiver about a project's jobs, or about one of them."""
 
     project: str
     webhook: Webhook
 
 
 class RemoveWebhook(Write, frozen=True, gc=False, kw_only=True):
-    """Tell a receiver nothing more, not even what is pending."""
+    """Stop notifying a receiver, and drop what is pending."""
 
     project: str
     webhook_id: str

@@ -64,7 +64,7 @@ class ExpireWorkers(Command, frozen=True, gc=False, kw_only=True):
 
 
 class RemoveWorkerGroup(Write, frozen=True, gc=False, kw_only=True):
-    """Forget a group in which no worker lives."""
+    """Delete a group that has no live worker."""
 
     project: str
     group: str

@@ -53,7 +53,7 @@ class Parsing(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only
 
     format: FormatName | None = None
     include: Annotated[
-        _Patterns, Meta(description="only these files, as patterns of .gitignore's kind")
+        _Patterns, Meta(description="only these files, as .gitignore-style patterns")
     ] = ()
     exclude: Annotated[_Patterns, Meta(description="not these files")] = ()
     on_error: Annotated[
@@ -86,7 +86,7 @@ class Parsing(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only
         Annotated[Escape, Meta(description="in which values of CSV a backslash escapes")] | None
     ) = None
     orient: (
-        Annotated[Orient, Meta(description="how a JSON file holds its samples, in pandas' words")]
+        Annotated[Orient, Meta(description="how a JSON file holds its samples, in pandas' terms")]
         | None
     ) = None
     records_key: (
@@ -280,7 +280,7 @@ def resolve(
         before_index: a name without a version means the newest one from before this place in the log.
 
     Raises:
-        NotFound: says what there is instead.
+        NotFound: lists what exists instead.
     """
     wanted = parse_reference(reference)
     versions = versions_of(shelves, project, wanted.name) if wanted else ()

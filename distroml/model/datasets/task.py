@@ -28,7 +28,7 @@ class DatasetTask(Struct, frozen=True, gc=False, kw_only=True):
     status: TaskStatus = TaskStatus.RUNNING
     reason: str = ""
     notes: tuple[str, ...] = ()
-    """What its job has to tell besides, such as files that were passed over."""
+    """What its job reports besides, such as files that were skipped."""
     dataset: DatasetVersion | None = None
     """What it has registered or verified."""
     finished_at: float | None = None

@@ -1,7 +1,7 @@
-"""The jobs that index, verify and prepare datasets: what they are told, and what they leave. Pure.
+"""The jobs that index, verify and prepare datasets: their inputs and outputs. Pure.
 
 Such a job is a script job that a node makes of an **order**. Its work is cut into **lots**, which do not depend on the
-number of ranks. A rank leaves a file in the working directory for each lot that it has finished, so a restart goes on with
+number of ranks. A rank leaves a file in the working directory for each lot that it has finished, so a restart continues with
 the others. When the job has completed, the leader makes the outcome of those files (``registry.results``).
 """
 
@@ -32,7 +32,7 @@ PROGRAM: Final = "python -P -m distroml.runtime.dataset_jobs"
 """``-P``: no file of the user's code takes the place of a library."""
 ORDER_VARIABLE: Final = "DISTROML_DATASET_ORDER"
 REFUSED_EXIT: Final = 78
-"""With it a script says that it would only fail again."""
+"""With it a script signals that it would only fail again."""
 RESULTS: Final = "distroml-results"
 """The directory, in the job's working directory, of all that it leaves."""
 PLAN_SUFFIX: Final = ".plan"
@@ -121,7 +121,9 @@ class Preparation(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_
         | None
     ) = None
     chat_date: (
-        Annotated[_Text, Meta(description="what the chat template takes for today: 2026-01-31")]
+        Annotated[
+            _Text, Meta(description="the date that the chat template uses as today: 2026-01-31")
+        ]
         | None
     ) = None
     split_turns: Annotated[
@@ -129,7 +131,7 @@ class Preparation(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_
         Meta(description="a chat becomes several documents where the template rewrites its turns"),
     ] = False
     isolate: Annotated[
-        bool, Meta(description="texts are packed as chats are: whole, and with their borders")
+        bool, Meta(description="texts are packed as chats are: unsplit, and with their boundaries")
     ] = False
     too_long: (
         Annotated[

@@ -33,7 +33,7 @@ class Generation(Struct, frozen=True, gc=False, kw_only=True):
     joining: tuple[int, ...] = ()
     """Ranks that had no part in the generation before."""
     planned: bool = False
-    """Not because of a failure: the ranks of the generation before change over after a whole step."""
+    """Not because of a failure: the ranks of the generation before change over at a step boundary."""
     running_at: float | None = None
     """When all ranks were training, as the coordinator saw it."""
     from_initial: bool = False

@@ -10,13 +10,13 @@ from distroml.model.jobs.stacks import Stacks
 
 
 class FailureKind(StrEnum):
-    """Which signal told of a failure."""
+    """Which signal revealed a failure."""
 
     EXIT = "exit"
     ERROR = "error"
     NODE_LOST = "node_lost"
     NODE_LEFT = "node_left"
-    """It said goodbye or drains: nobody's fault."""
+    """It shut down gracefully or is draining: nobody's fault."""
     NODE_RESTARTED = "node_restarted"
     HANG = "hang"
     START_TIMEOUT = "start_timeout"
@@ -91,7 +91,7 @@ class Incident(Struct, frozen=True, gc=False, kw_only=True):
     met_at: float | None = None
     """When the last rank was connected with all others."""
     restored_at: float | None = None
-    """When the last rank had the state to go on with."""
+    """When the last rank had the state to resume from."""
     resume_step: int | None = None
     """Steps done when the next generation began to train; until then as the coordinator expects it."""
     source: str = ""

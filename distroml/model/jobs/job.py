@@ -106,7 +106,7 @@ class Job(Struct, frozen=True, gc=False, kw_only=True):
     save_request: int = 0
     """How often a checkpoint was asked for."""
     saved_request: int = 0
-    """The newest of these requests that a committed checkpoint has answered."""
+    """The newest of these requests that a committed checkpoint has satisfied."""
     committed_step: int = -1
     """Step of the checkpoint that was committed last, even if it is gone; -1: there was none."""
     committed_generation: int = 0
@@ -148,13 +148,13 @@ class Job(Struct, frozen=True, gc=False, kw_only=True):
     restored: bool = False
     """It ran on in a cluster that was lost, so its store may have files that no state knows. Those are never garbage."""
     opened: dict[str, str] = {}
-    """The datasets that its code, or that of the job from which it goes on, has asked for: ``wiki@3`` by ``wiki`` or ``wiki@3``."""
+    """The datasets that its code, or that of the job from which it resumes, has asked for: ``wiki@3`` by ``wiki`` or ``wiki@3``."""
     lineage: tuple[tuple[DatasetVersion, ...], ...] = ()
     """What the jobs trained on from which it has its weights, the first one first. They say what its labels mean."""
 
     @property
     def needs(self) -> str | None:
-        """The id of the job that may not be forgotten for its sake: it waits for that one, or has yet to store its files."""
+        """The id of the job that may not be removed because of it: it waits for that one, or has yet to store its files."""
         other = self.spec.after or self.spec.continues
         if other is None or self.terminal:
             return None

@@ -1,4 +1,4 @@
-"""What a job that the cluster has forgotten has left in its store."""
+"""What a job that was removed from the cluster has left in its store."""
 
 from __future__ import annotations
 

@@ -103,7 +103,7 @@ class FolderPart(Struct, frozen=True, gc=False, kw_only=True):
     newest: tuple[str, ...] = ()
     """For traces: the last directory that was written there in each checkpoint series."""
     deleted: tuple[str, ...] = ()
-    """From earlier versions: checkpoint directories that are in the tree only in case no newer one is whole."""
+    """From earlier versions: checkpoint directories that are in the tree only in case no newer one is complete."""
     logs: tuple[str, ...] = ()
     """Files that are appended to."""
     size_bytes: int = 0

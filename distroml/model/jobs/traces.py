@@ -41,7 +41,7 @@ class SpanContext(Struct, frozen=True, gc=False):
 
 
 def parse_traceparent(text: str) -> SpanContext | None:
-    """None if it is malformed: the standard says to go on without it."""
+    """None if it is malformed: the standard says to ignore it."""
     match = _FORM.fullmatch(text)
     return SpanContext(*(int(part, 16) for part in match.groups())) if match else None
 

@@ -12,14 +12,14 @@ from distroml.model.layout.pieces import COMMON, Layout
 
 
 class Holding(Struct, frozen=True):
-    """What one rank brings to a generation."""
+    """What one rank contributes to a generation."""
 
     pieces: dict[int, list[int]] = {}
     """By the step that they are of; ``COMMON`` may be among them."""
     generation: int = 0
     """The newest one that it began with the others."""
     began_step: int = 0
-    """From where that went on."""
+    """Where that resumed from."""
 
 
 class Move(NamedTuple):

@@ -39,7 +39,7 @@ class HostFailures(Struct, frozen=True, gc=False, kw_only=True):
 def host_faults(incidents: Sequence[Incident]) -> list[tuple[str, Incident]]:
     """The incidents that may be their host's doing, each with its name.
 
-    A kill or a hang may come from anywhere, and is mended fastest in place. So it counts only when it recurs before a step.
+    A kill or a hang may come from anywhere, and is fixed fastest in place. So it counts only when it recurs before a step.
     """
     found = []
     for before, one in zip((None, *incidents), incidents, strict=False):

@@ -17,17 +17,17 @@ EXTRAS: Final = {
     "tokenizers": "data",
     "sklearn": "digits",
 }
-"""The optional modules that nodes look for, each with the extra of distroml that brings it."""
+"""The optional modules that nodes look for, each with the extra of distroml that installs it."""
 
 
 class Inventory(Struct, frozen=True, gc=False, kw_only=True):
-    """None stands for not known, as from an older node, and keeps no job away."""
+    """None stands for not known, as from an older node, and excludes no job."""
 
     labels: dict[str, str] = {}
     secrets: dict[str, tuple[str, ...]] | None = None
     """By project: the names of their files or variables, never values."""
     packages: dict[str, bool] = {}
-    """Whether it has each of ``EXTRAS`` and ``UV``, as far as it has looked."""
+    """Whether it has each of ``EXTRAS`` and ``UV``, as far as it has checked."""
     gpus: int | None = None
     projects: tuple[str, ...] | None = None
     """Those that it has a Unix user for, if it keeps projects apart."""

@@ -22,7 +22,7 @@ class Platform(Struct, frozen=True, gc=False, kw_only=True):
     torch: str
     threads: int
     rounding: str
-    """A hash that is equal on platforms that round alike, whatever their processors are called."""
+    """A hash that is equal on platforms that round alike, whatever their CPUs are called."""
 
     def __str__(self) -> str:
         gpu = f"{self.gpu}, " if self.gpu else ""

@@ -140,7 +140,7 @@ def _own_name(settings: NodeSettings, voters: dict[str, Address], *, named: bool
         )
     if not settings.listen:
         raise ConfigError(
-            "peers without names need --listen host:port to say which one is this node.",
+            "peers without names need --listen host:port to identify which one is this node.",
             field="listen",
         )
     own = parse_address(settings.listen, "listen")
@@ -149,7 +149,7 @@ def _own_name(settings: NodeSettings, voters: dict[str, Address], *, named: bool
         listed = own_entry.find(own, voters)
         if listed is None and is_wildcard(own.host):
             raise ConfigError(
-                f"listen {own} does not tell which of peers is this node ({', '.join(voters)}): no single one with "
+                f"listen {own} does not identify which of peers is this node ({', '.join(voters)}): no single one with "
                 "this port is an address of this machine. Give peers as name=host:port, and --name.",
                 field="listen",
             )
@@ -276,7 +276,7 @@ def check_loopback(listen: Address | None) -> None:
     if listen is None or is_loopback(listen.host):
         return
     raise ConfigError(
-        f"listen {listen} is not a loopback address and peers need not prove who they are (set cluster_key_file, or "
+        f"listen {listen} is not a loopback address and peers are not authenticated (set cluster_key_file, or "
         "tls_cert, tls_key and tls_ca): anyone who reaches it could run code here. Otherwise use a trusted network "
         "and --insecure.",
         field="listen",

@@ -24,9 +24,9 @@ def certificate_of(settings: NodeSettings) -> ServerCertificate | None:
     if settings.https_cert and settings.https_key:
         return ServerCertificate(_path(settings.https_cert), _path(settings.https_key))
     if settings.https_cert or settings.https_key:
-        lacking = "https_key" if settings.https_cert else "https_cert"
+        missing = "https_key" if settings.https_cert else "https_cert"
         raise ConfigError(
-            f"https_cert and https_key go together; set {lacking} too.", field=lacking
+            f"https_cert and https_key must be set together; set {missing} too.", field=missing
         )
     if not settings.https:
         return None
@@ -40,12 +40,12 @@ def certificate_of(settings: NodeSettings) -> ServerCertificate | None:
 
 
 def certificate_warning(certificate: ServerCertificate | None, http_url: str) -> str:
-    """Empty if it fits the node's URL. No error, since a proxy with its own certificate may answer there."""
+    """Empty if it fits the node's URL. No error, since a proxy with its own certificate may respond there."""
     host = urlsplit(http_url).hostname or ""
     if certificate is None or certificate.covers(host):
         return ""
     return (
-        f"the API's certificate {certificate.path} lacks {host}, so clients refuse it at {http_url}; "
+        f"the API's certificate {certificate.path} does not include {host}, so clients refuse it at {http_url}; "
         f"make one with 'distroml certs node --host {host}', or set --http-url to a name that it has"
     )
 
@@ -54,11 +54,11 @@ def check_guarded(http: Address, *, tls: bool, tokens: bool) -> None:
     """Raises ConfigError if other machines could reach an API that lacks one of the two."""
     if is_loopback(http.host) or (tls and tokens):
         return
-    lacking = [] if tls else ["no TLS (set --https, or --https-cert and --https-key)"]
-    lacking += [] if tokens else ["no tokens (set --auth)"]
+    missing = [] if tls else ["no TLS (set --https, or --https-cert and --https-key)"]
+    missing += [] if tokens else ["no tokens (set --auth)"]
     who = "reads a token on the network" if tokens else "reaches it"
     raise ConfigError(
-        f"http {http} is not a loopback address and the API has {' and '.join(lacking)}: anyone who {who} "
+        f"http {http} is not a loopback address and the API has {' and '.join(missing)}: anyone who {who} "
         "could run code here. Otherwise use a trusted network and --insecure.",
         field="http",
     )
@@ -83,7 +83,7 @@ def oidc_of(settings: NodeSettings) -> OidcSettings | None:
         )
     if not (settings.oidc_client_id or settings.oidc_audience):
         raise ConfigError(
-            "oidc_issuer needs oidc_client_id or oidc_audience, or tokens made for any other service would count here.",
+            "oidc_issuer needs oidc_client_id or oidc_audience, or tokens made for any other service would be accepted here.",
             field="oidc_client_id",
         )
     if not all(map(importlib.util.find_spec, ("jwt", "cryptography"))):

@@ -230,7 +230,7 @@ def _check_timing(settings: NodeSettings) -> None:
     if settings.report_interval_ms * REPORTS_PER_TIMEOUT > settings.node_timeout_ms:
         raise ConfigError(
             f"report_interval_ms ({settings.report_interval_ms}) must be at most a third of "
-            f"node_timeout_ms ({settings.node_timeout_ms}), or a late report makes a node lost.",
+            f"node_timeout_ms ({settings.node_timeout_ms}), or a late report marks a node as lost.",
             field="report_interval_ms",
         )
 
@@ -262,7 +262,7 @@ def _check_endpoint(endpoint: str) -> None:
     if not sound or url.query or url.fragment:
         raise ConfigError(
             f"otlp_endpoint '{endpoint}' must be the URL of a collector, such as "
-            f"http://127.0.0.1:4318, or '{AS_OTEL_SAYS}' for what OTEL_EXPORTER_OTLP_ENDPOINT says.",
+            f"http://127.0.0.1:4318, or '{AS_OTEL_SAYS}' to use OTEL_EXPORTER_OTLP_ENDPOINT.",
             field="otlp_endpoint",
         )
     if url.username is not None or url.password is not None:

@@ -31,7 +31,7 @@ def name_for(directory: Path, record: Record | None, host: str, original: str) -
     """The name of a node with this data directory on this host.
 
     Args:
-        original: what ``original_of`` says of the directory now.
+        original: what ``original_of`` returns for the directory now.
 
     Raises:
         ConfigError: it may be a copy of the directory of another node.
@@ -44,7 +44,7 @@ def name_for(directory: Path, record: Record | None, host: str, original: str) -
     on = f" on host '{record.host}'" if record.host else ""
     raise ConfigError(
         f"data_dir {directory} is that of node '{record.name}'{on}, and was copied or moved to '{host}'. If that node "
-        f"does not run any more, go on as it with --name {record.name}; otherwise choose an empty directory.",
+        f"does not run any more, take over its identity with --name {record.name}; otherwise choose an empty directory.",
         field="data_dir",
     )
 
@@ -58,7 +58,7 @@ def series(host: str) -> str | None:
 
 
 def usual_directory(home: Path, host: str, cluster_id: str) -> Path:
-    """The data directory in ``home`` of a node that was told neither its name nor a directory.
+    """The data directory in ``home`` of a node that was given neither its name nor a directory.
 
     A recreated container reuses the one that its predecessor used last.
     """

@@ -118,7 +118,7 @@ def path_of(text: str, field: str, environ: Mapping[str, str]) -> str:
     plain = unwrapped(text)
     found = lookalike(plain[:1] + plain[-1:])
     if plain.startswith(("'", '"')):
-        found = " It begins with a quote that does not end it."
+        found = " It has an unterminated quote."
     elif _COMMENT.search(plain):
         found = " It ends in a comment, which env files cannot have after a value."
     elif _URL.match(plain):
@@ -131,7 +131,7 @@ def path_of(text: str, field: str, environ: Mapping[str, str]) -> str:
         raise ConfigError(f"{field}: {error}.", field=field) from None
     if _FOR_A_SHELL.search(whole):
         raise ConfigError(
-            f"{field} {plain!r} has what only a shell fills in; write the path itself. $NAME and ${{NAME}} may be in it.",
+            f"{field} {plain!r} contains syntax that only a shell expands; write the path itself. $NAME and ${{NAME}} may be in it.",
             field=field,
         )
     return whole

@@ -1,6 +1,6 @@
 """Finds the files that a state names, on this node or on others, and gives them verified, one after the other.
 
-What comes from other nodes passes through a spool directory, so this disk needs room for one file at a time.
+What comes from other nodes passes through a spool directory, so this disk needs space for one file at a time.
 """
 
 from __future__ import annotations
@@ -104,7 +104,7 @@ class BackupFiles:
                 if FILE_NAME.match(name):
                     yield name, io.BytesIO(await asyncio.to_thread(path.read_bytes))
             except FileNotFoundError:
-                pass  # it has made room for newer records
+                pass  # it was evicted for newer records
             except OSError as error:
                 self._missing.add(f"job {directory.name}, history: {error}")
 

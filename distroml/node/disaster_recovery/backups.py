@@ -24,7 +24,7 @@ HOLD_S = 120.0
 """No garbage is collected for this long after a ``BeginBackup`` with files. It allows for clocks that differ."""
 RENEW_S = 20.0
 SPOOL = ".backup"
-"""In the store's directory, which has the room for files of checkpoints."""
+"""In the store's directory, which has the space for files of checkpoints."""
 
 
 def check_not_held(state: ClusterState) -> None:
@@ -52,7 +52,7 @@ class NodeBackups:
         """
         if self._busy:
             raise TooManyRequests(
-                "This node is making a backup already; ask later, or another one."
+                "This node is making a backup already; try again later or at another node."
             )
         self._busy = True
         try:

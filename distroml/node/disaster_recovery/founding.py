@@ -65,7 +65,7 @@ def found(
     )
     _log.warning(
         "%s. This node is the only voter. Stop all other nodes, move 'raft' out of their data directories, and start "
-        "them with --join: with their old logs, they may go on as a second cluster.",
+        "them with --join: with their old logs, they may continue as a second cluster.",
         reason,
     )
     for line in (undone_since(as_of), *not_here(config, state)):
@@ -99,7 +99,7 @@ def not_here(config: NodeConfig, state: ClusterState) -> list[str]:
     holders = (
         f"The only copies are on the disks of {others}" if others else "No other node had them"
     )
-    return [f"This node lacks {what}. {holders}." for what in lacking]
+    return [f"This node is missing {what}. {holders}." for what in lacking]
 
 
 def later_checkpoints(state: ClusterState, stores: Stores) -> dict[str, tuple[Checkpoint, ...]]:
@@ -116,7 +116,7 @@ def later_checkpoints(state: ClusterState, stores: Stores) -> dict[str, tuple[Ch
         except (DistroMLError, OSError) as error:
             failed.add(name)
             _log.warning(
-                "%s cannot be read, so its jobs go on without checkpoints that they saved later, and the earlier ones "
+                "%s cannot be read, so its jobs resume without checkpoints that they saved later, and the earlier ones "
                 "may be deleted by now: %s",
                 name,
                 error,

@@ -39,12 +39,12 @@ def restore(config: NodeConfig, log: StoppedLog | None) -> None:
         if (earlier := log.refounding(request)) is None:
             raise _refused(
                 f"data_dir {config.data_dir} has the log of a cluster already, so {path} is not restored. Leave out "
-                f"--restore to go on with that cluster, or move {config.data_dir / 'raft'} away."
+                f"--restore to continue with that cluster, or move {config.data_dir / 'raft'} away."
             )
         _log.info("%s was restored on %s, and is not read again", path, shown(earlier.at))
         return
     if config.settings.join:
-        raise _refused("restore founds a cluster, and join joins one; set one of them.")
+        raise _refused("restore creates a cluster, and join joins one; set one of them.")
     if config.name != (first := min(config.voters)):
         # With the flag on all nodes, each would found a cluster of its own.
         raise _refused(
@@ -95,7 +95,7 @@ def _check_receipt(path: Path, backup: Backup) -> str:
         at = receipt.stat().st_mtime
         if time.time() - at > AGAIN_WITHIN_S:
             raise _refused(
-                f"A cluster was founded from {path} on {shown(at)}. If it lives and only this node has lost its "
+                f"A cluster was created from {path} on {shown(at)}. If it is running and only this node has lost its "
                 f"directory, leave out --restore and join it. To restore this backup again, delete {receipt}."
             )
     return text

@@ -35,7 +35,7 @@ def revive(config: NodeConfig, log: StoppedLog | None) -> None:
             f"data_dir {config.data_dir} has no log, so no cluster can be revived from it. Leave out --revive."
         )
     if (earlier := log.refounding(request)) is not None:
-        _log.info("the cluster was revived on %s, and is not again", shown(earlier.at))
+        _log.info("the cluster was revived on %s, and is not revived again", shown(earlier.at))
         return
     offer = f"To revive the cluster from this node, start it with --revive {_code(log, now)}"
     if given == SHOW:
@@ -45,7 +45,7 @@ def revive(config: NodeConfig, log: StoppedLog | None) -> None:
     if given not in (_code(log, now), _code(log, now - DAY_S)):
         raise _refused(
             f"revive '{given}' is not the code of this log and this day, so nothing was done. Leave out --revive to "
-            f"start as usual; --revive {SHOW} says what this node has, and gives the code."
+            f"start as usual; --revive {SHOW} shows what this node has, and prints the code."
         )
     _check_no_majority(config, log)
     for line in _described(config, log):
@@ -76,11 +76,11 @@ def _described(config: NodeConfig, log: StoppedLog) -> list[str]:
     if log.unconfirmed:
         lines.append(
             f"Not known to be committed: its last {counted(log.unconfirmed, 'command')}. All are kept, so a "
-            "write that got no answer may take effect."
+            "write that got no response may take effect."
         )
     if log.fenced:
         lines.append(
-            "This node was fenced: the cluster has gone on without this log. Revive from it only if all nodes "
+            "This node was fenced: the cluster has continued without this log. Revive from it only if all nodes "
             "of that cluster are lost, since they would be fenced in turn."
         )
     return lines

@@ -18,7 +18,7 @@ def recover(config: NodeConfig) -> None:
     with directory_errors(config):
         log = stopped_log(config)
         if log is None and settings.restore and settings.revive:
-            raise ConfigError("restore and revive both found a cluster; set one.", field="revive")
+            raise ConfigError("restore and revive both create a cluster; set one.", field="revive")
         if settings.restore:
             restore(config, log)
         if settings.revive:

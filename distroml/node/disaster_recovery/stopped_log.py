@@ -1,4 +1,4 @@
-"""What the log of a node says while the node does not run. Blocking."""
+"""Reads the log of a node that is not running. Blocking."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def stopped_log(config: NodeConfig) -> StoppedLog | None:
         except (MemoryError, RecursionError, UnreadableEntry):
             raise
         except Exception:  # as in a running node
-            _log.exception("entry %d could not be applied, and counts as empty", index)
+            _log.exception("entry %d could not be applied, and is treated as a no-op", index)
     state = replica.state
     times = [one.changed_at for one in state.jobs.values()]
     times += [one.changed_at for one in state.nodes.values()]

@@ -1,4 +1,4 @@
-"""What a node does for accounts besides answering requests: it turns them on, remembers that on
+"""What a node does for accounts besides serving requests: it turns them on, remembers that on
 disk, replicates when tokens were used, and copies the audit trail to its own log."""
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ class NodeAccounts:
         node.authenticator.closed = auth or self._marker.exists()
 
     def kick(self) -> None:
-        """Look at the node again: it has caught up."""
+        """Check the node again: it has caught up."""
         self._wake.set()
 
     def applied(self, entry: Entry | None, outcome: Outcome, events: tuple[Event, ...]) -> None:

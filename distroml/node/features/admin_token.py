@@ -1,8 +1,8 @@
-"""The admin token that a node brings into the cluster: one that it was given, or the first, which it makes.
+"""The admin token that a node installs in the cluster: one that it was given, or the first, which it makes.
 
 Every node with ``--auth`` may make a candidate for the first one. It is on disk before its hash is
 proposed, and the log accepts one candidate only. The winner's file gets its final name, and the
-others are deleted. A node that dies in between finds its candidate at the next start and goes on.
+others are deleted. A node that dies in between finds its candidate at the next start and continues.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ def read_hash(path: Path) -> str:
         return tokens.hash_of(unwrapped(recoded(raw).decode().strip()))
     except ValueError:
         raise ConfigError(
-            f"admin token file {path} must hold one whole token and nothing else; "
+            f"admin token file {path} must hold one complete token and nothing else; "
             "'distroml token generate --out FILE' makes one.",
             field="admin_token_file",
         ) from None
@@ -73,7 +73,7 @@ async def propose_first(node: Services, data_dir: Path) -> None:
 
 
 async def settle_first(node: Services, data_dir: Path) -> None:
-    """Keep or delete this node's candidate, once accounts are on, and say where the first token is."""
+    """Keep or delete this node's candidate, once accounts are on, and log where the first token is."""
     candidate, final = data_dir / CANDIDATE_NAME, data_dir / FILE_NAME
     if not await asyncio.to_thread(candidate.exists):
         return

@@ -25,7 +25,7 @@ from distroml.runtime.integrations.postgres.reading import CONNECTIONS, Reader
 POLL_S: Final = 0.25
 PROPOSE_TIMEOUT_S: Final = 5.0
 DRAIN_TIMEOUT_S: Final = 2.0
-"""How long a node that stops goes on writing: its cluster may end with it, as in a Slurm allocation."""
+"""How long a node that stops keeps writing: its cluster may end with it, as in a Slurm allocation."""
 
 _log = logging.getLogger(__name__)
 

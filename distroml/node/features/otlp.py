@@ -98,7 +98,7 @@ class TraceExport:
             async with asyncio.timeout(SHUTDOWN_S):
                 await done.wait()
         except TimeoutError:
-            _log.warning("traces that no collector took within %g s are lost", SHUTDOWN_S)
+            _log.warning("traces that no collector accepted within %g s are lost", SHUTDOWN_S)
 
     def _begin(self, tracer: otel.Tracer, span: Span, parent: otel.Span) -> otel.Span:
         self._ids.span_id = span.span_id

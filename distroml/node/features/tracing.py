@@ -60,14 +60,14 @@ def _open(endpoint: str, environ: Mapping[str, str], resource: Mapping[str, str]
     name = next((one for one in _PROTOCOL_VARIABLES if environ.get(one)), None)
     if name is not None and environ[name] != PROTOCOL:
         raise ConfigError(
-            f"{name} is '{environ[name]}', but traces go out by {PROTOCOL} only; "
+            f"{name} is '{environ[name]}', but traces are exported by {PROTOCOL} only; "
             "set it so, or leave it out, and name the collector's port for HTTP (usually 4318)."
         )
     try:
         return TraceExport(traces_url(endpoint), resource, __version__)
     except (ValueError, OSError) as error:
         raise ConfigError(
-            f"OpenTelemetry cannot be set up as OTEL_* variables say: {error}."
+            f"OpenTelemetry cannot be configured from the OTEL_* variables: {error}."
         ) from None
 
 

@@ -37,7 +37,7 @@ class NoticeFile:
     ) -> None:
         self._path, self._vm_name, self._clock = path, vm_name, clock
         self._began_at = self._confirmed_at = clock()
-        self._text = self._said = ""
+        self._text = self._warned = ""
         self._ends_at: float | None = None
         """The deadline that ``_text`` gives."""
 
@@ -48,7 +48,7 @@ class NoticeFile:
             self._take(*self._read(), now)
         except (OSError, ValueError) as error:
             self._confirmed_at = now
-            self._say(
+            self._warn_once(
                 f"cannot be read, and changes nothing: {error}. Write seconds or a time there"
             )
         ends_at = self._ends_at
@@ -77,19 +77,19 @@ class NoticeFile:
         if deadline is not None and (
             written_at < wall - since_boot_s() or now + left_s < self._began_at
         ):
-            self._say(
-                "is passed over: it is from before the host started, or had run out when the node did"
+            self._warn_once(
+                "is ignored: it is from before the host started, or had expired when the node started"
             )
             deadline = None
         if deadline is not None:
             # A time that is past when it arrives shows that this host's clock is ahead.
             is_late = left_s < 0 and deadline < written_at
             self._ends_at = now + (USUAL_S if is_late else left_s)
-            self._text, self._confirmed_at, self._said = text, now, ""
+            self._text, self._confirmed_at, self._warned = text, now, ""
         elif now - self._confirmed_at >= WITHDRAWN_S:
             self._text, self._ends_at = "", None
 
-    def _say(self, what: str) -> None:
-        if what != self._said:
-            self._said = what
+    def _warn_once(self, what: str) -> None:
+        if what != self._warned:
+            self._warned = what
             _log.warning("the notice file %s %s", self._path, what)

@@ -1,4 +1,4 @@
-"""What a notice file may say: seconds, a time, or what AWS, GCP and Azure tell a machine. Pure."""
+"""What a notice file may contain: seconds, a time, or what AWS, GCP and Azure tell a machine. Pure."""
 
 from __future__ import annotations
 
@@ -21,16 +21,16 @@ _WORDS_S: Final[dict[str, float | None]] = {
     "TRUE": USUAL_S,
     "TERMINATE_ON_HOST_MAINTENANCE": 60.0,
 }
-"""GCP's ``preempted`` and ``maintenance-event``. A machine that is migrated goes on."""
+"""GCP's ``preempted`` and ``maintenance-event``. A machine that is migrated keeps running."""
 _UNITS_S: Final = {"": 1, "s": 1, "m": 60, "h": 3600}
 
 
 def deadline_in(text: str, written_at: float, vm_name: str = "") -> float | None:
-    """When the host goes, in Unix seconds; None if the text says that it stays.
+    """When the host terminates, in Unix seconds; None if the text says that it stays.
 
     Args:
         written_at: when the text appeared, from which its seconds count.
-        vm_name: Azure tells each machine of the events of its whole group. Empty: all of them count.
+        vm_name: Azure notifies each machine of the events of its whole group. Empty: all of them count.
 
     Raises:
         ValueError: the text is none of these.

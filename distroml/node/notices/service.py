@@ -1,6 +1,6 @@
-"""When this node's host goes: the earliest of what a signal, the notice file and a drain say.
+"""When this node's host terminates: the earliest of what a signal, the notice file and a drain say.
 
-Only the node itself keeps the deadline, on its own clock. Its reports tell the seconds that are
+Only the node itself keeps the deadline, on its own clock. Its reports carry the seconds that are
 left, so neither a new leader nor the clocks of others change them.
 """
 
@@ -17,7 +17,7 @@ from distroml.node.config.checked import NodeConfig
 from distroml.node.notices.file import NoticeFile
 from distroml.runtime.control.host_clock import host_time
 
-LOOK_S: Final = 0.5
+POLL_S: Final = 0.5
 """How often the notice file is read."""
 
 _log = logging.getLogger("distroml.node")
@@ -39,7 +39,7 @@ class Notices:
 
     @property
     def closes(self) -> bool:
-        """Whether it has one that the log does not know, so that its reports must keep ranks away."""
+        """Whether it has one that the log does not know, so that its reports must prevent new ranks."""
         return self._by_signal is not None or self._by_file is not None
 
     def signalled(self, left_s: float) -> None:
@@ -54,7 +54,7 @@ class Notices:
             ends_at = await asyncio.to_thread(file.look)
             if ends_at != self._by_file:
                 self._by_file = ends_at
-                told = "is over" if ends_at is None else f"leaves {ends_at - host_time():.0f} s"
+                told = "has ended" if ends_at is None else f"leaves {ends_at - host_time():.0f} s"
                 _log.warning("the notice in %s %s", settings.notice_file, told)
                 changed()
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_S)

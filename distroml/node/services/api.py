@@ -155,7 +155,7 @@ class NodeServices:
             raise Conflict(str(error)) from None
         except ChangeNotConfirmed as error:
             raise OutcomeUnknown(
-                f"{error} The change is not confirmed; asking again does no harm."
+                f"{error} The change is not confirmed; it is safe to retry."
             ) from None
 
     def doubt(self) -> str:

@@ -38,14 +38,14 @@ class CheckpointFiles:
 
     Args:
         spool: directory for exports under way; what an earlier process left there is removed.
-        bringer: replaces broken files in this node's ``local`` store with another node's copy;
+        gatherer: replaces broken files in this node's ``local`` store with another node's copy;
             None: there is no other node.
     """
 
     def __init__(
-        self, stores: Stores, spool: Path, bringer: CheckpointGatherer | None = None
+        self, stores: Stores, spool: Path, gatherer: CheckpointGatherer | None = None
     ) -> None:
-        self._stores, self._spool, self._bringer = stores, spool, bringer
+        self._stores, self._spool, self._gatherer = stores, spool, gatherer
         self._readers = ThreadPoolExecutor(DESCRIBE_THREADS, thread_name_prefix="manifest")
         self._workers = ThreadPoolExecutor(MAX_AT_ONCE, thread_name_prefix="checkpoint-files")
         self._busy = 0
@@ -60,7 +60,7 @@ class CheckpointFiles:
 
         Raises:
             CorruptCheckpoint, StoreError: see ``read_manifest``.
-            Unavailable: the store did not answer in time.
+            Unavailable: the store did not respond in time.
         """
         work = partial(read_manifest, self._stores.of(checkpoint.store), checkpoint)
         loop = asyncio.get_running_loop()
@@ -69,12 +69,12 @@ class CheckpointFiles:
                 try:
                     return await loop.run_in_executor(self._readers, work)
                 except CorruptCheckpoint:
-                    if not await self._mend(checkpoint, (), ()):
+                    if not await self._repair(checkpoint, (), ()):
                         raise
                 return await loop.run_in_executor(self._readers, work)
         except TimeoutError:
             raise Unavailable(
-                f"The checkpoint store did not answer within {DESCRIBE_TIMEOUT_S:g} s."
+                f"The checkpoint store did not respond within {DESCRIBE_TIMEOUT_S:g} s."
             ) from None
 
     async def verify(
@@ -91,19 +91,19 @@ class CheckpointFiles:
 
         checks = await self._bounded(work)
         broken = [check.path for check in checks if check.problem]
-        if broken and await self._mend(checkpoint, others, broken):
+        if broken and await self._repair(checkpoint, others, broken):
             checks = await self._bounded(work)
         return checks
 
-    async def _mend(
+    async def _repair(
         self, checkpoint: Checkpoint, others: Collection[Checkpoint], broken: Collection[str]
     ) -> bool:
         """Fetch good copies of the ``broken`` files from other nodes. Returns whether all are good now."""
-        bringer = self._bringer
-        if bringer is None or checkpoint.store != LOCAL:
+        gatherer = self._gatherer
+        if gatherer is None or checkpoint.store != LOCAL:
             return False
         needed = [checkpoint, *(one for one in others if one.directory in checkpoint.refers_to)]
-        return all([await bringer.mend(one, broken) for one in needed])
+        return all([await gatherer.mend(one, broken) for one in needed])
 
     async def survey(self, store: str, *, thorough: bool) -> Survey:
         """What a store has; see ``inspection.survey``."""
@@ -120,13 +120,15 @@ class CheckpointFiles:
         target = self._spool / f"{secrets.token_hex(8)}.safetensors"
 
         def write(stopped: Callable[[], bool]) -> None:
-            def go_on() -> None:
+            def check_stopped() -> None:
                 if stopped():
                     raise Stop
 
             try:
                 self._spool.mkdir(parents=True, exist_ok=True)
-                write_plain(store, checkpoint, target, everything=everything, checkpoint_time=go_on)
+                write_plain(
+                    store, checkpoint, target, everything=everything, checkpoint_time=check_stopped
+                )
             except OSError as error:
                 raise StoreError(
                     f"The export cannot be written to {self._spool} of this node: "
@@ -138,7 +140,7 @@ class CheckpointFiles:
                 await self._bounded(write)
             except CorruptCheckpoint as error:
                 broken = error.extra.get("path")
-                if not await self._mend(checkpoint, (), [str(broken)]):
+                if not await self._repair(checkpoint, (), [str(broken)]):
                     raise
                 target.unlink(missing_ok=True)
                 await self._bounded(write)

@@ -30,7 +30,7 @@ def _labelled(parts: Parts) -> Iterable[Counter]:
         (
             "link_events_total",
             "event",
-            "What happened on the links with other nodes.",
+            "Events on the links with other nodes.",
             parts.links.counters,
         ),
         (
@@ -66,8 +66,8 @@ def _labelled(parts: Parts) -> Iterable[Counter]:
         (
             "checkpoint_copies_total",
             "event",
-            "Files of the store 'local': copies that others took, refused or could not be had in time; "
-            "fetched, mended and restored ones.",
+            "Files of the store 'local': copies that others accepted, refused or did not confirm in time; "
+            "fetched, repaired and restored ones.",
             parts.copies.counts,
         ),
         (
@@ -98,12 +98,12 @@ def _plain(parts: Parts) -> Iterable[Counter]:
     yield _counter(
         "checkpoint_copies_missing",
         parts.copies.upkeep.lacking,
-        "Copies that committed checkpoints lack, as the leader saw last; 0 on other nodes.",
+        "Missing copies of committed checkpoints at the leader's last check; 0 on other nodes.",
     )
     yield _counter(
         "checkpoint_files_lost",
         parts.copies.upkeep.lost,
-        "Files of committed checkpoints that no node had when the leader looked last.",
+        "Files of committed checkpoints that no node had at the leader's last check.",
     )
     yield _counter(
         "webhooks_pending",
@@ -113,7 +113,7 @@ def _plain(parts: Parts) -> Iterable[Counter]:
     yield _counter(
         "cluster_level",
         parts.replica.state.level,
-        "What all nodes know; see 'distroml upgrade'.",
+        "The level that all nodes support; see 'distroml upgrade'.",
     )
     yield _counter(
         "state_differs",
@@ -123,7 +123,7 @@ def _plain(parts: Parts) -> Iterable[Counter]:
     yield _counter(
         "history_dropped_total",
         parts.writer.dropped,
-        "Metrics and log lines of local workers that history could not take.",
+        "Metrics and log lines of local workers that history could not store.",
     )
     yield _counter(
         "history_bytes", parts.history.size_bytes, "Size of history on this node's disk."
@@ -141,7 +141,7 @@ def _plain(parts: Parts) -> Iterable[Counter]:
     yield _counter(
         "proposals_dropped_total",
         parts.proposer.forwarded_dropped,
-        "Entries of other nodes that this one could not take; they are offered again.",
+        "Entries of other nodes that this one could not accept; they are retried.",
     )
     yield _counter(
         "proposals_unreadable_total",
@@ -164,12 +164,12 @@ def _blob_counters(blobs: Blobs) -> Iterable[Counter]:
     yield _counter(
         "tree_copies_missing",
         blobs.upkeep.lacking,
-        "Copies that code and folders lack, as the leader saw last; 0 on other nodes.",
+        "Missing copies of code and folders at the leader's last check; 0 on other nodes.",
     )
     yield _counter(
         "trees_lost",
         blobs.upkeep.lost,
-        "Code and folders with a file that no node had when the leader looked last.",
+        "Code and folders with a file that no node had at the leader's last check.",
     )
 
 
@@ -178,19 +178,19 @@ def _data_counters(chunks: ChunkService) -> Iterable[Counter]:
         (
             "data_bytes_total",
             "source",
-            "Bytes of datasets in buckets that this node gave out, by where they came from.",
+            "Bytes of datasets in buckets that this node served, by source.",
             chunks.sources.bytes_by_source,
         ),
         (
             "data_cache_events_total",
             "event",
-            "Chunks that left the cache of datasets, were damaged there, or could not be written.",
+            "Chunks that were evicted from the dataset cache, were damaged there, or could not be written.",
             chunks.cache.counts,
         ),
         (
             "data_store_errors_total",
             "kind",
-            "Failed requests for datasets: the store was away or refused, or a file has changed.",
+            "Failed requests for datasets: the store was unavailable or refused, or a file has changed.",
             chunks.sources.errors,
         ),
     ):
@@ -201,8 +201,10 @@ def _data_counters(chunks: ChunkService) -> Iterable[Counter]:
         chunks.peers.exchange.counts["sent_bytes"],
         "Bytes of datasets that went to other nodes.",
     )
-    yield _counter("data_cache_bytes", chunks.cache.size_bytes, "What the cache of datasets holds.")
-    yield _counter("data_cache_budget_bytes", chunks.cache.budget_bytes, "What it may hold.")
+    yield _counter("data_cache_bytes", chunks.cache.size_bytes, "Size of the dataset cache.")
+    yield _counter(
+        "data_cache_budget_bytes", chunks.cache.budget_bytes, "Size limit of the dataset cache."
+    )
 
 
 def _counter(name: str, value: float, about: str, labels: dict[str, str] | None = None) -> Counter:
@@ -214,7 +216,11 @@ def _archive_counters(archiver: Archiver) -> Iterable[Counter]:
         ("up", archiver.up, "1 if this node can use the database."),
         ("lag_seconds", archiver.lag_s, "Age of the oldest change that is not written."),
         ("pending_runs", len(archiver.pending), "Runs with changes that are not written."),
-        ("outbox_bytes", archiver.outbox.size_bytes, "What these changes take on disk."),
+        (
+            "outbox_bytes",
+            archiver.outbox.size_bytes,
+            "Size on disk of the changes that are not written.",
+        ),
         ("points_total", archiver.points, "Values of metrics that this node wrote."),
     ):
         yield Counter(name=f"archive_{name}", value=float(value), help=meaning)

@@ -26,7 +26,7 @@ class HistoryView:
     """The history of jobs in the API's types.
 
     Args:
-        caught_up: returns once this node has what others recorded of a job while it was away.
+        caught_up: returns once this node has what others recorded of a job while it was down.
         is_imported: such a job has no history. What is stored under its id waits for the archive, and is
             that of a removed job, perhaps of another project.
         is_undone: whether a stream is of a run that a lost cluster began after its backup. Its metrics do not count.

@@ -20,7 +20,7 @@ from distroml.runtime.coordinator.scheduling.scheduler import Schedule
 
 
 class WriteManifest(Struct, frozen=True, kw_only=True):
-    """Effect: write the manifest of a whole checkpoint, then propose ``CommitCheckpoint``.
+    """Effect: write the manifest of a complete checkpoint, then propose ``CommitCheckpoint``.
 
     It is decided again in each turn until its key (job, generation, step) is among ``Facts.writing`` or the commit
     is in the state. A writer that gives up puts the key into ``Facts.write_failures``.
@@ -51,7 +51,7 @@ class Decision(Struct, frozen=True, kw_only=True):
 
 
 class Turn(Struct, frozen=True, kw_only=True):
-    """All that the decisions of one turn may look at."""
+    """All that the decisions of one turn may read."""
 
     active: tuple[Job, ...]
     """Jobs that have not ended, by submission."""

@@ -6,7 +6,7 @@ rebuilt from reports and state.
 
 A turn never waits. The decisions on one job or node are proposed in order, those on different ones side by side, so
 that one slow proposal holds up nobody else. While they are under way that job or node gets no further decisions;
-afterwards the next turn looks at what became of it.
+afterwards the next turn checks its outcome.
 """
 
 from __future__ import annotations
@@ -230,7 +230,7 @@ class Coordinator:
                 self._committer.committed(event.job_id)
 
     def waiting(self) -> Mapping[str, str]:
-        """Why QUEUED and RECOVERING jobs do not go on, as this node sees it; any node may answer."""
+        """Why QUEUED and RECOVERING jobs are waiting, as this node sees it; works on any node."""
         return _Waiting(self._replica.state, self._waits_for)
 
     def _waits_for(self, job_id: str) -> str | None:

@@ -7,8 +7,8 @@ that it is about, and the state machine refuses it if another one was formed mea
 
 A job's life cycle is the ``_HANDLERS`` table: one function per status. The parts live beside this
 module: ``node_survey`` (who is gone, who may get work), ``evidence`` (why a generation failed),
-``failing`` (what follows), ``checkpoints.progress`` (which checkpoints are whole), ``completion``
-(how a run ends), ``forming`` (the next generation), ``scheduler`` (who runs next), ``preemption`` (who makes room), ``pausing``
+``failing`` (what follows), ``checkpoints.progress`` (which checkpoints are complete), ``completion``
+(how a run ends), ``forming`` (the next generation), ``scheduler`` (who runs next), ``preemption`` (who gives up slots), ``pausing``
 (when slots are released).
 """
 
@@ -81,7 +81,7 @@ from distroml.runtime.coordinator.lifecycle.migration import (
 from distroml.runtime.coordinator.lifecycle.pausing import release_at_once, release_when_saved
 from distroml.runtime.coordinator.lifecycle.preemption import claim, preempt
 from distroml.runtime.coordinator.lifecycle.resizing import changes
-from distroml.runtime.coordinator.lifecycle.scripts import tell_restart
+from distroml.runtime.coordinator.lifecycle.scripts import record_restart
 from distroml.runtime.coordinator.lifecycle.time_limit import end_overdue, reach_limit
 from distroml.runtime.coordinator.monitoring.facts import (
     Facts,
@@ -145,7 +145,7 @@ def _retire(state: ClusterState, job: Job) -> list[Decision]:
         job_id=job.job_id, steps=tuple(one.step for one in gone), reason=policy
     )
     steps = ", ".join(str(one.step) for one in gone)
-    return [Decision(action=command, reason=f"checkpoints of steps {steps} go: {policy}")]
+    return [Decision(action=command, reason=f"checkpoints of steps {steps} are retired: {policy}")]
 
 
 def waiting_reasons(
@@ -227,7 +227,7 @@ def _on_running(turn: Turn, job: Job) -> list[Decision]:
     may_move = leaves or job.outgoing is not None or job.job_id in turn.changes
     evidence = evidence_of(turn, run, may_move=may_move)
     if evidence and _only_joining(evidence) and _nobody_changed_over(run):
-        return undo(turn, run, f"worker {evidence[0].rank} {evidence[0].said}")
+        return undo(turn, run, f"worker {evidence[0].rank} {evidence[0].description}")
     failing = fail_when_known(turn, run, evidence) if evidence else []
     if failing:
         return failing + _still_written(turn, work, at, failing)
@@ -237,7 +237,7 @@ def _on_running(turn: Turn, job: Job) -> list[Decision]:
             ending = _ended(turn, run, done, outcomes)
             if ending:
                 return ending
-    ongoing = _go_on(turn, run, work, at)
+    ongoing = _supervise(turn, run, work, at)
     if any(isinstance(one.action, FailGeneration | FinishRun) for one in ongoing):
         return ongoing
     saving = checkpoint_decisions(turn, work, at)
@@ -252,7 +252,7 @@ def _still_written(
     """Writes for a failing generation's complete checkpoints; none if the whole run fails
     with it."""
     recovers = bool(failing) and isinstance(failing[-1].action, FailGeneration)
-    return write_decisions(turn, work, at.whole) if recovers else []
+    return write_decisions(turn, work, at.complete) if recovers else []
 
 
 def _ended(
@@ -262,7 +262,7 @@ def _ended(
     committed."""
     at = progress(turn, done)
     stopped = any(outcome.stopped and not outcome.ended_early for outcome in outcomes.values())
-    leaves = stopped and not run.job.is_to_end  # to go on elsewhere, or later
+    leaves = stopped and not run.job.is_to_end  # to resume elsewhere, or later
     if leaves and not done.generation.vacated:
         return fail_generation(turn, run, unasked_stop(turn, run), [])
     if leaves and not have_diverged(outcomes):
@@ -274,7 +274,7 @@ def _ended(
     return fail_generation(turn, run, lost, []) if lost else []
 
 
-def _go_on(turn: Turn, run: Running, work: Running, at: Progress) -> list[Decision]:
+def _supervise(turn: Turn, run: Running, work: Running, at: Progress) -> list[Decision]:
     """For a generation in which nobody failed or finished: look for a hang, and for a planned change that was made or is
     due.
     """
@@ -292,8 +292,8 @@ def _go_on(turn: Turn, run: Running, work: Running, at: Progress) -> list[Decisi
         return _take_over(turn, run, work)
     if _steps_are_due(run):
         return _mark_stepped(run)
-    if telling := tell_restart(turn, run):
-        return telling
+    if recording := record_restart(turn, run):
+        return recording
     settled = job.status is JobStatus.RUNNING and not at.open and not job.is_to_end
     return ask_to_vacate(turn, run) or (change(turn, run) if settled else [])
 
@@ -313,7 +313,7 @@ def _on_stopping(turn: Turn, job: Job) -> list[Decision]:
     evidence = evidence_of(turn, run, may_move=True)  # a node with a notice lets its ranks finish
     evidence = [e for e in evidence if not e.joins or not _nobody_changed_over(run)]
     verdict = verdict_on(turn, run, evidence) if evidence else hanging(turn, work)
-    if verdict is not None and not at.whole:
+    if verdict is not None and not at.complete:
         why = f"generation {run.generation.number}: {verdict.reason}"
         return [stopped_by_failure(run, why, verdict)]
     starting = _mark_running(run) if run.generation.running_at is None else []

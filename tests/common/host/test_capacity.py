@@ -9,7 +9,7 @@ import pytest
 
 from distroml.common.host import capacity as module
 from distroml.common.host.capacity import MAX_SLOTS, capacity
-from distroml.common.host.usage import Usage, processors_s
+from distroml.common.host.usage import Usage, busy_cpu_s
 from distroml.node.config.checked import load
 from tests.common.host import recorded
 from tests.common.host.recorded import GIB, lay
@@ -79,7 +79,7 @@ def test_use_is_a_share_of_the_quota(
 
 def test_without_a_quota_it_is_the_work_of_the_processors_that_may_be_used() -> None:
     stat = "cpu  9 9 9 9\ncpu0 100 100 100 5000 900 50 50 777 0 0\ncpu1 500 0 0 0 0 0 0 0 0 0\nintr 1 2\n"
-    assert processors_s(stat, frozenset({0})) == 400 / os.sysconf("SC_CLK_TCK")
+    assert busy_cpu_s(stat, frozenset({0})) == 400 / os.sysconf("SC_CLK_TCK")
 
 
 @pytest.mark.parametrize(

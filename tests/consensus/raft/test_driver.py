@@ -42,7 +42,7 @@ async def three(tmp_path: Path) -> AsyncIterator[LiveCluster]:
 async def test_a_first_start_waits_for_all_and_says_for_whom(tmp_path: Path) -> None:
     cluster = LiveCluster(tmp_path, "a", "b", "c", settings=SMALL)
     a, b = await cluster.start("a"), await cluster.start("b")
-    awaited = "a new cluster starts once all of its voters have met; not heard yet: c"
+    awaited = "a new cluster starts once all of its voters have met; not heard from yet: c"
     await until(lambda: a.node.status().awaits == b.node.status().awaits == awaited, "both wait")
     rounds = a.node.counters["pre_vote_rounds"]
     await until(lambda: a.node.counters["pre_vote_rounds"] > rounds + 3, "it asks in vain")

@@ -233,7 +233,7 @@ def test_l6_a_log_without_its_snapshot_refuses_to_start(tmp_path: Path) -> None:
     damaged = bytearray(path.read_bytes())
     damaged[-1] ^= 1
     path.write_bytes(bytes(damaged))
-    with pytest.raises(StorageCorrupt, match=r"starts behind entry 15.*Move the whole"):
+    with pytest.raises(StorageCorrupt, match=r"starts after entry 15.*Move the whole"):
         reopen(tmp_path)
 
 

@@ -315,10 +315,10 @@ def test_a_majority_founds_nothing() -> None:
     ask(node)
     node.feed("b", VoteReply(1, True, 0, NONCE))
     assert node.core.role is Role.FOLLOWER
-    assert "not heard yet" not in node.raft.awaited()
+    assert "not heard from yet" not in node.raft.awaited()
     node.turn(lambda: node.core.set_link("c", False))
     assert node.raft.awaited() == (
-        "a new cluster starts once all of its voters have met; not heard yet: c"
+        "a new cluster starts once all of its voters have met; not heard from yet: c"
     )
     node.feed("c", VoteReply(1, True, 0, ELSE))
     assert node.core.role is Role.CANDIDATE

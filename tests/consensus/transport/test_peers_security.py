@@ -222,7 +222,7 @@ async def test_a_certificate_of_another_node_is_refused(
     shown = "shows the certificate of distroml://test/node/c"
     await until(lambda: f"peer b {shown}" in caplog.text, "a said what it dialed")
     assert "distroml://test/node/c at 127.0.0.1" in caplog.text
-    assert "says that it is 'b' of cluster 'test'" in caplog.text
+    assert "claims that it is 'b' of cluster 'test'" in caplog.text
     assert "this node's certificate names another node" in caplog.text
 
 

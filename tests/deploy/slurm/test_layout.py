@@ -40,9 +40,9 @@ def test_slots_are_the_setting_or_gpus_or_processors():
 
 def test_too_few_processors_are_named_with_the_option_that_gives_more():
     enough = [offer(1), offer(8, SLURM_GPUS_ON_NODE="4"), offer(1, DISTROML_SLOTS="0")]
-    assert not layout.processor_warning(enough)
-    assert "--cpus-per-gpu" in layout.processor_warning([*enough, offer(1, SLURM_GPUS_ON_NODE="1")])
-    assert "--cpus-per-task" in layout.processor_warning([offer(1, DISTROML_SLOTS="4")])
+    assert not layout.cpu_warning(enough)
+    assert "--cpus-per-gpu" in layout.cpu_warning([*enough, offer(1, SLURM_GPUS_ON_NODE="1")])
+    assert "--cpus-per-task" in layout.cpu_warning([offer(1, DISTROML_SLOTS="4")])
 
 
 def test_nodes_get_their_owners_variables_but_not_the_rank_of_their_task():

@@ -26,8 +26,8 @@ async def test_those_of_the_owner_are_allowed_and_waited_for(tmp_path):
             await receivers.allow(client, spec)
         receiver.may_answer.clear()
         await client.cancel((await client.submit(spec))["job_id"])
-        assert not await receivers.all_told(client, limit_s=0.5)
+        assert not await receivers.all_delivered(client, limit_s=0.5)
         receiver.may_answer.set()
-        assert await receivers.all_told(client)
+        assert await receivers.all_delivered(client)
         assert receiver.heard
         assert list(events.glob("*/*tfevents*"))

@@ -37,7 +37,7 @@ def test_voters_and_absent_hosts_are_kept_and_new_hosts_learn():
         (NEW, "abc", 2, "must be 1, 3, 5 or 7"),
         (NEW, "ab", 3, "at most 2"),
         (NEW, ["localhost", "b"], None, "add address="),
-        (FOUNDED, "abc", 1, "founded with --voters 3"),
+        (FOUNDED, "abc", 1, "created with --voters 3"),
         (FOUNDED, "axy", None, "must have most of them"),
     ],
 )
@@ -49,10 +49,10 @@ def test_hosts_that_make_no_cluster(cluster, names, voters, expected):
 @pytest.mark.parametrize(
     ("cluster", "options", "expected"),
     [
-        (FOUNDED, {"dir": "/scratch"}, "founded with --dir"),
+        (FOUNDED, {"dir": "/scratch"}, "created with --dir"),
         (NEW, {"http_port": 7101}, "two ports"),
         (NEW, {"settings": {"insecure": True}}, "Remove insecure"),
-        (NEW, {"settings": {"node": {}}}, "node must be a text"),
+        (NEW, {"settings": {"node": {}}}, "node must be a string"),
     ],
 )
 def test_options_that_are_refused(cluster, options, expected):

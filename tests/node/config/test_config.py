@@ -122,7 +122,7 @@ def test_what_a_node_says_of_s3_reaches_its_stores(tmp_path: Path) -> None:
         (
             ["--peers", "127.0.0.1:7101,localhost:7101", "--listen", "0.0.0.0:7101", "--insecure"],
             "listen",
-            "does not tell which of peers",
+            "does not identify which of peers",
         ),
         (["--http", "0.0.0.0:80"], "http", "--insecure"),
         (["--log-level", "loud"], "log_level", "loud"),

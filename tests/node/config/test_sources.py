@@ -90,7 +90,7 @@ def test_a_variable_may_be_named_in_any_case() -> None:
         ("NAME", "gpu–1", "a typographic dash (–, U+2013) where a plain '-' belongs"),
         ("PEERS", "a=127.0.0.1:1,b=127.0.0.1:2\u200b", "an invisible space"),
         ("DATA_DIR", "“/data”", "a typographic quote"),
-        ("DATA_DIR", '"/data', "a quote that does not end it"),
+        ("DATA_DIR", '"/data', "an unterminated quote"),
         ("DATA_DIR", "/data  # the large disk", "a comment"),
         ("INSECURE", "perhaps", "'perhaps' was given"),
     ],
@@ -128,9 +128,9 @@ def test_a_setting_given_twice_is_refused_and_no_setting_is_fine(tmp_path: Path)
     [
         ("s3://bucket/jobs", "is a URL"),
         ("file:///data", "is a URL"),
-        ("$(pwd)/data", "only a shell fills in"),
-        ("`pwd`/data", "only a shell fills in"),
-        ("${DATA:-/data}", "only a shell fills in"),
+        ("$(pwd)/data", "only a shell expands"),
+        ("`pwd`/data", "only a shell expands"),
+        ("${DATA:-/data}", "only a shell expands"),
     ],
 )
 def test_what_is_no_path_makes_no_directory_of_that_name(path: str, says: str) -> None:

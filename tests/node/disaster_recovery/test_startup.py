@@ -87,7 +87,7 @@ def test_a_node_that_loses_its_disk_much_later_founds_no_second_cluster(
         recover(config)
         shutil.rmtree(config.data_dir)
     os.utime(f"{file}.restored", (0, time.time() - 365 * reviving.DAY_S))
-    with pytest.raises(ConfigError, match="A cluster was founded from"):
+    with pytest.raises(ConfigError, match="A cluster was created from"):
         recover(config)
 
 

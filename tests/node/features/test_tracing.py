@@ -81,7 +81,7 @@ async def test_nobody_waits_for_a_collector_that_does_not_answer(
     assert collector.requests == []
     await export.close()
     assert collector.requests == []
-    assert "traces that no collector took" in caplog.text
+    assert "traces that no collector accepted" in caplog.text
     assert "Queue full" in caplog.text
     collector.may_answer.set()
     await until(lambda: len(collector.requests) > 0, "the collector to answer")
@@ -116,7 +116,7 @@ def test_a_node_without_the_extra_does_not_start_and_names_it(tmp_path: Path) ->
     ("variables", "told"),
     [
         ({"OTEL_EXPORTER_OTLP_PROTOCOL": "grpc"}, "OTEL_EXPORTER_OTLP_PROTOCOL is 'grpc'"),
-        ({"OTEL_BSP_MAX_QUEUE_SIZE": "0"}, "as OTEL_* variables say"),
+        ({"OTEL_BSP_MAX_QUEUE_SIZE": "0"}, "from the OTEL_* variables"),
     ],
 )
 def test_what_opentelemetry_cannot_do_is_refused(

@@ -63,11 +63,11 @@ def test_a_node_that_just_registered_is_not_judged_by_the_silence_of_its_predece
 def test_a_silent_node_is_awaited_for_seconds_whatever_clock_registered_it(skew_s: float) -> None:
     scene = Scene("a").submitted(workers=2)
     scene.log.ok(node("x", slots=2), at=scene.wall_s + skew_s)
-    scene.lose("x", "never heard in 60.0 s since the election")
+    scene.lose("x", "not heard from in 60.0 s since the election")
     assert scene.turn() == []
     assert why_waiting(scene) == {"job-1": "waiting for the first report of node x"}
     decisions = scene.step(after_s=scene.settings.settle_s)
-    assert reasons(decisions)[0] == "node x: never heard in 60.0 s since the election"
+    assert reasons(decisions)[0] == "node x: not heard from in 60.0 s since the election"
     assert only(decisions, c.FormGeneration).generation.number == 1
 
 

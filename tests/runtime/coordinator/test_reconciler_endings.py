@@ -266,7 +266,7 @@ def test_the_state_that_a_run_ends_with_is_tried_longest() -> None:
         scene.saves(rank, 100)
     assert only(scene.turn(), WriteManifest).last
     settings = ReconcilerSettings()
-    assert committing.PATIENCE_S < committing.LAST_PATIENCE_S < settings.final_commit_wait_s
+    assert committing.GIVE_UP_S < committing.FINAL_GIVE_UP_S < settings.final_commit_wait_s
 
 
 def test_a_final_checkpoint_that_is_still_being_copied_is_waited_for_longer() -> None:

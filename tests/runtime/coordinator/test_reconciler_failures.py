@@ -178,7 +178,7 @@ def test_a_rank_that_says_nothing_after_its_agent_has_come_back_hangs() -> None:
     scene.change(1, silent_s=10.0)
     failed = failure(scene)
     assert (failed.cause.kind, failed.cause.rank) == (FailureKind.HANG, 1)
-    assert "said nothing for 10.0 s after its agent had started again" in failed.reason
+    assert "was silent for 10.0 s after its agent had started again" in failed.reason
 
 
 def test_a_draining_node_is_no_failure_of_the_job() -> None:
@@ -416,7 +416,7 @@ def test_ranks_that_find_nobody_with_the_state_are_not_to_blame_and_it_costs_no_
     scene.change(1, **parked, parked_reason="connection closed by peer")
     failed = only(scene.step(), c.FailGeneration)
     assert failed.reason == (
-        "generation 2: worker 0 on node a has no state to go on from: no rank has the 10 steps"
+        "generation 2: worker 0 on node a has no state to resume from: no rank has the 10 steps"
     )
     assert (failed.cause.kind, failed.culprits) == (FailureKind.STATE_GONE, ())
     assert (failed.backoff_s, scene.job().restarts) == (0.0, restarts)

@@ -23,7 +23,7 @@ from distroml.common.host.isolation.system_calls import (
 )
 
 MAKE_TIMEOUT_S = 20.0
-MAX_ANSWER_BYTES = 4096
+MAX_RESPONSE_BYTES = 4096
 
 
 class Namespace:
@@ -51,13 +51,15 @@ class Namespace:
                     _make_and_send(source, target, theirs)
             try:
                 ours.settimeout(MAKE_TIMEOUT_S)
-                said, descriptors, _, _ = socket.recv_fds(ours, MAX_ANSWER_BYTES, 2)
+                said, descriptors, _, _ = socket.recv_fds(ours, MAX_RESPONSE_BYTES, 2)
             except TimeoutError:
                 os.kill(pid, signal.SIGKILL)  # it may hang in a file system, so it is not awaited
-                raise OSError(f"no mount namespace was made within {MAKE_TIMEOUT_S:g} s") from None
+                raise OSError(
+                    f"no mount namespace was created within {MAKE_TIMEOUT_S:g} s"
+                ) from None
         os.waitpid(pid, 0)
         if not descriptors:
-            raise OSError(os.fsdecode(said) or "the process that makes a namespace was killed")
+            raise OSError(os.fsdecode(said) or "the process that creates a namespace was killed")
         for descriptor in descriptors:
             os.set_inheritable(descriptor, False)
         return cls(descriptors)

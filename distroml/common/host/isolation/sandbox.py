@@ -45,7 +45,7 @@ def enter(sandbox: Sandbox) -> None:
     unshare_mounts()
     os.setgroups(user.groups)
     os.setresgid(user.gid, user.gid, user.gid)
-    os.setresuid(user.uid, 0, 0)  # ``access`` now answers for the user, while root mounts
+    os.setresuid(user.uid, 0, 0)  # ``access`` now checks as the user, while root mounts
     os.umask(0o022)
     _arrange(sandbox)
     _hide_processes()
@@ -118,7 +118,7 @@ def _hide_processes() -> None:
     try:
         mount("proc", "/proc", _INERT, "proc", "hidepid=invisible")
     except OSError as error:
-        # Linux before 5.8 does not know the word, and would apply its number to the whole host.
+        # Linux before 5.8 does not know the option's name, and would apply its number to the whole host.
         if error.errno != errno.EINVAL:
             raise
 

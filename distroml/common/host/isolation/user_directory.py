@@ -56,7 +56,7 @@ class UserDirectory:
         return found is not None and found.st_size == size_bytes
 
     def write(self, path: str, chunks: Iterable[bytes]) -> None:
-        """Give the user a file, whole or not at all. It is not synced."""
+        """Write a file for the user atomically. It is not synced."""
         *parents, name = _parts(path)
         temporary = _unused_name()
         with self._entered(parents, make=True) as parent:

@@ -25,7 +25,7 @@ class Peer(NamedTuple):
 
 
 def peer_of(connection: socket.socket) -> Peer:
-    """Who made the other end of a Unix socket, as the kernel says."""
+    """Who made the other end of a Unix socket, according to the kernel."""
     told = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
     return Peer(*_CREDENTIALS.unpack(told))
 

@@ -14,7 +14,7 @@ WORTH_RELEASING_BYTES: Final = 64 * 1024 * 1024
 
 
 def private_bytes() -> int:
-    """What it has written and shares with no other process, such as the one that forked it; 0 where the system does not say."""
+    """What it has written and shares with no other process, such as the one that forked it; 0 where the system does not report it."""
     try:
         counters = Path("/proc/self/smaps_rollup").read_bytes()
     except OSError:

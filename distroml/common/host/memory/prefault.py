@@ -40,7 +40,7 @@ def used_by(sibling: int) -> Generator[Span, None, None]:
     """What a process has used of the memory that this one has too. Both were forked from the same parent.
 
     Raises:
-        OSError: it has ended, or may not be looked at.
+        OSError: it has ended, or may not be inspected.
     """
     with open(f"/proc/{sibling}/pagemap", "rb", buffering=0) as pagemap:
         for begin, end, access in _PRIVATE.findall(Path("/proc/self/maps").read_text()):

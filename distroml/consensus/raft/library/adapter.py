@@ -36,7 +36,7 @@ def check_library(path: Path | None = None) -> None:
     if found != LIBRARY_SHA256:
         raise UnsafeLibrary(
             f"{source} has SHA-256 {found}, expected {LIBRARY_SHA256}: it is not the PySyncObj "
-            "0.3.17 whose hazards are closed here, and running it could lose acknowledged state. "
+            "0.3.17 whose hazards are fixed here, and running it could lose acknowledged state. "
             "Install pysyncobj==0.3.17"
         )
 

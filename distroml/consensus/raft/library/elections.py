@@ -44,7 +44,7 @@ class Elections(Rollbacks):
     votes_again: dict[str, int]
     """Those of them that then granted their vote from the same directory."""
     directories: dict[str, int]
-    """The `unproven` of each voter that has answered this node's requests."""
+    """The `unproven` of each voter that has replied to this node's requests."""
     started_at: float
 
     def _majority(self, count: int) -> bool:
@@ -80,7 +80,7 @@ class Elections(Rollbacks):
         return self._majority(len(kept))
 
     def _all_voters(self) -> set[str]:
-        """With those before a change that may not be committed: a majority of them may have gone on without it."""
+        """With those before a change that may not be committed: a majority of them may have continued without it."""
         if self.membership.index <= self.known_committed:
             return set(self.voters)
         before = self.membership_at(self.membership.index - 1)
@@ -111,7 +111,7 @@ class Elections(Rollbacks):
         if not self.unproven or self.learner:
             return ""
         silent = [node.id for node in self.others if node not in self.connected]
-        whom = f"; not heard yet: {', '.join(silent)}" if silent else ""
+        whom = f"; not heard from yet: {', '.join(silent)}" if silent else ""
         if is_copy(self.unproven):
             return (
                 "this voter's data directory is a copy or was rolled back; it votes once a leader has proven that it has "
@@ -246,7 +246,7 @@ class Elections(Rollbacks):
                 self.step_down(request.term)
             return
         if request.term == self.term and self.voted_for == node.id and self.role == FOLLOWER:
-            self.grant(node, self.term)  # the first answer may have been lost
+            self.grant(node, self.term)  # the first reply may have been lost
             return
         self.receive_in_library(
             node,

@@ -126,7 +126,7 @@ class Following(Rollbacks):
         return first
 
     def on_snapshot_chunk(self, node: Any, chunk: SnapshotChunk) -> None:
-        # Hazards S1, S9: a chunk never moves the commit index; only a whole, verified snapshot that is
+        # Hazards S1, S9: a chunk never moves the commit index; only a complete, verified snapshot that is
         # ahead of us replaces state, and only then is it acknowledged.
         if chunk.term < self.term:
             self._answer(node, False, self.log.last_index + 1)

@@ -321,7 +321,10 @@ class HardenedRaft(Elections, Following, Reconfiguration, syncobj.SyncObj):  # t
             raise
         except Exception:
             self.apply_failures += 1
-            logger.exception("entry %d raised in apply and counts as empty", self.applied_index)
+            logger.exception(
+                "entry %d raised an exception in apply and is treated as a no-op",
+                self.applied_index,
+            )
 
     def _SyncObj__tryLogCompaction(self) -> None:  # noqa: N802
         # Hazards L7, P4: plain bytes in process, and a window of entries stays for slow followers.

@@ -1,4 +1,4 @@
-"""The leader's side of replication: what each follower is sent, and what its answers mean.
+"""The leader's side of replication: what each follower is sent, and what its replies mean.
 
 Replaces the library's `__sendAppendEntries` and its handling of `next_node_idx`. A follower is in
 one of three modes, as in etcd's design: *probe* (its log end is unknown: one message at a time),
@@ -70,7 +70,7 @@ class Replication(Rollbacks):
     appends: dict[tuple[int, int], Append]
     """Messages of this round by (first index, limit): followers in step share them, encoded once."""
     held_at: float
-    """When this leader last looked whether the table of `rollbacks` has changed."""
+    """When this leader last checked whether the table of `rollbacks` has changed."""
     held_is_new: bool
     """The appends of this round carry it."""
 
@@ -80,7 +80,7 @@ class Replication(Rollbacks):
     def lost_contact(self, node: Any) -> None:
         """Whatever was in flight to `node` may be gone; find out anew where its log ends.
 
-        What it had acknowledged is forgotten too: it may come back with an emptied directory, and
+        What it had acknowledged is discarded too: it may come back with an emptied directory, and
         `next_index` never falls below what is known to match. Knowing less is always safe.
         """
         if node in self.progress:

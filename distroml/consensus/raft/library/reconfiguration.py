@@ -102,14 +102,14 @@ class Reconfiguration(Replication):
         # Nobody but an only voter could have made the next membership.
         if self.voters == (self.name,) and self.log.proven and self.is_outdated():
             raise Diverged(
-                f"This node takes itself for the only voter, but node {peer} shows that the voters have become "
+                f"This node considers itself the only voter, but node {peer} shows that the voters have become "
                 f"{', '.join(membership.names)}: this node's directory was lost or rolled back."
             )
 
     def change_voters(
         self, request: ChangeRequest, hand_over: Callable[[], object]
     ) -> ChangeRefused | None:
-        """On the leader: go on with a change, or say why not. The request is repeated until the change is committed."""
+        """On the leader: advance a change, or return why not. The request is repeated until the change is committed."""
         name, votes = request.name, request.votes
         is_done = (name in self.voters) == votes
         if self.role != LEADER or is_done or request.after != self.membership.index:

@@ -34,9 +34,9 @@ from distroml.consensus.raft.voter_proofs import NEW_COPY, is_copy, nonces_in
 
 LOCK_WAIT_S: Final = 2.0
 COPIED: Final = "copied"
-"""A file of this name says that the directory is a copy or was rolled back, where that cannot be seen."""
+"""A file of this name marks that the directory is a copy or was rolled back, where that cannot be seen."""
 QUARANTINED: Final = "quarantined"
-"""A file of this name says why no node may start with this log."""
+"""A file of this name records why no node may start with this log."""
 STAMP: Final = "stamp"
 """This file is made anew as the log grows, and names itself. A copy that is written into the existing files leaves the log
 the same file as before, but puts the name of an earlier stamp into this one."""
@@ -150,7 +150,7 @@ def inspect_storage(
 def replace_storage(
     directory: Path, identity: Identity, disk: Disk, image: LogImage, snapshot: Snapshot
 ) -> None:
-    """Put another log in the place of the directory's, whole or not at all. Nobody may use the directory meanwhile.
+    """Put another log in the place of the directory's, atomically. Nobody may use the directory meanwhile.
 
     The directory itself stays, since it may be a disk of its own.
     """
@@ -169,7 +169,7 @@ def replace_storage(
 
 
 def _finish_replacing(directory: Path, disk: Disk) -> None:
-    """Moves the old log aside, and then the new one in. The name of the new one's directory says which is under way."""
+    """Moves the old log aside, and then the new one in. The name of the new one's directory shows which is in progress."""
     incoming = directory / "incoming"
     for name in disk.names(directory):
         if name.startswith(_NEXT):
@@ -192,7 +192,7 @@ def _move_log(source: Path, target: Path, disk: Disk) -> None:
 
 def quarantine_advice(reason: str, directory: Path) -> str:
     return (
-        f"{reason} To go on with the others, move {directory} away and start this node again: it keeps its other files, "
+        f"{reason} To rejoin the others, move {directory} away and start this node again: it keeps its other files, "
         "and gets the log from them. Keep that directory until you know that nothing in it is needed"
     )
 
@@ -240,13 +240,13 @@ def _recover(directory: Path, wal: Wal, disk: Disk) -> Recovered:
         refuse_other_voters(recorded, wal.identity, str(directory))
     signs = _signs_of_a_copy(directory, names, disk)
     if wal.found_copy or signs:
-        notes.append("it is a copy, so it counts for nothing until it has caught up")
+        notes.append("it is a copy, so it does not count towards a quorum until it has caught up")
         # Also an unproven one needs another nonce: the log may have proven the original since.
         image.nonce = NEW_COPY if image.proven or is_copy(image.nonce) else 0
         image.proven = False
     joined = join(image, snapshot, str(directory))
     if joined is not image:
-        notes.append(f"the log starts anew at snapshot {joined.anchor_index}")
+        notes.append(f"the log restarts at snapshot {joined.anchor_index}")
     wal.rewrite(joined)
     for name in signs:
         disk.remove(directory / name)
@@ -304,7 +304,7 @@ def join(image: LogImage, snapshot: Snapshot | None, where: str) -> LogImage:
     covered = FIRST_INDEX if snapshot is None else snapshot.index
     if image.anchor_index > covered:
         raise StorageCorrupt(
-            f"{where}: the log starts behind entry {image.anchor_index}, but the newest readable "
+            f"{where}: the log starts after entry {image.anchor_index}, but the newest readable "
             f"snapshot ends at entry {covered}; the entries between are gone. Move the whole "
             "directory away; the node then starts empty and catches up before it votes"
         )

@@ -133,7 +133,7 @@ class ReservingDisk(RealDisk):
         try:
             os.fdatasync(descriptor)
         except OSError as error:
-            # NFS tells of a full disk only now. A sync is never repeated: the caller writes afresh.
+            # NFS reports a full disk only now. A sync is never repeated: the caller writes afresh.
             self.reserve.release(error)
             raise
 

@@ -4,7 +4,7 @@ A *segment* file is a header, then batches; one batch is what one turn had to ma
 and fdatasynced as a whole. Compaction writes a new segment that starts from the kept window and
 renames it into place, so the highest segment is always complete by itself and older ones are
 garbage. Startup does the same with what it replays: what a killed process wrote may be in the page
-cache only, and after a failed fsync even a later one would not bring those pages to the disk.
+cache only, and after a failed fsync even a later one would not write those pages to the disk.
 
 Replay distinguishes a crash from corruption: batch n+1 is only written after batch n was synced. A
 bad batch with no good batch after it is therefore a torn write that was never acknowledged; it is
@@ -103,7 +103,7 @@ def encode_batch(salt: int, sequence: int, records: list[Record]) -> bytes:
 def encode_segment(
     identity: Identity, number: int, salt: int, image: LogImage, fingerprint: str = ""
 ) -> bytes:
-    """A whole new segment whose first batch rebuilds `image`."""
+    """A complete new segment whose first batch rebuilds `image`."""
     header = _encoder.encode(_Header(FORMAT, identity, number, salt, fingerprint))
     lengths = _HEADER_LENGTHS.pack(len(header), zlib.crc32(header))
     return b"".join((_MAGIC, lengths, header, encode_batch(salt, 0, image_records(image))))

@@ -12,7 +12,7 @@ again only if the newest checkpoint proves corrupt and the run returns to this s
 then written, and checked at commit, after the deletion: the committer waits for a slow deletion to
 finish (``is_deleting``).
 
-The files of deleted jobs go when the log says so. Each node confirms that there, so one that was away catches up.
+The files of deleted jobs are deleted when the log requests it. Each node confirms that there, so one that was down catches up.
 """
 
 from __future__ import annotations
@@ -49,11 +49,11 @@ from distroml.runtime.storage.stores.opening import LOCAL, Stores
 from distroml.runtime.storage.stores.threads import StoreThreads
 from distroml.runtime.wakeups import wait_and_clear
 
-LOOK_S = 2.0
+POLL_S = 2.0
 """Pause between two rounds; a retirement starts one at once."""
 SHARED_STORES_AT_ONCE = 8
 JOBS_PER_ROUND = 64
-"""Most jobs that are looked at in one store per round."""
+"""Most jobs that are scanned in one store per round."""
 DELETIONS_PER_ROUND = 256
 """Most deletions in one store per round."""
 RETRY = Backoff(first_s=30.0, limit_s=600.0)
@@ -64,7 +64,7 @@ CALL_LIMIT_S = 300.0
 """How long a store may take to list or to delete a directory."""
 PROPOSE_TIMEOUT_S = 5.0
 ORPHANS_S = 60.0
-"""How long until a run with orphans is looked at again."""
+"""How long until a run with orphans is scanned again."""
 THREADS = 1
 """Per store. Deletions take turns: the store is there for training first."""
 
@@ -72,19 +72,19 @@ _log = logging.getLogger(__name__)
 _T = TypeVar("_T")
 
 
-class _Look(Struct, frozen=True):
+class _Scan(Struct, frozen=True):
     """The last scan of a run."""
 
     change_index: int | None
     """The job's change index at that time; None if the store failed, in which case changes do not
     matter."""
     again_s: float | None
-    """When to look again though nothing changed (monotonic); None: there is no need."""
+    """When to scan again though nothing changed (monotonic); None: there is no need."""
     sweep_s: float | None = None
     """When the run's unfinished files are old enough to delete (monotonic); None if that is
     done."""
     at_s: float = 0.0
-    """When this look took place (monotonic)."""
+    """When this scan took place (monotonic)."""
 
 
 class _Trouble(Struct, frozen=True):
@@ -96,10 +96,10 @@ class _Trouble(Struct, frozen=True):
 
 
 class Collector:
-    """Looks after the stores for as long as the node runs.
+    """Collects garbage in the stores for as long as the node runs.
 
     Args:
-        state: what the log says now.
+        state: the current replicated state.
         leads: whether this node leads; only then does it clean stores that all nodes share.
         confirm: returns once ``state`` has all that was acknowledged before the call; raises if
             that cannot be confirmed.
@@ -127,7 +127,7 @@ class Collector:
         self._kicked = asyncio.Event()
         self._at_work: dict[str, asyncio.Task[None]] = {}
         """By store."""
-        self._looks: dict[str, _Look] = {}
+        self._scans: dict[str, _Scan] = {}
         self._troubles: dict[str, _Trouble] = {}
         """By store."""
         self._deleting: set[str] = set()
@@ -166,14 +166,14 @@ class Collector:
 
     async def _run(self) -> None:
         while True:
-            await wait_and_clear(self._kicked, LOOK_S)
+            await wait_and_clear(self._kicked, POLL_S)
             try:
                 self._begin()
-            except Exception:  # one bad look must not end collection
+            except Exception:  # one failed pass must not end collection
                 _log.exception("garbage could not be collected")
 
     async def round(self) -> None:
-        """Look at the runs that are due, as many as fit."""
+        """Scan the runs that are due, as many as fit."""
         await asyncio.gather(*self._begin())
 
     def _begin(self) -> list[asyncio.Task[None]]:
@@ -181,7 +181,7 @@ class Collector:
         state = self._state()
         self._forget_others(state)
         due: dict[str, list[Job]] = {}
-        for job in sorted(filter(self._is_due, state.jobs.values()), key=self._looked_at_s):
+        for job in sorted(filter(self._is_due, state.jobs.values()), key=self._scanned_at_s):
             due.setdefault(job.spec.checkpointing.store, []).append(job)
         asked = deletions_due(state, self._node)
         due |= {name: [] for name in asked if name not in due and self._may_clean(name)}
@@ -190,14 +190,14 @@ class Collector:
             shared = len(self._at_work.keys() - {LOCAL})
             if name not in self._at_work and (name == LOCAL or shared < SHARED_STORES_AT_ONCE):
                 forgotten = asked.get(name, [])[:JOBS_PER_ROUND]
-                task = asyncio.create_task(self._look_after(name, jobs[:JOBS_PER_ROUND], forgotten))
+                task = asyncio.create_task(self._collect_in(name, jobs[:JOBS_PER_ROUND], forgotten))
                 self._at_work[name] = task
                 begun.append(task)
         return begun
 
     def _forget_others(self, state: ClusterState) -> None:
-        """Forget jobs and stores that the state does not know any more."""
-        for known in (self._looks, self._seen_since_s):
+        """Drop jobs and stores that the state does not know any more."""
+        for known in (self._scans, self._seen_since_s):
             for job_id in known.keys() - state.jobs.keys():
                 del known[job_id]
         self._landed.difference_update(self._landed - state.jobs.keys())
@@ -207,10 +207,10 @@ class Collector:
             for name in self._troubles.keys() - used:
                 del self._troubles[name]
 
-    async def _look_after(self, name: str, jobs: list[Job], forgotten: list[str]) -> None:
+    async def _collect_in(self, name: str, jobs: list[Job], forgotten: list[str]) -> None:
         """One round in one store; never raises."""
         try:
-            await self._look_at(jobs)
+            await self._scan(jobs)
             if forgotten and self._may_clean(name):
                 await self._delete_leftovers(name, forgotten)
         except (Unavailable, OutcomeUnknown, TooManyRequests) as error:
@@ -220,7 +220,7 @@ class Collector:
         finally:
             del self._at_work[name]
 
-    async def _look_at(self, jobs: list[Job]) -> None:
+    async def _scan(self, jobs: list[Job]) -> None:
         """List and clean runs of one store, up to the first failure in either."""
         found: dict[str, dict[str, int]] = {}
         for job in jobs:
@@ -242,7 +242,7 @@ class Collector:
             left -= deleted
 
     async def _delete_leftovers(self, name: str, job_ids: list[str]) -> None:
-        """Delete what was asked for of these deleted jobs, up to the first failure, and tell the log."""
+        """Delete what was asked for of these deleted jobs, up to the first failure, and confirm it in the log."""
         cleaner, deleted = cleaner_of(name, self._node), {}
         await self._confirm_now()
         for job_id in job_ids:
@@ -276,24 +276,24 @@ class Collector:
             return False  # it has written nothing here
         if not self._may_clean(job.spec.checkpointing.store):
             return False
-        look = self._looks.get(job.job_id)
-        if job.job_id in self._landed and (look is None or look.change_index is not None):
+        scan = self._scans.get(job.job_id)
+        if job.job_id in self._landed and (scan is None or scan.change_index is not None):
             return True
-        if look is None or (look.again_s is not None and self._monotonic() >= look.again_s):
+        if scan is None or (scan.again_s is not None and self._monotonic() >= scan.again_s):
             return True
-        return look.change_index not in (None, job.change_index)
+        return scan.change_index not in (None, job.change_index)
 
-    def _looked_at_s(self, job: Job) -> float:
-        look = self._looks.get(job.job_id)
-        return float("-inf") if look is None else look.at_s
+    def _scanned_at_s(self, job: Job) -> float:
+        scan = self._scans.get(job.job_id)
+        return float("-inf") if scan is None else scan.at_s
 
     def _note_landed(self, job_id: str) -> None:
         """Account for newly arrived files: earlier ones need a successful scan, later ones a
         further scan."""
         if job_id in self._landed:
             self._landed.discard(job_id)
-            if (look := self._looks.get(job_id)) is not None:
-                self._looks[job_id] = replace(look, again_s=self._monotonic())
+            if (scan := self._scans.get(job_id)) is not None:
+                self._scans[job_id] = replace(scan, again_s=self._monotonic())
 
     async def _list(self, job: Job) -> dict[str, int] | None:
         """The run's directories; None if the store fails."""
@@ -342,8 +342,8 @@ class Collector:
         if len(gone) > most:
             again_s = now_s
         elif has_orphans(job, left, held):
-            again_s = now_s + min(ORPHANS_S, max(self._grace_s, LOOK_S))
-        self._looks[job_id] = _Look(job.change_index, again_s, sweep_s, now_s)
+            again_s = now_s + min(ORPHANS_S, max(self._grace_s, POLL_S))
+        self._scans[job_id] = _Scan(job.change_index, again_s, sweep_s, now_s)
         self._troubles.pop(job.spec.checkpointing.store, None)
         return deleted
 
@@ -368,22 +368,22 @@ class Collector:
         gone.
 
         Args:
-            swept: whether this look removed all of it, whatever its age.
+            swept: whether this scan removed all of it, whatever its age.
         """
         if not job.terminal or swept:
             return None
-        look = self._looks.get(job.job_id)
-        if look is None or look.change_index != job.change_index:
+        scan = self._scans.get(job.job_id)
+        if scan is None or scan.change_index != job.change_index:
             return now_s + ORPHAN_AGE_S
-        return None if look.sweep_s is None or now_s >= look.sweep_s else look.sweep_s
+        return None if scan.sweep_s is None or now_s >= scan.sweep_s else scan.sweep_s
 
     def _failed(self, job: Job, error: Exception) -> None:
         self._back_off(job.spec.checkpointing.store, job.job_id, error)
         now_s = self._monotonic()
-        self._looks[job.job_id] = _Look(None, now_s + RETRY.first_s, at_s=now_s)
+        self._scans[job.job_id] = _Scan(None, now_s + RETRY.first_s, at_s=now_s)
 
     def _back_off(self, name: str, job_id: str, error: Exception) -> None:
-        _log.warning("garbage of job %s stays for now: %s", job_id, error)
+        _log.warning("garbage of job %s is kept for now: %s", job_id, error)
         self.counts["failed"] += 1
         before = self._troubles.get(name)
         failures = 1 if before is None else before.failures + 1
@@ -411,5 +411,7 @@ class Collector:
 
     async def _call(self, name: str, work: Callable[[], _T]) -> _T:
         if self._threads.busy(name):  # do not queue: the decision would be stale by then
-            raise StoreError(f"The checkpoint store {name} has not answered the previous call yet.")
+            raise StoreError(
+                f"The checkpoint store {name} has not responded to the previous call yet."
+            )
         return await self._threads.run(name, work, CALL_LIMIT_S)

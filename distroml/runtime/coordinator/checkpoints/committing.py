@@ -1,6 +1,6 @@
 """The leader's writes to checkpoint stores: the manifest before each commit, ``LATEST`` after it.
 
-``loop`` says when a checkpoint is whole; this carries it out, in threads per store, so that one
+``loop`` decides when a checkpoint is complete; this carries it out, in threads per store, so that one
 that hangs holds up nothing else. A new leader redoes unfinished work: the same shards give the same
 manifest, and only the log entry is the commit.
 """
@@ -31,10 +31,10 @@ from distroml.runtime.storage.stores.threads import StoreThreads
 
 PROPOSE_TIMEOUT_S = 5.0
 RETRY = Backoff(first_s=0.5, limit_s=5.0)
-PATIENCE_S = 60.0
+GIVE_UP_S = 60.0
 """How long a store may keep failing before a checkpoint is abandoned; the next one starts
 afresh."""
-LAST_PATIENCE_S = 150.0
+FINAL_GIVE_UP_S = 150.0
 """The same for a generation's final checkpoint. Shorter than ``final_commit_wait_s``, so that a run
 that ends without one can say why."""
 MAX_WRITE_FAILURES = 256
@@ -64,7 +64,7 @@ class Committer:
     with backoff, for as long as the leader keeps requesting them and the time limit allows.
 
     Args:
-        state: what the log says now.
+        state: the current replicated state.
         is_deleting: whether a directory is being deleted by this node, which decided so while a
             newer checkpoint was still good.
         done: called after each attempt, and after the pause if it failed, to trigger a turn.
@@ -114,11 +114,11 @@ class Committer:
         self._threads.close()
 
     def commit(self, effect: WriteManifest) -> None:
-        """Write the manifest of a whole checkpoint, then propose its commit, unless that is under way."""
+        """Write the manifest of a complete checkpoint, then propose its commit, unless that is under way."""
         key = (effect.job_id, effect.generation, effect.step)
         if key not in self._writing:
             self._writing.add(key)
-            _log.info("job %s: checkpoint of step %d is whole", effect.job_id, effect.step)
+            _log.info("job %s: checkpoint of step %d is complete", effect.job_id, effect.step)
             self._start(self._commit(key, effect))
 
     def committed(self, job_id: str) -> None:
@@ -136,13 +136,13 @@ class Committer:
             if outcome.error:
                 self._give_up(key, f"the commit was refused: {outcome.detail}")
         except (Unavailable, TooManyRequests) as error:
-            _log.warning("commit of %s is tried again: %s", key, error)
+            _log.warning("commit of %s will be retried: %s", key, error)
             await asyncio.sleep(RETRY.first_s)
         except UnfitShards as error:
             self._give_up(key, str(error))
         except (DistroMLError, OSError) as error:
             if times_led == self._times_led:
-                await self._try_again(key, error, LAST_PATIENCE_S if effect.last else PATIENCE_S)
+                await self._try_again(key, error, FINAL_GIVE_UP_S if effect.last else GIVE_UP_S)
         except Exception as error:
             _log.exception("the manifest of %s could not be written", key)
             self._give_up(key, f"{type(error).__name__}: {error}")
@@ -189,7 +189,7 @@ class Committer:
             return
         trouble = _Trouble(before.since_s, before.attempts + 1)
         _remember(self._troubles, key, trouble)
-        _log.warning("the manifest of %s is written again soon: %s", key, error)
+        _log.warning("writing the manifest of %s will be retried: %s", key, error)
         await asyncio.sleep(RETRY.pause_s(trouble.attempts))
 
     def _give_up(self, key: CheckpointKey, reason: str) -> None:

@@ -4,11 +4,11 @@ A directory is needed while the state lists its checkpoint, or another job start
 unlisted directory is one of:
 
 - **removed** by request from a run that has ended: deleted at once;
-- **passed**: below the newest committed step, so it was retired or never whole. Deleted at once:
+- **passed**: below the newest committed step, so it was retired or never completed. Deleted at once:
   the state machine refuses a commit older than the newest one, so its files can never be listed
   again. Should the newest one be corrupt, a later generation may come to this step, with files of
   its own;
-- **open**: above the newest committed step of an active run. It may become whole any moment, or the
+- **open**: above the newest committed step of an active run. It may become complete any moment, or the
   run comes to this step again and finds its files there: never touched, even if a corrupt one of
   this step was removed by request;
 - **orphaned**: the same for a run that has ended. Its generation is dead and the directory will
@@ -110,9 +110,9 @@ def garbage(
         elif job.imported or job.restored:
             continue
         elif newest is not None and passed:
-            gone.append(Garbage(directory, f"not kept, and behind step {newest.step}"))
+            gone.append(Garbage(directory, f"not kept, and older than step {newest.step}"))
         elif job.terminal and now_s - seen_since_s.get(directory, now_s) >= grace_s:
-            gone.append(Garbage(directory, f"never whole, and the job is {job.status}"))
+            gone.append(Garbage(directory, f"never completed, and the job is {job.status}"))
     return tuple(gone)
 
 

@@ -23,7 +23,7 @@ class OpenCheckpoint(Struct, frozen=True, kw_only=True):
     step: int
     shards: tuple[ShardFact, ...]
     """In rank order; covers all ranks once the checkpoint is complete."""
-    whole: bool
+    complete: bool
 
 
 class Progress(Struct, frozen=True, kw_only=True):
@@ -31,11 +31,11 @@ class Progress(Struct, frozen=True, kw_only=True):
 
     open: tuple[OpenCheckpoint, ...]
     dead: dict[int, str]
-    """Steps that will never be whole, with the reason."""
+    """Steps that will never be complete, with the reason."""
 
     @property
-    def whole(self) -> tuple[OpenCheckpoint, ...]:
-        return tuple(one for one in self.open if one.whole)
+    def complete(self) -> tuple[OpenCheckpoint, ...]:
+        return tuple(one for one in self.open if one.complete)
 
 
 def progress(turn: Turn, run: Running) -> Progress:
@@ -65,7 +65,7 @@ def progress(turn: Turn, run: Running) -> Progress:
             OpenCheckpoint(
                 step=step,
                 shards=tuple(held[rank] for rank in sorted(held)),
-                whole=len(held) == world_size,
+                complete=len(held) == world_size,
             )
             for step, held in sorted(shards.items())
             if step not in dead
@@ -90,7 +90,7 @@ def checkpoint_decisions(turn: Turn, run: Running, at: Progress) -> list[Decisio
         step = at.open[0].step
         begin = BeginCheckpoint(job_id=job.job_id, generation=number, step=step)
         decisions.append(Decision(action=begin, reason=f"first shard of step {step} is durable"))
-    if at.open and at.open[0].whole:
+    if at.open and at.open[0].complete:
         decisions += write_decisions(turn, run, at.open[:1])
     return decisions
 
@@ -104,7 +104,7 @@ def left_behind(turn: Turn, work: Running, number: int) -> list[Decision] | None
     seen_s = sighting_of(work.job, turn.facts).shards_since_s
     decisions = []
     for one in progress(turn, work).open:
-        waited_s = turn.facts.looked_s - seen_s.get(one.step, turn.facts.looked_s)
+        waited_s = turn.facts.observed_s - seen_s.get(one.step, turn.facts.observed_s)
         if waited_s < turn.settings.commit_wait_s:
             return None
         durable = f"{len(one.shards)} of {len(work.generation.members)} shards were durable"
@@ -117,8 +117,10 @@ def left_behind(turn: Turn, work: Running, number: int) -> list[Decision] | None
     return decisions
 
 
-def write_decisions(turn: Turn, run: Running, whole: tuple[OpenCheckpoint, ...]) -> list[Decision]:
-    """The effects that commit ``whole``, except those that are being written already."""
+def write_decisions(
+    turn: Turn, run: Running, complete: tuple[OpenCheckpoint, ...]
+) -> list[Decision]:
+    """The effects that commit ``complete``, except those that are being written already."""
     facts = [run.ranks.get(member.rank) for member in run.generation.members]
     ended = all(fact is not None and fact.outcome is not None for fact in facts)
     return [
@@ -135,7 +137,7 @@ def write_decisions(turn: Turn, run: Running, whole: tuple[OpenCheckpoint, ...])
             ),
             reason=f"all {len(one.shards)} shards of step {one.step} are durable",
         )
-        for one in whole
+        for one in complete
         if (*run.key, one.step) not in turn.facts.writing
     ]
 
@@ -144,7 +146,7 @@ def _to_announce(turn: Turn, run: Running, at: Progress) -> list[int]:
     """Dead steps to abandon now: those first seen dead in this turn, and the last one if the job
     would otherwise stay CHECKPOINTING."""
     seen = sighting_of(run.job, turn.facts).abandoned_since_s
-    steps = {step for step in at.dead if seen.get(step) == turn.facts.looked_s}
+    steps = {step for step in at.dead if seen.get(step) == turn.facts.observed_s}
     if at.dead and not at.open and run.job.status is JobStatus.CHECKPOINTING:
         steps.add(max(at.dead))
     return sorted(steps)
@@ -188,7 +190,7 @@ def _dead(
     newest_whole = max((s for s, held in shards.items() if len(held) == world_size), default=-1)
     first_seen = sighting_of(run.job, turn.facts).shards_since_s
     for step, held in shards.items():
-        waited_s = turn.facts.looked_s - first_seen.get(step, turn.facts.looked_s)
+        waited_s = turn.facts.observed_s - first_seen.get(step, turn.facts.observed_s)
         if len(held) < world_size and step < newest_whole:
             yield step, f"the checkpoint of step {newest_whole} was complete before it"
         elif len(held) < world_size and waited_s >= turn.settings.checkpoint_deadline_s:

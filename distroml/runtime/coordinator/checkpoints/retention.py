@@ -24,12 +24,12 @@ def kept(checkpoints: Sequence[Checkpoint], policy: Checkpointing) -> frozenset[
     Args:
         checkpoints: by step.
     """
-    whole = [one for one in checkpoints if one.status is CheckpointStatus.COMMITTED]
-    newest = {one.step for one in whole[-policy.keep_last :]}
+    complete = [one for one in checkpoints if one.status is CheckpointStatus.COMMITTED]
+    newest = {one.step for one in complete[-policy.keep_last :]}
     every = policy.keep_every_n_steps
-    multiples = {one.step for one in whole if every and one.step % every == 0}
+    multiples = {one.step for one in complete if every and one.step % every == 0}
     sign = 1 if policy.best_is == "max" else -1
-    finite = (one for one in whole if one.finite is not False)
+    finite = (one for one in complete if one.finite is not False)
     measured = [(sign * one.metric, one.step) for one in finite if one.metric is not None]
     best = {step for _, step in sorted(measured, reverse=True)[: policy.keep_best]}
     oldest = min(newest, default=0)

@@ -17,7 +17,7 @@ from distroml.runtime.coordinator.checkpoints.retention import surplus
 from distroml.runtime.coordinator.decisions import Decision, Turn
 
 MAX_AGE_S: Final = 1.0
-"""How long a measurement is used while the state changes: taking one looks at all checkpoints of all jobs."""
+"""How long a measurement is used while the state changes: taking one scans all checkpoints of all jobs."""
 
 
 class StorageMeter:
@@ -44,7 +44,7 @@ def full_projects(state: ClusterState, present: ClusterState) -> frozenset[str]:
     """The projects that have reached their quota of bytes, without the checkpoints that are about to be retired.
 
     Args:
-        present: the part of ``state`` that turns look at (``queue_window``).
+        present: the part of ``state`` that turns consider (``queue_window``).
     """
     limits = {
         name: one.quota.stored_bytes

@@ -19,7 +19,7 @@ from distroml.runtime.coordinator.lifecycle.failure_cause import (
     ranks_text,
 )
 from distroml.runtime.coordinator.lifecycle.numerics import remarks_on
-from distroml.runtime.coordinator.lifecycle.scripts import completed_text, tell_restart
+from distroml.runtime.coordinator.lifecycle.scripts import completed_text, record_restart
 from distroml.runtime.coordinator.monitoring.facts import lasted_s, sighting_of
 
 SCRIPT_KEEPS = "what its script had saved is kept"
@@ -73,8 +73,8 @@ def conclude(
 
     A script that ended right after a restart first has that recorded, and ends in the next turn.
     """
-    if telling := tell_restart(turn, run, ends=True):
-        return telling[0]
+    if recording := record_restart(turn, run, ends=True):
+        return recording[0]
     if have_diverged(outcomes):
         verdict = _diverged(turn, run, outcomes)
         reason = f"generation {run.generation.number}: {verdict.reason}"
@@ -150,14 +150,14 @@ def final_checkpoint_problem(
     if step in at.dead:
         return at.dead[step]
     finished_s = sighting_of(run.job, turn.facts).finished_since_s
-    waited_s = turn.facts.looked_s - (turn.facts.looked_s if finished_s is None else finished_s)
-    if waited_s >= _patience_s(turn, run, step, at):
+    waited_s = turn.facts.observed_s - (turn.facts.observed_s if finished_s is None else finished_s)
+    if waited_s >= _timeout_s(turn, run, step, at):
         return f"it was not committed within {waited_s:.0f} s"
     return None
 
 
-def _patience_s(turn: Turn, run: Running, step: int, at: Progress) -> float:
-    if any(one.step == step for one in at.whole):
+def _timeout_s(turn: Turn, run: Running, step: int, at: Progress) -> float:
+    if any(one.step == step for one in at.complete):
         return turn.settings.final_commit_wait_s
     copying = [
         member

@@ -40,7 +40,11 @@ from distroml.runtime.coordinator.lifecycle.failure_cause import (
     gather,
     ranks_text,
 )
-from distroml.runtime.coordinator.lifecycle.fatal_errors import incurable, may_be_the_hosts, untried
+from distroml.runtime.coordinator.lifecycle.fatal_errors import (
+    fatal_reason,
+    may_be_the_hosts,
+    untried,
+)
 from distroml.runtime.coordinator.lifecycle.retries import (
     is_last_chance,
     still_ruled_out,
@@ -98,21 +102,21 @@ def fail_generation(
     verdict = scripts.explained(run, verdict) if job.spec.script else _checked(run, verdict)
     blameless = verdict.cause.kind in BLAMELESS
     at_once = blameless and (bool(marks) or verdict.cause.kind is not FailureKind.CHECKPOINT_AWAY)
-    marks += scripts.tell_restart(turn, run, ends=True)
+    marks += scripts.record_restart(turn, run, ends=True)
     reason = clip(f"generation {number}: {verdict.reason}", MAX_REASON_BYTES)
     highest_step = _steps_at_stake(turn, run)
     progressed = job.made_progress(highest_step, verdict.observed_at)
     strikes = 0 if progressed else job.strikes
-    hopeless = None if verdict.echoes_only else incurable(job, verdict.cause, highest_step)
+    fatal = None if verdict.echoes_only else fatal_reason(job, verdict.cause, highest_step)
     if job.spec.script is not None:
-        hopeless = hopeless or scripts.hopeless(run, verdict, highest_step)
+        fatal = fatal or scripts.fatal_reason(run, verdict, highest_step)
     cause = verdict.cause
-    tries_others = may_be_the_hosts(job, cause) if hopeless else is_last_chance(job, cause, strikes)
+    tries_others = may_be_the_hosts(job, cause) if fatal else is_last_chance(job, cause, strikes)
     ruled_out = to_rule_out(turn, job, cause) if tries_others and not blameless else ()
-    if hopeless is not None and not ruled_out:
+    if fatal is not None and not ruled_out:
         if cause.node in job.ruled_out:
-            hopeless = untried(hopeless, turn.settings.other_host_wait_s)
-        return [*marks, finish(run, JobStatus.FAILED, hopeless, because=verdict)]
+            fatal = untried(fatal, turn.settings.other_host_wait_s)
+        return [*marks, finish(run, JobStatus.FAILED, fatal, because=verdict)]
     if strikes >= job.spec.max_restarts and not blameless:
         return [*marks, _give_up(run, strikes, reason, verdict)]
     command = FailGeneration(
@@ -133,7 +137,7 @@ def fail_generation(
 def _steps_at_stake(turn: Turn, run: Running) -> int:
     """The completed steps from which this failure's loss is counted.
 
-    A recovery that fails before it trains stands where the incident before left off, whatever its ranks tell: newcomers know
+    A recovery that fails before it trains stands where the incident before left off, whatever its ranks report: newcomers know
     only their checkpoint, and survivors may have steps that are counted as lost already.
     """
     told = max(run.highest_step, at_work(run.job, turn.facts).highest_step)
@@ -174,7 +178,7 @@ def _marks(turn: Turn, run: Running, evidence: Iterable[Evidence]) -> list[Decis
     accuser = next((e for e in evidence if e.kind in final), None)
     if source is None or accuser is None or source.status is CheckpointStatus.CORRUPT:
         return []
-    reason = f"rank {accuser.rank} on node {accuser.node} {accuser.said}"
+    reason = f"rank {accuser.rank} on node {accuser.node} {accuser.description}"
     if accuser.kind is FailureKind.CHECKPOINT_AWAY:
         reason = f"given up after {waited_s:.0f} s: {reason}"
     command = MarkCheckpointCorrupt(
@@ -187,7 +191,7 @@ def _marks(turn: Turn, run: Running, evidence: Iterable[Evidence]) -> list[Decis
 
 
 def _waited_s(turn: Turn, run: Running) -> float:
-    """How long the preceding generations have been failing in a row because nodes are away."""
+    """How long the preceding generations have been failing in a row because nodes are unavailable."""
     since = turn.now.wall_s
     for incident in reversed(run.job.incidents):
         if incident.cause.kind is not FailureKind.CHECKPOINT_AWAY:
@@ -233,12 +237,12 @@ def late_start(turn: Turn, run: Running) -> Blame | None:
         for m in late
     ]
     reason = f"not all workers train after {waited_s:.0f} s: {', '.join(where)}"
-    came = {m.rank: _came_to(run.ranks.get(m.rank)) for m in late}
+    came = {m.rank: _startup_stage(run.ranks.get(m.rank)) for m in late}
     behind = [m for m in late if came[m.rank] == min(came.values())]
     return made_up(turn, run, FailureKind.START_TIMEOUT, reason, behind)
 
 
-def _came_to(fact: WorkerFact | None) -> int:
+def _startup_stage(fact: WorkerFact | None) -> int:
     """How far a rank that is not yet training has got."""
     if fact is None or fact.phase not in _ON_THE_WAY:
         return 0
@@ -264,7 +268,7 @@ def hanging(turn: Turn, run: Running) -> Blame | None:
     if run.job.spec.hang_limit_s is not None:
         limits = replace(limits, limit_s=run.job.spec.hang_limit_s)
     if run.job.spec.script is not None:
-        found = find_idle(seen, still_s, scripts.patience(run.job, limits))
+        found = find_idle(seen, still_s, scripts.hang_limits(run.job, limits))
     else:
         found = find_hang(seen, still_s, limits)
     if found is None and run.generation.running_at is not None:
@@ -272,7 +276,7 @@ def hanging(turn: Turn, run: Running) -> Blame | None:
     if found is None:
         return None
     culprit = next(m for m in run.generation.members if m.rank == found.rank)
-    reason = f"worker {culprit.rank} on node {culprit.node} {found.said}"
+    reason = f"worker {culprit.rank} on node {culprit.node} {found.description}"
     verdict = made_up(turn, run, FailureKind.HANG, reason, [culprit])
     if found.only_script:  # its worker kills it and keeps the standby process
         cause = replace(verdict.cause, pid=seen[found.rank].program_pid)
@@ -300,9 +304,7 @@ def lost_at_the_end(
         return None
     (first, gone), members = lost[0], [member for member, _ in lost]
     saved = ranks_text([member.rank for member in members])
-    reason = (
-        f"node {first.node} {gone.said} before another node had what {saved} saved of step {step}"
-    )
+    reason = f"node {first.node} {gone.description} before another node had what {saved} saved of step {step}"
     return made_up(turn, run, gone.kind, clip(reason, MAX_REASON_BYTES), members)
 
 

@@ -1,4 +1,4 @@
-"""Why a generation is over: finds one ``Cause`` in the facts about its ranks, and says it in a sentence.
+"""Why a generation is over: finds one ``Cause`` in the facts about its ranks, and describes it in a sentence.
 
 Pure; used by ``reconciler``. Each rank gives at most one ``Evidence``. When one rank dies, the collectives
 of the others break within milliseconds, so most evidence is *echo*; the cause is the first that is not.
@@ -48,7 +48,7 @@ class Evidence(Struct, frozen=True, kw_only=True):
     rank: int
     node: str
     kind: FailureKind
-    said: str
+    description: str
     """End of a sentence that starts with the worker or the node."""
     at: float
     """Unix seconds, as the leader's clock shows them; orders the evidence."""
@@ -187,12 +187,12 @@ def describe_end(fact: WorkerFact) -> str:
     if fact.failure is not None:
         error = clip(fact.failure.error, MAX_ERROR_BYTES)
         return f"lost its peers: {error}" if _is_echo(fact) else f"failed: {error}"
-    if _is_bereft(fact):
-        return f"has no state to go on from: {clip(fact.parked_reason, MAX_ERROR_BYTES)}"
+    if _has_lost_state(fact):
+        return f"has no state to resume from: {clip(fact.parked_reason, MAX_ERROR_BYTES)}"
     if fact.exit_code is None and fact.phase is WorkerPhase.PARKED:
         return f"lost its peers: {clip(fact.parked_reason, MAX_ERROR_BYTES)}"
     if fact.exit_code is None:
-        return "failed without saying why"
+        return "failed without reporting an error"
     if fact.exit_code < 0:
         return f"killed by {signal_name(fact.exit_code)}"
     if fact.program_end is not None and fact.program_end.last_line:
@@ -250,7 +250,7 @@ def _trains_on(scene: _Scene) -> bool:
     if not heard or any(one is None or not _is_at_work(one) for one in heard):
         return False
     silent_s = max((_silent_s(scene, member) for member in lost), default=0.0)
-    still_s = scene.facts.looked_s - sighting_of(scene.job, scene.facts).still_since_s
+    still_s = scene.facts.observed_s - sighting_of(scene.job, scene.facts).still_since_s
     slowest_s = max((one.timing.slowest_s for one in heard if one and one.timing), default=0.0)
     finished = any(one and one.outcome for one in heard)  # finishing needs all ranks
     advances = finished or still_s < max(STILL_S, 2 * slowest_s)
@@ -269,7 +269,7 @@ def _silent_s(scene: _Scene, member: Member) -> float:
 
 
 def _of_worker(member: Member, fact: WorkerFact) -> Evidence:
-    runs_on = _is_bereft(fact) or fact.program_end is not None
+    runs_on = _has_lost_state(fact) or fact.program_end is not None
     fact = _as_its_program(fact)
     failure = fact.failure
     ended_at = fact.ended_at or fact.parked_at or fact.started_at
@@ -277,7 +277,7 @@ def _of_worker(member: Member, fact: WorkerFact) -> Evidence:
         rank=member.rank,
         node=member.node,
         kind=failure.kind if failure else _kind_of_end(fact),
-        said=describe_end(fact),
+        description=describe_end(fact),
         at=failure.at if failure else ended_at,
         echo=_is_echo(fact),
         culprit=None if runs_on else Culprit(member.node, fact.worker),
@@ -300,13 +300,13 @@ def _as_its_program(fact: WorkerFact) -> WorkerFact:
     )
 
 
-def _is_bereft(fact: WorkerFact) -> bool:
+def _has_lost_state(fact: WorkerFact) -> bool:
     """Whether a rank is sound itself, and reports that its generation cannot continue."""
     return fact.bereft and fact.phase is WorkerPhase.PARKED
 
 
 def _kind_of_end(fact: WorkerFact) -> FailureKind:
-    if _is_bereft(fact):
+    if _has_lost_state(fact):
         return FailureKind.STATE_GONE
     parked = fact.phase is WorkerPhase.PARKED and fact.exit_code is None
     return FailureKind.ERROR if parked else FailureKind.EXIT
@@ -327,13 +327,13 @@ def _of_node(scene: _Scene, member: Member, gone: GoneNode, fact: WorkerFact | N
     node = scene.facts.nodes.get(member.node)
     heard_at = node.heard_at if node else None
     at = scene.generation.formed_at if heard_at is None else heard_at
-    still_s = scene.facts.looked_s - sighting_of(scene.job, scene.facts).still_since_s
+    still_s = scene.facts.observed_s - sighting_of(scene.job, scene.facts).still_since_s
     trained_on = scene.generation.running_at is not None and scene.wall_s - still_s - at > STILL_S
     return Evidence(
         rank=member.rank,
         node=member.node,
         kind=gone.kind,
-        said=gone.said,
+        description=gone.description,
         at=at,
         felt_at=scene.wall_s - still_s if trained_on else None,
         of_node=True,
@@ -362,13 +362,13 @@ def _of_absence(
     # A restarted agent does not spawn the workers that its predecessor had yet to spawn.
     orphaned = member.incarnation != report.incarnation
     wait_s = settings.gone_worker_wait_s if trained or orphaned else settings.unspawned_wait_s
-    if facts.looked_s - sighting.generation_since_s < wait_s:
+    if facts.observed_s - sighting.generation_since_s < wait_s:
         return None
     return Evidence(
         rank=member.rank,
         node=member.node,
         kind=FailureKind.EXIT,
-        said="is gone: its agent no longer reports it",
+        description="is gone: its agent no longer reports it",
         at=report.at + node.behind_s,
     )
 
@@ -384,7 +384,7 @@ def _cause(root: Evidence, *, alone: bool) -> Cause:
         pid=fact.pid if fact else None,
         exit_code=exit_code,
         signal=signal_name(exit_code) if exit_code is not None and exit_code < 0 else None,
-        error=clip(failure.error, MAX_ERROR_BYTES) if failure else root.said,
+        error=clip(failure.error, MAX_ERROR_BYTES) if failure else root.description,
         step=fact.step if fact and failure else None,
         traceback=clip_front(failure.traceback, MAX_TRACEBACK_BYTES) if failure else None,
         last_lines=tuple(
@@ -396,5 +396,5 @@ def _cause(root: Evidence, *, alone: bool) -> Cause:
 
 def _sentence(root: Evidence, together: Sequence[int]) -> str:
     if root.of_node:
-        return f"node {root.node} {root.said}; {ranks_text(together)} with it"
-    return f"worker {root.rank} on node {root.node} {root.said}"
+        return f"node {root.node} {root.description}; {ranks_text(together)} with it"
+    return f"worker {root.rank} on node {root.node} {root.description}"

@@ -21,7 +21,7 @@ MAX_SAME_IN_A_ROW = 3
 """This many failures in a row with the same error end a run, even if it completes steps in
 between."""
 MAX_QUOTED_BYTES = 300
-"""How much of an error a reason quotes, so that what follows from it has room too."""
+"""How much of an error a reason quotes, so that what follows from it fits too."""
 MAX_DATA_BYTES = 800
 """The same for an error of a dataset, which has a URL and a file's name."""
 COMPARED_CHARACTERS = 800
@@ -33,7 +33,7 @@ _WRONG_DATA = re.compile(
     re.MULTILINE,
 )
 """A traceback names the module too."""
-_MOMENTARY = re.compile(
+_TRANSIENT = re.compile(
     r"out of memory|can't allocate|cannot allocate|MemoryError|ALLOC_FAILED|no space left|quota exceeded"
     r"|too many open files|resource temporarily unavailable|resource busy|text file busy"
     r"|input/output error|remote i/o error|stale file handle|transport endpoint|host is down|no such device"
@@ -50,7 +50,7 @@ _OF_A_HOST = re.compile(
     r"|(cannot|could not) be (read|opened|listed|run|started)",
     re.IGNORECASE,
 )
-"""What a refusal says if it is about something that another host may have."""
+"""Matches errors about something that another host may have."""
 _NO_RETRY = re.compile(r"(, so|;) no retry can help\Z")
 _CHANGING = (
     (re.compile(r"\b0x[0-9a-f]+\b", re.IGNORECASE), "0x…"),
@@ -74,7 +74,7 @@ _CHANGING = (
 """What differs from one time to the next in the text of the same error."""
 
 
-def incurable(job: Job, cause: Cause, highest_step: int) -> str | None:
+def fatal_reason(job: Job, cause: Cause, highest_step: int) -> str | None:
     """Why no retry can help, beginning with the error itself; None if one might.
 
     Args:
@@ -91,7 +91,7 @@ def incurable(job: Job, cause: Cause, highest_step: int) -> str | None:
         # A DataLoader raises it again with other words; the file's name is in the last.
         told = _WRONG_DATA.findall(f"{error}\n{cause.traceback}")[-1]
         return f"{_quoted(replace(cause, error=told), MAX_DATA_BYTES)}; no retry can help"
-    if _is_momentary(cause):
+    if _is_transient(cause):
         return None
     if _has_come_before(job, cause, highest_step):
         return f"{_quoted(cause)}; it failed twice at step {cause.step} with the same error, so no retry can help"
@@ -109,13 +109,13 @@ def may_be_the_hosts(job: Job, cause: Cause) -> bool:
     is_refusal = error.startswith(_WRONG_SPEC) or _WRONG_DATA.match(error) is not None
     if is_refusal or runs_the_program(job.spec):
         return _OF_A_HOST.search(error) is not None
-    # A script that exits with code 78 has said itself that it is not to be tried again.
+    # A script that exits with code 78 has asked not to be retried.
     return cause.kind is FailureKind.ERROR and cause.exit_code != REFUSED_EXIT
 
 
-def untried(hopeless: str, waited_s: float) -> str:
+def untried(fatal: str, waited_s: float) -> str:
     """The reason of a run that ends although other hosts might have helped."""
-    return f"{_NO_RETRY.sub('', hopeless)}; other nodes had no room for it within {waited_s:.0f} s"
+    return f"{_NO_RETRY.sub('', fatal)}; other nodes had no capacity for it within {waited_s:.0f} s"
 
 
 def _has_come_before(job: Job, cause: Cause, highest_step: int) -> bool:
@@ -139,7 +139,7 @@ def _keeps_coming(job: Job, cause: Cause) -> bool:
     failures = [one.cause for one in job.incidents if one.cause.kind not in BLAMELESS]
     last = failures[1 - MAX_SAME_IN_A_ROW :]
     return len(last) == MAX_SAME_IN_A_ROW - 1 and all(
-        are_the_same(one, cause) and not _is_momentary(one) for one in last
+        are_the_same(one, cause) and not _is_transient(one) for one in last
     )
 
 
@@ -163,7 +163,7 @@ def _comparable(cause: Cause, nodes: tuple[str, ...]) -> str:
     return text[:COMPARED_CHARACTERS]
 
 
-def _is_momentary(cause: Cause) -> bool:
+def _is_transient(cause: Cause) -> bool:
     """Whether the error, or one in its chain, may be transient. Source lines in the traceback are
     ignored."""
     lines = (cause.traceback or "").splitlines()
@@ -171,7 +171,7 @@ def _is_momentary(cause: Cause) -> bool:
     told = [
         line for line in told if not line.startswith(("Traceback ", "During handling", "The above"))
     ]
-    return any(_MOMENTARY.search(line) for line in (cause.error or "", *told))
+    return any(_TRANSIENT.search(line) for line in (cause.error or "", *told))
 
 
 def _quoted(cause: Cause, limit_bytes: int = MAX_QUOTED_BYTES) -> str:

@@ -184,7 +184,7 @@ def on_waiting(turn: Turn, job: Job) -> list[Decision]:
 
 
 def _steps_kept(turn: Turn, job: Job, placement: Placement) -> int | None:
-    """The highest step that a surviving rank is certain to have; None if they may have no whole state.
+    """The highest step that a surviving rank is certain to have; None if they may have no complete state.
 
     If only some of a node's survivors stay, its agent chooses which.
     """
@@ -201,7 +201,7 @@ def _steps_kept(turn: Turn, job: Job, placement: Placement) -> int | None:
 def _have_all_pieces(job: Job, survivors: _Left) -> bool:
     """Whether that is known: pieces are under way until a generation trains.
 
-    Either answer is safe. The ranks resume from the newest whole state that they find, and leave if it is less than promised.
+    Either answer is safe. The ranks resume from the newest complete state that they find, and leave if it is less than promised.
     """
     if not has_pieces(job.spec):
         return True
@@ -213,13 +213,13 @@ def _have_all_pieces(job: Job, survivors: _Left) -> bool:
 
 
 def on_recovering(turn: Turn, job: Job) -> list[Decision]:
-    """For a RECOVERING job: commit what was whole when the generation failed, then form the next one."""
+    """For a RECOVERING job: commit what was complete when the generation failed, then form the next one."""
     run = running(job, turn.facts)
     initial = job.origin()
     if initial is not None and initial is job.initial and initial.reason:
         why = f"it cannot begin with {_initial_text(job)}: {initial.reason}"
         return [finish(run, JobStatus.FAILED, why)]
-    writing = write_decisions(turn, run, progress(turn, run).whole)
+    writing = write_decisions(turn, run, progress(turn, run).complete)
     placement = turn.schedule.placements.get(job.job_id)
     if placement is None:
         return writing
@@ -303,7 +303,7 @@ def _initial_text(job: Job) -> str:
 
 
 def change(turn: Turn, run: Running) -> list[Decision]:
-    """Begin a planned change: ranks or spares of a running job belong elsewhere, and there is room for them."""
+    """Begin a planned change: ranks or spares of a running job belong elsewhere, and there is capacity for them."""
     job, placement = run.job, turn.changes.get(run.job.job_id)
     if placement is None:
         return []

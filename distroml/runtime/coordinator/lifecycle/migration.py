@@ -3,12 +3,12 @@ resumes elsewhere.
 
 Pure; used by ``reconciler``. Most planned changes hand the state to newcomers (``resizing``), for
 which some rank has to stay. None stays if a run of one rank is drained, or all its nodes shut down
-at once; and none can if only nodes with workers of another version have room. Nor is it
+at once; and none can if only nodes with workers of another version have capacity. Nor is it
 enough that some stay if all holders of a piece leave, and a job on one node moves as a whole.
 Then ``VacateGeneration`` has the ranks stop
 at a step boundary and save a checkpoint there. Once that is
-committed, the generation ends, and the next one begins with it as soon as there is room. Whoever
-dies meanwhile, the log knows which checkpoint is whole.
+committed, the generation ends, and the next one begins with it as soon as there is capacity. Whoever
+dies meanwhile, the log knows which checkpoint is complete.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ def has_no_successor(turn: Turn, run: Running) -> bool:
     lasting = [one for one, view in zip(members, views, strict=True) if not (view and view.leaving)]
     stops = len(lasting) < len(members)
     if stops and not (lasting and hold_all_pieces(spec, run.generation, lasting)):
-        return True  # what is not saved now is lost, whether there is room elsewhere or not
+        return True  # what is not saved now is lost, whether there is capacity elsewhere or not
     staying = [member for member in members if not turn.survey.to_move(member)]
     if len(staying) == len(members):
         return False
@@ -72,7 +72,7 @@ def ask_to_vacate(turn: Turn, run: Running) -> list[Decision]:
     if any(one and one.node.drain_deadline and one.notice_s is None for one in views):
         return []  # its next report tells all nodes the deadline, which a script asks for at once
     number = run.generation.number
-    then = "a checkpoint is saved, and the run goes on elsewhere"
+    then = "a checkpoint is saved, and the run resumes elsewhere"
     if run.job.spec.script is not None:
         then = "its script is asked to end, and starts again elsewhere"
     reason = f"generation {number}: {_left(run)}; {then}"

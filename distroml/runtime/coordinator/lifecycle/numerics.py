@@ -1,4 +1,4 @@
-"""What the reason of an ended run says about its numbers: that they were not finite, and what their bits depend on. Pure."""
+"""What the reason of an ended run says about its numbers: that they were not finite, and what bitwise reproducibility depends on. Pure."""
 
 from __future__ import annotations
 
@@ -43,5 +43,5 @@ def _platforms_text(result: Result) -> str:
         f"{use.platform} in steps {use.first_step} to {use.last_step or result.step}"
         for use in result.platforms
     )
-    text = f"its bits depend on hosts that round differently: {' and '.join(told)}"
+    text = f"its exact result depends on hosts that round differently: {' and '.join(told)}"
     return clip(text, MAX_PLATFORMS_BYTES)

@@ -50,7 +50,7 @@ def release_at_once(turn: Turn, job: Job) -> list[Decision]:
         return [] if has_trained else _release_unsaved(turn, job)
     if job.status is not JobStatus.RECOVERING:
         return []
-    if not has_unsaved_steps(turn, job) and not progress(turn, run).whole:
+    if not has_unsaved_steps(turn, job) and not progress(turn, run).complete:
         return _release_unsaved(turn, job)
     waited_s = turn.now.monotonic_s - sighting_of(job, turn.facts).since_s
     if (

@@ -1,4 +1,4 @@
-"""Which running jobs make room for one that waits, where their project's policy says so.
+"""Which running jobs are preempted for one that waits, where their project's policy allows it.
 
 Pure; used by ``reconciler`` once the queue was served. Jobs are preempted only if that lets the waiter start.
 Nothing goes back and forth: priorities give way only to higher ones, a project reclaims only up to its fair
@@ -30,7 +30,7 @@ from distroml.runtime.coordinator.scheduling.placement import Request
 from distroml.runtime.coordinator.scheduling.scheduler import FOREIGN, Head, Schedule
 
 MAX_RECLAIMS: Final = 4
-"""Waiting jobs for which other projects are searched in one turn; each search may look at all running jobs."""
+"""Waiting jobs for which other projects are searched in one turn; each search may scan all running jobs."""
 
 
 class _Gap(Struct, frozen=True, kw_only=True):

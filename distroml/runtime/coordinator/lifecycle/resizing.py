@@ -17,7 +17,7 @@ from distroml.model import Job, JobStatus, Member
 from distroml.runtime.coordinator.decisions import Turn
 from distroml.runtime.coordinator.monitoring.facts import sighting_of
 from distroml.runtime.coordinator.monitoring.worker_versions import free_slots, of_version
-from distroml.runtime.coordinator.scheduling.connectivity import in_company
+from distroml.runtime.coordinator.scheduling.connectivity import reachable_from
 from distroml.runtime.coordinator.scheduling.eligibility import barred_for, closed_to
 from distroml.runtime.coordinator.scheduling.fair_share import Tenant
 from distroml.runtime.coordinator.scheduling.holders import affinity_of, hold_all_pieces
@@ -31,7 +31,7 @@ from distroml.runtime.coordinator.scheduling.placement import (
 )
 
 
-class _Room:
+class _FreeSlots:
     """The free slots while changes are being decided, also by worker version.
 
     Most jobs are where they should be, and most others find no free slot: with hundreds of them,
@@ -43,18 +43,18 @@ class _Room:
         self._free = free_slots(hosts.values())
         self._all_connect = not any(host.apart for host in hosts.values())
 
-    def open_to(self, job: Job, survey: Survey) -> _Room:
+    def open_to(self, job: Job, survey: Survey) -> _FreeSlots:
         """The part that a running job may use; a view that is not to be taken from."""
-        room = self
+        slots = self
         if job.spec.resources.one_node and job.generation is not None:
             node = job.generation.members[0].node
-            room = _Room({node: self.hosts[node]} if node in self.hosts else {})
+            slots = _FreeSlots({node: self.hosts[node]} if node in self.hosts else {})
         barred = barred_for(job, survey).nodes
-        return _Room(closed_to(barred, room.hosts)) if barred else room
+        return _FreeSlots(closed_to(barred, slots.hosts)) if barred else slots
 
     def beside(self, members: Sequence[Member], version: int | None) -> Mapping[str, Host]:
         """The nodes that have this worker version and can connect with ``members``."""
-        return in_company(of_version(self.hosts, version), (one.node for one in members))
+        return reachable_from(of_version(self.hosts, version), (one.node for one in members))
 
     def is_beside(self, node: str, members: Sequence[Member], version: int | None) -> bool:
         """Whether ``node`` is among those that ``beside`` returns."""
@@ -82,7 +82,7 @@ class _Room:
 def changes(turn: Turn) -> dict[str, Placement]:
     """The target placement of each job that should change. If its members are the same, only spares
     change."""
-    room, tenants = _Room(turn.schedule.left), dict(turn.schedule.tenants)
+    slots, tenants = _FreeSlots(turn.schedule.left), dict(turn.schedule.tenants)
     jobs = [job for job in turn.active if _is_settled(turn, job)]
     jobs.sort(
         key=lambda job: (
@@ -97,19 +97,19 @@ def changes(turn: Turn) -> dict[str, Placement]:
         tenant = tenants[job.project]
         if not _may_change(turn, job):
             continue
-        own = room.open_to(job, turn.survey)
+        own = slots.open_to(job, turn.survey)
         placement = _moved(turn, job, own) or _grown(turn, job, own, tenant)
         if placement is not None and job.generation is not None:
-            room.take(m for m in placement.members if m.rank in placement.joining)
+            slots.take(m for m in placement.members if m.rank in placement.joining)
             more = max(0, len(placement.members) - len(job.generation.members))
             tenants[job.project] = tenant.using(of_workers(more, gpus=takes_gpus(job.spec)))
             found[job.job_id] = placement
     with_spares = [job for job in jobs if job.spec.resources.spares and job.job_id not in found]
-    return found | _spare_changes(turn, with_spares, room, tenants)
+    return found | _spare_changes(turn, with_spares, slots, tenants)
 
 
 def _spare_changes(
-    turn: Turn, jobs: Sequence[Job], room: _Room, tenants: dict[str, Tenant]
+    turn: Turn, jobs: Sequence[Job], slots: _FreeSlots, tenants: dict[str, Tenant]
 ) -> dict[str, Placement]:
     """Spares get what ranks have left of slots and quotas, in the order of ``jobs``."""
     for job in jobs:
@@ -117,11 +117,11 @@ def _spare_changes(
         tenants[job.project] = replace(tenant, spares=tenant.spares - spares_of(job))
     found = {}
     for job in jobs:
-        assert job.generation is not None  # only settled jobs are looked at
+        assert job.generation is not None  # only settled jobs are considered
         tenant, gpus = tenants[job.project], takes_gpus(job.spec)
         wanted = tenant.spares_allowed(job.spec.resources.spares, gpus=gpus)
-        spares = _spares(turn, job, room.open_to(job, turn.survey), wanted)
-        room.take(spares)
+        spares = _spares(turn, job, slots.open_to(job, turn.survey), wanted)
+        slots.take(spares)
         tenants[job.project] = tenant.with_spares(len(spares), gpus=gpus)
         if _places(spares) != _places(job.generation.spares):
             found[job.job_id] = Placement(job.generation.members, spares=spares)
@@ -147,9 +147,9 @@ def _may_change(turn: Turn, job: Job) -> bool:
     return len(members) < job.spec.resources.workers or any(map(turn.survey.to_move, members))
 
 
-def _moved(turn: Turn, job: Job, room: _Room) -> Placement | None:
-    """Places for a job that has to leave drained nodes, as far as there is room; with fewer ranks if that is allowed."""
-    assert job.generation is not None  # only settled jobs are looked at
+def _moved(turn: Turn, job: Job, slots: _FreeSlots) -> Placement | None:
+    """Places for a job that has to leave drained nodes, as far as there is capacity; with fewer ranks if that is allowed."""
+    assert job.generation is not None  # only settled jobs are considered
     members = job.generation.members
     going = [member for member in members if turn.survey.to_move(member)]
     if not going:
@@ -158,7 +158,7 @@ def _moved(turn: Turn, job: Job, room: _Room) -> Placement | None:
     if not hold_all_pieces(job.spec, job.generation, staying):
         return None  # it moves by way of a checkpoint (``migration``)
     version = turn.survey.worker_protocol(members)
-    free = room.free(members, version)
+    free = slots.free(members, version)
     if not staying and free == 0:
         return None
     # The last ranks that hold the state leave only once others have it, and only as many as can be
@@ -169,22 +169,22 @@ def _moved(turn: Turn, job: Job, room: _Room) -> Placement | None:
     if not going or not staying:
         return None
     size = len(staying) + min(len(going), free)
-    alike = room.beside(members, version)
+    alike = slots.beside(members, version)
     return resize(
         staying, size, alike.values(), _nodes(job.generation.spares), affinity_of(job.spec)
     )
 
 
-def _grown(turn: Turn, job: Job, room: _Room, tenant: Tenant) -> Placement | None:
-    assert job.generation is not None  # only settled jobs are looked at
+def _grown(turn: Turn, job: Job, slots: _FreeSlots, tenant: Tenant) -> Placement | None:
+    assert job.generation is not None  # only settled jobs are considered
     generation = job.generation
     missing = job.spec.resources.workers - len(generation.members)
     if missing <= 0 or not turn.schedule.may_grow(job.project):
         return None
     if turn.schedule.blocked:
-        room = _Room(closed_to(turn.schedule.blocked, room.hosts))
+        slots = _FreeSlots(closed_to(turn.schedule.blocked, slots.hosts))
     version = turn.survey.worker_protocol(generation.members)
-    free = room.free(generation.members, version)
+    free = slots.free(generation.members, version)
     free = workers_allowed(tenant.quota, tenant.used, free, gpus=takes_gpus(job.spec))
     if free <= 0:
         return None
@@ -194,17 +194,17 @@ def _grown(turn: Turn, job: Job, room: _Room, tenant: Tenant) -> Placement | Non
     if turn.now.monotonic_s - sighting_of(job, turn.facts).generation_since_s < pause_s:
         return None
     size = len(generation.members) + min(missing, free)
-    alike = room.beside(generation.members, version)
+    alike = slots.beside(generation.members, version)
     return resize(
         generation.members, size, alike.values(), _nodes(generation.spares), affinity_of(job.spec)
     )
 
 
-def _spares(turn: Turn, job: Job, room: _Room, wanted: int) -> tuple[Member, ...]:
-    """Places of spares: as many as are wanted and have room. Present ones stay unless their node has restarted without
+def _spares(turn: Turn, job: Job, slots: _FreeSlots, wanted: int) -> tuple[Member, ...]:
+    """Places of spares: as many as are wanted and fit. Present ones stay unless their node has restarted without
     them.
     """
-    assert job.generation is not None  # only settled jobs are looked at
+    assert job.generation is not None  # only settled jobs are considered
     first_rank = len(job.generation.members)
     if wanted == 0:
         return ()
@@ -213,15 +213,15 @@ def _spares(turn: Turn, job: Job, room: _Room, wanted: int) -> tuple[Member, ...
     kept: list[Member] = []
     taken: Counter[str] = Counter()
     for spare in job.generation.spares:
-        host = room.hosts.get(spare.node)
-        if host is None or host.closed or not room.is_beside(spare.node, members, version):
+        host = slots.hosts.get(spare.node)
+        if host is None or host.closed or not slots.is_beside(spare.node, members, version):
             continue
         if len(kept) < wanted and taken[spare.node] < host.free and not turn.survey.gone(spare):
             taken[spare.node] += 1
             kept.append(spare)
-    if len(kept) == wanted or len(kept) >= room.free(members, version):
+    if len(kept) == wanted or len(kept) >= slots.free(members, version):
         return tuple(kept)
-    alike = without(room.beside(members, version), kept)
+    alike = without(slots.beside(members, version), kept)
     return (*kept, *place_spares(wanted - len(kept), first_rank + len(kept), alike))
 
 

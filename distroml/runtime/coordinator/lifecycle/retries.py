@@ -1,4 +1,4 @@
-"""Takes the retries of a job away from the hosts on which it failed. Pure.
+"""Moves the retries of a job off the hosts on which it failed. Pure.
 
 A job *avoids* such a host: it goes there only if it would otherwise wait or be smaller. Where it would be given up, it *rules
 out* the hosts that had the error instead, and waits for others, if there are any that could hold it.

@@ -16,9 +16,9 @@ from distroml.runtime.coordinator.lifecycle.failure_cause import Blame, ranks_te
 from distroml.runtime.coordinator.monitoring.hang import STANDSTILL, HangSettings
 from distroml.spec import JobSpec
 
-MORE_PATIENCE = 4
+HANG_LIMIT_FACTOR = 4
 MISCONFIGURED_EXIT = 78
-"""``EX_CONFIG`` of sysexits.h: with it a script says that it would only fail again."""
+"""``EX_CONFIG`` of sysexits.h: with it a script signals that it would only fail again."""
 _LEFT_EARLY = (
     "exited with code 0 while other ranks still needed it. All ranks must take part in init_process_group and in "
     "every collective: look for an exit or return that only some of them reach"
@@ -56,7 +56,7 @@ def explained(run: Running, verdict: Blame) -> Blame:
     )
 
 
-def hopeless(run: Running, verdict: Blame, highest_step: int) -> str | None:
+def fatal_reason(run: Running, verdict: Blame, highest_step: int) -> str | None:
     """Why no retry can help, if the exit code shows that; otherwise None.
 
     One early exit is tolerated, because many scripts respond to SIGTERM that way.
@@ -69,15 +69,15 @@ def hopeless(run: Running, verdict: Blame, highest_step: int) -> str | None:
     return None
 
 
-def patience(job: Job, settings: HangSettings) -> HangSettings:
+def hang_limits(job: Job, settings: HangSettings) -> HangSettings:
     """A script that seemed to hang may only have waited for something, so each time it gets longer."""
     hangs = sum(STANDSTILL in (incident.cause.error or "") for incident in job.incidents)
-    floors = settings.script_floors * MORE_PATIENCE**hangs
+    floors = settings.script_floors * HANG_LIMIT_FACTOR**hangs
     return replace(settings, script_floors=min(floors, settings.ceiling_s / settings.floor_s))
 
 
-def tell_restart(turn: Turn, run: Running, *, ends: bool = False) -> list[Decision]:
-    """Have the log say what came of a restart, once each rank has made a step.
+def record_restart(turn: Turn, run: Running, *, ends: bool = False) -> list[Decision]:
+    """Record the outcome of a restart in the log, once each rank has made a step.
 
     Args:
         ends: the generation is about to end, so that what any rank knows now is all that will be known.
@@ -105,13 +105,13 @@ def completed_text(spec: JobSpec, outcomes: Mapping[int, WorkerOutcome]) -> str:
     """Describe the end of a script that exited with code 0 on all ranks."""
     count, step = len(outcomes), outcomes[min(outcomes)].step
     if runs_the_program(spec):
-        return "all of its lots are done; 'distroml dataset ls' shows what came of them"
-    told = "its script has ended"
-    told += f" on all {count} workers" if count > 1 else ""
-    told += f" at step {step}" if step else ""
+        return "all of its lots are done; 'distroml dataset ls' shows the result"
+    text = "its script has ended"
+    text += f" on all {count} workers" if count > 1 else ""
+    text += f" at step {step}" if step else ""
     if count > 1 and all(outcome.alone for outcome in outcomes.values()):
-        told += (
+        text += (
             ", but it never called init_process_group, so each worker ran by itself. To train one model together, "
             "call torch.distributed.init_process_group or distroml.elastic; else use --workers 1"
         )
-    return told
+    return text

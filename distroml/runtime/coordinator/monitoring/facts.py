@@ -1,4 +1,4 @@
-"""What the reconciler looks at besides the replicated state: ``Facts``, one consistent view per turn.
+"""What the reconciler reads besides the replicated state: ``Facts``, one consistent view per turn.
 
 The coordinator calls ``look`` once per turn with the verdicts and newest reports of all nodes; the
 result remembers when each job's status, or a failure, was first seen. It is rebuilt from scratch by
@@ -50,17 +50,17 @@ class ReconcilerSettings(Struct, frozen=True, gc=False, kw_only=True):
     unspawned_wait_s: float = 20.0
     """The same for a worker that was never seen."""
     commit_wait_s: float = 5.0
-    """How long a recovery without survivors waits for the commit of a checkpoint that was whole before."""
+    """How long a recovery without survivors waits for the commit of a checkpoint that was complete before."""
     checkpoint_wait_s: float = 600.0
     """How long a run waits for nodes that may have its checkpoint before it resumes from an older one (wall clock)."""
     final_checkpoint_wait_s: float = 60.0
-    """How long a finished run waits for its final checkpoint to be whole."""
+    """How long a finished run waits for its final checkpoint to be complete."""
     final_commit_wait_s: float = 180.0
     """The same for the commit of a complete one; longer than the committer keeps retrying."""
     final_return_wait_s: float = 10.0
     """How long it waits for a lost node that alone has a shard of it: an agent that crashed is back by then."""
     checkpoint_deadline_s: float = 600.0
-    """From the first durable shard of a checkpoint until it is whole."""
+    """From the first durable shard of a checkpoint until it is complete."""
     settle_s: float = 3.0
     """How long placement waits for the first report of each node, after an election or a registration."""
     return_wait_s: float = 60.0
@@ -105,7 +105,7 @@ class NodeFacts(Struct, frozen=True, gc=False, kw_only=True):
 
 
 def reported_to_hold(report: NodeReport, member: Member) -> bool:
-    """Whether an agent says that a worker which was given to ``member.incarnation`` of its node may still run there."""
+    """Whether an agent reports that a worker which was given to ``member.incarnation`` of its node may still run there."""
     since = report.workers_since or report.incarnation
     return since <= member.incarnation <= report.incarnation
 
@@ -166,7 +166,7 @@ class Facts(Struct, frozen=True, gc=False, kw_only=True):
     nodes: dict[str, NodeFacts]
     node_sightings: dict[str, NodeFirstSeen] = {}
     sightings: dict[str, FirstSeen] = {}
-    looked_s: float = 0.0
+    observed_s: float = 0.0
     """When these facts were collected (monotonic)."""
     writing: frozenset[CheckpointKey] = frozenset()
     """Manifests that the coordinator is writing or has written and not yet seen committed."""
@@ -200,7 +200,7 @@ def look(
             name: _node_sighting(seen_nodes.get(name), node, now.monotonic_s)
             for name, node in state.nodes.items()
         },
-        looked_s=now.monotonic_s,
+        observed_s=now.monotonic_s,
         writing=writing,
         write_failures=dict(write_failures or {}),
         began_s=began_s or {},
@@ -216,7 +216,7 @@ def sighting_of(job: Job, facts: Facts) -> FirstSeen:
     seen = facts.sightings.get(job.job_id)
     if seen and (seen.status, seen.generation) == (job.status, job.generation_number):
         return seen
-    return _sighting(seen, job, facts, facts.looked_s)
+    return _sighting(seen, job, facts, facts.observed_s)
 
 
 def lasted_s(job: Job, facts: Facts, now: Now) -> float:
@@ -236,7 +236,7 @@ def admitted_s(job: Job, facts: Facts, now: Now) -> float:
 
 def node_sighting_of(node: Node, facts: Facts) -> NodeFirstSeen:
     """Like ``sighting_of``, for a node."""
-    return _node_sighting(facts.node_sightings.get(node.name), node, facts.looked_s)
+    return _node_sighting(facts.node_sightings.get(node.name), node, facts.observed_s)
 
 
 def members_facts(job: Job, facts: Facts) -> dict[int, WorkerFact]:

@@ -108,8 +108,8 @@ _Opinion = tuple[Health, str]
 def _never_heard(now_s: float, listening: Listening, settings: DetectorSettings) -> _Opinion:
     waited_s = now_s - max(listening.leader_since_s, listening.awake_since_s)
     if waited_s >= settings.first_word_s:
-        return Health.LOST, f"never heard in {waited_s:.1f} s since the election"
-    return Health.SUSPECT, "not heard yet since the election"
+        return Health.LOST, f"not heard from in {waited_s:.1f} s since the election"
+    return Health.SUSPECT, "not heard from yet since the election"
 
 
 def _open(
@@ -133,7 +133,7 @@ def _closed(
     settings: DetectorSettings,
 ) -> _Opinion:
     # A follower sees connections close just as a leader does, so the election does not restart this
-    # timer: the node of the leader that died is LOST as soon as its successor looks.
+    # timer: the node of the leader that died is LOST as soon as its successor checks.
     down_s = last_heard_s if seen.down_since_s is None else seen.down_since_s
     silent_s = now_s - max(last_heard_s, down_s, listening.awake_since_s)
     reason = f"connection closed and silent for {max(0.0, silent_s):.1f} s"

@@ -1,4 +1,4 @@
-"""Finds the rank that hangs, and says why, from what agents see of the ranks of a generation.
+"""Finds the rank that hangs, and the reason, from what agents see of the ranks of a generation.
 
 Pure; used by ``reconciler``. A rank that stands still stops all others within a step, since they
 wait for it in a collective. So the only symptom is that no rank advances, and the culprit is the
@@ -21,7 +21,7 @@ STANDSTILL = "no rank completed a step"
 SILENT_S = 4 * PULSE_S
 """A control thread that is silent for longer is not running."""
 SIGN_LAG_S = 1.5
-"""How late a script's output and work may be noticed: its worker looks at them about once a second."""
+"""How late a script's output and work may be noticed: its worker polls them about once a second."""
 
 
 _BEFORE_TRAINING = frozenset({WorkerPhase.SPAWNING, WorkerPhase.CONNECTING, WorkerPhase.RESTORING})
@@ -48,7 +48,7 @@ class Hang(Struct, frozen=True, kw_only=True):
     """The rank to blame."""
 
     rank: int
-    said: str
+    description: str
     """End of a sentence that starts with the worker."""
     since_s: float
     """How long it has been hanging."""
@@ -59,7 +59,7 @@ class Hang(Struct, frozen=True, kw_only=True):
 def find_hang(
     ranks: Mapping[int, WorkerFact], still_s: float, settings: HangSettings
 ) -> Hang | None:
-    """The rank that keeps a generation from going on, if one does.
+    """The rank that keeps a generation from making progress, if one does.
 
     Args:
         ranks: what is known of each rank, from recent reports.
@@ -99,7 +99,7 @@ def _script_deadline_s(
 
 
 def deadline_s(ranks: Mapping[int, WorkerFact], settings: HangSettings) -> float:
-    """How long a step, or an evaluation, may take at most before somebody is said to hang."""
+    """How long a step, or an evaluation, may take at most before a rank counts as hung."""
     if settings.limit_s is not None:
         return settings.limit_s
     if any(fact.evaluating for fact in ranks.values()):
@@ -119,7 +119,7 @@ def _slowest_step_s(timings: list[StepTiming]) -> float:
 
 
 def waits_for_data(fact: WorkerFact) -> bool:
-    """Whether a worker waits for a registered dataset, and has said so just now. That is no hang, and no late start."""
+    """Whether a worker waits for a registered dataset, and has just reported that. That is no hang, and no late start."""
     return fact.data_waiting_s > 0 and fact.silent_s < SILENT_S and fact.ended_at is None
 
 
@@ -134,8 +134,8 @@ def find_mute(ranks: Mapping[int, WorkerFact], settings: HangSettings) -> Hang |
     if not mute:
         return None
     rank = max(mute, key=lambda one: (mute[one], -one))
-    said = f"hangs: it said nothing for {mute[rank]:.1f} s after its agent had started again"
-    return Hang(rank=rank, said=said, since_s=mute[rank])
+    description = f"hangs: it was silent for {mute[rank]:.1f} s after its agent had started again"
+    return Hang(rank=rank, description=description, since_s=mute[rank])
 
 
 def _stopped(ranks: Mapping[int, WorkerFact], settings: HangSettings) -> Hang | None:
@@ -143,7 +143,9 @@ def _stopped(ranks: Mapping[int, WorkerFact], settings: HangSettings) -> Hang | 
     if worst is None or ranks[worst].stopped_s < settings.stopped_grace_s:
         return None
     stopped_s = ranks[worst].stopped_s
-    return Hang(rank=worst, said=f"has been stopped for {stopped_s:.1f} s", since_s=stopped_s)
+    return Hang(
+        rank=worst, description=f"has been stopped for {stopped_s:.1f} s", since_s=stopped_s
+    )
 
 
 def _without_progress(
@@ -160,26 +162,30 @@ def _overdue(ranks: Mapping[int, WorkerFact], still_s: float, settings: HangSett
     advice = "to change the limit, set hang_limit_s"
     if settings.limit_s is not None:
         advice = f"the job's hang_limit_s is {settings.limit_s:.10g}"
-    return replace(found, said=f"{found.said}; {advice}")
+    return replace(found, description=f"{found.description}; {advice}")
 
 
 def _to_blame(ranks: Mapping[int, WorkerFact], still_s: float) -> Hang:
-    said = f"hangs: {STANDSTILL} for {still_s:.1f} s"
+    description = f"hangs: {STANDSTILL} for {still_s:.1f} s"
     silent = [rank for rank, fact in ranks.items() if fact.silent_s >= SILENT_S]
     if silent:
         rank = max(silent, key=lambda one: (ranks[one].silent_s, -one))
         return Hang(
             rank=rank,
-            said=f"{said}, and it said nothing for {ranks[rank].silent_s:.1f} s",
+            description=f"{description}, and it was silent for {ranks[rank].silent_s:.1f} s",
             since_s=still_s,
         )
     busy = [rank for rank, fact in ranks.items() if fact.waiting_s <= 0]
     if len(busy) > 1 and ranks[busy[0]].program_pid:  # a script's collectives are not seen
         rank = min(busy, key=lambda one: (ranks[one].step, one))
-        return Hang(rank=rank, said=f"or another one {said}", since_s=still_s)
+        return Hang(rank=rank, description=f"or another one {description}", since_s=still_s)
     if busy:
         return Hang(
-            rank=min(busy), said=f"{said}, and it was not waiting for the others", since_s=still_s
+            rank=min(busy),
+            description=f"{description}, and it was not waiting for the others",
+            since_s=still_s,
         )
     last = min(ranks, key=lambda one: (ranks[one].waiting_s, one))
-    return Hang(rank=last, said=f"{said}, and it was the last to wait", since_s=still_s)
+    return Hang(
+        rank=last, description=f"{description}, and it was the last to wait", since_s=still_s
+    )

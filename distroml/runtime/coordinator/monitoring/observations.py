@@ -45,8 +45,8 @@ class _Heard(Struct):
     at_s: float
     zero_s: float
     """When its clock showed 0; see ``node_clocks``."""
-    telling: tuple[object, ...] | None = None
-    """Cached result of ``_telling``."""
+    urgent: tuple[object, ...] | None = None
+    """Cached result of ``_urgent_parts``."""
 
 
 class Observations:
@@ -80,32 +80,32 @@ class Observations:
         Ignores reports that are invalid, stale, or that the peer may not relay.
         """
         try:
-            told = self._decoder.decode(body)
+            decoded = self._decoder.decode(body)
         except UNDECODABLE:
             self.refused += 1
             return NOTHING
-        if isinstance(told, NodeReport):
-            told = unreserved(told)
-            if not self._may_tell(peer, told):
+        if isinstance(decoded, NodeReport):
+            decoded = unreserved(decoded)
+            if not self._may_report(peer, decoded):
                 self.refused += 1
                 return NOTHING
-            return self.take_and_compare(told)
-        others = [unreserved(report) for report in told if report.node != self._name]
-        allowed = [report for report in others if self._may_tell(peer, report)]
+            return self.take_and_compare(decoded)
+        others = [unreserved(report) for report in decoded if report.node != self._name]
+        allowed = [report for report in others if self._may_report(peer, report)]
         self.refused += len(others) - len(allowed)
         taken = tuple(report for report in allowed if self.take(report))
         return Received(taken, bool(taken))
 
     def take_and_compare(self, report: NodeReport) -> Received:
-        """``take``, which also tells whether the report has news."""
+        """``take``, which also returns whether anything urgent has changed."""
         before = self._heard.get(report.node)
-        known = None if before is None else before.telling or _telling(before.report)
+        known = None if before is None else before.urgent or _urgent_parts(before.report)
         if not self.take(report):
             return NOTHING
-        self._heard[report.node].telling = telling = _telling(report)
-        return Received((report,), telling != known)
+        self._heard[report.node].urgent = urgent = _urgent_parts(report)
+        return Received((report,), urgent != known)
 
-    def _may_tell(self, peer: str, report: NodeReport) -> bool:
+    def _may_report(self, peer: str, report: NodeReport) -> bool:
         if report.node == peer:
             return True
         return peer in self._relays and report.node not in self._relays | {self._name}
@@ -137,7 +137,7 @@ class Observations:
         self._down_since_s.setdefault(peer, self._monotonic())
 
     def registered(self, nodes: Mapping[str, object]) -> None:
-        """Take note of the cluster's present nodes, and forget former ones."""
+        """Record the cluster's current nodes, and drop former ones."""
         if nodes is self._registered:
             return
         for name in self._registered.keys() - nodes.keys() - {self._name}:
@@ -205,7 +205,7 @@ class Observations:
         return node == self._name or node not in self._down_since_s
 
 
-def _telling(report: NodeReport) -> tuple[object, ...]:
+def _urgent_parts(report: NodeReport) -> tuple[object, ...]:
     """The parts of a report that may need an immediate decision, which excludes its arrival and its
     step counts.
 

@@ -36,7 +36,7 @@ class _Links(Protocol):
 
 
 class ReportRelay:
-    """Relays learners' reports. `learners` identifies them; `leads` says whether this node should
+    """Relays learners' reports. `learners` identifies them; `leads` returns whether this node should
     relay."""
 
     def __init__(
@@ -57,7 +57,7 @@ class ReportRelay:
         """By learner, its current workers' keys that were already relayed. A large report carries
         only some at a time."""
         self._told_s: dict[str, float] = {}
-        """When each learner was told of the others."""
+        """When each learner was sent the others' reports."""
         self._checked_s = float("-inf")
         self._digests: tuple[bytes, ...] = ()
         self._digests_s = float("-inf")
@@ -141,7 +141,7 @@ class ReportRelay:
         return min(max(PASS_ON_S, wanted_s), PASS_ON_MOST_S)
 
     def _forget_gone(self, now_s: float) -> None:
-        """Forget nodes that are no longer learners; at most every ``PASS_ON_S``."""
+        """Drop nodes that are no longer learners; at most every ``PASS_ON_S``."""
         if now_s - self._checked_s >= PASS_ON_S:
             self._checked_s = now_s
             self._forget([name for name in self._newest if not self._learners(name)])

@@ -1,6 +1,6 @@
 """For how long each run has lasted, by this node's own monotonic clock.
 
-The log says when a run left the queue, by the clock of whoever led then. Clocks of two nodes may be
+The log records when a run left the queue, by the clock of whoever led then. Clocks of two nodes may be
 an hour apart, and one may be set while a run lasts. So each node, leader or not, notes for itself
 when it sees a run start. Only a node that missed the start has to trust the wall clocks, and only
 once: later adjustments have no effect.

@@ -33,6 +33,6 @@ def _just_trains(job: Job, facts: Facts) -> bool:
         and job.outgoing is None
         and job.spec.time_limit_s is None
         and seen.failing_since_s is None
-        and facts.looked_s - seen.generation_since_s >= SETTLED_S
-        and facts.looked_s - seen.still_since_s <= MOVING_S
+        and facts.observed_s - seen.generation_since_s >= SETTLED_S
+        and facts.observed_s - seen.still_since_s <= MOVING_S
     )

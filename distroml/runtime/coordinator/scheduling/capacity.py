@@ -6,7 +6,7 @@ from collections.abc import Collection
 
 from msgspec import Struct
 
-from distroml.runtime.coordinator.scheduling.connectivity import companies, largest
+from distroml.runtime.coordinator.scheduling.connectivity import largest, reachable_groups
 from distroml.runtime.coordinator.scheduling.placement import Host, Request
 
 
@@ -44,7 +44,7 @@ class Capacities:
     def _find(self, barred: frozenset[str], on_one_node: int) -> Capacity:
         allowed = [host for host in self._hosts if host.node not in barred]
         usable = [host for host in allowed if host.slots >= on_one_node]
-        nodes, groups = frozenset(host.node for host in usable), companies(usable)
+        nodes, groups = frozenset(host.node for host in usable), reachable_groups(usable)
         largest_node = max((host.slots for host in allowed if not host.closed), default=0)
         returning = self._returning_slots
         return Capacity(

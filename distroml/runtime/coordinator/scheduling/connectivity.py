@@ -15,12 +15,12 @@ if TYPE_CHECKING:
     from distroml.runtime.coordinator.scheduling.placement import Host
 
 
-def companies(hosts: Collection[Host]) -> list[frozenset[str]]:
+def reachable_groups(hosts: Collection[Host]) -> list[frozenset[str]]:
     """Partition the nodes into mutually reachable groups, greedily making the first one large."""
     left = {host.node: host for host in hosts}
     if not any(host.apart for host in hosts):
         return [frozenset(left)]
-    strangers = _strangers(left)
+    strangers = _unreachable_peers(left)
     found = []
     while left:
         group = set(left)
@@ -37,14 +37,16 @@ def companies(hosts: Collection[Host]) -> list[frozenset[str]]:
     return found
 
 
-def in_company(hosts: Mapping[str, Host], nodes: Iterable[str]) -> Mapping[str, Host]:
+def reachable_from(hosts: Mapping[str, Host], nodes: Iterable[str]) -> Mapping[str, Host]:
     """The hosts on which new ranks can join ranks that are on ``nodes``."""
     if not any(host.apart for host in hosts.values()):
         return hosts
     there = frozenset(nodes)
-    strangers = _strangers(hosts)
+    strangers = _unreachable_peers(hosts)
     able = {name: host for name, host in hosts.items() if not strangers[name] & there}
-    group = max(companies(able.values()), key=lambda group: len(there & group), default=frozenset())
+    group = max(
+        reachable_groups(able.values()), key=lambda group: len(there & group), default=frozenset()
+    )
     return {name: host for name, host in able.items() if name in group}
 
 
@@ -62,11 +64,11 @@ def distance(wanted: int, hosts: Collection[Host], groups: Collection[Set[str]])
     most = max(sum(free.get(name, 0) for name in group) for group in groups)
     return (
         f"not all nodes reach each other, and {most} of these slots at most are on nodes that do: "
-        "'distroml nodes' says which cannot"
+        "'distroml nodes' shows which cannot"
     )
 
 
-def _strangers(hosts: Mapping[str, Host]) -> dict[str, set[str]]:
+def _unreachable_peers(hosts: Mapping[str, Host]) -> dict[str, set[str]]:
     """For each node, the nodes that it cannot connect with, whichever side reported it."""
     found: dict[str, set[str]] = {name: set() for name in hosts}
     for name, host in hosts.items():

@@ -132,7 +132,7 @@ def _of_project(
 
 def _growth(tenant: Tenant, used: Usage, job: Job, slots: int, per_node: int) -> Usage:
     resources, gpus = job.spec.resources, takes_gpus(job.spec)
-    lacking = resources.workers + resources.spares - slots
+    missing = resources.workers + resources.spares - slots
     if resources.one_node:
-        lacking = min(lacking, max(0, per_node - slots))
-    return of_workers(workers_allowed(tenant.quota, used, lacking, gpus=gpus), gpus=gpus)
+        missing = min(missing, max(0, per_node - slots))
+    return of_workers(workers_allowed(tenant.quota, used, missing, gpus=gpus), gpus=gpus)

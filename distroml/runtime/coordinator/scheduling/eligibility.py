@@ -77,18 +77,18 @@ def _barred(needs: Needs, own: Set[str], views: Mapping[str, NodeView]) -> Barre
     for name, view in views.items():
         causes = _mismatch(needs.selector, view) or list(_missing(needs, view.inventory))
         if not causes and name not in own and view.node.failures.is_aside_for(needs.project):
-            causes = ["set aside: {} ('distroml nodes' says why)"]
+            causes = ["set aside: {} ('distroml nodes' shows why)"]
         for cause in causes:
             by_cause[cause].append(name)
     nodes = frozenset(name for names in by_cause.values() for name in names)
     if not nodes:
         return Barred()
-    said = [cause.format(named(names)) for cause, names in by_cause.items()]
-    if len(said) > MAX_NAMED:
-        said[MAX_NAMED:] = [f"and {len(said) - MAX_NAMED} more such reasons"]
+    description = [cause.format(named(names)) for cause, names in by_cause.items()]
+    if len(description) > MAX_NAMED:
+        description[MAX_NAMED:] = [f"and {len(description) - MAX_NAMED} more such reasons"]
     if down := [name for name, view in views.items() if name not in nodes and view.status in GONE]:
-        said.append(f"down: {named(down)}")
-    return Barred(nodes, "; ".join(said))
+        description.append(f"down: {named(down)}")
+    return Barred(nodes, "; ".join(description))
 
 
 def _mismatch(selector: str, view: NodeView) -> list[str]:

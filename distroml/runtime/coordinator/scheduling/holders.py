@@ -33,7 +33,7 @@ class Affinity(Struct, frozen=True):
 
 
 def affinity_of(spec: JobSpec) -> Affinity | None:
-    """The slices of a layer belong together, and with them its shards if there is room."""
+    """The slices of a layer belong together, and with them its shards if there is capacity."""
     if not has_pieces(spec) or spec.distributed.kind == "zero":
         return None
     mesh = mesh_of(spec)
@@ -66,7 +66,7 @@ def grouped(
 def _filled(
     groups: list[range], staying: Mapping[int, str], slots: Mapping[str, int]
 ) -> list[str] | None:
-    """Complete the groups that have a node, then spread the others whole; None if one finds no room."""
+    """Complete the groups that have a node, then spread the others without splitting them; None if one does not fit."""
     placed, taken = dict(staying), Counter(staying.values())
     for group in sorted(groups, key=staying.keys().isdisjoint):
         missing = [rank for rank in group if rank not in staying]

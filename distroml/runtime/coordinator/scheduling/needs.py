@@ -1,4 +1,4 @@
-"""What a job needs of a node, as far as its specification tells. Pure.
+"""What a job needs of a node, according to its specification. Pure.
 
 In doubt a thing is not needed: a job that fails for lack of it says so, and is tried on other nodes.
 """

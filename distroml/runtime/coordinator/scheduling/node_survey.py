@@ -1,7 +1,7 @@
 """The nodes of this turn: whose status changes, who is gone, who may get work.
 
-Pure; the first step of ``reconciler``. It merges what the log says of each node with what the failure
-detector says, so that the rest of the turn sees the statuses as they will be once the changes are applied.
+Pure; the first step of ``reconciler``. It merges each node's state in the log with the verdict of the failure
+detector, so that the rest of the turn sees the statuses as they will be once the changes are applied.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ class GoneNode(Struct, frozen=True):
     """A node that can no longer hold the ranks of a generation."""
 
     kind: FailureKind
-    said: str
+    description: str
     """Such as ``lost (silent for 3.1 s)``."""
 
 
@@ -63,7 +63,7 @@ class NodeView(Struct, frozen=True, kw_only=True):
     def holds(self, member: Member) -> bool:
         """Whether a worker that was given to ``member.incarnation`` may still run there.
 
-        An agent that has come back says so before it is registered. Afterwards the log and its
+        An agent that has come back reports that before it is registered. Afterwards the log and its
         reports have to agree: a rank that only one of them considers valid would be waited for by
         one part of the decisions and overlooked by the other.
         """
@@ -95,7 +95,7 @@ class NodeView(Struct, frozen=True, kw_only=True):
 
     @property
     def inventory(self) -> Inventory:
-        """What it last said that it has."""
+        """The inventory that it last reported."""
         report = self.report or self.returned
         return report.inventory if report else Inventory()
 
@@ -159,8 +159,8 @@ class Survey(Struct, frozen=True, kw_only=True):
         if view is None:
             return GoneNode(FailureKind.NODE_LOST, "is not registered")
         if not view.holds(member):
-            said = f"restarted (incarnation {view.incarnation}, was {member.incarnation})"
-            return GoneNode(FailureKind.NODE_RESTARTED, said)
+            description = f"restarted (incarnation {view.incarnation}, was {member.incarnation})"
+            return GoneNode(FailureKind.NODE_RESTARTED, description)
         if view.status is NodeStatus.LOST:
             return GoneNode(FailureKind.NODE_LOST, f"lost ({view.reason})")
         if view.status is NodeStatus.LEFT:
@@ -175,7 +175,7 @@ class Survey(Struct, frozen=True, kw_only=True):
         return None
 
     def to_move(self, member: Member) -> bool:
-        """Whether the rank is to go to another node as soon as there is room."""
+        """Whether the rank is to go to another node as soon as there is capacity."""
         view = self.views.get(member.node)
         return view is not None and view.status is NodeStatus.DRAINING
 
@@ -197,7 +197,7 @@ class Survey(Struct, frozen=True, kw_only=True):
 
 
 def survey(state: ClusterState, facts: Facts, now: Now, settings: ReconcilerSettings) -> Survey:
-    """Look at every registered node once."""
+    """Check every registered node once."""
     views = {
         name: _view(node, facts.nodes.get(name), node_sighting_of(node, facts), now, settings)
         for name, node in sorted(state.nodes.items())
@@ -287,7 +287,7 @@ def _next_status(node: Node, seen: NodeFacts | None, fresh: bool) -> tuple[NodeS
         return NodeStatus.DRAINING, _SHUTS_DOWN
     was_noticed = node.status is NodeStatus.DRAINING and node.reason in (_SHUTS_DOWN, _HEARD_AGAIN)
     if was_noticed and own and not own.draining and not node.drained:
-        return NodeStatus.ALIVE, "its notice is over"
+        return NodeStatus.ALIVE, "its termination notice has ended"
     return kept
 
 

@@ -28,7 +28,7 @@ def leftover_workers(
     """Processes alive on the node that hold their slots until they end, whatever the log says.
 
     Ranks of current generations are counted by the assignment (``ClusterState.slots_used``) whether their process
-    exists or not; survivors and spares make room where it is needed.
+    exists or not; survivors and spares give way where slots are needed.
 
     Args:
         places: see ``assigned_places``.
@@ -45,7 +45,7 @@ def possible_workers(
 ) -> int:
     """Processes that the node may have spawned since it reported, for jobs that have released their slots.
 
-    ``released`` says at which log index each of them did. An agent that had not learned of it may have gone ahead
+    ``released`` records at which log index each of them did. An agent that had not learned of it may have gone ahead
     with a start that it knew of, unseen by us.
     """
     listed = {(fact.run_id, fact.generation, fact.rank) for fact in report.workers}
@@ -92,6 +92,6 @@ def _belongs(
         return False
     if (report.node, fact.rank) in places.get(job.job_id, ()):
         numbers = {one.number for one in (job.generation, job.outgoing) if one is not None}
-        # A survivor already counts as its next rank, even before its agent has told it.
+        # A survivor already counts as its next rank, even before its agent has notified it.
         return fact.generation in numbers or may_go_on(fact, report.node, job)
     return False

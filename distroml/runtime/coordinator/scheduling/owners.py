@@ -83,7 +83,7 @@ def ownership(
 
 def _deal(count: int, before: Generation, placement: Placement) -> tuple[int, ...]:
     """The rank of each shard."""
-    had, heirs = before.owners_of(count), _heirs(before, placement)
+    had, heirs = before.owners_of(count), _successors(before, placement)
     ranks_of: dict[str, list[int]] = {}
     for member in placement.members:
         ranks_of.setdefault(member.node, []).append(member.rank)
@@ -103,7 +103,7 @@ def _deal(count: int, before: Generation, placement: Placement) -> tuple[int, ..
     return tuple(owners)
 
 
-def _heirs(before: Generation, placement: Placement) -> dict[int, int]:
+def _successors(before: Generation, placement: Placement) -> dict[int, int]:
     """For ranks of ``before``: the rank that its process has now, or else a newcomer in its place."""
     nodes = {member.rank: member.node for member in before.members}
     former = dict(placement.renumbered)
@@ -118,7 +118,7 @@ def _heirs(before: Generation, placement: Placement) -> dict[int, int]:
 def _wishes(
     was: Sequence[str], homes: Mapping[int, str], kept: set[int], sizes: Mapping[str, int]
 ) -> list[tuple[int, str]]:
-    """Each shard wants to stay, and failing that to go home. Those whose home has room for them are the first to leave.
+    """Each shard wants to stay, and failing that to go home. Those whose home has capacity for them are the first to leave.
 
     Args:
         was: the node of each shard.
@@ -142,7 +142,7 @@ def _share_out(
 ) -> dict[_Holder, list[int]]:
     """The shards of each holder, which has ``sizes`` ranks, such that those of two ranks can differ by one at most.
 
-    Wishes are granted in their order while there is room. No other choice grants more of them: each holder's least
+    Wishes are granted in their order while there is capacity. No other choice grants more of them: each holder's least
     share has to be filled in any case, and what is left over beyond that is the same for all.
     """
     share, left_over = divmod(len(shards), sum(sizes.values()))

@@ -1,4 +1,4 @@
-"""What a job that waits for slots is told: how many it needs, where some are free, and what would help.
+"""The reason shown for a job that waits for slots: how many it needs, where some are free, and what would help.
 
 Pure; used by ``scheduler``. The text is for people, and stays short even with hundreds of nodes.
 """
@@ -25,12 +25,14 @@ def offer(hosts: Iterable[Host]) -> str:
         return "no node offers any"
     if not free:
         return f"0 of {total} {_are(total)} free"
-    said = f"{sum(free.values())} of {total} {_are(total)} free"
+    description = f"{sum(free.values())} of {total} {_are(total)} free"
     if len(free) == 1:
-        return f"{said} on {next(iter(free))}"
+        return f"{description} on {next(iter(free))}"
     if len(free) > MAX_NAMED:
-        return f"{said} on {len(free)} nodes"
-    return f"{said}: " + ", ".join(f"{count} on {node}" for node, count in sorted(free.items()))
+        return f"{description} on {len(free)} nodes"
+    return f"{description}: " + ", ".join(
+        f"{count} on {node}" for node, count in sorted(free.items())
+    )
 
 
 def need(least: int, workers: int, *, one_node: bool = False) -> str:

@@ -1,6 +1,6 @@
 """Where the ranks of one job go: spread over the nodes, beside its survivors.
 
-Pure; ``scheduler`` says whose turn it is. A gang's nodes must all reach each other and, during an upgrade,
+Pure; ``scheduler`` decides whose turn it is. A gang's nodes must all reach each other and, during an upgrade,
 have the same worker version. A job with ``one_node`` gets the best single node, or none.
 
 An elastic job (``fewest`` below ``workers``) fits as soon as its fewest ranks do, and takes what is
@@ -274,7 +274,7 @@ def _grouped(placement: Placement, affinity: Affinity | None, hosts: Sequence[Ho
 
 
 def _kept(request: Request, usable: Mapping[str, Host]) -> tuple[Member, ...]:
-    """The survivors that have room where they are, by former rank."""
+    """The survivors that fit where they are, by former rank."""
     taken: dict[str, int] = {}
     kept = []
     for one in sorted(request.survivors, key=lambda one: (one.rank, one.node)):

@@ -1,4 +1,4 @@
-"""The part of thousands of jobs that a turn of the coordinator looks at.
+"""The part of thousands of jobs that a turn of the coordinator considers.
 
 No I/O. The queue is strict, so of thousands of waiting jobs only the first ones can start; looking at
 all of them would take longer than an election timeout. An ended job matters only while some node
@@ -20,11 +20,11 @@ from distroml.model.commands import Entry, SubmitJob
 from distroml.runtime.coordinator.scheduling.needs import needs_of
 
 WINDOW = 512
-"""QUEUED jobs that are looked at; far more than can start in one turn."""
+"""QUEUED jobs that are considered; far more than can start in one turn."""
 LEAST_PER_PROJECT = 4
 """The projects that have such jobs share the window, and each gets this much of it at least."""
 LEAST_PER_KIND = 4
-"""So many of each size and needs are looked at beyond the window, until it is twice as long: no node may take those in it."""
+"""So many of each size and needs are considered beyond the window, until it is twice as long: no node may take those in it."""
 _AT_REST = TERMINAL | {JobStatus.PAUSED}
 
 
@@ -76,7 +76,7 @@ def only_queues(entry: Entry | None, events: tuple[Event, ...]) -> bool:
 
 
 class PresentPart:
-    """Keeps a ``present_part`` for as long as it holds: finding it looks at every job, and most submits leave it as it is."""
+    """Keeps a ``present_part`` for as long as it holds: finding it scans every job, and most submits leave it as it is."""
 
     def __init__(self, window: int = WINDOW) -> None:
         self.queued = 0
@@ -114,7 +114,7 @@ class PresentPart:
         self._state = state if holds else None
 
     def leaves_out(self, state: ClusterState, job_id: str) -> bool:
-        """Whether it is known, without a look at all jobs, that this one is not in the present part of ``state``."""
+        """Whether it is known, without scanning all jobs, that this one is not in the present part of ``state``."""
         return state is self._state and job_id not in self._jobs
 
     def _find(self, state: ClusterState, applied_by_all: int) -> None:

@@ -28,7 +28,7 @@ from distroml.consensus.accounting.usage import Usage, exceeded
 from distroml.model.projects import Project
 from distroml.runtime.coordinator.monitoring.worker_versions import of_version, shortage
 from distroml.runtime.coordinator.scheduling.capacity import Capacities
-from distroml.runtime.coordinator.scheduling.connectivity import distance, in_company
+from distroml.runtime.coordinator.scheduling.connectivity import distance, reachable_from
 from distroml.runtime.coordinator.scheduling.fair_share import Tenant, fair_shares
 from distroml.runtime.coordinator.scheduling.pending_reason import (
     TO_SPREAD,
@@ -48,7 +48,7 @@ from distroml.runtime.coordinator.scheduling.placement import (
 )
 
 FOREIGN: Final = "a job of another project"
-"""All that a project is ever told of the others."""
+"""All that a project ever learns about the others."""
 _TurnOrder = tuple[bool, bool, float, float, float, int, str]
 
 
@@ -201,7 +201,7 @@ class _Pass:
                 self.tenants[request.project],
                 self._left[placed.members[0].node].worker_protocol,
             )
-            alike = in_company(
+            alike = reachable_from(
                 of_version(self._left, version), (one.node for one in placed.members)
             )
             if request.one_node:

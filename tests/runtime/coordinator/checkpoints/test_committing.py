@@ -132,7 +132,7 @@ async def test_a_fault_that_passes_costs_no_checkpoint(
 
 
 @pytest.mark.parametrize(
-    ("last", "patience_s"), [(False, committing.PATIENCE_S), (True, committing.LAST_PATIENCE_S)]
+    ("last", "patience_s"), [(False, committing.GIVE_UP_S), (True, committing.FINAL_GIVE_UP_S)]
 )
 async def test_a_fault_that_stays_is_given_up_after_a_while(
     world: World, last: bool, patience_s: float
@@ -197,7 +197,7 @@ async def test_a_store_that_never_answers_is_given_up(
 ) -> None:
     release = threading.Event()
     monkeypatch.setattr(committing, "WRITE_LIMIT_S", 0.01)
-    monkeypatch.setattr(committing, "PATIENCE_S", 0.0)
+    monkeypatch.setattr(committing, "GIVE_UP_S", 0.0)
     monkeypatch.setattr(committing, "write_manifest", lambda *_, **__: release.wait(30))
     try:
         world.decide()
@@ -228,7 +228,7 @@ async def test_who_leads_no_more_does_not_try_again(world: World) -> None:
     world.committer.forget_failures()
     await until(lambda: not world.committer.writing, "the attempt to end")
     assert world.committer.failures == {}
-    world.now_s += 2 * committing.LAST_PATIENCE_S
+    world.now_s += 2 * committing.FINAL_GIVE_UP_S
     world.store.failures["read"] = [StoreError("gone")]
     world.leads = True
     world.decide()

@@ -26,7 +26,7 @@ def drained(**fields: Any) -> Scene:
 def vacated(scene: Scene) -> Scene:
     """Its rank was asked to leave, and has saved step 17 and ended."""
     assert reasons(scene.step()) == [
-        "generation 1: rank 0 leaves node b; a checkpoint is saved, and the run goes on elsewhere"
+        "generation 1: rank 0 leaves node b; a checkpoint is saved, and the run resumes elsewhere"
     ]
     scene.saves(0, LEFT_AT)
     scene.finish(0, step=LEFT_AT, stopped=True, checkpoint_step=LEFT_AT)

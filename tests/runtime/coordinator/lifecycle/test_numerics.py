@@ -93,7 +93,7 @@ def test_a_job_that_fails_after_nan_names_its_step_too() -> None:
 def test_the_reason_names_platforms_only_if_they_round_differently() -> None:
     unlike = PlatformUse(XEON, 1), PlatformUse(EPYC, 20, 70)
     assert ended(True, True, platforms=unlike).job().reason == (
-        f"{ENDED}; its bits depend on hosts that round differently: Xeon (AVX512), torch 2.9, 1 thread in steps 1 to 100 and "
+        f"{ENDED}; its exact result depends on hosts that round differently: Xeon (AVX512), torch 2.9, 1 thread in steps 1 to 100 and "
         "EPYC (AVX2), torch 2.9, 4 threads in steps 20 to 70"
     )
     alike = PlatformUse(XEON, 1), PlatformUse(replace(XEON, processor="Core"), 1)

@@ -85,7 +85,7 @@ def test_it_waits_for_a_busy_host_rather_than_end_but_not_for_ever() -> None:
     assert "it kept failing on a, so it waits for other nodes" in why_waiting(scene)["job-1"]
     scene.step(after_s=scene.settings.other_host_wait_s)
     assert retried(scene) == "FAILED"
-    assert scene.job().reason.endswith("other nodes had no room for it within 600 s")
+    assert scene.job().reason.endswith("other nodes had no capacity for it within 600 s")
 
 
 def test_the_last_restart_is_kept_for_another_host() -> None:

@@ -1,10 +1,10 @@
-"""How much patience a script gets, and that it has an end."""
+"""How a script's hang limit grows, and that it is bounded."""
 
 import pytest
 
 from distroml.model import ENDURANCE_S, Cause, FailureKind
 from distroml.model import commands as c
-from distroml.runtime.coordinator.lifecycle.scripts import patience
+from distroml.runtime.coordinator.lifecycle.scripts import hang_limits
 from distroml.runtime.coordinator.monitoring.hang import STANDSTILL, HangSettings
 from tests.builders import Log, fail, form, members, running
 
@@ -31,7 +31,7 @@ def test_a_long_run_is_progress_only_if_steps_do_not_show_otherwise(
 def test_after_each_hang_a_script_may_wait_longer_up_to_the_ceiling():
     log, limits_s = running(Log(), script="python train.py"), []
     for generation in range(1, 5):
-        settings = patience(log.state.jobs["job-1"], HangSettings())
+        settings = hang_limits(log.state.jobs["job-1"], HangSettings())
         limits_s.append(settings.script_floors * settings.floor_s)
         restarted(log, generation, cause=Cause(kind=FailureKind.HANG, error=STANDSTILL))
     assert limits_s == [30, 120, 480, 600]

@@ -45,7 +45,7 @@ def verdict(observation: NodeObservation, listening: Listening = LONG_AGO) -> Ve
         (seen(0.3, closed_ago_s=0.2), Health.SUSPECT, "connection closed and silent for 0.2 s"),
         (seen(0.7, closed_ago_s=0.7), Health.LOST, "connection closed and silent for 0.7 s"),
         (seen(0.1, closed_ago_s=0.7), Health.SUSPECT, "connection closed and silent for 0.1 s"),
-        (seen(None), Health.LOST, "never heard in 1000.0 s since the election"),
+        (seen(None), Health.LOST, "not heard from in 1000.0 s since the election"),
         (seen(99.0, closed_ago_s=99.0, node="me"), Health.ALIVE, "this node leads"),
     ],
 )

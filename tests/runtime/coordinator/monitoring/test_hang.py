@@ -57,23 +57,23 @@ def test_nobody_hangs_before_the_deadline() -> None:
 
 
 @pytest.mark.parametrize(
-    ("odd", "culprit", "said"),
+    ("odd", "culprit", "description"),
     [
-        ({"r2": {"silent_s": 12.0, "waiting_s": 0.0}}, 2, "said nothing for 12.0 s"),
-        ({"r1": {"silent_s": 12.0}, "r2": {"waiting_s": 0.0}}, 1, "said nothing for 12.0 s"),
+        ({"r2": {"silent_s": 12.0, "waiting_s": 0.0}}, 2, "was silent for 12.0 s"),
+        ({"r1": {"silent_s": 12.0}, "r2": {"waiting_s": 0.0}}, 1, "was silent for 12.0 s"),
         ({"r1": {"waiting_s": 0.0}}, 1, "was not waiting for the others"),
         ({"r2": {"waiting_s": 3.0}}, 2, "the last to wait"),
         ({}, 0, "the last to wait"),
     ],
 )
 def test_the_culprit_is_the_one_that_does_not_wait(
-    odd: dict[str, dict[str, Any]], culprit: int, said: str
+    odd: dict[str, dict[str, Any]], culprit: int, description: str
 ) -> None:
     found = find_hang(ranks(**odd), 12.0, SETTINGS)
     assert found is not None
     assert found.rank == culprit
-    assert found.said.startswith("hangs: no rank completed a step for 12.0 s")
-    assert said in found.said
+    assert found.description.startswith("hangs: no rank completed a step for 12.0 s")
+    assert description in found.description
 
 
 def test_a_stopped_process_is_found_in_any_phase_after_its_grace() -> None:
@@ -81,7 +81,7 @@ def test_a_stopped_process_is_found_in_any_phase_after_its_grace() -> None:
     stopped = ranks(r0=connecting, r1=connecting | {"stopped_s": 2.0})
     found = find_hang(stopped, 0.0, SETTINGS)
     assert found is not None
-    assert (found.rank, found.said) == (1, "has been stopped for 2.0 s")
+    assert (found.rank, found.description) == (1, "has been stopped for 2.0 s")
     assert find_hang(ranks(r1={"stopped_s": 1.9}), 0.0, SETTINGS) is None
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from distroml.model.reports import ALL_NODES, Reach
-from distroml.runtime.coordinator.scheduling.connectivity import companies, in_company
+from distroml.runtime.coordinator.scheduling.connectivity import reachable_from, reachable_groups
 from distroml.runtime.coordinator.scheduling.placement import Host, Request, describe
 from distroml.runtime.coordinator.scheduling.scheduler import schedule
 from distroml.spec import Resources
@@ -33,7 +33,7 @@ def request(workers: int, job_id: str = "job", **fields: object) -> Request:
     ids=["all", "one way is enough", "one is cut off", "nobody", "two networks", "a former node"],
 )
 def test_groups_that_reach_each_other(hosts: list[Host], groups: list[str]) -> None:
-    assert sorted(map(sorted, companies(hosts))) == sorted(map(list, groups))
+    assert sorted(map(sorted, reachable_groups(hosts))) == sorted(map(list, groups))
 
 
 def test_a_gang_goes_where_its_ranks_can_meet() -> None:
@@ -62,7 +62,7 @@ def test_a_job_that_waits_for_room_says_where_the_slots_are() -> None:
 
 def test_a_run_grows_only_onto_nodes_that_its_ranks_reach() -> None:
     hosts = {"a": host("a"), "b": host("b", "a"), "c": host("c")}
-    assert in_company(hosts, ["a"]).keys() == {"a", "c"}
+    assert reachable_from(hosts, ["a"]).keys() == {"a", "c"}
     scene = Scene("a", "b", slots=1).running("a", resources=Resources(workers=2, min_workers=1))
     scene.turn()
     scene.passes(10.0)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Protocol
 
-STANDSTILL_S = 120.0
+NO_PROGRESS_S = 120.0
 
 
 class Deadline(Protocol):
@@ -15,7 +15,7 @@ class Deadline(Protocol):
         """Move the deadline."""
 
 
-class Patience:
+class ProgressTimeout:
     """Extends a deadline whenever a new part of the story begins or the job reaches a new highest
     step.
 
@@ -28,7 +28,7 @@ class Patience:
 
     def renew(self) -> None:
         """Another part of the story begins."""
-        self._deadline.reschedule(asyncio.get_running_loop().time() + STANDSTILL_S)
+        self._deadline.reschedule(asyncio.get_running_loop().time() + NO_PROGRESS_S)
 
     def reached(self, step: int) -> None:
         """The job is at this step."""
