@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 from msgspec import UNSET
 
+from distroml.common.backoff import Backoff
 from distroml.consensus.state import ClusterState
 from distroml.errors import StoreError
 from distroml.model import Checkpoint
@@ -109,7 +110,7 @@ class World:
 
 @pytest.fixture
 async def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[World]:
-    monkeypatch.setattr(committing, "RETRY_PAUSE_S", 0.0)
+    monkeypatch.setattr(committing, "RETRY", Backoff(first_s=0.0, limit_s=0.0))
     world = World(tmp_path).saved()
     yield world
     world.leads = False
@@ -131,7 +132,7 @@ async def test_a_fault_that_passes_costs_no_checkpoint(
 
 
 @pytest.mark.parametrize(
-    ("last", "patience_s"), [(False, committing.PATIENCE_S), (True, committing.LAST_PATIENCE_S)]
+    ("last", "patience_s"), [(False, committing.GIVE_UP_S), (True, committing.FINAL_GIVE_UP_S)]
 )
 async def test_a_fault_that_stays_is_given_up_after_a_while(
     world: World, last: bool, patience_s: float
@@ -196,7 +197,7 @@ async def test_a_store_that_never_answers_is_given_up(
 ) -> None:
     release = threading.Event()
     monkeypatch.setattr(committing, "WRITE_LIMIT_S", 0.01)
-    monkeypatch.setattr(committing, "PATIENCE_S", 0.0)
+    monkeypatch.setattr(committing, "GIVE_UP_S", 0.0)
     monkeypatch.setattr(committing, "write_manifest", lambda *_, **__: release.wait(30))
     try:
         world.decide()
@@ -227,7 +228,7 @@ async def test_who_leads_no_more_does_not_try_again(world: World) -> None:
     world.committer.forget_failures()
     await until(lambda: not world.committer.writing, "the attempt to end")
     assert world.committer.failures == {}
-    world.now_s += 2 * committing.LAST_PATIENCE_S
+    world.now_s += 2 * committing.FINAL_GIVE_UP_S
     world.store.failures["read"] = [StoreError("gone")]
     world.leads = True
     world.decide()
@@ -235,10 +236,10 @@ async def test_who_leads_no_more_does_not_try_again(world: World) -> None:
 
 
 def test_pauses_between_attempts_grow_to_a_limit() -> None:
-    pauses = [committing.pause_s(failures) for failures in range(1, 40)]
+    pauses = [committing.RETRY.pause_s(failures) for failures in range(1, 40)]
     assert pauses[:3] == [0.5, 1.0, 2.0]
     assert pauses == sorted(pauses)
-    assert max(pauses) == committing.RETRY_LIMIT_S
+    assert max(pauses) == committing.RETRY.limit_s
 
 
 @pytest.mark.parametrize(("levels", "project"), [([10], "default"), ([9], UNSET), ([9, 10], UNSET)])
