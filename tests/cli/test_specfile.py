@@ -92,7 +92,7 @@ def test_overrides_are_json_or_text_and_reach_into_parts(tmp_path: Path) -> None
             "s.yaml",
             "seed: 1\nname: a\x07b",
             None,
-            "line 2: it has a character that no YAML has (U+0007)",
+            "line 2: it has a character that YAML does not allow (U+0007)",
         ),
         ("s.yaml", "name: !env NAME", None, "!env"),
         ("s.yaml", "seed: {{ seed }}", None, "fill in the template first"),

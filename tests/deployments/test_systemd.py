@@ -89,7 +89,7 @@ def test_a_host_is_installed_upgraded_under_a_job_and_isolated(host):
     assert host.run("systemctl is-enabled distroml-node") == "enabled\n"
     old = host.run("readlink /opt/distroml/current")
     pid, _ = start_service(host)
-    assert "lacks node-a, so clients refuse it" in host.run("cat node.log")
+    assert "does not include node-a, so clients refuse it" in host.run("cat node.log")
     host.run("distroml login https://127.0.0.1:8101 --ca-file pki/ca.crt < pki/admin-token")
     host.write("job/wait.py", WAITING_JOB)
     host.run("cd job; distroml submit -d --name wait --no-standby -- python wait.py")

@@ -147,7 +147,7 @@ async def test_a_learner_that_does_not_belong_is_told_why(
         try:
             for node, said in (
                 (impostor, "there is already another node with this node's name"),
-                (stranger, "it is of another cluster"),
+                (stranger, "it belongs to another cluster"),
             ):
                 node.start()
                 await cluster.until(

@@ -137,7 +137,7 @@ async def test_the_first_of_three_says_whom_it_waits_for(tmp_path: Path) -> None
     node.start()
     try:
         await is_up(node)
-        said = "a new cluster starts once all of its voters have met; not heard yet: b, c"
+        said = "a new cluster starts once all of its voters have met; not heard from yet: b, c"
         _assert_not_ready(node, said)
         await until(lambda: said in node.log_tail(), "the log to say so", LIMIT_S)
     finally:
@@ -236,7 +236,7 @@ async def test_a_node_that_lost_its_directory_comes_back_as_a_new_one(
             after = [(await client.submit({"name": f"after-{n}"}))["job_id"] for n in range(5)]
             kept = [job["job_id"] for job in (await client.jobs(limit=100))["jobs"]]
         assert sorted(kept) == sorted(before + after)
-        assert "starting anew: the cluster has seen incarnation 1" in node.log_tail(1000)
+        assert "restarting: the cluster has seen incarnation 1" in node.log_tail(1000)
         await _reports_are_taken(cluster, "b", incarnation=2)
 
 

@@ -212,7 +212,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "listener-stops-the-log",
         "S10",
         "a listener that raises breaks apply for good",
-        "consensus.replica:Replica._tell",
+        "consensus.replica:Replica._notify",
         "except Exception:",
         "except ZeroDivisionError:",
         "tests/consensus/test_replica.py::test_a_listener_that_fails_stops_neither_the_log_nor_the_others",

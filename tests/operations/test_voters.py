@@ -83,7 +83,7 @@ async def test_a_voter_that_is_removed_while_it_is_cut_off_comes_back_as_a_learn
 
         cluster.nodes["c"].signal(signal.SIGSTOP)
         await cluster.until(roles, lambda now: now["c"][1] == "LOST", "c to be lost")
-        with pytest.raises(Conflict, match="would cost the majority"):
+        with pytest.raises(Conflict, match="would lose the quorum"):
             await client.remove_voter("b")
         with pytest.raises(NotFound, match="no node 'x'; there are: a, b, c"):
             await client.add_voter("x")
@@ -108,7 +108,7 @@ async def test_a_declared_rollback_counts_for_nothing_until_it_has_caught_up(
             told = lambda: asyncio.sleep(0, b.log_tail())  # noqa: E731
             await cluster.until(
                 told,
-                lambda log: "all voters have met; not heard yet: a\n" in f"{log}\n",
+                lambda log: "all voters have met; not heard from yet: a\n" in f"{log}\n",
                 "b to wait for a",
             )
             a.start(cluster.environ)

@@ -121,7 +121,7 @@ def test_where_nothing_shows_it_the_node_with_the_lost_writes_stops_for_good(
     cluster.elect()
     sound = cluster.boot("n0")
     assert cluster.world.run_until(lambda: bool(sound.raft.failure), LONG_S)
-    assert "lacks acknowledged writes" in sound.raft.failure
+    assert "is missing acknowledged writes" in sound.raft.failure
     cluster.world.run(0.5)
     cluster.kill("n0", power=True)
     cluster.boot("n0")

@@ -119,4 +119,4 @@ def test_one_that_has_founded_a_second_cluster_stops_when_it_meets_the_first() -
     assert cluster.world.run_until(lambda: founder.leads, LONG_S)
     cluster.heal()
     assert cluster.world.run_until(lambda: bool(founder.raft.failure), 2 * LONG_S)
-    assert "takes itself for the only voter" in founder.raft.failure
+    assert "considers itself the only voter" in founder.raft.failure
