@@ -1,13 +1,15 @@
-"""What the stores in buckets have in common: how the names of files and the keys of objects correspond."""
+"""Datasets in buckets: how file names map to object keys, and which errors a failed request raises."""
 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Iterator
+from contextlib import contextmanager
 
-from distroml.errors import InvalidDataset
+from distroml.errors import DistroMLError, InvalidDataset, StoreError
 from distroml.runtime.datasets.stores import names
-from distroml.runtime.datasets.stores.interface import Listed
+from distroml.runtime.datasets.stores.interface import Listed, Range
+from distroml.runtime.storage.stores.objects import ObjectStore, Refused
 from distroml.spec.store_urls import StoreUrl, data_url
 
 
@@ -53,3 +55,52 @@ class BucketStore(ABC):
     @abstractmethod
     def _object(self, key: str) -> Listed | None:
         """None if there is no such object."""
+
+
+class ObjectDataStore(BucketStore):
+    """A dataset in an ``ObjectStore``. Opening it sends no request.
+
+    Args:
+        name: of the store in messages.
+    """
+
+    def __init__(self, place: StoreUrl, objects: ObjectStore, name: str) -> None:
+        super().__init__(place)
+        self._url, self._objects, self._name = place, objects, name
+
+    def read(self, name: str, offset: int, length: int) -> Range:
+        key = self._key_to_read(name)
+        with self._errors(f"read {name!r} in"):
+            found = self._read(key, offset, length)
+        if found is None:
+            raise names.missing(name, self._name)
+        return found
+
+    def write(self, name: str, data: bytes) -> None:
+        with self._errors(f"write {name!r} to"):
+            self._objects.put(self._key_of(name), data)
+
+    def _below(self, prefix: str) -> Iterator[Listed]:
+        with self._errors("list"):
+            yield from self._objects.list(prefix)
+
+    def _object(self, key: str) -> Listed | None:
+        with self._errors("list"):
+            return self._objects.stat(key)
+
+    @contextmanager
+    def _errors(self, action: str) -> Iterator[None]:
+        try:
+            yield
+        except StoreError as error:
+            raise InvalidDataset(error.detail) from None
+        except Refused as refused:
+            raise self._error(action, refused) from None
+
+    @abstractmethod
+    def _read(self, key: str, offset: int, length: int) -> Range | None:
+        """As ``ObjectStore.read``, by a faster path where the backend has one."""
+
+    @abstractmethod
+    def _error(self, action: str, refused: Refused) -> DistroMLError:
+        """``DataAway`` if a later attempt may succeed, else ``InvalidDataset``."""

@@ -3,28 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Protocol
+
+from distroml.runtime.storage.stores.objects import Listed, Range
 
 if TYPE_CHECKING:
     from distroml.runtime.datasets.index import Span
 
-
-class Listed(NamedTuple):
-    """A file in a store."""
-
-    name: str
-    """Relative to the store, with ``/`` between its parts."""
-    size_bytes: int
-    stamp: str = ""
-    """Changes whenever its contents do, such as an ETag; empty where the store does not tell."""
-
-
-class Range(NamedTuple):
-    """Bytes of a file."""
-
-    data: bytes
-    file_bytes: int
-    """The size of the whole file now."""
+__all__ = ["DataStore", "Listed", "Range", "Supply"]
 
 
 class DataStore(Protocol):

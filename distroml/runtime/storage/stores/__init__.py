@@ -1,1 +1,1 @@
-"""Where checkpoints are kept: one small interface (``interface``), and what is behind it (``opening`` chooses)."""
+"""Object stores: one mechanism for buckets (``objects``), and the checkpoint stores on top of it (``interface``, ``opening``)."""

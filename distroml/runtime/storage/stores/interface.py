@@ -8,13 +8,18 @@ method blocks: the agent calls them in threads, a worker in its writer.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import AbstractContextManager
 from typing import Protocol, runtime_checkable
 
 from msgspec import Struct
 
 from distroml.errors import StoreError
+from distroml.runtime.storage.stores.objects import (
+    Kind,
+    Listed,
+    Refused,
+)
 
 READ_BYTES = 16 * 1024 * 1024
 """Chunk size for reading a whole file."""
@@ -147,6 +152,28 @@ def read_stored(store: CheckpointStore, path: str) -> Stored:
     for begin in range(0, size, READ_BYTES):
         digest.update(store.read(path, begin, READ_BYTES))
     return Stored(size, digest.hexdigest(), created=False)
+
+
+def paths_of(objects: Iterable[Listed], root: str) -> list[str]:
+    """A bucket's listing as ``CheckpointStore.list`` returns it: without the probe and folder markers."""
+    paths = (one.name.removeprefix(root) for one in objects if not one.name.endswith("/"))
+    return sorted(path for path in paths if path != PROBE)
+
+
+def store_error(refused: Refused, action: str, path: str, store: str, at: str = "") -> StoreError:
+    """The error that a checkpoint store raises for a failed request to its bucket.
+
+    Args:
+        at: the endpoint, if the store's name does not imply it.
+    """
+    if refused.failure.kind is Kind.MISSING:
+        return MissingFile(f"The checkpoint store {store} has no file {path!r}.", path=path)
+    where = f"{store} at {at}" if at else store
+    return StoreError(
+        f"The checkpoint store {where} cannot {action} {path!r}: "
+        f"{refused.failure.detail.rstrip('.')}.{refused.attempts_note}",
+        path=path,
+    )
 
 
 def check_path(path: str) -> str:

@@ -7,6 +7,7 @@ import threading
 from collections.abc import Callable
 from pathlib import Path
 
+from distroml.common.lru import put_newest
 from distroml.errors import InvalidSpec, StoreError
 from distroml.runtime.storage.stores.file import FileStore
 from distroml.runtime.storage.stores.interface import CheckpointStore
@@ -47,9 +48,8 @@ class Stores:
             return self._local
         with self._lock:
             if (store := self._opened.get(name)) is None:
-                while len(self._opened) >= MAX_OPENED:
-                    del self._opened[next(iter(self._opened))]
-                store = self._opened[name] = _open(name, self._settings)
+                store = _open(name, self._settings)
+                put_newest(self._opened, name, store, MAX_OPENED)
             return store
 
 

@@ -10,8 +10,9 @@ from typing import Any
 import pytest
 
 from distroml.runtime.storage.stores.loop_thread import LoopThread
+from distroml.runtime.storage.stores.objects import Refused
 from distroml.runtime.storage.stores.s3 import client as s3_client
-from distroml.runtime.storage.stores.s3.client import Place, Refused, Requests
+from distroml.runtime.storage.stores.s3.client import Place, Requests
 
 WAIT_S = 10.0
 

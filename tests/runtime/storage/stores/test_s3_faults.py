@@ -65,7 +65,7 @@ def clean(proxy: FaultProxy, store: S3Store) -> Callable[[], None]:
     def check() -> None:
         proxy.faults.clear()
         store.remove_orphans("d", time.time() + 10, 0.0)
-        uploads = loop_thread().run(store._do("list_multipart_uploads"))
+        uploads = loop_thread().run(store._bucket.do("list_multipart_uploads"))
         assert uploads.get("Uploads", []) == []
 
     return check
@@ -317,7 +317,7 @@ def test_an_upload_that_fails_leaves_nothing(
         stage(store, "d/x", os.urandom(2 * small_parts + 1000))
     proxy.faults.clear()
     assert store.list("") == []
-    uploads = loop_thread().run(store._do("list_multipart_uploads"))
+    uploads = loop_thread().run(store._bucket.do("list_multipart_uploads"))
     assert uploads.get("Uploads", []) == []
     clean()
 

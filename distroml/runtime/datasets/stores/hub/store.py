@@ -21,12 +21,13 @@ from yarl import URL
 from distroml.common.lru import Recent
 from distroml.common.single_flight import SingleFlight
 from distroml.errors import UNDECODABLE, DataAway, InvalidDataset
-from distroml.runtime.datasets.stores import names, ranges
+from distroml.runtime.datasets.stores import names
 from distroml.runtime.datasets.stores.bucket import BucketStore
 from distroml.runtime.datasets.stores.hub import responses
 from distroml.runtime.datasets.stores.hub.client import HubClient, RateLimited
 from distroml.runtime.datasets.stores.hub.responses import Answer
 from distroml.runtime.datasets.stores.interface import Listed, Range
+from distroml.runtime.storage.stores import ranges
 from distroml.spec.store_urls import StoreUrl, data_url
 
 KEPT_ADDRESSES_BYTES = 2**22

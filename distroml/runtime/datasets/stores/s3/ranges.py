@@ -16,11 +16,11 @@ from botocore.awsrequest import AWSRequest
 from botocore.utils import get_environ_proxies
 
 from distroml.runtime.datasets.stores.interface import Range
-from distroml.runtime.datasets.stores.ranges import announced, wanted
 from distroml.runtime.datasets.stores.s3.connections import getting
 from distroml.runtime.datasets.stores.s3.signing import Signing
+from distroml.runtime.storage.stores.objects import Failure, Kind
+from distroml.runtime.storage.stores.ranges import announced, wanted
 from distroml.runtime.storage.stores.retrying import asked_wait_s, attempt_timeout_s
-from distroml.runtime.storage.stores.s3.errors import Failure, Kind
 
 PIECE_BYTES = 96 * 1024
 """Below the size at which ``malloc`` maps fresh memory for each."""

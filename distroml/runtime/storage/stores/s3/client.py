@@ -21,18 +21,20 @@ from weakref import WeakKeyDictionary
 from msgspec import Struct
 
 from distroml.errors import StoreError
-from distroml.runtime.storage.stores.interface import MissingFile
 from distroml.runtime.storage.stores.loop_thread import LoopThread, loop_thread
+from distroml.runtime.storage.stores.objects import (
+    Kind,
+    Refused,
+)
 from distroml.runtime.storage.stores.redaction import redacted
 from distroml.runtime.storage.stores.retrying import (
     ATTEMPT_S,
-    COMPLETION_S,
     COMPLETION_SILENCE_S,
     attempt_timeout_s,
     pause_s,
 )
 from distroml.runtime.storage.stores.s3.credentials import from_file_only
-from distroml.runtime.storage.stores.s3.errors import Failure, Kind, understand
+from distroml.runtime.storage.stores.s3.errors import understand
 from distroml.spec.store_urls import ANONYMOUS, StoreSettings, StoreUrl
 
 CONNECT_TIMEOUT_S = 5.0
@@ -94,14 +96,6 @@ def place_of(
     )
 
 
-class Refused(Exception):
-    """A request failed for good, or for too long."""
-
-    def __init__(self, failure: Failure, attempts: int) -> None:
-        super().__init__(failure.detail)
-        self.failure, self.attempts = failure, attempts
-
-
 class Requests:
     """Sends requests for one store.
 
@@ -114,24 +108,6 @@ class Requests:
         self, name: str, place: Place, thread: Callable[[], LoopThread] = loop_thread
     ) -> None:
         self.name, self.place, self._thread = name, place, thread
-
-    async def do(self, operation: str, *, size_bytes: int = 0, **request: Any) -> dict[str, Any]:
-        """Call a client operation through ``send``."""
-        return await self.send(
-            lambda client: getattr(client, operation)(**request), size_bytes=size_bytes
-        )
-
-    async def complete(self, **request: Any) -> dict[str, Any]:
-        """Call ``complete_multipart_upload``, which may take the server a long time.
-
-        After a conflict with another writer S3 needs all parts again, so that failure is not
-        retried here.
-        """
-        return await self.send(
-            lambda client: client.complete_multipart_upload(**request),
-            work_s=COMPLETION_S,
-            again=(Kind.AGAIN,),
-        )
 
     async def send(
         self,
@@ -175,17 +151,6 @@ class Requests:
                 raise Refused(failure, attempt)
             _log.info("%s at %s: %s; trying again", self.name, self.place.told, failure.detail)
             await asyncio.sleep(wait_s)
-
-    def error(self, action: str, path: str, refused: Refused) -> StoreError:
-        """The error to raise to the store's caller."""
-        if refused.failure.kind is Kind.MISSING:
-            return MissingFile(f"The checkpoint store {self.name} has no file {path!r}.", path=path)
-        tried = f" Tried {refused.attempts} times." if refused.attempts > 1 else ""
-        return StoreError(
-            f"The checkpoint store {self.name} at {self.place.told} cannot {action} {path!r}: "
-            f"{refused.failure.detail}.{tried}",
-            path=path,
-        )
 
     async def _connect(self, stack: AsyncExitStack) -> Any:
         # in another thread: it takes a second, and other stores' requests go on meanwhile

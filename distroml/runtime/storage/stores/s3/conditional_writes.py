@@ -10,13 +10,14 @@ from __future__ import annotations
 import base64
 import contextlib
 import hashlib
-from collections.abc import Awaitable, Callable
 from enum import Enum
-from typing import Any
 
 from distroml.runtime.storage.stores.interface import PROBE_CONTENT
-from distroml.runtime.storage.stores.s3.client import Refused
-from distroml.runtime.storage.stores.s3.errors import Kind
+from distroml.runtime.storage.stores.objects import (
+    Kind,
+    Refused,
+)
+from distroml.runtime.storage.stores.s3.bucket import S3Bucket
 
 
 class Condition(Enum):
@@ -27,29 +28,21 @@ class Condition(Enum):
     REFUSED = "such a request fails"
 
 
-async def condition_of_parts(
-    do: Callable[..., Awaitable[dict[str, Any]]],
-    complete: Callable[..., Awaitable[dict[str, Any]]],
-    key: str,
-) -> Condition:
+async def condition_of_parts(bucket: S3Bucket, key: str) -> Condition:
     """Try to replace the object ``key``, which is there, by one with the same content.
-
-    Args:
-        do: sends a request for the bucket.
-        complete: sends the one that ends an upload.
 
     Raises:
         Refused: the test was inconclusive because a request failed.
     """
-    begun = await do("create_multipart_upload", Key=key, ChecksumAlgorithm="SHA256")
+    begun = await bucket.do("create_multipart_upload", Key=key, ChecksumAlgorithm="SHA256")
     upload, ended = {"Key": key, "UploadId": begun["UploadId"]}, False
     checksum = base64.b64encode(hashlib.sha256(PROBE_CONTENT).digest()).decode()
     try:
-        sent = await do(
+        sent = await bucket.do(
             "upload_part", **upload, PartNumber=1, Body=PROBE_CONTENT, ChecksumSHA256=checksum
         )
         part = {"PartNumber": 1, "ETag": sent["ETag"], "ChecksumSHA256": checksum}
-        await complete(**upload, MultipartUpload={"Parts": [part]}, IfNoneMatch="*")
+        await bucket.complete(**upload, MultipartUpload={"Parts": [part]}, IfNoneMatch="*")
         ended = True
         return Condition.IGNORED
     except Refused as refused:
@@ -61,4 +54,4 @@ async def condition_of_parts(
     finally:
         if not ended:
             with contextlib.suppress(Refused):
-                await do("abort_multipart_upload", **upload)
+                await bucket.do("abort_multipart_upload", **upload)

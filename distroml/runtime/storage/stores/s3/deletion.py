@@ -12,8 +12,10 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
 from distroml.errors import StoreError
-from distroml.runtime.storage.stores.s3.client import Refused
-from distroml.runtime.storage.stores.s3.errors import Kind
+from distroml.runtime.storage.stores.objects import (
+    Kind,
+    Refused,
+)
 
 LISTED_AT_ONCE = 1000
 """S3's limit per request."""

@@ -8,34 +8,13 @@ own advice.
 from __future__ import annotations
 
 import time
-from enum import Enum
 
-from msgspec import Struct
-
+from distroml.runtime.storage.stores.objects import (
+    Failure,
+    Kind,
+)
 from distroml.runtime.storage.stores.redaction import redacted
 from distroml.runtime.storage.stores.retrying import asked_wait_s
-
-
-class Kind(Enum):
-    """What a failed request means."""
-
-    MISSING = "there is no such object"
-    TAKEN = "the name is taken"
-    UNSATISFIABLE = "the range begins behind the end"
-    NO_UPLOAD = "the upload is unknown"
-    AGAIN = "another attempt may succeed"
-    CONFLICT = "another writer was at the same name meanwhile"
-    CREDENTIALS = "the credentials were refused"
-    REFUSED = "no attempt would succeed"
-
-
-class Failure(Struct, frozen=True):
-    """One failed request."""
-
-    kind: Kind
-    detail: str
-    """A clause for people: what went wrong and what to do."""
-    asked_wait_s: float = 0.0
 
 
 class Incomplete(Exception):

@@ -12,16 +12,17 @@ guard the names of large files.
 from __future__ import annotations
 
 import asyncio
-import base64
 import hashlib
-from collections.abc import AsyncIterator, Coroutine, Iterator, Sequence
+from collections.abc import Coroutine, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
+from itertools import islice
 from typing import Any, TypeVar
 
 from msgspec import Struct
 
 from distroml.errors import StoreError
+from distroml.runtime.storage.stores import ranges
 from distroml.runtime.storage.stores.interface import (
     PROBE,
     PROBE_CONTENT,
@@ -29,13 +30,21 @@ from distroml.runtime.storage.stores.interface import (
     Staged,
     Stored,
     check_path,
+    paths_of,
     read_stored,
+    store_error,
 )
 from distroml.runtime.storage.stores.loop_thread import loop_thread
-from distroml.runtime.storage.stores.s3.client import Place, Refused, Requests, place_of
+from distroml.runtime.storage.stores.objects import (
+    Kind,
+    Listed,
+    Refused,
+)
+from distroml.runtime.storage.stores.s3.bucket import S3Bucket
+from distroml.runtime.storage.stores.s3.client import Place
 from distroml.runtime.storage.stores.s3.conditional_writes import Condition, condition_of_parts
 from distroml.runtime.storage.stores.s3.deletion import Removal
-from distroml.runtime.storage.stores.s3.errors import Incomplete, Kind
+from distroml.runtime.storage.stores.s3.errors import Incomplete
 from distroml.runtime.storage.stores.s3.parts import PART_BYTES
 from distroml.runtime.storage.stores.s3.upload import Upload
 from distroml.spec.store_urls import StoreSettings, StoreUrl
@@ -53,7 +62,6 @@ SHA256_KEY = "sha256"
 
 
 _T = TypeVar("_T")
-Keys = list[str]
 
 
 class _Range(Struct, frozen=True):
@@ -68,10 +76,10 @@ class S3Store:
     """A prefix in a bucket. Opening it sends no request."""
 
     def __init__(self, url: StoreUrl, settings: StoreSettings) -> None:
-        self._bucket, self._prefix = url.place, f"{url.prefix}/" if url.prefix else ""
-        self.place: Place = place_of(url, settings)
-        self._requests = Requests(f"s3://{self._bucket}/{url.prefix}".rstrip("/"), self.place)
-        self._removal = Removal(self._do, f"{self._requests.name} at {self.place.told}")
+        self._bucket = S3Bucket(url, settings)
+        self._prefix = f"{url.prefix}/" if url.prefix else ""
+        self.place: Place = self._bucket.place
+        self._removal = Removal(self._bucket.do, f"{self._bucket.name} at {self.place.told}")
         self._proven = False
         self._parts: Condition | None = None
         """The probe's result for multipart uploads."""
@@ -98,8 +106,7 @@ class S3Store:
         key = self._key(path)
         self._prove()
         upload = Upload(
-            self._requests,
-            bucket=self._bucket,
+            self._bucket,
             key=key,
             path=path,
             size_bytes=size_bytes,
@@ -115,7 +122,10 @@ class S3Store:
         self._run("write", path, self._put(self._key(path), data))
 
     def delete(self, path: str) -> None:
-        self._run("delete", path, self._delete(self._key(path)))
+        key = self._key(path)
+        with self._errors("delete", path):
+            keys = [one.name for one in self._list(f"{key}/")]
+            self._bucket.run(self._removal.delete(keys or [key]))
 
     def health(self) -> None:
         self.put_latest(PROBE, PROBE_CONTENT)
@@ -125,7 +135,13 @@ class S3Store:
 
     def remove_orphans(self, directory: str, now: float, min_age_s: float = UPLOAD_AGE_S) -> int:
         prefix = self._key(directory) + "/"
-        return self._run("clean", directory, self._abort_older(prefix, now - min_age_s))
+        with self._errors("clean", directory):
+            return sum(
+                self._bucket.run(self._abort(one["Key"], one["UploadId"]))
+                for page in self._bucket.pages("list_multipart_uploads", Prefix=prefix)
+                for one in page.get("Uploads", ())
+                if one["Initiated"].timestamp() <= now - min_age_s
+            )
 
     # --- reading -----------------------------------------------------------------------------------------------
 
@@ -146,9 +162,8 @@ class S3Store:
 
     def list(self, directory: str) -> list[str]:
         prefix = f"{self._key(directory)}/" if directory else self._prefix
-        keys = self._run("list", directory, self._list(prefix))
-        paths = (key.removeprefix(self._prefix) for key in keys)
-        return sorted(path for path in paths if path != PROBE and not path.endswith("/"))
+        with self._errors("list", directory):
+            return paths_of(self._list(prefix), self._prefix)
 
     # --- in the loop -------------------------------------------------------------------------------------------
 
@@ -164,23 +179,17 @@ class S3Store:
 
     async def _put(self, key: str, data: bytes, sha256: str = "", **condition: str) -> None:
         sha256 = sha256 or hashlib.sha256(data).hexdigest()
-        await self._do(
-            "put_object",
-            Key=key,
-            Body=data,
-            ChecksumSHA256=base64.b64encode(bytes.fromhex(sha256)).decode(),
-            Metadata={SHA256_KEY: sha256},
-            size_bytes=len(data),
-            **condition,
+        await self._bucket.put_object(
+            key, data, bytes.fromhex(sha256), Metadata={SHA256_KEY: sha256}, **condition
         )
 
     async def _head(self, key: str) -> dict[str, Any]:
         try:
-            return await self._do("head_object", Key=key)
+            return await self._bucket.do("head_object", Key=key)
         except Refused as refused:
             if refused.failure.kind is Kind.MISSING:
                 # HEAD has no body, so it does not tell a missing object from a missing bucket.
-                await self._do("list_objects_v2", Prefix=key, MaxKeys=1)
+                await self._bucket.do("list_objects_v2", Prefix=key, MaxKeys=1)
             raise
 
     async def _read(self, key: str, offset: int, length: int | None) -> bytes:
@@ -213,8 +222,8 @@ class S3Store:
 
         async def get(client: Any) -> _Range:
             nonlocal damaged
-            asked = f"bytes={offset}-{offset + len(target) - 1}"
-            response = await client.get_object(Bucket=self._bucket, Key=key, Range=asked)
+            asked = ranges.wanted(offset, len(target))
+            response = await client.get_object(**self._bucket.address, Key=key, Range=asked)
             found = await _receive(response, target, offset)
             expected = response.get("Metadata", {}).get(SHA256_KEY)
             if expected and offset == 0 and found.count == found.size_bytes and not damaged:
@@ -227,52 +236,21 @@ class S3Store:
 
         async with loop_thread().download_slots:
             try:
-                return await self._requests.send(get, size_bytes=len(target))
+                return await self._bucket.send(get, len(target))
             except Refused as refused:
                 if refused.failure.kind is Kind.UNSATISFIABLE:
                     return _Range(0, 0)
                 raise
 
-    async def _pages(self, operation: str, **request: Any) -> AsyncIterator[dict[str, Any]]:
-        """The answers to a listing, one page after the other."""
-        marks = _MARKS[operation]
-        while True:
-            page = await self._do(operation, **request)
-            yield page
-            if not page.get("IsTruncated"):
-                return
-            request |= {asked: page[told] for asked, told in marks.items() if told in page}
-
-    async def _list(self, prefix: str) -> Keys:
-        keys: Keys = []
-        async for page in self._pages("list_objects_v2", Prefix=prefix):
-            keys += [one["Key"] for one in page.get("Contents", ())]
-            if len(keys) > MAX_LISTED:
-                raise StoreError(
-                    f"{self._requests.name} has more than {MAX_LISTED} files; name a part of it in the URL."
-                )
-        return keys
-
-    async def _delete(self, key: str) -> None:
-        await self._removal.delete(await self._list(f"{key}/") or [key])
-
-    async def _abort_older(self, prefix: str, before: float) -> int:
-        aborted = 0
-        async for page in self._pages("list_multipart_uploads", Prefix=prefix):
-            for one in page.get("Uploads", ()):
-                if one["Initiated"].timestamp() > before:
-                    continue
-                upload = {"Key": one["Key"], "UploadId": one["UploadId"]}
-                try:
-                    await self._do("abort_multipart_upload", **upload)
-                    aborted += 1
-                except Refused as refused:
-                    if refused.failure.kind not in (Kind.NO_UPLOAD, Kind.MISSING):
-                        raise
-        return aborted
-
-    async def _do(self, operation: str, **request: Any) -> dict[str, Any]:
-        return await self._requests.do(operation, Bucket=self._bucket, **request)
+    async def _abort(self, key: str, upload_id: str) -> bool:
+        """False if the upload no longer exists."""
+        try:
+            await self._bucket.do("abort_multipart_upload", Key=key, UploadId=upload_id)
+        except Refused as refused:
+            if refused.failure.kind not in (Kind.NO_UPLOAD, Kind.MISSING):
+                raise
+            return False
+        return True
 
     # --- between threads and the loop --------------------------------------------------------------------------
 
@@ -296,8 +274,7 @@ class S3Store:
             return Condition.KEPT
         if self._parts is None:
             self._prove()
-            complete = partial(self._requests.complete, Bucket=self._bucket)
-            asked = condition_of_parts(self._do, complete, self._key(PROBE))
+            asked = condition_of_parts(self._bucket, self._key(PROBE))
             self._parts = self._run("write", PROBE, asked)
         return self._parts
 
@@ -305,34 +282,38 @@ class S3Store:
         created = [await self._create(PROBE, PROBE_CONTENT) for _ in range(2)]
         if created[1]:
             raise StoreError(
-                f"{self._requests.name} at {self.place.told} ignores If-None-Match, so two writers could "
+                f"{self._bucket.name} at {self.place.told} ignores If-None-Match, so two writers could "
                 "overwrite each other's checkpoints. Use a server that keeps it, such as AWS or a current MinIO or Ceph.",
                 path=PROBE,
             )
 
+    def _list(self, prefix: str) -> Sequence[Listed]:
+        found = list(islice(self._bucket.list(prefix), MAX_LISTED + 1))
+        if len(found) > MAX_LISTED:
+            raise StoreError(
+                f"{self._bucket.name} has more than {MAX_LISTED} files; name a part of it in the URL."
+            )
+        return found
+
     def _run(self, action: str, path: str, work: Coroutine[Any, Any, _T]) -> _T:
+        with self._errors(action, path):
+            return self._bucket.run(work)
+
+    @contextmanager
+    def _errors(self, action: str, path: str) -> Iterator[None]:
         try:
-            return loop_thread().run(work)
-        except Refused as refused:
-            raise self._requests.error(action, path, refused) from None
-        except BaseExceptionGroup as group:
-            for error in group.exceptions:
+            yield
+        except (Refused, BaseExceptionGroup) as failed:
+            errors = failed.exceptions if isinstance(failed, BaseExceptionGroup) else (failed,)
+            for error in errors:
                 if isinstance(error, Refused):
-                    raise self._requests.error(action, path, error) from None
-            raise group.exceptions[0] from None
+                    raise store_error(
+                        error, action, path, self._bucket.name, self.place.told
+                    ) from None
+            raise errors[0] from None
 
     def _key(self, path: str) -> str:
         return self._prefix + check_path(path)
-
-
-_MARKS = {
-    "list_objects_v2": {"ContinuationToken": "NextContinuationToken"},
-    "list_multipart_uploads": {
-        "KeyMarker": "NextKeyMarker",
-        "UploadIdMarker": "NextUploadIdMarker",
-    },
-}
-"""Pagination markers: the request parameters, and the response fields that supply them."""
 
 
 async def _receive(response: dict[str, Any], target: memoryview, offset: int) -> _Range:

@@ -21,11 +21,14 @@ from concurrent.futures import Future, wait
 from typing import Any, TypeVar
 
 from distroml.errors import StoreError
-from distroml.runtime.storage.stores.interface import Buffer
+from distroml.runtime.storage.stores.interface import Buffer, store_error
 from distroml.runtime.storage.stores.loop_thread import loop_thread
-from distroml.runtime.storage.stores.s3.client import Refused, Requests
+from distroml.runtime.storage.stores.objects import (
+    Kind,
+    Refused,
+)
+from distroml.runtime.storage.stores.s3.bucket import S3Bucket
 from distroml.runtime.storage.stores.s3.conditional_writes import Condition
-from distroml.runtime.storage.stores.s3.errors import Kind
 from distroml.runtime.storage.stores.s3.parts import PART_BYTES, Parts
 
 MARK_KEY = "upload"
@@ -46,17 +49,15 @@ class Upload:
 
     def __init__(
         self,
-        requests: Requests,
+        bucket: S3Bucket,
         *,
-        bucket: str,
         key: str,
         path: str,
         size_bytes: int,
         create: Callable[[bytes], Coroutine[Any, Any, bool]],
         condition: Condition,
     ) -> None:
-        self._requests, self._path, self._create = requests, path, create
-        self._object = {"Bucket": bucket, "Key": key}
+        self._bucket, self._key, self._path, self._create = bucket, key, path, create
         self._condition, self._mark = condition, secrets.token_hex(16)
         self._thread = loop_thread()
         self._parts = Parts(size_bytes)
@@ -165,8 +166,8 @@ class Upload:
         # Send it even if the probe found it ignored: the server may have been upgraded since.
         guard = {} if self._condition is Condition.REFUSED else {"IfNoneMatch": "*"}
         try:
-            await self._requests.complete(
-                **self._object,
+            await self._bucket.complete(
+                Key=self._key,
                 UploadId=self._upload_id,
                 MultipartUpload={"Parts": ordered},
                 **guard,
@@ -191,14 +192,16 @@ class Upload:
         return str(head.get("Metadata", {}).get(MARK_KEY, ""))
 
     async def _do(self, operation: str, *, size_bytes: int = 0, **request: Any) -> dict[str, Any]:
-        request |= self._object
-        return await self._requests.do(operation, size_bytes=size_bytes, **request)
+        return await self._bucket.do(operation, Key=self._key, size_bytes=size_bytes, **request)
 
     def _result(self, future: Future[_T]) -> _T:
         try:
             return future.result()
         except Refused as refused:
-            raise self._requests.error("write", self._path, refused) from None
+            bucket = self._bucket
+            raise store_error(
+                refused, "write", self._path, bucket.name, bucket.place.told
+            ) from None
         except BaseException:
             future.cancel()
             raise
