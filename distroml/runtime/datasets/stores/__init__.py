@@ -1,1 +1,1 @@
-"""Where the files of datasets lie: directories, buckets and the hub of Hugging Face."""
+"""Where the files of datasets are stored: directories, buckets and the Hugging Face Hub."""

@@ -1,4 +1,4 @@
-"""What to try when a bucket denies access. Its answer does not tell whether it is public, or wants to be paid. Pure."""
+"""What to try when a bucket denies access. Its response does not show whether it is public or requester-pays. Pure."""
 
 from __future__ import annotations
 

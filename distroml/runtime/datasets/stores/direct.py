@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from distroml.runtime.datasets.index import Span
 
 READS = 2
-"""Bytes that were altered on their way must not pass for a replaced file."""
+"""Bytes corrupted in transit must not be mistaken for a replaced file."""
 
 
 class DirectSupply:

@@ -17,7 +17,7 @@ from distroml.runtime.storage.stores.objects import Kind, Refused
 from distroml.spec.store_urls import StoreUrl, data_url
 
 _NOT_AS_A_RANGE = (400, 416)
-"""Zonal buckets are read by gRPC alone, and no range begins behind the end."""
+"""Zonal buckets are read by gRPC alone, and no range starts past the end."""
 
 _log = logging.getLogger(__name__)
 
@@ -73,7 +73,7 @@ class FsspecDataStore(ObjectDataStore):
         self._has_credentials = method != "anon"
         if not self._has_credentials and not self._url.options:
             _log.warning(
-                "There are no credentials for %s, so it is read without. If it is public, add "
+                "There are no credentials for %s, so it is read anonymously. If it is public, add "
                 "anonymous=true to its URL.",
                 self.url,
             )

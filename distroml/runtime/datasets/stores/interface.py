@@ -1,4 +1,4 @@
-"""The interfaces of places where files of datasets lie. All methods block, and may be called from many threads."""
+"""The interfaces of the stores that hold the files of datasets. All methods block, and may be called from many threads."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ __all__ = ["DataStore", "Listed", "Range", "Supply"]
 class DataStore(Protocol):
     """A directory, or a prefix in a bucket.
 
-    Methods raise ``DataAway`` where trying again later may help, ``DatasetChanged`` for a file that is not there, and
-    ``InvalidDataset`` where the store refuses for good.
+    Methods raise ``DataAway`` where trying again later may help, ``DatasetChanged`` for a missing file, and
+    ``InvalidDataset`` for a permanent failure.
     """
 
     url: str
@@ -31,7 +31,7 @@ class DataStore(Protocol):
         ...
 
     def write(self, name: str, data: bytes) -> None:
-        """Make or replace a file, whole and durably."""
+        """Create or replace a file, atomically and durably."""
         ...
 
 
@@ -43,7 +43,7 @@ class Supply(Protocol):
 
         Raises:
             DatasetChanged: the file was replaced or removed since; names it.
-            DataAway: it cannot be had now. The caller decides how long to go on trying.
+            DataAway: it is unavailable now. The caller decides how long to retry.
             InvalidDataset: the store refuses.
         """
         ...

@@ -1,6 +1,6 @@
 """A directory, or one file, as the store of a dataset.
 
-Symbolic links are followed, since Hugging Face's cache has nothing else. What is no regular file is passed over.
+Symbolic links are followed, since Hugging Face's cache has nothing else. Anything but a regular file is skipped.
 """
 
 from __future__ import annotations
@@ -27,20 +27,20 @@ READING = os.O_RDONLY | os.O_NONBLOCK | os.O_NOCTTY
 
 FINE_TICK_NS = 50_000_000
 COARSE_TICK_NS = 3_000_000_000
-"""Longer than a file system's clock stands still, where it has parts of seconds, and where not."""
+"""Upper bounds on a file system's timestamp granularity, with and without fractions of seconds."""
 
-_FOR_GOOD = {
+_PERMANENT = {
     **dict.fromkeys(
         (errno.EACCES, errno.EPERM), "Give the user who runs it the permission, on every node."
     ),
-    errno.EROFS: "Name a place that can be written.",
+    errno.EROFS: "Name a writable location.",
     errno.ELOOP: "Fix the link, or remove it.",
     **dict.fromkeys(
         (errno.ENOENT, errno.ENOTDIR, errno.EISDIR, errno.EEXIST, errno.ENAMETOOLONG, errno.ENXIO),
         "Correct the path.",
     ),
 }
-"""All other errors may pass: those of NFS, a full disk, too many open files."""
+"""All other errors may be transient: those of NFS, a full disk, too many open files."""
 _Folder = tuple[str, frozenset[tuple[int, int]]]
 """The beginning of its files' names, and device and inode of the directories above it."""
 
@@ -62,7 +62,7 @@ class LocalStore:
         try:
             found = self._root.stat()
         except (FileNotFoundError, NotADirectoryError):
-            raise InvalidDataset(self._lacks_root()) from None
+            raise InvalidDataset(self._missing_root_message()) from None
         except OSError as error:
             raise self._failed("list", "", error) from None
         if stat.S_ISREG(found.st_mode):
@@ -75,7 +75,7 @@ class LocalStore:
                 identity = (found.st_dev, found.st_ino)
                 if stat.S_ISREG(found.st_mode):
                     stamp = stamp_of(found, began_ns, time.time_ns())
-                    yield Listed(self._spelt(name), found.st_size, stamp)
+                    yield Listed(self._checked_utf8(name), found.st_size, stamp)
                 elif stat.S_ISDIR(found.st_mode) and identity not in above:
                     folders.append((f"{name}/", above | {identity}))
 
@@ -89,24 +89,24 @@ class LocalStore:
                 return Range(file.read(max(0, min(length, found.st_size - offset))), found.st_size)
         except (FileNotFoundError, NotADirectoryError):
             if not os.path.exists(self._root):
-                raise InvalidDataset(self._lacks_root()) from None
+                raise InvalidDataset(self._missing_root_message()) from None
             raise names.missing(name, self.url, self._where) from None
         except OSError as error:
             raise self._failed("read", name, error) from None
 
     def write(self, name: str, data: bytes) -> None:
         path = self._root / names.checked(name, self.url)
-        aside = path.with_name(f".tmp-{secrets.token_hex(8)}")
+        temporary = path.with_name(f".tmp-{secrets.token_hex(8)}")
         try:
             new = [folder for folder in path.parents if not folder.exists()]
             path.parent.mkdir(parents=True, exist_ok=True)
-            _write_durably(aside, data)
-            aside.replace(path)
+            _write_durably(temporary, data)
+            temporary.replace(path)
             for made in (path, *new):
                 sync_directory(made.parent)
         except OSError as error:
             with contextlib.suppress(OSError):
-                aside.unlink()
+                temporary.unlink()
             raise self._failed("write", name, error) from None
 
     def _open(self, path: Path) -> int:
@@ -139,15 +139,15 @@ class LocalStore:
         except FileNotFoundError:
             if not entry.is_symlink():
                 return None  # removed meanwhile
-            # Passing over it would register half of an interrupted download.
+            # Skipping it would register half of an interrupted download.
             raise InvalidDataset(
-                f"The link {prefix + entry.name!r} in {self.url} leads to nothing{self._where}. Put its target "
+                f"The link {prefix + entry.name!r} in {self.url} is broken{self._where}. Put its target "
                 "there, or remove it."
             ) from None
         except OSError as error:
             raise self._failed("read", prefix + entry.name, error) from None
 
-    def _spelt(self, name: str) -> str:
+    def _checked_utf8(self, name: str) -> str:
         try:
             name.encode()
         except UnicodeEncodeError:
@@ -156,7 +156,7 @@ class LocalStore:
             ) from None
         return name
 
-    def _lacks_root(self) -> str:
+    def _missing_root_message(self) -> str:
         advice = names.as_pattern(str(self._root)) or (
             "Correct the path, or mount it there: every node that runs a job must see its files under the same path."
         )
@@ -164,15 +164,15 @@ class LocalStore:
 
     def _failed(self, action: str, name: str, error: OSError) -> DistroMLError:
         what = f"{name!r} in {self.url}" if name else self.url
-        said = f"Cannot {action} {what}{self._where}: {error.strerror}."
-        advice = _FOR_GOOD.get(error.errno or 0)
-        return InvalidDataset(f"{said} {advice}") if advice else DataAway(said)
+        message = f"Cannot {action} {what}{self._where}: {error.strerror}."
+        advice = _PERMANENT.get(error.errno or 0)
+        return InvalidDataset(f"{message} {advice}") if advice else DataAway(message)
 
 
 def stamp_of(found: os.stat_result, began_ns: int, now_ns: int) -> str:
-    """The stamp of a file that was looked at between these two times.
+    """The stamp of a file whose ``stat`` was taken between these two times.
 
-    No program can set the time of the last change back, as it can that of the last modification. The inode tells apart files
+    No program can set the time of the last change back, as it can that of the last modification. The inode distinguishes files
     that were written at once and have changed places. A file that was written just now has no stamp: within the same tick of
     the clock it could be written again, after it was read, and keep its times.
     """
@@ -184,7 +184,7 @@ def stamp_of(found: os.stat_result, began_ns: int, now_ns: int) -> str:
 
 
 def _write_durably(path: Path, data: bytes) -> None:
-    """Where the file system allows it, the file has no name until it is whole, so a rank that is killed leaves nothing."""
+    """Where the file system allows it, the file has no name until it is complete, so a rank that is killed leaves nothing."""
     with contextlib.suppress(OSError, AttributeError):  # a real fault shows again below
         with open(os.open(path.parent, os.O_TMPFILE | os.O_WRONLY, 0o666), "wb") as file:
             _fill(file, data)

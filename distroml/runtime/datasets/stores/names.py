@@ -22,7 +22,7 @@ def as_pattern(path: str) -> str:
     if "*" not in path:
         return ""
     pattern = path[path.rfind("/", 0, path.index("*")) + 1 :]
-    return f"A place is no pattern: give the folder, and --include '/{pattern}'."
+    return f"A location cannot be a glob pattern: give the folder, and --include '/{pattern}'."
 
 
 def missing(name: str, url: str, where: str = "") -> DatasetChanged:

@@ -22,7 +22,7 @@ def place_of(url: str | os.PathLike[str]) -> StoreUrl:
 
 
 def at_commit(url: str) -> str:
-    """A place that goes on meaning the same files: a repository is asked for its commit. Raises as a ``DataStore``."""
+    """A URL that always names the same files: a repository is pinned to its commit. Raises as a ``DataStore``."""
     place = place_of(url)
     if place.scheme != HUB:
         return url

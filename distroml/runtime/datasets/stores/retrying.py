@@ -1,4 +1,4 @@
-"""Asking again while a store, or the node in front of it, is away."""
+"""Retries while a store, or the node in front of it, is unavailable."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import TypeVar
 from distroml.errors import DataAway
 
 AWAY_LIMIT_S = 3600.0
-"""How long a reader waits for one thing."""
+"""How long a reader retries one request."""
 FIRST_PAUSE_S, MAX_PAUSE_S = 0.1, 5.0
 
 _T = TypeVar("_T")
@@ -23,10 +23,10 @@ def retried(
     note: Callable[[str], None],
     sleep: Callable[[float], object] = time.sleep,
 ) -> _T:
-    """Call it until the store is not away. The caller sets the limit, by ``is_wanted`` or by what ``note`` raises.
+    """Call it until the store is available. The caller sets the limit, by ``is_wanted`` or by what ``note`` raises.
 
     Args:
-        note: is told of each failure.
+        note: is called for each failure.
 
     Raises:
         DataAway: the result is no longer wanted.
@@ -35,8 +35,8 @@ def retried(
     while is_wanted():
         try:
             return call()
-        except DataAway as away:
-            note(away.detail)
+        except DataAway as error:
+            note(error.detail)
         sleep(pause_s * _jitter.uniform(0.5, 1.0))
         pause_s = min(MAX_PAUSE_S, 2 * pause_s)
     raise DataAway("The dataset was closed while it was being read.")

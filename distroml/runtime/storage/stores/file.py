@@ -163,8 +163,8 @@ class FileStore:
         # count as damaged.
         if self._must_exist and not self.root.is_dir():
             raise StoreError(
-                f"The checkpoint store's directory {self.root} is not there on this node; "
-                "mount or make it on every node.",
+                f"The checkpoint store's directory {self.root} does not exist on this node; "
+                "mount or create it on every node.",
                 path=str(self.root),
             )
         return self.root

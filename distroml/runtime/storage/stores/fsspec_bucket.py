@@ -13,13 +13,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from distroml.errors import DistroMLError, StoreError
-from distroml.runtime.storage.stores.objects import (
-    Failure,
-    Kind,
-    Listed,
-    Range,
-    Refused,
-)
+from distroml.runtime.storage.stores.objects import Failure, Kind, Listed, Range, Refused
 from distroml.runtime.storage.stores.redaction import redacted
 from distroml.spec.store_urls import ANONYMOUS, REQUESTER_PAYS, StoreUrl
 
@@ -102,7 +96,7 @@ class FsspecBucket:
             if len(data) == end - offset:
                 return Range(data, file.size_bytes)
         detail = f"it returned {len(data)} of {end - offset} bytes"
-        raise Refused(Failure(Kind.AGAIN, detail), attempts)
+        raise Refused(Failure(Kind.TRANSIENT, detail), attempts)
 
     def put(self, key: str, data: bytes) -> None:
         with self.using() as files:
@@ -147,7 +141,7 @@ def connected(url: StoreUrl) -> Any:
     protocol, extra, options = _IMPLEMENTATIONS[url.scheme]
     options = options | _options_of(url)
     if (azure := logging.getLogger("azure")).level == logging.NOTSET:
-        azure.setLevel(logging.WARNING)  # at INFO it logs each request and each answer
+        azure.setLevel(logging.WARNING)  # at INFO it logs each request and each response
     try:
         import fsspec
 
@@ -162,7 +156,7 @@ def connected(url: StoreUrl) -> Any:
 
 
 def _options_of(url: StoreUrl) -> dict[str, Any]:
-    """The options of a URL in the words of gcsfs and adlfs."""
+    """The options of a URL as arguments for gcsfs and adlfs."""
     options: dict[str, Any] = {}
     if account := url.options.get("account"):
         options["account_name"] = account
@@ -190,7 +184,9 @@ def _kind_of(error: Exception) -> Kind:
         return Kind.REQUESTER_PAYS
     if _is_denial(error):
         return Kind.CREDENTIALS
-    return Kind.REFUSED if isinstance(error, ValueError) or status_of(error) == 400 else Kind.AGAIN
+    return (
+        Kind.REFUSED if isinstance(error, ValueError) or status_of(error) == 400 else Kind.TRANSIENT
+    )
 
 
 def status_of(error: Exception) -> object:
@@ -204,5 +200,5 @@ def _is_denial(error: Exception) -> bool:
         or status_of(error) in _DENYING_STATUSES
         or type(error).__name__ in _DENYING_CLASSES
         or getattr(error, "error_code", None) == "PublicAccessNotPermitted"  # Azure's HTTP 409
-        or str(error).startswith("Forbidden")  # as gcsfs tells of HTTP 403
+        or str(error).startswith("Forbidden")  # how gcsfs reports HTTP 403
     )

@@ -28,11 +28,7 @@ from distroml.runtime.storage.stores.interface import (
     read_stored,
     store_error,
 )
-from distroml.runtime.storage.stores.objects import (
-    Failure,
-    Kind,
-    Refused,
-)
+from distroml.runtime.storage.stores.objects import Failure, Kind, Refused
 from distroml.spec.store_urls import StoreUrl
 
 BLOCK_BYTES = 16 * 1024 * 1024
@@ -53,11 +49,11 @@ class FsspecStore:
         self._root = f"{url.prefix}/" if url.prefix else ""
         connect = connect or partial(connected, url)
         self._bucket = FsspecBucket(url.place, connect, has_other_writers=True)
-        self._proven = False
+        self._verified = False
 
     def put_if_absent(self, path: str, parts: Sequence[Buffer]) -> Stored:
         target = self._bucket.path_of(self._key(path))
-        self._prove()
+        self._verify_exclusive()
         digest, size = hashlib.sha256(), 0
         with self._using("write", path) as files:
             try:
@@ -109,26 +105,26 @@ class FsspecStore:
 
     def health(self) -> None:
         self.put_latest(PROBE, PROBE_CONTENT)
-        self._proven = False
-        self._prove()
+        self._verified = False
+        self._verify_exclusive()
 
     def remove_orphans(self, directory: str, now: float, min_age_s: float = ORPHAN_AGE_S) -> int:
         """Nothing: the services drop unfinished uploads themselves, after seven days."""
         check_path(directory)
         return 0
 
-    def _prove(self) -> None:
+    def _verify_exclusive(self) -> None:
         """Verify, once per process, that files are created exclusively."""
         probe = self._bucket.path_of(self._key(PROBE))
-        for _ in range(0 if self._proven else 2):
+        for _ in range(0 if self._verified else 2):
             with self._using("write", PROBE) as files:
                 try:
                     with _writing(files.open(probe, "xb")) as file:
                         file.write(PROBE_CONTENT)
                 except FileExistsError:
-                    self._proven = True
+                    self._verified = True
                     return
-        if not self._proven:
+        if not self._verified:
             raise StoreError(
                 f"{self._name} does not create files exclusively, so two writers could overwrite each "
                 "other's checkpoints; install a current gcsfs or adlfs.",

@@ -1,6 +1,6 @@
 """The interface of a checkpoint store.
 
-Paths are relative to the store's root, with "/" between their parts. A file is created once, whole and durable,
+Paths are relative to the store's root, with "/" between their parts. A file is created once, complete and durable,
 or not at all; it never changes afterwards. Only ``LATEST`` is replaced, atomically, and nothing that restores a run trusts it. Every
 method blocks: the agent calls them in threads, a worker in its writer.
 """
@@ -15,16 +15,12 @@ from typing import Protocol, runtime_checkable
 from msgspec import Struct
 
 from distroml.errors import StoreError
-from distroml.runtime.storage.stores.objects import (
-    Kind,
-    Listed,
-    Refused,
-)
+from distroml.runtime.storage.stores.objects import Kind, Listed, Refused
 
 READ_BYTES = 16 * 1024 * 1024
 """Chunk size for reading a whole file."""
 ORPHAN_AGE_S = 3600.0
-"""What was left unfinished for longer than this belongs to a writer that died."""
+"""A file left unfinished for longer than this belongs to a dead writer."""
 
 PROBE = ".distroml-store"
 """A file at the root, used to verify that an object store honors conditional writes. Listings omit
@@ -116,7 +112,7 @@ class StagingStore(Protocol):
         If not, such a file needs a name that no other writer has.
 
         Raises:
-            StoreError: the store cannot tell now.
+            StoreError: the store is unavailable.
         """
         ...
 
@@ -137,7 +133,7 @@ def exists(store: CheckpointStore, path: str) -> bool:
     """Whether the store has a file of this name.
 
     Raises:
-        StoreError: the store cannot tell.
+        StoreError: the store failed.
     """
     try:
         store.size(path)

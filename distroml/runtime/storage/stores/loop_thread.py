@@ -34,11 +34,11 @@ class LoopThread:
     """The loop, its thread, and the connections that live in it.
 
     Args:
-        gives_way: it has a lower priority than training.
+        low_priority: it has a lower priority than training.
     """
 
-    def __init__(self, *, gives_way: bool = True) -> None:
-        self._gives_way = gives_way
+    def __init__(self, *, low_priority: bool = True) -> None:
+        self._low_priority = low_priority
         self._lock = threading.Lock()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread: threading.Thread | None = None
@@ -88,7 +88,7 @@ class LoopThread:
         async with AsyncExitStack() as stack:
             made = await make(stack)
             while len(self._clients) >= MAX_CLIENTS:
-                self.forget(next(iter(self._clients)))
+                self.discard(next(iter(self._clients)))
             self._clients[key] = _Client(made, stack.pop_all(), time.monotonic())
             return made
 
@@ -97,7 +97,7 @@ class LoopThread:
         if not making.cancelled():
             making.exception()  # mark it as retrieved: there may be no waiter left
 
-    def forget(self, key: Any, min_age_s: float = 0.0) -> None:
+    def discard(self, key: Any, min_age_s: float = 0.0) -> None:
         """Discard the client if it is old enough, so the next call makes a new one. Requests in
         flight may finish. Call it in the loop."""
         known = self._clients.get(key)
@@ -121,7 +121,7 @@ class LoopThread:
 
     async def _close_clients(self) -> None:
         for key in list(self._clients):
-            self.forget(key)
+            self.discard(key)
         await asyncio.sleep(0)  # let each task start, so that it cleans up when cancelled
         ending = [*self._retired, *self._making.values()]
         for task in ending:
@@ -133,7 +133,10 @@ class LoopThread:
             if self._loop is None:
                 self._loop = asyncio.new_event_loop()
                 self._thread = threading.Thread(
-                    target=_main, args=(self._loop, self._gives_way), name="store-loop", daemon=True
+                    target=_main,
+                    args=(self._loop, self._low_priority),
+                    name="store-loop",
+                    daemon=True,
                 )
                 self._thread.start()
             return self._loop
@@ -152,7 +155,7 @@ async def _close_later(stack: AsyncExitStack) -> None:
         await stack.aclose()
 
 
-_current, _urgent = LoopThread(), LoopThread(gives_way=False)
+_current, _urgent = LoopThread(), LoopThread(low_priority=False)
 _inherited: list[LoopThread] = []
 """A fork's copies of its parent's loops. Finalizing their connections would remove them from the epoll set that both share."""
 
@@ -167,21 +170,21 @@ def urgent_loop_thread() -> LoopThread:
     return _urgent
 
 
-def _main(loop: asyncio.AbstractEventLoop, gives_way: bool) -> None:
-    if gives_way:
+def _main(loop: asyncio.AbstractEventLoop, low_priority: bool) -> None:
+    if low_priority:
         give_way()
     asyncio.set_event_loop(loop)
     loop.run_forever()
     loop.close()
 
 
-def _begin_anew() -> None:
+def _reset_after_fork() -> None:
     """Reset after a fork: the child has no threads and must not use its parent's connections."""
     global _current, _urgent
     _inherited.extend((_current, _urgent))
-    _current, _urgent = LoopThread(), LoopThread(gives_way=False)
+    _current, _urgent = LoopThread(), LoopThread(low_priority=False)
 
 
-os.register_at_fork(after_in_child=_begin_anew)
+os.register_at_fork(after_in_child=_reset_after_fork)
 atexit.register(lambda: _current.close())
 atexit.register(lambda: _urgent.close())

@@ -20,7 +20,7 @@ class Listed(NamedTuple):
     """Relative to the bucket or store that lists it, with ``/`` between its parts."""
     size_bytes: int
     stamp: str = ""
-    """Changes whenever its contents do, such as an ETag; empty where the store does not tell."""
+    """Changes whenever its contents do, such as an ETag; empty if the store reports none."""
 
 
 class Range(NamedTuple):
@@ -37,10 +37,10 @@ class Kind(Enum):
     MISSING = "there is no such object"
     NO_BUCKET = "there is no such bucket"
     TAKEN = "the name is taken"
-    UNSATISFIABLE = "the range begins behind the end"
+    UNSATISFIABLE = "the range starts past the end"
     NO_UPLOAD = "the upload is unknown"
-    AGAIN = "another attempt may succeed"
-    CONFLICT = "another writer was at the same name meanwhile"
+    TRANSIENT = "another attempt may succeed"
+    CONFLICT = "another writer wrote the same key concurrently"
     CREDENTIALS = "the credentials were refused"
     REQUESTER_PAYS = "the bucket serves only requesters who pay"
     REFUSED = "no attempt would succeed"
@@ -56,7 +56,7 @@ class Failure(Struct, frozen=True):
 
 
 class Refused(Exception):
-    """A request failed for good, or for too long."""
+    """A request failed permanently, or ran out of retries."""
 
     def __init__(self, failure: Failure, attempts: int = 1) -> None:
         super().__init__(failure.detail)

@@ -26,7 +26,7 @@ class Stores:
     thread-safe.
 
     Args:
-        local: directory of the store ``local`` on this node, or what stands for it.
+        local: directory of the store ``local`` on this node, or a store that replaces it.
         settings: this node's settings for stores, beyond their URLs.
     """
 
@@ -62,7 +62,7 @@ def preload(name: str) -> None:
     """Import a store's libraries in this process before workers are forked from it.
 
     A worker that loads it for its first checkpoint does so in a thread of low priority, which may take many seconds.
-    Never raises: where it cannot be loaded, the worker says so.
+    Never raises: if it cannot be loaded, the worker reports that.
     """
     with contextlib.suppress(Exception):
         if name != LOCAL and parse_store(name, "the store").scheme == "s3":

@@ -47,7 +47,7 @@ def _publish_without_links(temporary: Path, target: Path) -> bool:
     kind = file_system_of(target.parent)
     if kind == "fuse" or kind.startswith("fuse."):
         raise StoreError(
-            f"The file system of {target.parent} ({kind}) has no hard links and may let two hosts make the same file, so "
+            f"The file system of {target.parent} ({kind}) has no hard links and may let two hosts create the same file, so "
             "checkpoints could overwrite each other. Use the object store behind it (s3://, gs:// or az://), or NFS.",
             path=str(target.parent),
         )

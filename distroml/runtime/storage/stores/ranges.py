@@ -17,9 +17,9 @@ def wanted(offset: int, length: int) -> str:
 def announced(
     headers: Mapping[str, str] | HTTPMessage, offset: int, length: int
 ) -> tuple[int, int] | None:
-    """The sizes of an answer's body and of the whole file; None if it is not the range that was asked for."""
-    if told := _CONTENT_RANGE.fullmatch(headers.get("content-range", "")):
-        first, last, file_bytes = map(int, told.groups())
+    """The sizes of a response's body and of the whole file; None if it is not the range that was requested."""
+    if found := _CONTENT_RANGE.fullmatch(headers.get("content-range", "")):
+        first, last, file_bytes = map(int, found.groups())
         is_right = (first, last + 1) == (offset, min(file_bytes, offset + length))
         return (last + 1 - first, file_bytes) if is_right else None
     size = headers.get("content-length", "")

@@ -20,9 +20,9 @@ def redacted(
 ) -> str:
     """The first line of ``text``, truncated, without ``secrets`` or the values of variables with
     secret-like names."""
-    told = next(iter(text.strip().splitlines()), "")
+    line = next(iter(text.strip().splitlines()), "")
     held = (value for name, value in environ.items() if _HOLDS_SECRET.search(name.upper()))
     for secret in sorted({*secrets, *held}, key=len, reverse=True):
         if len(secret) >= SHORTEST_SECRET:
-            told = told.replace(secret, HIDDEN)
-    return _USER_IN_URL.sub(f"{HIDDEN}@", told)[:MAX_CHARACTERS]
+            line = line.replace(secret, HIDDEN)
+    return _USER_IN_URL.sub(f"{HIDDEN}@", line)[:MAX_CHARACTERS]

@@ -43,7 +43,7 @@ def attempt_timeout_s(size_bytes: int) -> float:
 
 
 def asked_wait_s(retry_after: str, now: float) -> float:
-    """Seconds that a ``Retry-After`` header asks for: a number or a date; 0 where it says nothing usable.
+    """Seconds that a ``Retry-After`` header asks for: a number or a date; 0 if it is invalid.
 
     Args:
         now: Unix seconds.

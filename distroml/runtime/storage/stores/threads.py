@@ -1,7 +1,7 @@
-"""Calls of stores from an event loop: each store has threads of its own, so that one that hangs holds up no other.
+"""Calls of stores from an event loop: each store has threads of its own, so that one that hangs blocks no other.
 
 A hung call cannot be cancelled. Its caller times out, but its thread and its slot stay occupied
-until the store answers. A lost network drive thus costs a few threads, never all.
+until the store responds. A lost network drive thus costs a few threads, never all.
 """
 
 from __future__ import annotations
@@ -43,10 +43,10 @@ class StoreThreads:
 
         Args:
             store: its name, as in specs.
-            limit_s: how long to wait, for a turn and for the answer.
+            limit_s: how long to wait, for a thread and for the result.
 
         Raises:
-            StoreError: there is no answer in time, or too many stores have calls under way.
+            StoreError: it timed out, or too many stores have calls in progress.
         """
         submitted = self._submit(store, work)
         call = asyncio.wrap_future(submitted)
@@ -56,7 +56,7 @@ class StoreThreads:
                 return call.result()
         finally:
             call.cancel()  # only affects a call that is still queued
-        raise StoreError(f"The checkpoint store {store} has not answered for {limit_s:.0f} s.")
+        raise StoreError(f"The checkpoint store {store} has not responded for {limit_s:.0f} s.")
 
     def close(self) -> None:
         """Begin no further call; waits for none."""
@@ -68,7 +68,7 @@ class StoreThreads:
         if pool is None:
             if len(self._pools) >= MAX_STORES:
                 raise StoreError(
-                    f"{MAX_STORES} other checkpoint stores have calls under way; {store} is asked later."
+                    f"{MAX_STORES} other checkpoint stores have calls in progress; {store} will be tried later."
                 )
             name = f"{self._purpose}-store"
             pool = self._pools[store] = ThreadPoolExecutor(self._each, thread_name_prefix=name)

@@ -46,7 +46,7 @@ def test_objects_are_listed_and_read_by_key(objects: ObjectStore) -> None:
         (PermissionError(), Kind.CREDENTIALS),
         (ValueError("Bucket is requester pays."), Kind.REQUESTER_PAYS),
         (ValueError("bad name"), Kind.REFUSED),
-        (TimeoutError(), Kind.AGAIN),
+        (TimeoutError(), Kind.TRANSIENT),
     ],
 )
 def test_errors_of_fsspec_are_classified(error: Exception, kind: Kind) -> None:

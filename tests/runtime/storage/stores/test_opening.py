@@ -35,7 +35,9 @@ def test_a_file_url_is_a_directory_that_is_there(tmp_path: Path) -> None:
         lambda: store.remove_orphans("a", 0.0),
         store.health,
     ):
-        with pytest.raises(StoreError, match="with space is not there on this node; mount or make"):
+        with pytest.raises(
+            StoreError, match="with space does not exist on this node; mount or create"
+        ):
             use()
     shared.mkdir()
     store.put_if_absent("a/b", [b"1"])
@@ -92,14 +94,14 @@ def test_what_a_url_says_goes_before_what_the_node_and_its_environment_say() -> 
     )
     assert place_of(bare, node, environ).endpoint == "http://node"
     assert place_of(bare, StoreSettings(), environ).endpoint == "http://of-s3"
-    assert place_of(bare, StoreSettings(), {}).told == "AWS"
+    assert place_of(bare, StoreSettings(), {}).label == "AWS"
     regions = {"AWS_REGION": "eu-north-1", "AWS_DEFAULT_REGION": "eu-south-1"}
     assert place_of(bare, node, regions).region == "node"
     assert place_of(bare, StoreSettings(), regions).region == "eu-north-1"
     assert place_of(bare, StoreSettings(), {**regions, "AWS_REGION": ""}).region == "eu-south-1"
     assert (
         "hidden"
-        not in place_of(bare, StoreSettings(), {"AWS_ENDPOINT_URL": "http://u:hidden@h"}).told
+        not in place_of(bare, StoreSettings(), {"AWS_ENDPOINT_URL": "http://u:hidden@h"}).label
     )
 
 

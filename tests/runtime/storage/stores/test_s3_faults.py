@@ -158,7 +158,7 @@ def test_retry_after_is_honoured(store: S3Store, proxy: FaultProxy) -> None:
 @pytest.mark.parametrize(
     ("answer", "said", "attempts"),
     [
-        ((503, "SlowDown"), r"it asks for fewer requests .*Tried 8 times", retrying.MAX_ATTEMPTS),
+        ((503, "SlowDown"), r"it is throttling requests .*Tried 8 times", retrying.MAX_ATTEMPTS),
         ((403, "AccessDenied"), r"s3:PutObject.*AccessDenied, HTTP 403", 1),
         ((403, "InvalidAccessKeyId"), r"the access key is not known there", 1),
         ((403, "SignatureDoesNotMatch"), r"secret key does not belong to the access key", 1),

@@ -56,8 +56,8 @@ def test_pieces_in_any_order_become_the_file(data: st.DataObject) -> None:
 @pytest.mark.parametrize(
     ("pieces", "said"),
     [
-        ([(0, b"abc"), (2, b"c")], "came twice"),
-        ([(0, b"ab"), (1, b"bc")], "came twice"),
+        ([(0, b"abc"), (2, b"c")], "were written twice"),
+        ([(0, b"ab"), (1, b"bc")], "were written twice"),
         ([(2, b"cd")], "of a file of 3"),
         ([(-1, b"a")], "of a file of 3"),
     ],

@@ -25,11 +25,11 @@ async def test_a_store_that_hangs_holds_up_no_other_and_is_used_again_once_it_an
     release: threading.Event,
 ) -> None:
     calls = StoreThreads("test", each=1)
-    with pytest.raises(StoreError, match="file:///nfs has not answered"):
+    with pytest.raises(StoreError, match="file:///nfs has not responded"):
         await calls.run("file:///nfs", release.wait, 0.01)
     assert calls.busy("file:///nfs")
     begun: list[str] = []
-    with pytest.raises(StoreError, match="not answered"):
+    with pytest.raises(StoreError, match="not responded"):
         await calls.run("file:///nfs", lambda: begun.append("late"), 0.01)
     assert await calls.run("local", lambda: 7, 10.0) == 7
     release.set()
@@ -64,7 +64,7 @@ async def test_stores_with_calls_under_way_are_bounded(
     calls = StoreThreads("test", each=1)
     hanging = [asyncio.create_task(calls.run(name, release.wait, 10.0)) for name in ("a", "b")]
     await until(lambda: calls.busy("a") and calls.busy("b"), "two stores to hang")
-    with pytest.raises(StoreError, match="c is asked later"):
+    with pytest.raises(StoreError, match="c will be tried later"):
         await calls.run("c", lambda: None, 10.0)
     release.set()
     await asyncio.gather(*hanging)

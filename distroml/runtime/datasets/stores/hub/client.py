@@ -1,7 +1,7 @@
 """Requests to Hugging Face's hub, and to the hosts that it redirects to. Only the hub is sent the token.
 
 The variables are those of huggingface_hub. That library is not used: it reads them once when it is imported, sleeps
-through a rate limit without telling anybody, and asks the hub anew for each range of a file.
+through a rate limit without reporting it, and queries the hub again for each range of a file.
 """
 
 from __future__ import annotations
@@ -20,19 +20,19 @@ from yarl import URL
 
 from distroml.errors import DataAway, InvalidDataset
 from distroml.runtime.datasets.stores.hub import responses
-from distroml.runtime.datasets.stores.hub.responses import Answer
+from distroml.runtime.datasets.stores.hub.responses import Response
 from distroml.runtime.storage.stores.loop_thread import urgent_loop_thread
 from distroml.runtime.storage.stores.retrying import attempt_timeout_s
 
 DEFAULT_ENDPOINT: Final = "https://huggingface.co"
 SILENCE_S = 10.0
-"""Of a server, after which an attempt is over."""
+"""An attempt times out if the server sends nothing for this long."""
 ATTEMPTS = 3
-"""Then the caller hears of it, and decides how long to go on."""
+"""Then the caller gets the error, and decides how long to retry."""
 FIRST_PAUSE_S = 0.2
 MAX_REDIRECTS = 8
 MAX_BODY_BYTES = 2**25
-"""Of an answer that is no range, such as a page of a listing."""
+"""Limit on a response that is not a range, such as a page of a listing."""
 
 _held_until_s: dict[tuple[URL, bool], float] = {}
 """By host, and by whether its API is meant: that and the files have a rate limit each."""
@@ -62,23 +62,23 @@ class HubClient:
         token = token or _saved_token(environ)
         if not (token.isascii() and token.isprintable()):
             raise InvalidDataset(
-                "The token for Hugging Face has characters that no token has. Correct HF_TOKEN, or its file."
+                "The token for Hugging Face contains invalid characters. Correct HF_TOKEN, or its file."
             )
         return token
 
     def is_hub(self, url: URL) -> bool:
         return _origin(url) == _origin(self.endpoint)
 
-    def follow(self, method: str, url: URL, **request: Any) -> Answer:
-        """As ``ask``, to the end of all redirects."""
+    def follow(self, method: str, url: URL, **options: Any) -> Response:
+        """As ``request``, following all redirects."""
         for _ in range(MAX_REDIRECTS):
-            answer = self.ask(method, url, **request)
-            if (location := answer.location) is None:
-                return answer
+            response = self.request(method, url, **options)
+            if (location := response.location) is None:
+                return response
             url = location
-        raise InvalidDataset(f"{self.endpoint} redirects without end. Look at HF_ENDPOINT.")
+        raise InvalidDataset(f"{self.endpoint} redirects too many times. Check HF_ENDPOINT.")
 
-    def ask(
+    def request(
         self,
         method: str,
         url: URL,
@@ -86,11 +86,11 @@ class HubClient:
         headers: Mapping[str, str] | None = None,
         form: Mapping[str, str] | None = None,
         size_bytes: int = 0,
-    ) -> Answer:
-        """An answer that another attempt would not change.
+    ) -> Response:
+        """A response that another attempt would not change.
 
         Args:
-            size_bytes: of the range that is asked for.
+            size_bytes: of the range that is requested.
 
         Raises:
             DataAway: there was none.
@@ -103,12 +103,12 @@ class HubClient:
         for attempt in itertools.count(1):
             if (left_s := _held_until_s.get(limit, 0.0) - time.monotonic()) > 0:
                 more = "" if self.token() else " With HF_TOKEN it allows more."
-                said = (
+                message = (
                     f"{host} limits the rate of requests (HTTP 429), for {left_s:.0f} s more.{more}"
                 )
-                raise RateLimited(said, left_s)
+                raise RateLimited(message, left_s)
             try:
-                answer = urgent_loop_thread().run(_send(method, url, headers, form, size_bytes))
+                response = urgent_loop_thread().run(_send(method, url, headers, form, size_bytes))
             except aiohttp.ClientConnectorCertificateError:
                 raise InvalidDataset(
                     f"The certificate of {host} is not trusted. SSL_CERT_FILE may name its authority."
@@ -116,11 +116,11 @@ class HubClient:
             except (aiohttp.ClientError, OSError) as error:  # its text may hold a signed address
                 why = type(error).__name__
             else:
-                if not answer.may_pass:
-                    return answer
-                why = f"HTTP {answer.status}"
-                if answer.status == 429:
-                    wait_s = responses.wait_s(answer, time.time())
+                if not response.is_transient:
+                    return response
+                why = f"HTTP {response.status}"
+                if response.status == 429:
+                    wait_s = responses.wait_s(response, time.time())
                     _held_until_s[limit] = time.monotonic() + wait_s
                     continue
             if attempt >= ATTEMPTS:
@@ -131,7 +131,7 @@ class HubClient:
 
 async def _send(
     method: str, url: URL, headers: dict[str, str], form: Mapping[str, str] | None, size_bytes: int
-) -> Answer:
+) -> Response:
     session = await urgent_loop_thread().client(__name__, _session)
     most_bytes = max(size_bytes, MAX_BODY_BYTES)
     timeout = aiohttp.ClientTimeout(
@@ -147,15 +147,15 @@ async def _send(
         timeout=timeout,
         allow_redirects=False,
         proxy=proxy if proxy is None or "://" in proxy else f"http://{proxy}",
-    ) as response:
+    ) as reply:
         body = bytearray()
-        async for piece in response.content.iter_any():
+        async for piece in reply.content.iter_any():
             body += piece
             if len(body) > most_bytes:
                 raise InvalidDataset(
-                    f"{url.origin()} sends far more than it was asked for. A mirror of the hub has to serve ranges."
+                    f"{url.origin()} sends far more than was requested. A mirror of the hub has to serve ranges."
                 )
-        return Answer(url, response.status, response.headers, bytes(body))
+        return Response(url, reply.status, reply.headers, bytes(body))
 
 
 async def _session(stack: AsyncExitStack) -> aiohttp.ClientSession:

@@ -1,4 +1,4 @@
-"""What the answers of Hugging Face's hub mean. Pure."""
+"""What the responses of Hugging Face's hub mean. Pure."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ _GIVE_TOKEN: Final = (
 )
 
 
-class Answer(NamedTuple):
+class Response(NamedTuple):
     url: URL
-    """That gave it."""
+    """Of the request."""
     status: int
     headers: Mapping[str, str]
-    """In any case of letters."""
+    """Case-insensitive."""
     body: bytes
 
     @property
@@ -38,7 +38,7 @@ class Answer(NamedTuple):
 
     @property
     def location(self) -> URL | None:
-        """Where a redirect leads. It stays as it is spelt, since it may be signed."""
+        """Where a redirect leads. It is not normalized, since it may be signed."""
         if self.status not in _REDIRECTS or "location" not in self.headers:
             return None
         return self.url.join(URL(self.headers["location"], encoded=True))
@@ -52,33 +52,35 @@ class Answer(NamedTuple):
         return URL(f"{self.url.with_query(None)}?{found[1].partition('?')[2]}", encoded=True)
 
     @property
-    def may_pass(self) -> bool:
+    def is_transient(self) -> bool:
         return self.status in (408, 429) or self.status >= 500
 
 
-def wait_s(answer: Answer, now: float) -> float:
+def wait_s(response: Response, now: float) -> float:
     """How long an HTTP 429 asks to send nothing."""
-    reset = _RESET.search(answer.headers.get("ratelimit", ""))
-    asked_s = float(reset[1]) if reset else asked_wait_s(answer.headers.get("retry-after", ""), now)
+    reset = _RESET.search(response.headers.get("ratelimit", ""))
+    asked_s = (
+        float(reset[1]) if reset else asked_wait_s(response.headers.get("retry-after", ""), now)
+    )
     return min(asked_s or USUAL_WAIT_S, WINDOW_S)
 
 
-def refusal(answer: Answer, token: str) -> str:
+def refusal(response: Response, token: str) -> str:
     """Why the hub has refused and what to do, as a clause."""
-    told = redacted(answer.headers.get("x-error-message", ""), [token])
-    if answer.code == "GatedRepo":
+    message = redacted(response.headers.get("x-error-message", ""), [token])
+    if response.code == "GatedRepo":
         account = "the account of the token" if token else f"your account, and {_GIVE_TOKEN}"
         return f"the repository is gated. Accept its terms on its page with {account}"
-    if answer.code == "RevisionNotFound":
+    if response.code == "RevisionNotFound":
         return (
             "the repository has no such branch, tag or commit. Write a slash in the name of a branch as %2F; if "
             "its history was rewritten, register it again"
         )
-    if answer.status == 401 and token and answer.code != "RepoNotFound":
+    if response.status == 401 and token and response.code != "RepoNotFound":
         return (
             "the token is not accepted. Replace HF_TOKEN, or the one that 'hf auth login' has saved"
         )
-    if answer.status == 401 or answer.code == "RepoNotFound":
+    if response.status == 401 or response.code == "RepoNotFound":
         advice = "use a token that may read it" if token else _GIVE_TOKEN
         return f"there is no such repository, or it is private. Correct its name, or {advice}"
-    return f"it refused (HTTP {answer.status}){f': {told}' if told else ''}".rstrip(".")
+    return f"it refused (HTTP {response.status}){f': {message}' if message else ''}".rstrip(".")

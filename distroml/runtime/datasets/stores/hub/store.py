@@ -1,6 +1,6 @@
-"""A repository of Hugging Face's hub as the store of a dataset. It can only be read.
+"""A repository of Hugging Face's hub as the store of a dataset. It is read-only.
 
-The hub answers a request for a file with a redirect, for large files to a signed address on another host. That address is kept
+The hub responds to a request for a file with a redirect, for large files to a signed address on another host. That address is kept
 until it fails, so a range is one request, and only the first of a file counts against the hub's rate limit.
 """
 
@@ -25,7 +25,7 @@ from distroml.runtime.datasets.stores import names
 from distroml.runtime.datasets.stores.bucket import BucketStore
 from distroml.runtime.datasets.stores.hub import responses
 from distroml.runtime.datasets.stores.hub.client import HubClient, RateLimited
-from distroml.runtime.datasets.stores.hub.responses import Answer
+from distroml.runtime.datasets.stores.hub.responses import Response
 from distroml.runtime.datasets.stores.interface import Listed, Range
 from distroml.runtime.storage.stores import ranges
 from distroml.spec.store_urls import StoreUrl, data_url
@@ -65,8 +65,8 @@ class HubStore(BucketStore):
         """Its URL, with the commit that the revision means now."""
         if re.match(_COMMIT, self._place.revision):
             return self.url
-        answer = self._client.follow("GET", self._api("revision", "?expand=sha"))
-        return data_url(replace(self._place, revision=self._decoded(answer, _Revision).sha))
+        response = self._client.follow("GET", self._api("revision", "?expand=sha"))
+        return data_url(replace(self._place, revision=self._decoded(response, _Revision).sha))
 
     def read(self, name: str, offset: int, length: int) -> Range:
         key = self._key_to_read(name)
@@ -77,25 +77,27 @@ class HubStore(BucketStore):
         return Range(b"", file.size_bytes)
 
     def write(self, name: str, data: bytes) -> None:
-        raise InvalidDataset(f"{self.url} can only be read.")
+        raise InvalidDataset(f"{self.url} is read-only.")
 
     # --- listing ---
 
     def _below(self, prefix: str) -> Iterator[Listed]:
         folder = quote(prefix.rstrip("/"), safe="")
         url = self._api("tree", f"{'/' if folder else ''}{folder}?recursive=true&expand=false")
-        answer = self._client.follow("GET", url)
-        if answer.code == _NO_ENTRY:
+        response = self._client.follow("GET", url)
+        if response.code == _NO_ENTRY:
             return
         while True:
-            yield from (one for one in self._files(answer) if one.name.startswith(prefix))
-            if (following := answer.next_page) is None:
+            yield from (one for one in self._files(response) if one.name.startswith(prefix))
+            if (following := response.next_page) is None:
                 return
-            if following == answer.url:
-                raise InvalidDataset(f"{self._client.endpoint} lists {self.url} without end.")
-            answer = self._later_page(following)
+            if following == response.url:
+                raise InvalidDataset(
+                    f"{self._client.endpoint} repeats the same page when listing {self.url}."
+                )
+            response = self._later_page(following)
 
-    def _later_page(self, url: URL) -> Answer:
+    def _later_page(self, url: URL) -> Response:
         """A listing that began again after each rate limit would never end if it had more pages than that allows."""
         try:
             return self._client.follow("GET", url)
@@ -104,21 +106,21 @@ class HubStore(BucketStore):
         return self._client.follow("GET", url)
 
     def _object(self, key: str) -> Listed | None:
-        answer = self._client.follow("POST", self._api("paths-info"), form={"paths": key})
-        return next((one for one in self._files(answer) if one.name == key), None)
+        response = self._client.follow("POST", self._api("paths-info"), form={"paths": key})
+        return next((one for one in self._files(response) if one.name == key), None)
 
-    def _files(self, answer: Answer) -> Iterator[Listed]:
-        entries = self._decoded(answer, tuple[_Entry, ...])
+    def _files(self, response: Response) -> Iterator[Listed]:
+        entries = self._decoded(response, tuple[_Entry, ...])
         return (Listed(one.path, one.size, one.oid) for one in entries if one.type == "file")
 
-    def _decoded(self, answer: Answer, kind: type[_T]) -> _T:
-        if answer.status != 200:
-            raise self._refused("list", answer)
+    def _decoded(self, response: Response, kind: type[_T]) -> _T:
+        if response.status != 200:
+            raise self._refused("list", response)
         try:
-            return msgspec.json.decode(answer.body, type=kind)
+            return msgspec.json.decode(response.body, type=kind)
         except UNDECODABLE:
             raise InvalidDataset(
-                f"Cannot list {self.url}: {self._client.endpoint} does not answer as a hub does. Look at HF_ENDPOINT."
+                f"Cannot list {self.url}: {self._client.endpoint} does not respond like a Hugging Face hub. Check HF_ENDPOINT."
             ) from None
 
     def _api(self, what: str, rest: str = "") -> URL:
@@ -130,23 +132,27 @@ class HubStore(BucketStore):
     # --- ranges ---
 
     def _range(self, name: str, key: str, offset: int, length: int) -> Range | None:
-        """None if it begins at or behind the end."""
+        """None if it starts at or past the end."""
         headers = {"Range": ranges.wanted(offset, length)}
         for _ in range(2):  # an address that was kept may have expired
             address = self._address(name, key)
             try:
-                answer = self._client.follow("GET", address, headers=headers, size_bytes=length)
+                response = self._client.follow("GET", address, headers=headers, size_bytes=length)
             except RateLimited:
                 raise
             except DataAway:
                 self._keep(key, None)  # the hub may know a better host by now
                 raise
-            if answer.status in (200, 206, 416):
-                self._keep(key, answer.url)
-                return None if answer.status == 416 else self._taken(name, answer, offset, length)
+            if response.status in (200, 206, 416):
+                self._keep(key, response.url)
+                return (
+                    None
+                    if response.status == 416
+                    else self._range_in(name, response, offset, length)
+                )
             self._keep(key, None)
-        self._check(name, answer)
-        raise DataAway(f"Cannot read {name!r} in {self.url}: HTTP {answer.status}.")
+        self._check(name, response)
+        raise DataAway(f"Cannot read {name!r} in {self.url}: HTTP {response.status}.")
 
     def _address(self, name: str, key: str) -> URL:
         def found() -> bytes:
@@ -155,9 +161,9 @@ class HubStore(BucketStore):
             if address is None:
                 # Without a range, to which the signature might be bound.
                 asked = self._at(f"{self._bucket}/resolve/{self._revision}/{quote(key)}")
-                answer = self._client.ask("HEAD", asked)
-                self._check(name, answer)
-                self._keep(key, address := answer.location or asked)
+                response = self._client.request("HEAD", asked)
+                self._check(name, response)
+                self._keep(key, address := response.location or asked)
             return str(address).encode()
 
         return URL(self._flights.share(key, found).decode(), encoded=True)
@@ -169,25 +175,25 @@ class HubStore(BucketStore):
             else:
                 self._addresses.put(key, address, len(key) + len(str(address)))
 
-    def _taken(self, name: str, answer: Answer, offset: int, length: int) -> Range:
-        if answer.status == 200:  # small files may come whole
-            return Range(answer.body[offset : offset + length], len(answer.body))
-        sizes = ranges.announced(answer.headers, offset, length)
-        if sizes is None or sizes[0] != len(answer.body):
+    def _range_in(self, name: str, response: Response, offset: int, length: int) -> Range:
+        if response.status == 200:  # small files may come whole
+            return Range(response.body[offset : offset + length], len(response.body))
+        sizes = ranges.announced(response.headers, offset, length)
+        if sizes is None or sizes[0] != len(response.body):
             raise DataAway(
-                f"{answer.url.origin()} gave another range of {name!r} than was asked for."
+                f"{response.url.origin()} returned a different range of {name!r} than was requested."
             )
-        return Range(answer.body, sizes[1])
+        return Range(response.body, sizes[1])
 
-    def _check(self, name: str, answer: Answer) -> None:
-        if answer.code == _NO_ENTRY:
+    def _check(self, name: str, response: Response) -> None:
+        if response.code == _NO_ENTRY:
             raise names.missing(name, self.url)
-        if answer.status >= 400:
-            raise self._refused(f"read {name!r} in", answer)
+        if response.status >= 400:
+            raise self._refused(f"read {name!r} in", response)
 
-    def _refused(self, action: str, answer: Answer) -> InvalidDataset:
-        if self._client.is_hub(answer.url):
-            why = responses.refusal(answer, self._client.token())
+    def _refused(self, action: str, response: Response) -> InvalidDataset:
+        if self._client.is_hub(response.url):
+            why = responses.refusal(response, self._client.token())
         else:
-            why = f"it redirects to {answer.url.origin()}, which refused (HTTP {answer.status})"
+            why = f"it redirects to {response.url.origin()}, which refused (HTTP {response.status})"
         return InvalidDataset(f"Cannot {action} {self.url} at {self._client.endpoint}: {why}.")

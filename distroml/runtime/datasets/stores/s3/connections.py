@@ -1,4 +1,4 @@
-"""HTTP connections that threads take in turns. urllib3's pool would double the CPU time of a range."""
+"""HTTP connections shared by threads, one at a time. urllib3's pool would double the CPU time of a range."""
 
 from __future__ import annotations
 
@@ -21,18 +21,20 @@ _idle: dict[tuple[str, str], deque[HTTPConnection]] = {}
 
 @contextlib.contextmanager
 def getting(url: str, headers: Mapping[str, str], silence_s: float) -> Iterator[HTTPResponse]:
-    """The answer to a GET; if it is read to its end, the connection is kept. Raises ``OSError`` and ``HTTPException``."""
+    """The response to a GET; if it is read to its end, the connection is kept. Raises ``OSError`` and ``HTTPException``."""
     scheme, host, path, _, _ = urlsplit(url)
     idle = _idle.setdefault((scheme, host), deque())
     try:
         connection = idle.pop()
-        response = _ask(connection, path, headers, silence_s)
+        response = _request(connection, path, headers, silence_s)
     except (IndexError, ConnectionError, ssl.SSLError):  # servers close idle connections
         if scheme == "https":
-            connection = HTTPSConnection(host, context=_trust(os.environ.get("AWS_CA_BUNDLE")))
+            connection = HTTPSConnection(
+                host, context=_tls_context(os.environ.get("AWS_CA_BUNDLE"))
+            )
         else:
             connection = HTTPConnection(host)
-        response = _ask(connection, path, headers, silence_s)
+        response = _request(connection, path, headers, silence_s)
     try:
         with response:
             yield response
@@ -43,7 +45,7 @@ def getting(url: str, headers: Mapping[str, str], silence_s: float) -> Iterator[
             connection.close()
 
 
-def _ask(
+def _request(
     connection: HTTPConnection, path: str, headers: Mapping[str, str], silence_s: float
 ) -> HTTPResponse:
     try:
@@ -58,7 +60,7 @@ def _ask(
 
 
 @cache
-def _trust(authorities: str | None) -> ssl.SSLContext:
+def _tls_context(authorities: str | None) -> ssl.SSLContext:
     return ssl.create_default_context(cafile=authorities or None)
 
 

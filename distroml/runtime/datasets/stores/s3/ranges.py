@@ -1,8 +1,8 @@
 """Ranges of S3 objects as plain HTTP requests, signed by botocore and sent from the caller's thread.
 
 A first batch needs dozens of ranges at once. Importing aiobotocore and making a client takes five times as long as importing
-the signer, and a range through the client twice the CPU time. Only success and the troubles that pass are
-understood here; for any other answer the caller asks the client, which follows redirects and knows what errors mean.
+the signer, and a range through the client twice the CPU time. Only success and transient failures are
+handled here; for any other response the caller falls back to the client, which follows redirects and knows what errors mean.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from distroml.runtime.storage.stores.retrying import asked_wait_s, attempt_timeo
 PIECE_BYTES = 96 * 1024
 """Below the size at which ``malloc`` maps fresh memory for each."""
 
-_NOT_UNDERSTOOD = Failure(Kind.REFUSED, "the client has to ask")
+_NEEDS_CLIENT = Failure(Kind.REFUSED, "the request must go through the client")
 
 
 def is_direct(url: str) -> bool:
@@ -36,10 +36,10 @@ def is_direct(url: str) -> bool:
 def get(
     url: str, signing: Signing, offset: int, length: int, silence_s: float, *, pays: bool
 ) -> Range | Failure:
-    """One attempt. A failure of another kind than ``AGAIN`` says nothing of its cause.
+    """One attempt. A failure of another kind than ``TRANSIENT`` does not identify its cause.
 
     Args:
-        silence_s: of the server, after which the attempt is over.
+        silence_s: the attempt times out if the server sends nothing for this long.
         pays: the requester accepts the charges.
     """
     request = AWSRequest("GET", url, headers={"Range": wanted(offset, length)})
@@ -50,31 +50,31 @@ def get(
     ends_s = time.monotonic() + attempt_timeout_s(length)
     try:
         with getting(url, dict(request.headers.items()), silence_s) as response:
-            return _taken(response, offset, length, ends_s)
+            return _receive(response, offset, length, ends_s)
     except (ssl.SSLCertVerificationError, FileNotFoundError):
-        return _NOT_UNDERSTOOD  # the client may know other authorities, or says what is wrong
+        return _NEEDS_CLIENT  # the client may know other authorities, or reports what is wrong
     except TimeoutError:
-        return Failure(Kind.AGAIN, "it does not answer in time")
+        return Failure(Kind.TRANSIENT, "it does not respond in time")
     except ConnectionRefusedError:
-        return Failure(Kind.AGAIN, "nobody answers there")
+        return Failure(Kind.TRANSIENT, "it is unreachable")
     except (HTTPException, OSError):
-        return Failure(Kind.AGAIN, "the connection failed")
+        return Failure(Kind.TRANSIENT, "the connection failed")
 
 
-def _taken(response: HTTPResponse, offset: int, length: int, ends_s: float) -> Range | Failure:
+def _receive(response: HTTPResponse, offset: int, length: int, ends_s: float) -> Range | Failure:
     if response.status == 429 or response.status >= 500:
         wait_s = asked_wait_s(response.headers.get("retry-after", ""), time.time())
-        return Failure(Kind.AGAIN, f"it failed (HTTP {response.status})", wait_s)
+        return Failure(Kind.TRANSIENT, f"it failed (HTTP {response.status})", wait_s)
     sizes = announced(response.headers, offset, length) if response.status in (200, 206) else None
     if sizes is None:
-        return _NOT_UNDERSTOOD
+        return _NEEDS_CLIENT
     pieces, left = [], sizes[0]
     while left > 0:
-        # Whatever has come: a trickle must not keep the attempt alive.
+        # Read whatever has arrived: a trickle must not keep the attempt alive.
         if not (piece := response.read1(min(left, PIECE_BYTES))):
-            return Failure(Kind.AGAIN, "its answer was cut short")
+            return Failure(Kind.TRANSIENT, "its response was truncated")
         pieces.append(piece)
         left -= len(piece)
         if left and time.monotonic() > ends_s:
-            return Failure(Kind.AGAIN, "it is too slow")
+            return Failure(Kind.TRANSIENT, "it is too slow")
     return Range(b"".join(pieces), sizes[1])

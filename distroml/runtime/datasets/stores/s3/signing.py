@@ -1,4 +1,4 @@
-"""Where a range of S3 is asked for and with which keys, as far as that is clear without a client. Pure."""
+"""The endpoint and keys for an S3 range request, as far as that is clear without a client. Pure."""
 
 from __future__ import annotations
 

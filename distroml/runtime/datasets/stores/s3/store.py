@@ -24,22 +24,14 @@ from distroml.runtime.storage.stores.loop_thread import urgent_loop_thread
 from distroml.runtime.storage.stores.objects import Kind, Refused
 from distroml.runtime.storage.stores.retrying import LEAST_BYTES_PER_S, pause_s
 from distroml.runtime.storage.stores.s3.bucket import S3Bucket
-from distroml.runtime.storage.stores.s3.client import (
-    Request,
-    keys_of,
-    quieten,
-)
-from distroml.runtime.storage.stores.s3.errors import (
-    NEEDS,
-    NO_CREDENTIALS,
-    RENEW,
-)
+from distroml.runtime.storage.stores.s3.client import Request, keys_of, quieten
+from distroml.runtime.storage.stores.s3.errors import NEEDS, NO_CREDENTIALS, RENEW
 from distroml.spec.store_urls import REQUESTER_PAYS, StoreSettings, StoreUrl
 
 FIRST_SILENCE_S = 2.0
-"""Silence of the server after which a first attempt is over. It doubles with each that ends so."""
+"""Read timeout of a first attempt. It doubles after each timeout."""
 RANGE_ATTEMPTS = 4
-"""Then the caller hears of it, and decides how long to go on."""
+"""Then the caller gets the error, and decides how long to retry."""
 SIGNING_S = 60.0
 """How long keys are used before the client is asked again; it renews them ten minutes before their end."""
 
@@ -74,7 +66,7 @@ class S3DataStore(ObjectDataStore):
 
     def _read(self, key: str, offset: int, length: int) -> Range | None:
         signing = self._signing() if length > 0 else None
-        if signing is not None and (found := self._plainly(signing, key, offset, length)):
+        if signing is not None and (found := self._read_directly(signing, key, offset, length)):
             self._has_read = True
             return found
         found = self._objects.read(key, offset, length)
@@ -85,7 +77,7 @@ class S3DataStore(ObjectDataStore):
                 self._trusts_environment, self._known = False, (None, time.monotonic() + pause)
         return found
 
-    def _plainly(self, signing: Signing, key: str, offset: int, length: int) -> Range | None:
+    def _read_directly(self, signing: Signing, key: str, offset: int, length: int) -> Range | None:
         url = s3_signing.url_of(signing.endpoint, self._place, self._bucket, key)
         began_s, silence_s = time.monotonic(), FIRST_SILENCE_S
         for attempt in itertools.count(1):
@@ -93,7 +85,7 @@ class S3DataStore(ObjectDataStore):
             found = s3_ranges.get(url, signing, offset, length, silence_s, pays=self._pays)
             if isinstance(found, Range):
                 return found
-            if found.kind is not Kind.AGAIN:
+            if found.kind is not Kind.TRANSIENT:
                 break
             now_s = time.monotonic()
             wait_s = pause_s(
@@ -133,13 +125,15 @@ class S3DataStore(ObjectDataStore):
     def _error(self, action: str, refused: Refused) -> DistroMLError:
         failure = refused.failure
         why = failure.detail.replace(NEEDS, _NEEDS)
-        where = f"Cannot {action} {self._name} at {self._place.told}"
+        where = f"Cannot {action} {self._name} at {self._place.label}"
         if failure.kind is Kind.CREDENTIALS and self._place.is_anonymous:
             return InvalidDataset(f"{where}: access is denied. {access.advice(self._url)}")
-        said = f"{where}: {why}.{refused.attempts_note}"
+        message = f"{where}: {why}.{refused.attempts_note}"
         if _NEEDS in why or why == NO_CREDENTIALS:
-            said += f" {access.advice(self._url, has_credentials=_NEEDS in why)}"
+            message += f" {access.advice(self._url, has_credentials=_NEEDS in why)}"
         # Credentials that have worked are being renewed, or whoever gives them out is unavailable.
         is_lapse = self._has_read and failure.kind is Kind.CREDENTIALS and _NEEDS not in why
-        may_pass = failure.kind in (Kind.AGAIN, Kind.CONFLICT) or why.startswith(RENEW) or is_lapse
-        return DataAway(said) if may_pass else InvalidDataset(said)
+        is_transient = (
+            failure.kind in (Kind.TRANSIENT, Kind.CONFLICT) or why.startswith(RENEW) or is_lapse
+        )
+        return DataAway(message) if is_transient else InvalidDataset(message)

@@ -11,12 +11,7 @@ from typing import Any, TypeVar
 from distroml.errors import StoreError
 from distroml.runtime.storage.stores import ranges
 from distroml.runtime.storage.stores.loop_thread import LoopThread, loop_thread
-from distroml.runtime.storage.stores.objects import (
-    Kind,
-    Listed,
-    Range,
-    Refused,
-)
+from distroml.runtime.storage.stores.objects import Kind, Listed, Range, Refused
 from distroml.runtime.storage.stores.retrying import COMPLETION_S
 from distroml.runtime.storage.stores.s3.client import Request, Requests, place_of
 from distroml.runtime.storage.stores.s3.errors import Incomplete
@@ -89,7 +84,7 @@ class S3Bucket:
             }
             if not markers:  # the same page would come forever
                 raise StoreError(
-                    f"{self.name} at {self.place.told} truncates a listing without a marker to continue it."
+                    f"{self.name} at {self.place.label} truncates a listing without a marker to continue it."
                 )
             request |= markers
 
@@ -130,7 +125,7 @@ class S3Bucket:
         return await self._requests.send(
             lambda client: client.complete_multipart_upload(**self.address, **request),
             work_s=COMPLETION_S,
-            again=(Kind.AGAIN,),
+            retried=(Kind.TRANSIENT,),
         )
 
     async def _get(self, key: str, offset: int, length: int, client: Any) -> Range:
@@ -139,10 +134,10 @@ class S3Bucket:
         async with response["Body"] as body:
             sizes = ranges.announced(response["ResponseMetadata"]["HTTPHeaders"], offset, length)
             if sizes is None:
-                raise StoreError(f"{self.name} at {self.place.told} does not serve ranges.")
+                raise StoreError(f"{self.name} at {self.place.label} does not serve ranges.")
             data = await body.read()
         if len(data) != sizes[0]:
-            raise Incomplete("its answer was cut short")
+            raise Incomplete("its response was truncated")
         return Range(data, sizes[1])
 
 

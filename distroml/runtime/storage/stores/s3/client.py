@@ -2,7 +2,7 @@
 
 The library is loaded with the first request, or by whoever forks processes that will make some.
 Retrying, timeouts and errors are ours (``retrying``, ``errors``), so its own are off.
-Credentials come from where ``credentials`` says; if they are rejected, the next request reloads
+Credentials are resolved by ``credentials``; if they are rejected, the next request reloads
 them.
 """
 
@@ -22,10 +22,7 @@ from msgspec import Struct
 
 from distroml.errors import StoreError
 from distroml.runtime.storage.stores.loop_thread import LoopThread, loop_thread
-from distroml.runtime.storage.stores.objects import (
-    Kind,
-    Refused,
-)
+from distroml.runtime.storage.stores.objects import Kind, Refused
 from distroml.runtime.storage.stores.redaction import redacted
 from distroml.runtime.storage.stores.retrying import (
     ATTEMPT_S,
@@ -34,12 +31,12 @@ from distroml.runtime.storage.stores.retrying import (
     pause_s,
 )
 from distroml.runtime.storage.stores.s3.credentials import from_file_only
-from distroml.runtime.storage.stores.s3.errors import understand
+from distroml.runtime.storage.stores.s3.errors import classify
 from distroml.spec.store_urls import ANONYMOUS, StoreSettings, StoreUrl
 
 CONNECT_TIMEOUT_S = 5.0
 READ_TIMEOUT_S = 20.0
-"""Silence of the server after which an attempt is over."""
+"""An attempt times out if the server sends nothing for this long."""
 MAX_CONNECTIONS = 32
 RENEW_S = 5.0
 """Minimum time between reloads of rejected credentials."""
@@ -49,7 +46,7 @@ DEFAULT_REGION = "us-east-1"
 _ENDPOINT_VARIABLES = ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL")
 _REGION_VARIABLES = ("AWS_REGION", "AWS_DEFAULT_REGION")
 """aiobotocore reads only the second; other AWS tools and AWS-managed hosts use the first."""
-_AGAIN = (Kind.AGAIN, Kind.CONFLICT)
+_RETRIED = (Kind.TRANSIENT, Kind.CONFLICT)
 
 _log = logging.getLogger(__name__)
 _T = TypeVar("_T")
@@ -68,10 +65,10 @@ class Place(Struct, frozen=True):
     profile: str
     credentials_file: str
     is_anonymous: bool = False
-    """Requests are not signed, and no credentials are looked for."""
+    """Requests are not signed, and no credentials are looked up."""
 
     @property
-    def told(self) -> str:
+    def label(self) -> str:
         """A description for messages."""
         return redacted(self.endpoint) or "AWS"
 
@@ -115,14 +112,14 @@ class Requests:
         *,
         size_bytes: int = 0,
         work_s: float = 0.0,
-        again: Collection[Kind] = _AGAIN,
+        retried: Collection[Kind] = _RETRIED,
     ) -> _T:
         """Send a request, with retries, and return the response. Call it in the loop.
 
         Args:
             size_bytes: bytes that it transfers.
             work_s: how long the server may work on it.
-            again: failures after which it is tried again.
+            retried: failures after which it is retried.
 
         Raises:
             Refused: no attempt succeeded.
@@ -138,22 +135,22 @@ class Requests:
             except Exception as error:
                 if isinstance(error, StoreError):
                     raise
-                failure = understand(error)
+                failure = classify(error)
             if failure.kind is Kind.CREDENTIALS:
-                thread.forget(self.place, RENEW_S)
+                thread.discard(self.place, RENEW_S)
             wait_s = None
-            if failure.kind in again:
+            if failure.kind in retried:
                 elapsed_s = time.monotonic() - began
                 wait_s = pause_s(
                     attempt, elapsed_s, failure.asked_wait_s, random.SystemRandom().random(), work_s
                 )
             if wait_s is None:
                 raise Refused(failure, attempt)
-            _log.info("%s at %s: %s; trying again", self.name, self.place.told, failure.detail)
+            _log.info("%s at %s: %s; retrying", self.name, self.place.label, failure.detail)
             await asyncio.sleep(wait_s)
 
     async def _connect(self, stack: AsyncExitStack) -> Any:
-        # in another thread: it takes a second, and other stores' requests go on meanwhile
+        # in another thread: it takes a second, and other stores' requests continue meanwhile
         session, config = await asyncio.to_thread(_session, self.place)
         if self.place.credentials_file:  # first: any lookup makes the session read its files
             from_file_only(session, self.place.credentials_file)
@@ -166,7 +163,7 @@ class Requests:
         # credentials may come from a program or another host
         async with asyncio.timeout(ATTEMPT_S):
             client = await stack.enter_async_context(connecting)
-        client.meta.events.register("before-call.s3.CompleteMultipartUpload", _allow_silence)
+        client.meta.events.register("before-call.s3.CompleteMultipartUpload", _extend_read_timeout)
         # '*' as the service runs this before the library's own check, which would consider such a
         # response truncated.
         client.meta.events.register("before-parse.*.CompleteMultipartUpload", _trim)
@@ -225,7 +222,7 @@ def _session(place: Place) -> tuple[Any, Any]:
     )
 
 
-def _allow_silence(params: dict[str, Any], **_: Any) -> None:
+def _extend_read_timeout(params: dict[str, Any], **_: Any) -> None:
     """Wait longer for the first byte than with other requests: some servers send nothing while they
     work."""
     params["context"]["read_timeout"] = COMPLETION_SILENCE_S

@@ -13,10 +13,7 @@ import hashlib
 from enum import Enum
 
 from distroml.runtime.storage.stores.interface import PROBE_CONTENT
-from distroml.runtime.storage.stores.objects import (
-    Kind,
-    Refused,
-)
+from distroml.runtime.storage.stores.objects import Kind, Refused
 from distroml.runtime.storage.stores.s3.bucket import S3Bucket
 
 

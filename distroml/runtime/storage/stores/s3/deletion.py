@@ -12,14 +12,11 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
 from distroml.errors import StoreError
-from distroml.runtime.storage.stores.objects import (
-    Kind,
-    Refused,
-)
+from distroml.runtime.storage.stores.objects import Kind, Refused
 
-LISTED_AT_ONCE = 1000
+MAX_BULK_KEYS = 1000
 """S3's limit per request."""
-SINGLE_AT_ONCE = 16
+MAX_PARALLEL_DELETES = 16
 
 _GONE = ("NoSuchKey", "NoSuchVersion")
 _log = logging.getLogger(__name__)
@@ -30,12 +27,12 @@ class Removal:
 
     Args:
         do: sends a request for the bucket.
-        told: the store's name in messages.
+        label: the store's name in messages.
     """
 
-    def __init__(self, do: Callable[..., Awaitable[dict[str, Any]]], told: str) -> None:
-        self._do, self._told = do, told
-        self._takes_lists = True
+    def __init__(self, do: Callable[..., Awaitable[dict[str, Any]]], label: str) -> None:
+        self._do, self._label = do, label
+        self._has_bulk_delete = True
         self._keeps_versions = False
 
     async def delete(self, keys: Sequence[str]) -> None:
@@ -45,50 +42,50 @@ class Removal:
             Refused: a request failed.
             StoreError: the server names an object that it did not delete.
         """
-        for begin in range(0, len(keys), LISTED_AT_ONCE):
-            some = keys[begin : begin + LISTED_AT_ONCE]
-            if not (self._takes_lists and await self._delete_list(some)):
+        for begin in range(0, len(keys), MAX_BULK_KEYS):
+            some = keys[begin : begin + MAX_BULK_KEYS]
+            if not (self._has_bulk_delete and await self._delete_list(some)):
                 await self._delete_singly(some)
 
     async def _delete_list(self, keys: Sequence[str]) -> bool:
         """Delete in bulk. False if the server rejects bulk deletes."""
         objects = [{"Key": key} for key in keys]
         try:
-            answer = await self._do("delete_objects", Delete={"Objects": objects})
+            response = await self._do("delete_objects", Delete={"Objects": objects})
         except Refused as refused:
             if refused.failure.kind is not Kind.REFUSED:
                 raise
-            _log.info("%s: %s; deleting one by one", self._told, refused.failure.detail)
-            self._takes_lists = False
+            _log.info("%s: %s; deleting one by one", self._label, refused.failure.detail)
+            self._has_bulk_delete = False
             return False
-        for error in answer.get("Errors", ()):
+        for error in response.get("Errors", ()):
             if error.get("Code") not in _GONE:
                 raise StoreError(
-                    f"{self._told} did not delete {error.get('Key')!r}: {error.get('Code')}.",
+                    f"{self._label} did not delete {error.get('Key')!r}: {error.get('Code')}.",
                     path=str(error.get("Key")),
                 )
-        self._look_for_versions(answer.get("Deleted", ()))
+        self._warn_if_versioned(response.get("Deleted", ()))
         return True
 
     async def _delete_singly(self, keys: Sequence[str]) -> None:
-        for begin in range(0, len(keys), SINGLE_AT_ONCE):
+        for begin in range(0, len(keys), MAX_PARALLEL_DELETES):
             async with asyncio.TaskGroup() as group:
-                for key in keys[begin : begin + SINGLE_AT_ONCE]:
+                for key in keys[begin : begin + MAX_PARALLEL_DELETES]:
                     group.create_task(self._delete_one(key))
 
     async def _delete_one(self, key: str) -> None:
         try:
-            self._look_for_versions([await self._do("delete_object", Key=key)])
+            self._warn_if_versioned([await self._do("delete_object", Key=key)])
         except Refused as refused:
             if refused.failure.kind is not Kind.MISSING:
                 raise
 
-    def _look_for_versions(self, deleted: Sequence[dict[str, Any]]) -> None:
+    def _warn_if_versioned(self, deleted: Sequence[dict[str, Any]]) -> None:
         """Warn once if the bucket is versioned, since deleting then frees no space."""
         if not self._keeps_versions and any(one.get("DeleteMarker") for one in deleted):
             self._keeps_versions = True
             _log.warning(
-                "%s keeps old versions, so deleted checkpoints still take room: give the bucket a lifecycle rule that "
+                "%s keeps old versions, so deleted checkpoints still use storage: give the bucket a lifecycle rule that "
                 "removes noncurrent versions",
-                self._told,
+                self._label,
             )

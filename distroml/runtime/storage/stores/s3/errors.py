@@ -1,4 +1,4 @@
-"""What went wrong at an S3 endpoint, and what to do: try again, or tell the user how to fix it.
+"""What went wrong at an S3 endpoint, and what to do: retry, or advise the user how to fix it.
 Pure.
 
 Library errors are not passed on, because the server controls their text. We report the code and our
@@ -9,10 +9,7 @@ from __future__ import annotations
 
 import time
 
-from distroml.runtime.storage.stores.objects import (
-    Failure,
-    Kind,
-)
+from distroml.runtime.storage.stores.objects import Failure, Kind
 from distroml.runtime.storage.stores.redaction import redacted
 from distroml.runtime.storage.stores.retrying import asked_wait_s
 
@@ -25,34 +22,34 @@ NEEDS = (
     "they need s3:GetObject, s3:PutObject, s3:DeleteObject, s3:ListBucket, s3:AbortMultipartUpload and "
     "s3:ListBucketMultipartUploads for it"
 )
-_REGION = "the bucket is in another region: say which in the URL (?region=…) or with --s3-region"
+_REGION = "the bucket is in another region: name it in the URL (?region=…) or with --s3-region"
 RENEW = "the credentials have expired: renew those that this node has"
 
 _BY_CODE: dict[str, tuple[Kind, str]] = {
     "NoSuchKey": (Kind.MISSING, "there is no such object"),
     "404": (Kind.MISSING, "there is no such object"),
     "NoSuchUpload": (Kind.NO_UPLOAD, "its upload was aborted meanwhile"),
-    "InvalidRange": (Kind.UNSATISFIABLE, "the range begins behind the end"),
-    "416": (Kind.UNSATISFIABLE, "the range begins behind the end"),
+    "InvalidRange": (Kind.UNSATISFIABLE, "the range starts past the end"),
+    "416": (Kind.UNSATISFIABLE, "the range starts past the end"),
     "PreconditionFailed": (Kind.TAKEN, "the name is taken"),
     "412": (Kind.TAKEN, "the name is taken"),
-    "ConditionalRequestConflict": (Kind.CONFLICT, "another writer is at the same name"),
-    "409": (Kind.CONFLICT, "another writer is at the same name"),
-    "OperationAborted": (Kind.CONFLICT, "another writer is at the same name"),
-    "BadDigest": (Kind.AGAIN, "the bytes were altered on their way"),
-    "XAmzContentChecksumMismatch": (Kind.AGAIN, "the bytes were altered on their way"),
-    "IncompleteBody": (Kind.AGAIN, "the bytes were cut short on their way"),
-    "RequestTimeout": (Kind.AGAIN, "the bytes came too slowly"),
-    "SlowDown": (Kind.AGAIN, "it asks for fewer requests"),
-    "Throttling": (Kind.AGAIN, "it asks for fewer requests"),
-    "InternalError": (Kind.AGAIN, "it failed"),
+    "ConditionalRequestConflict": (Kind.CONFLICT, "another writer is writing the same key"),
+    "409": (Kind.CONFLICT, "another writer is writing the same key"),
+    "OperationAborted": (Kind.CONFLICT, "another writer is writing the same key"),
+    "BadDigest": (Kind.TRANSIENT, "the data was corrupted in transit"),
+    "XAmzContentChecksumMismatch": (Kind.TRANSIENT, "the data was corrupted in transit"),
+    "IncompleteBody": (Kind.TRANSIENT, "the data was truncated in transit"),
+    "RequestTimeout": (Kind.TRANSIENT, "the upload was too slow"),
+    "SlowDown": (Kind.TRANSIENT, "it is throttling requests"),
+    "Throttling": (Kind.TRANSIENT, "it is throttling requests"),
+    "InternalError": (Kind.TRANSIENT, "it failed"),
     "NoSuchBucket": (
         Kind.REFUSED,
         "the bucket does not exist there: create it, or correct the URL of the store",
     ),
     "KeyTooLongError": (
         Kind.REFUSED,
-        "the names of its files are too long there: shorten what the URL has after the bucket",
+        "the names of its files are too long there: shorten the prefix in the URL",
     ),
     "InvalidBucketName": (Kind.REFUSED, "the bucket's name is not allowed: correct the URL"),
     "InvalidAccessKeyId": (
@@ -77,15 +74,15 @@ _BY_CODE: dict[str, tuple[Kind, str]] = {
     "AuthorizationHeaderMalformed": (Kind.REFUSED, _REGION),
     "IllegalLocationConstraintException": (Kind.REFUSED, _REGION),
     "301": (Kind.REFUSED, _REGION),
-    "307": (Kind.AGAIN, "the bucket is being moved"),
+    "307": (Kind.TRANSIENT, "the bucket is being moved"),
     "NotImplemented": (
         Kind.REFUSED,
-        "it does not know this request; writes with If-None-Match and checksums are needed "
+        "it does not support this request; writes with If-None-Match and checksums are needed "
         "(AWS, or a current MinIO or Ceph)",
     ),
-    "501": (Kind.REFUSED, "it does not know this request; writes with If-None-Match are needed"),
-    "QuotaExceeded": (Kind.AGAIN, "there is no room: make some"),
-    "XMinioStorageFull": (Kind.AGAIN, "there is no room: make some"),
+    "501": (Kind.REFUSED, "it does not support this request; writes with If-None-Match are needed"),
+    "QuotaExceeded": (Kind.TRANSIENT, "it is out of space: free some, or raise the quota"),
+    "XMinioStorageFull": (Kind.TRANSIENT, "it is out of space: free some, or raise the quota"),
 }
 NO_CREDENTIALS = (
     "this node has no usable credentials: give it some with --s3-credentials-file, --s3-profile, or "
@@ -100,50 +97,50 @@ _BY_CLASS: dict[str, tuple[Kind, str]] = {
     "UnauthorizedSSOTokenError": (Kind.CREDENTIALS, RENEW),
     "ProfileNotFound": (
         Kind.CREDENTIALS,
-        "the profile of --s3-profile or AWS_PROFILE is not there",
+        "the profile of --s3-profile or AWS_PROFILE does not exist",
     ),
-    "ConfigParseError": (Kind.REFUSED, "the file with AWS settings cannot be read"),
-    "ConfigNotFound": (Kind.REFUSED, "the file with AWS settings is not there"),
+    "ConfigParseError": (Kind.REFUSED, "the AWS config file cannot be read"),
+    "ConfigNotFound": (Kind.REFUSED, "the AWS config file does not exist"),
     "ParamValidationError": (Kind.REFUSED, "the bucket's name is not allowed: correct the URL"),
     "SSLError": (
         Kind.REFUSED,
-        "its certificate is not trusted: AWS_CA_BUNDLE may name the authority",
+        "its certificate is not trusted: AWS_CA_BUNDLE can name the certificate authority",
     ),
-    "EndpointConnectionError": (Kind.AGAIN, "nobody answers there"),
-    "ConnectTimeoutError": (Kind.AGAIN, "nobody answers there"),
-    "ReadTimeoutError": (Kind.AGAIN, "it does not answer in time"),
-    "AioReadTimeoutError": (Kind.AGAIN, "it does not answer in time"),
-    "TimeoutError": (Kind.AGAIN, "it is too slow"),
-    "ConnectionClosedError": (Kind.AGAIN, "it closed the connection"),
-    "ResponseStreamingError": (Kind.AGAIN, "it closed the connection"),
-    "IncompleteReadError": (Kind.AGAIN, "its answer was cut short"),
-    "ClientPayloadError": (Kind.AGAIN, "its answer was cut short"),
-    "HTTPClientError": (Kind.AGAIN, "the connection failed"),
-    "ResponseParserError": (Kind.AGAIN, "its answer is not S3's"),
+    "EndpointConnectionError": (Kind.TRANSIENT, "it is unreachable"),
+    "ConnectTimeoutError": (Kind.TRANSIENT, "it is unreachable"),
+    "ReadTimeoutError": (Kind.TRANSIENT, "it does not respond in time"),
+    "AioReadTimeoutError": (Kind.TRANSIENT, "it does not respond in time"),
+    "TimeoutError": (Kind.TRANSIENT, "it is too slow"),
+    "ConnectionClosedError": (Kind.TRANSIENT, "it closed the connection"),
+    "ResponseStreamingError": (Kind.TRANSIENT, "it closed the connection"),
+    "IncompleteReadError": (Kind.TRANSIENT, "its response was truncated"),
+    "ClientPayloadError": (Kind.TRANSIENT, "its response was truncated"),
+    "HTTPClientError": (Kind.TRANSIENT, "the connection failed"),
+    "ResponseParserError": (Kind.TRANSIENT, "its response is not valid S3"),
 }
 
 
-def understand(error: Exception) -> Failure:
+def classify(error: Exception) -> Failure:
     """Classify a request's exception."""
     response = getattr(error, "response", None)
     if isinstance(response, dict) and isinstance(response.get("Error"), dict):
-        return _answered(response)
+        return _of_response(response)
     if isinstance(error, Incomplete):
-        return Failure(Kind.AGAIN, str(error))
+        return Failure(Kind.TRANSIENT, str(error))
     for known in type(error).__mro__:
         if known.__name__ in _BY_CLASS:
             return Failure(*_BY_CLASS[known.__name__])
     if isinstance(error, OSError) or type(error).__module__.startswith("aiohttp"):
-        return Failure(Kind.AGAIN, "the connection failed")
+        return Failure(Kind.TRANSIENT, "the connection failed")
     return Failure(Kind.REFUSED, f"{type(error).__name__}: {redacted(str(error))}")
 
 
-def _answered(response: dict[str, object]) -> Failure:
+def _of_response(response: dict[str, object]) -> Failure:
     """Classify an error response from the server."""
-    told, meta = response["Error"], response.get("ResponseMetadata")
-    assert isinstance(told, dict)
+    error, meta = response["Error"], response.get("ResponseMetadata")
+    assert isinstance(error, dict)
     meta = meta if isinstance(meta, dict) else {}
-    code, status = str(told.get("Code", "")), meta.get("HTTPStatusCode")
+    code, status = str(error.get("Code", "")), meta.get("HTTPStatusCode")
     headers = meta.get("HTTPHeaders")
     asked = headers.get("retry-after", "") if isinstance(headers, dict) else ""
     wait_s = asked_wait_s(str(asked), time.time()) if asked else 0.0
@@ -152,8 +149,8 @@ def _answered(response: dict[str, object]) -> Failure:
             kind, detail = _BY_CODE[key]
             return Failure(kind, f"{detail} ({_named(code, status)})", wait_s)
     if status == 429 or (isinstance(status, int) and status >= 500):
-        return Failure(Kind.AGAIN, f"it failed ({_named(code, status)})", wait_s)
-    message = redacted(str(told.get("Message", "")))
+        return Failure(Kind.TRANSIENT, f"it failed ({_named(code, status)})", wait_s)
+    message = redacted(str(error.get("Message", "")))
     return Failure(Kind.REFUSED, f"it refused ({_named(code, status)}): {message}", wait_s)
 
 

@@ -58,7 +58,7 @@ class Parts:
     def _take(self, number: int, offset: int, piece: memoryview) -> list[memoryview] | None:
         """Add one piece of one part; return the part's bytes if it is now complete."""
         if number in self._complete:
-            raise ValueError(f"bytes at {offset} came twice")
+            raise ValueError(f"bytes at {offset} were written twice")
         pieces = self._waiting.setdefault(number, [])
         pieces.append((offset, piece))
         self._missing_bytes -= len(piece)
@@ -75,6 +75,6 @@ def _in_order(pieces: list[tuple[int, memoryview]], at: int) -> list[memoryview]
     ordered = sorted(pieces, key=lambda piece: piece[0])
     for offset, piece in ordered:
         if offset != at:
-            raise ValueError(f"bytes at {min(offset, at)} came twice")
+            raise ValueError(f"bytes at {min(offset, at)} were written twice")
         at += len(piece)
     return [piece for _, piece in ordered]

@@ -1,7 +1,7 @@
 """An S3 bucket as a checkpoint store: AWS, MinIO, Ceph and whatever else honors ``If-None-Match``.
 
 Immutable files are written with ``If-None-Match: *``, so only one of two writers wins, and a file
-appears whole or not at all. A direct put is one request. Large staged files use a multipart upload
+appears atomically. A direct put is one request. Large staged files use a multipart upload
 (``upload``), several parts at a time, and are read in parallel ranges. Each upload carries its
 SHA-256, which the server verifies. Once per process, the fixed object ``PROBE`` tests how the
 server treats ``If-None-Match`` (``conditional_writes``). A server that ignores it would let writers overwrite
@@ -35,11 +35,7 @@ from distroml.runtime.storage.stores.interface import (
     store_error,
 )
 from distroml.runtime.storage.stores.loop_thread import loop_thread
-from distroml.runtime.storage.stores.objects import (
-    Kind,
-    Listed,
-    Refused,
-)
+from distroml.runtime.storage.stores.objects import Kind, Listed, Refused
 from distroml.runtime.storage.stores.s3.bucket import S3Bucket
 from distroml.runtime.storage.stores.s3.client import Place
 from distroml.runtime.storage.stores.s3.conditional_writes import Condition, condition_of_parts
@@ -79,8 +75,8 @@ class S3Store:
         self._bucket = S3Bucket(url, settings)
         self._prefix = f"{url.prefix}/" if url.prefix else ""
         self.place: Place = self._bucket.place
-        self._removal = Removal(self._bucket.do, f"{self._bucket.name} at {self.place.told}")
-        self._proven = False
+        self._removal = Removal(self._bucket.do, f"{self._bucket.name} at {self.place.label}")
+        self._verified = False
         self._parts: Condition | None = None
         """The probe's result for multipart uploads."""
 
@@ -90,9 +86,10 @@ class S3Store:
         size_bytes = sum(memoryview(part).nbytes for part in parts)
         if size_bytes > MAX_PUT_BYTES:
             raise StoreError(
-                f"{path!r} has {size_bytes} bytes; S3 takes {MAX_PUT_BYTES} at once.", path=path
+                f"{path!r} has {size_bytes} bytes; S3 accepts at most {MAX_PUT_BYTES} per request.",
+                path=path,
             )
-        self._prove()
+        self._verify_exclusive()
         data = b"".join(parts)
         sha256 = hashlib.sha256(data).hexdigest()
         created = self._run("write", path, self._create(path, data, sha256))
@@ -104,7 +101,7 @@ class S3Store:
     @contextmanager
     def stage(self, path: str, size_bytes: int) -> Iterator[Staged]:
         key = self._key(path)
-        self._prove()
+        self._verify_exclusive()
         upload = Upload(
             self._bucket,
             key=key,
@@ -129,8 +126,8 @@ class S3Store:
 
     def health(self) -> None:
         self.put_latest(PROBE, PROBE_CONTENT)
-        self._proven, self._parts = False, None
-        self._prove()
+        self._verified, self._parts = False, None
+        self._verify_exclusive()
         self._condition(PART_BYTES + 1)
 
     def remove_orphans(self, directory: str, now: float, min_age_s: float = UPLOAD_AGE_S) -> int:
@@ -188,7 +185,7 @@ class S3Store:
             return await self._bucket.do("head_object", Key=key)
         except Refused as refused:
             if refused.failure.kind is Kind.MISSING:
-                # HEAD has no body, so it does not tell a missing object from a missing bucket.
+                # HEAD has no body, so it does not distinguish a missing object from a missing bucket.
                 await self._bucket.do("list_objects_v2", Prefix=key, MaxKeys=1)
             raise
 
@@ -231,7 +228,7 @@ class S3Store:
                 if actual.hexdigest() != expected:
                     # Retry only once: it may be stored that way, which the caller judges.
                     damaged = 1
-                    raise Incomplete("other bytes arrived than were stored")
+                    raise Incomplete("the received bytes differ from those stored")
             return found
 
         async with loop_thread().download_slots:
@@ -262,18 +259,18 @@ class S3Store:
             return read_stored(self, path)
         return Stored(int(head["ContentLength"]), sha256, created=False)
 
-    def _prove(self) -> None:
+    def _verify_exclusive(self) -> None:
         """Verify, once per process, that the server honors ``If-None-Match``."""
-        if not self._proven:
+        if not self._verified:
             self._run("write", PROBE, self._probe())
-            self._proven = True
+            self._verified = True
 
     def _condition(self, size_bytes: int) -> Condition:
         """How the server treats conditional writes of this size; probed once per process."""
         if size_bytes <= PART_BYTES:
             return Condition.KEPT
         if self._parts is None:
-            self._prove()
+            self._verify_exclusive()
             asked = condition_of_parts(self._bucket, self._key(PROBE))
             self._parts = self._run("write", PROBE, asked)
         return self._parts
@@ -282,8 +279,8 @@ class S3Store:
         created = [await self._create(PROBE, PROBE_CONTENT) for _ in range(2)]
         if created[1]:
             raise StoreError(
-                f"{self._bucket.name} at {self.place.told} ignores If-None-Match, so two writers could "
-                "overwrite each other's checkpoints. Use a server that keeps it, such as AWS or a current MinIO or Ceph.",
+                f"{self._bucket.name} at {self.place.label} ignores If-None-Match, so two writers could "
+                "overwrite each other's checkpoints. Use a server that honors it, such as AWS or a current MinIO or Ceph.",
                 path=PROBE,
             )
 
@@ -308,7 +305,7 @@ class S3Store:
             for error in errors:
                 if isinstance(error, Refused):
                     raise store_error(
-                        error, action, path, self._bucket.name, self.place.told
+                        error, action, path, self._bucket.name, self.place.label
                     ) from None
             raise errors[0] from None
 
@@ -320,12 +317,14 @@ async def _receive(response: dict[str, Any], target: memoryview, offset: int) ->
     """Read the body of a range response.
 
     Raises:
-        Incomplete: fewer came than were announced.
+        Incomplete: fewer bytes arrived than were announced.
     """
-    told = str(response.get("ContentRange", ""))
-    size = int(told.rpartition("/")[2]) if told else int(response["ContentLength"])
-    if not told and (offset or size > len(target)):
-        raise StoreError("The server of the checkpoint store does not know ranges of files.")
+    content_range = str(response.get("ContentRange", ""))
+    size = (
+        int(content_range.rpartition("/")[2]) if content_range else int(response["ContentLength"])
+    )
+    if not content_range and (offset or size > len(target)):
+        raise StoreError("The server of the checkpoint store does not support range requests.")
     expected, count = min(len(target), max(0, size - offset)), 0
     async with response["Body"] as body:
         while count < expected:
@@ -337,5 +336,5 @@ async def _receive(response: dict[str, Any], target: memoryview, offset: int) ->
         if count == expected:
             await body.read(1)  # read to EOF so that the connection can be reused
     if count < expected:
-        raise Incomplete(f"its answer ended after {count} of {expected} bytes")
+        raise Incomplete(f"its response ended after {count} of {expected} bytes")
     return _Range(count, size)

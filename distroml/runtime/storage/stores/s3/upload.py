@@ -1,6 +1,6 @@
-"""A file on its way to S3, piece by piece in any order.
+"""Uploads a file to S3, piece by piece in any order.
 
-A part is sent as soon as it is complete; ``LoopThread.upload_slots`` says how many may be held, so
+A part is sent as soon as it is complete; ``LoopThread.upload_slots`` limits how many are held, so
 ``write`` waits if the network is slower than the writer. A file of one part or less becomes one
 request at ``publish``. Nothing is visible before ``publish``; what was sent is aborted if that is
 never reached, and by ``remove_orphans`` if this process dies.
@@ -23,10 +23,7 @@ from typing import Any, TypeVar
 from distroml.errors import StoreError
 from distroml.runtime.storage.stores.interface import Buffer, store_error
 from distroml.runtime.storage.stores.loop_thread import loop_thread
-from distroml.runtime.storage.stores.objects import (
-    Kind,
-    Refused,
-)
+from distroml.runtime.storage.stores.objects import Kind, Refused
 from distroml.runtime.storage.stores.s3.bucket import S3Bucket
 from distroml.runtime.storage.stores.s3.conditional_writes import Condition
 from distroml.runtime.storage.stores.s3.parts import PART_BYTES, Parts
@@ -87,7 +84,7 @@ class Upload:
             self._whole = b""
         if self._parts.missing_bytes:
             raise StoreError(
-                f"{self._path!r} cannot be written: {self._parts.missing_bytes} bytes of it never came."
+                f"{self._path!r} cannot be written: {self._parts.missing_bytes} bytes of it are missing."
             )
         for future in self._sending:
             self._result(future)
@@ -146,7 +143,7 @@ class Upload:
             self._failed = future
 
     async def _send_part(self, number: int, data: bytes, sha256: str) -> dict[str, Any]:
-        answer = await self._do(
+        response = await self._do(
             "upload_part",
             UploadId=self._upload_id,
             PartNumber=number,
@@ -154,14 +151,14 @@ class Upload:
             ChecksumSHA256=sha256,
             size_bytes=len(data),
         )
-        return {"PartNumber": number, "ETag": answer["ETag"], "ChecksumSHA256": sha256}
+        return {"PartNumber": number, "ETag": response["ETag"], "ChecksumSHA256": sha256}
 
     # --- the end -----------------------------------------------------------------------------------------------
 
     async def _complete(self, parts: list[dict[str, Any]]) -> bool:
         ordered = sorted(parts, key=lambda part: int(part["PartNumber"]))
         # If the server does not guard names, each writer uses a unique one, but checking is cheap.
-        if self._condition is not Condition.KEPT and await self._there() is not None:
+        if self._condition is not Condition.KEPT and await self._existing_mark() is not None:
             return False
         # Send it even if the probe found it ignored: the server may have been upgraded since.
         guard = {} if self._condition is Condition.REFUSED else {"IfNoneMatch": "*"}
@@ -173,15 +170,15 @@ class Upload:
                 **guard,
             )
         except Refused as refused:
-            # An earlier attempt may have been done though its answer was lost.
+            # An earlier attempt may have succeeded though its response was lost.
             if refused.failure.kind in (Kind.TAKEN, Kind.NO_UPLOAD):
-                there = await self._there()
-                if there is not None:
-                    return there == self._mark
+                mark = await self._existing_mark()
+                if mark is not None:
+                    return mark == self._mark
             raise
         return True
 
-    async def _there(self) -> str | None:
+    async def _existing_mark(self) -> str | None:
         """The mark of the object that has the name, "" if it has none; None: there is no object."""
         try:
             head = await self._do("head_object")
@@ -200,7 +197,7 @@ class Upload:
         except Refused as refused:
             bucket = self._bucket
             raise store_error(
-                refused, "write", self._path, bucket.name, bucket.place.told
+                refused, "write", self._path, bucket.name, bucket.place.label
             ) from None
         except BaseException:
             future.cancel()
