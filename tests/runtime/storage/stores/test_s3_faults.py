@@ -65,7 +65,7 @@ def clean(proxy: FaultProxy, store: S3Store) -> Callable[[], None]:
     def check() -> None:
         proxy.faults.clear()
         store.remove_orphans("d", time.time() + 10, 0.0)
-        uploads = loop_thread().run(store._do("list_multipart_uploads"))
+        uploads = loop_thread().run(store._bucket.do("list_multipart_uploads"))
         assert uploads.get("Uploads", []) == []
 
     return check
@@ -158,7 +158,7 @@ def test_retry_after_is_honoured(store: S3Store, proxy: FaultProxy) -> None:
 @pytest.mark.parametrize(
     ("answer", "said", "attempts"),
     [
-        ((503, "SlowDown"), r"it asks for fewer requests .*Tried 8 times", retrying.MAX_ATTEMPTS),
+        ((503, "SlowDown"), r"it is throttling requests .*Tried 8 times", retrying.MAX_ATTEMPTS),
         ((403, "AccessDenied"), r"s3:PutObject.*AccessDenied, HTTP 403", 1),
         ((403, "InvalidAccessKeyId"), r"the access key is not known there", 1),
         ((403, "SignatureDoesNotMatch"), r"secret key does not belong to the access key", 1),
@@ -317,7 +317,7 @@ def test_an_upload_that_fails_leaves_nothing(
         stage(store, "d/x", os.urandom(2 * small_parts + 1000))
     proxy.faults.clear()
     assert store.list("") == []
-    uploads = loop_thread().run(store._do("list_multipart_uploads"))
+    uploads = loop_thread().run(store._bucket.do("list_multipart_uploads"))
     assert uploads.get("Uploads", []) == []
     clean()
 

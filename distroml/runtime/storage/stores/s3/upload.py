@@ -1,6 +1,6 @@
-"""A file on its way to S3, piece by piece in any order.
+"""Uploads a file to S3, piece by piece in any order.
 
-A part is sent as soon as it is complete; ``LoopThread.upload_slots`` says how many may be held, so
+A part is sent as soon as it is complete; ``LoopThread.upload_slots`` limits how many are held, so
 ``write`` waits if the network is slower than the writer. A file of one part or less becomes one
 request at ``publish``. Nothing is visible before ``publish``; what was sent is aborted if that is
 never reached, and by ``remove_orphans`` if this process dies.
@@ -21,11 +21,11 @@ from concurrent.futures import Future, wait
 from typing import Any, TypeVar
 
 from distroml.errors import StoreError
-from distroml.runtime.storage.stores.interface import Buffer
+from distroml.runtime.storage.stores.interface import Buffer, store_error
 from distroml.runtime.storage.stores.loop_thread import loop_thread
-from distroml.runtime.storage.stores.s3.client import Refused, Requests
+from distroml.runtime.storage.stores.objects import Kind, Refused
+from distroml.runtime.storage.stores.s3.bucket import S3Bucket
 from distroml.runtime.storage.stores.s3.conditional_writes import Condition
-from distroml.runtime.storage.stores.s3.errors import Kind
 from distroml.runtime.storage.stores.s3.parts import PART_BYTES, Parts
 
 MARK_KEY = "upload"
@@ -46,17 +46,15 @@ class Upload:
 
     def __init__(
         self,
-        requests: Requests,
+        bucket: S3Bucket,
         *,
-        bucket: str,
         key: str,
         path: str,
         size_bytes: int,
         create: Callable[[bytes], Coroutine[Any, Any, bool]],
         condition: Condition,
     ) -> None:
-        self._requests, self._path, self._create = requests, path, create
-        self._object = {"Bucket": bucket, "Key": key}
+        self._bucket, self._key, self._path, self._create = bucket, key, path, create
         self._condition, self._mark = condition, secrets.token_hex(16)
         self._thread = loop_thread()
         self._parts = Parts(size_bytes)
@@ -86,7 +84,7 @@ class Upload:
             self._whole = b""
         if self._parts.missing_bytes:
             raise StoreError(
-                f"{self._path!r} cannot be written: {self._parts.missing_bytes} bytes of it never came."
+                f"{self._path!r} cannot be written: {self._parts.missing_bytes} bytes of it are missing."
             )
         for future in self._sending:
             self._result(future)
@@ -145,7 +143,7 @@ class Upload:
             self._failed = future
 
     async def _send_part(self, number: int, data: bytes, sha256: str) -> dict[str, Any]:
-        answer = await self._do(
+        response = await self._do(
             "upload_part",
             UploadId=self._upload_id,
             PartNumber=number,
@@ -153,34 +151,34 @@ class Upload:
             ChecksumSHA256=sha256,
             size_bytes=len(data),
         )
-        return {"PartNumber": number, "ETag": answer["ETag"], "ChecksumSHA256": sha256}
+        return {"PartNumber": number, "ETag": response["ETag"], "ChecksumSHA256": sha256}
 
     # --- the end -----------------------------------------------------------------------------------------------
 
     async def _complete(self, parts: list[dict[str, Any]]) -> bool:
         ordered = sorted(parts, key=lambda part: int(part["PartNumber"]))
         # If the server does not guard names, each writer uses a unique one, but checking is cheap.
-        if self._condition is not Condition.KEPT and await self._there() is not None:
+        if self._condition is not Condition.KEPT and await self._existing_mark() is not None:
             return False
         # Send it even if the probe found it ignored: the server may have been upgraded since.
         guard = {} if self._condition is Condition.REFUSED else {"IfNoneMatch": "*"}
         try:
-            await self._requests.complete(
-                **self._object,
+            await self._bucket.complete(
+                Key=self._key,
                 UploadId=self._upload_id,
                 MultipartUpload={"Parts": ordered},
                 **guard,
             )
         except Refused as refused:
-            # An earlier attempt may have been done though its answer was lost.
+            # An earlier attempt may have succeeded though its response was lost.
             if refused.failure.kind in (Kind.TAKEN, Kind.NO_UPLOAD):
-                there = await self._there()
-                if there is not None:
-                    return there == self._mark
+                mark = await self._existing_mark()
+                if mark is not None:
+                    return mark == self._mark
             raise
         return True
 
-    async def _there(self) -> str | None:
+    async def _existing_mark(self) -> str | None:
         """The mark of the object that has the name, "" if it has none; None: there is no object."""
         try:
             head = await self._do("head_object")
@@ -191,14 +189,16 @@ class Upload:
         return str(head.get("Metadata", {}).get(MARK_KEY, ""))
 
     async def _do(self, operation: str, *, size_bytes: int = 0, **request: Any) -> dict[str, Any]:
-        request |= self._object
-        return await self._requests.do(operation, size_bytes=size_bytes, **request)
+        return await self._bucket.do(operation, Key=self._key, size_bytes=size_bytes, **request)
 
     def _result(self, future: Future[_T]) -> _T:
         try:
             return future.result()
         except Refused as refused:
-            raise self._requests.error("write", self._path, refused) from None
+            bucket = self._bucket
+            raise store_error(
+                refused, "write", self._path, bucket.name, bucket.place.label
+            ) from None
         except BaseException:
             future.cancel()
             raise
