@@ -90,7 +90,7 @@ def test_wherever_it_dies_what_is_in_a_bucket_is_whole(
         survived, committed = victim(where, point, moment, number)
         check(store, committed)
         assert isinstance(store, S3Store)
-        uploads = loop_thread().run(store._do("list_multipart_uploads", Prefix=prefix))
+        uploads = loop_thread().run(store._bucket.do("list_multipart_uploads", Prefix=prefix))
         assert uploads.get("Uploads", []) == []
         if survived:
             assert number > 1, f"it never came to '{point}'"

@@ -201,7 +201,7 @@ async def test_a_store_that_never_answers_is_given_up(
     monkeypatch.setattr(committing, "write_manifest", lambda *_, **__: release.wait(30))
     try:
         world.decide()
-        assert "has not answered" in await world.given_up()
+        assert "has not responded" in await world.given_up()
     finally:
         release.set()
 

@@ -108,9 +108,9 @@ async def test_a_store_that_is_not_mounted_has_lost_nothing(world: BlobWorld) ->
     name = await world.save("b", FILES)
     await world.lose("b")
     (world.root / "shared").rename(world.root / "unmounted")
-    with pytest.raises(FilesAway, match="mount or make it"):
+    with pytest.raises(FilesAway, match="mount or create it"):
         await world.blobs["a"].bring(name, world.job)
-    with pytest.raises(StoreError, match="mount or make it"):
+    with pytest.raises(StoreError, match="mount or create it"):
         await world.save("a", {"log": b"new"})
 
 

@@ -107,7 +107,7 @@ def test_a_place_that_is_no_store_is_refused(tmp_path: Path) -> None:
     with pytest.raises(StoreError, match="must not hold credentials"):
         distroml.CheckpointManager("s3://key:secret@bucket")
     with (
-        pytest.raises(StoreError, match="is not there on this node"),
+        pytest.raises(StoreError, match="does not exist on this node"),
         distroml.CheckpointManager(f"file://{tmp_path}/missing") as checkpoints,
     ):
         checkpoints.latest()

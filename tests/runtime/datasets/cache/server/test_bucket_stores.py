@@ -18,7 +18,8 @@ from distroml.runtime.datasets.stores.opening import open_store, place_of
 from distroml.runtime.datasets.stores.s3 import connections
 from distroml.runtime.datasets.stores.s3 import signing as s3_signing
 from distroml.runtime.datasets.stores.s3 import store as s3
-from distroml.runtime.storage.stores.fsspec_store import connected
+from distroml.runtime.storage.stores.fsspec_bucket import connected
+from distroml.runtime.storage.stores.s3 import bucket as s3_bucket
 from distroml.runtime.storage.stores.s3.client import Place
 from distroml.spec.store_urls import StoreSettings, StoreUrl
 from tests.runtime.datasets.cache.server.hub_server import Request, part_of
@@ -164,7 +165,7 @@ def test_the_requests_to_azure_do_not_fill_the_log(monkeypatch, caplog):
 
 
 def test_a_listing_goes_through_all_pages(proxy, monkeypatch):
-    monkeypatch.setattr(s3, "PAGE_KEYS", 2)
+    monkeypatch.setattr(s3_bucket, "PAGE_KEYS", 2)
     store = open_store(fresh_url(proxy))
     for number in range(5):
         store.write(f"{number}.txt", b"x")
@@ -269,7 +270,7 @@ def test_a_server_that_is_down_is_away(aws):
     with socket.socket() as deaf:
         deaf.bind(("127.0.0.1", 0))
         url = f"s3://{BUCKET}/x?endpoint=http://127.0.0.1:{deaf.getsockname()[1]}"
-        with pytest.raises(DataAway, match="nobody answers there"):
+        with pytest.raises(DataAway, match="it is unreachable"):
             open_store(url).read(FILE, 0, 1)
 
 
@@ -325,7 +326,8 @@ def test_a_public_bucket_is_read_without_looking_for_credentials(proxy, tmp_path
     url = fresh_url(proxy)
     open_store(url).write("a", b"0123")
     key = f"{place_of(url).prefix}/a"
-    open_store(url)._do("publish", "put_object_acl", Key=key, ACL="public-read")
+    bucket = s3_bucket.S3Bucket(place_of(url), StoreSettings())
+    bucket.run(bucket.do("put_object_acl", Key=key, ACL="public-read"))
     proxy.forget()
     settings = StoreSettings(s3_profile="none", s3_credentials_file=str(tmp_path / "none"))
     store = open_store(f"{url}&anonymous=true", settings)
@@ -404,4 +406,4 @@ def test_a_denial_by_google_names_what_may_help(caplog, query, method, error, sa
     files = SimpleNamespace(find=refuse, credentials=SimpleNamespace(method=method))
     with pytest.raises(InvalidDataset, match=said):
         sizes(FsspecDataStore(place_of(f"gs://bucket/x{query}"), lambda: files))
-    assert ("is read without" in caplog.text) == ((query, method) == ("", "anon"))
+    assert ("is read anonymously" in caplog.text) == ((query, method) == ("", "anon"))

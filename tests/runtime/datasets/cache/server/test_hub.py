@@ -42,7 +42,7 @@ def test_files_are_listed_and_read_in_ranges(hub, suffix):
     assert store.read(empty, 0, 5) == (b"", 0)
     with pytest.raises(DatasetChanged, match="has no file 'gone'"):
         store.read("gone", 0, 1)
-    with pytest.raises(InvalidDataset, match="can only be read"):
+    with pytest.raises(InvalidDataset, match="is read-only"):
         store.write("new", b"")
 
 
@@ -158,7 +158,7 @@ def test_a_server_that_ignores_ranges_gives_the_right_bytes_or_is_refused(hub, m
     with pytest.raises(InvalidDataset, match="has to serve ranges"):
         open_store(URL).read("a.bin", 2, 3)
     hub.cdn.faults.append(Reply(206, {"Content-Range": "bytes 0-2/10"}, b"012"))
-    with pytest.raises(DataAway, match="another range"):
+    with pytest.raises(DataAway, match="a different range"):
         open_store(URL).read("a.bin", 2, 3)
 
 
@@ -170,7 +170,7 @@ def test_a_server_that_ignores_ranges_gives_the_right_bytes_or_is_refused(hub, m
         (URL, "is_gated", "", "gated. Accept its terms.*set HF_TOKEN"),
         (URL, "is_gated", TOKEN, "gated. Accept its terms.*account of the token"),
         (URL, "", "hf_revoked", "the token is not accepted"),
-        (URL, "", "hf_a\nb", "characters that no token has"),
+        (URL, "", "hf_a\nb", "invalid characters"),
         (f"{URL}@v2", "", "", "no such branch, tag or commit"),
     ],
 )
@@ -194,7 +194,7 @@ def test_the_token_that_a_login_has_saved_is_used(hub, tmp_path):
 
 def test_an_endpoint_that_is_no_hub_is_named(hub, monkeypatch):
     hub.api.faults.append(Reply(200, {}, b"<html>Sign in</html>"))
-    with pytest.raises(InvalidDataset, match="does not answer as a hub does"):
+    with pytest.raises(InvalidDataset, match="does not respond like a Hugging Face hub"):
         at_commit(URL)
     monkeypatch.setenv("HF_ENDPOINT", hub.api.url.replace("//", "//me:hunter2@"))
     with pytest.raises(InvalidDataset, match="HF_ENDPOINT must be the URL of a server without"):

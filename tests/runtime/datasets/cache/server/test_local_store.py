@@ -41,7 +41,7 @@ def test_links_are_followed_and_what_is_no_file_is_passed_over(tmp_path):
 @pytest.mark.parametrize(
     ("name", "target", "said"),
     [
-        (b"half", b"nowhere", "'half' in .* leads to nothing"),
+        (b"half", b"nowhere", "'half' in .* is broken"),
         (b"self", b"self", "'self' in .*Too many levels"),
         (b"caf\xe9", b"../there", r"caf\\xe9.* is not UTF-8"),
     ],
