@@ -159,13 +159,8 @@ class Index:
 
     @cached_property
     def ids(self) -> PrefixSums:
-        """``first_ids`` in half the memory or less."""
-        return PrefixSums(self.chunks["rows"])
-
-    @cached_property
-    def first_ids(self) -> NDArray[np.int64]:
         """The id of each chunk's first sample, and then the number of samples."""
-        return np.concatenate([[0], np.cumsum(self.chunks["rows"])]).astype(np.int64)
+        return PrefixSums(self.chunks["rows"])
 
     @cached_property
     def extent(self) -> Extent:
@@ -182,6 +177,10 @@ class Index:
             largest_chunk_bytes=largest_bytes,
         )
 
+    def first_id(self, chunk: int) -> int:
+        """The id of a chunk's first sample."""
+        return int(self.ids.before(np.array([chunk]))[0])
+
     def chunks_of(self, ids: NDArray[np.int64]) -> NDArray[np.int64]:
         """The chunk of each sample."""
         return self.ids.find(ids)
@@ -196,7 +195,7 @@ class Index:
         file = files[self.ids.find(np.array([sample]))[0]]
         first = bisect_left(files, file)  # numpy would copy the column
         paging.hand_back(files)
-        return self.names[file], sample - int(self.ids.before(np.array([first]))[0])
+        return self.names[file], sample - self.first_id(first)
 
     def hand_back(self) -> None:
         """The pages of mapped tables that were looked at."""

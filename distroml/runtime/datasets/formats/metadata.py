@@ -19,6 +19,7 @@ from numpy.typing import NDArray
 from distroml.runtime.datasets.formats.arrays import array_of
 from distroml.runtime.datasets.formats.interface import Chunk, Sample
 from distroml.runtime.datasets.index import MAX_FINDINGS, Field, Finding, Index, Span
+from distroml.runtime.datasets.order.sums import begins_of
 
 SETTING: Final = "metadata"
 OPTIONS: Final = ("encoding", "delimiter", "decimal", "header_line", "quote", "escape")
@@ -61,8 +62,9 @@ unpacked_row: Final = msgspec.msgpack.Decoder(
 ).decode
 
 
-def borders_of(sizes: Sequence[int] | NDArray[Any]) -> NDArray[np.int64]:
-    return np.concatenate([[0], np.cumsum(sizes)]).astype("<i8")
+def packed_borders(sizes: Sequence[int] | NDArray[Any]) -> bytes:
+    """``Metadata.borders`` for rows of these sizes."""
+    return begins_of(sizes).astype("<i8").tobytes()
 
 
 def joined(index: Index, metadata: Metadata) -> Index:
@@ -70,7 +72,7 @@ def joined(index: Index, metadata: Metadata) -> Index:
     counts, chunks = np.frombuffer(metadata.counts, "<i8"), index.chunks.copy()
     numbers = {name: number for number, name in enumerate(metadata.names)}
     places = np.array([numbers[name] for name in index.names])[chunks["file"]]
-    chunks["rows"], chunks["detail"] = counts[places], borders_of(counts)[places]
+    chunks["rows"], chunks["detail"] = counts[places], begins_of(counts)[places]
     table = {
         "sources": [list(msgspec.structs.astuple(one)) for one in metadata.sources],
         "columns": [one.name for one in metadata.fields],
@@ -113,8 +115,8 @@ def trimmed(excerpt: Index) -> Index:
         for first, count in zip(chunks["detail"].tolist(), chunks["rows"].tolist(), strict=True)
         for row in range(first, first + count)
     ]
-    chunks["detail"] = borders_of(chunks["rows"])[:-1]
-    table = table | {"rows": b"".join(rows), "borders": borders_of(list(map(len, rows))).tobytes()}
+    chunks["detail"] = begins_of(chunks["rows"])[:-1]
+    table = table | {"rows": b"".join(rows), "borders": packed_borders(list(map(len, rows)))}
     settings = excerpt.summary.settings | {SETTING: table}
     summary = msgspec.structs.replace(excerpt.summary, settings=settings)
     return replace(excerpt, summary=summary, chunks=chunks)

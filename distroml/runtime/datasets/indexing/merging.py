@@ -114,7 +114,7 @@ def _summary(plan: Plan, remarks: Remarks) -> Summary:
 
 def _id_of(index: Index, sample: Long) -> int:
     first_chunk = np.searchsorted(index.chunks["file"], bisect_left(index.names, sample.file))
-    return int(index.first_ids[first_chunk]) + sample.number
+    return index.first_id(int(first_chunk)) + sample.number
 
 
 def _why_empty(plan: Plan, remarks: Remarks) -> str:

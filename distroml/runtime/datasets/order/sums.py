@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any, Final
 
 import numpy as np
@@ -15,7 +16,7 @@ PLAIN_COUNTS = 2**20
 _SHIFTS: Final = range(7)
 
 
-def begins_of(sizes: Numbers) -> Numbers:
+def begins_of(sizes: Sequence[int] | NDArray[Any]) -> Numbers:
     """Where each of these runs begins if they follow each other, and where the last one ends."""
     return np.concatenate([[0], np.cumsum(sizes, dtype=np.int64)])
 
@@ -52,6 +53,10 @@ class PrefixSums:
 
     def __len__(self) -> int:
         return self._count
+
+    @property
+    def nbytes(self) -> int:
+        return self._whole.nbytes + self._distances.nbytes
 
     def before(self, places: Numbers) -> Numbers:
         """The sum of the counts before each place, from 0 to ``len(self)``."""

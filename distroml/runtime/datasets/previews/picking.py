@@ -56,7 +56,7 @@ def pick(index: Index, wanted: Wanted) -> Picked:
         ids = _drawn_within(index, chunks, wanted)
     picks = []
     for sample, chunk in zip(ids, index.chunks_of(np.array(ids, np.int64)).tolist(), strict=True):
-        row = sample - int(index.first_ids[chunk])
+        row = sample - index.first_id(chunk)
         picks.append(Pick(sample, index.place_of(sample)[1], chunks.index(chunk), row))
     return Picked(picks, metadata.trimmed(_excerpt(index, chunks)), len(ids) < len(wished))
 
@@ -84,7 +84,8 @@ def _drawn_within(index: Index, chunks: list[int], wanted: Wanted) -> list[int]:
     firsts = np.cumsum([0, *index.chunks["rows"][chunks]])
     places = np.array(_drawn(int(firsts[-1]), wanted))
     owners = np.searchsorted(firsts, places, "right") - 1
-    return [int(one) for one in index.first_ids[chunks][owners] + places - firsts[owners]]
+    first_ids = index.ids.before(np.array(chunks, np.int64))
+    return [int(one) for one in first_ids[owners] + places - firsts[owners]]
 
 
 def _affordable(index: Index, ids: list[int]) -> tuple[list[int], int]:

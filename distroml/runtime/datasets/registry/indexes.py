@@ -133,6 +133,6 @@ def _decoded(data: bytes) -> tuple[Index, int]:
     from distroml.runtime.datasets.index import decode
 
     index = decode(data)
-    arrays_bytes = index.files.nbytes + index.chunks.nbytes + index.first_ids.nbytes
+    arrays_bytes = index.files.nbytes + index.chunks.nbytes + index.ids.nbytes
     names_bytes = sum(map(len, index.names)) + _BYTES_PER_NAME * len(index.names)
     return index, arrays_bytes + names_bytes + _BYTES_PER_INDEX

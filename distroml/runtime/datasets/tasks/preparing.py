@@ -162,7 +162,7 @@ def _samples(
     for chunk, data in zip(chunks, ahead(fetch, map(index.span, chunks)), strict=True):
         shared = index.shared_span(int(index.chunks["file"][chunk]))
         rows = rows_of(index, chunk, data, shared_of(shared) if shared else b"")
-        first, count = int(index.first_ids[chunk]), int(index.chunks["rows"][chunk])
+        first, count = index.first_id(chunk), int(index.chunks["rows"][chunk])
         for row in range(count):
             yield first + row, read(rows, row)
             reached(done_bytes + len(data) * (row + 1) // count)

@@ -183,7 +183,7 @@ def test_a_fetch_that_stalls_holds_up_no_other(member, monkeypatch):
     try:
         chunks.hold([0])
         assert stalled.wait(30)
-        assert chunks.get([1])[0][0]["number"] == one.index.first_ids[1]
+        assert chunks.get([1])[0][0]["number"] == one.index.first_id(1)
     finally:
         may_go.set()
 

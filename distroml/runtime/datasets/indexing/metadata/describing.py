@@ -218,7 +218,7 @@ class _Join:
             names=[self._names[number] for number in numbers],
             counts=counts.astype("<i8").tobytes(),
             rows=rows.getvalue(),
-            borders=metadata.borders_of(np.diff(ends)[order]).tobytes(),
+            borders=metadata.packed_borders(np.diff(ends)[order]),
             skipped=self._broken.skipped,
             findings=tuple(self._broken.findings),
         )

@@ -59,7 +59,7 @@ def kept(
         names=list(counts),
         counts=np.array(list(counts.values()), "<i8").tobytes(),
         rows=b"".join(packed),
-        borders=metadata.borders_of(list(map(len, packed))).tobytes(),
+        borders=metadata.packed_borders(list(map(len, packed))),
         skipped=rows.skipped + broken.skipped,
         findings=(*rows.findings, *broken.findings),
     )

@@ -13,6 +13,8 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from itertools import islice
 
+from distroml.common.backoff import Backoff
+from distroml.common.lru import put_newest
 from distroml.consensus.state import ClusterState
 from distroml.runtime.datasets.cache.disk_cache import DiskCache
 from distroml.runtime.datasets.cache.server.peers.exchange import ChunkExchange
@@ -30,7 +32,7 @@ SHUN_S = 15.0
 """How long a peer is left alone that was too slow, or sent wrong bytes."""
 FOLLOW_S = 10.0
 """How long a chunk is waited for that another node is fetching."""
-FIRST_POLL_S, LONGEST_POLL_S = 0.005, 0.2
+POLL_BACKOFF = Backoff(first_s=0.005, limit_s=0.2)
 PAUSE_FOR_EACH_NODE_S = 0.001
 """After a question in vain. So a voter, whom all learners may ask, gets a thousand a second at most."""
 LONGEST_QUEUE_S = 0.1
@@ -91,7 +93,7 @@ class Peers:
 
     async def find(self, digest: bytes, size_bytes: int) -> bytes | None:
         """A chunk, verified. None: the caller is to fetch it, and others rely on that until it calls ``finished``."""
-        ends_s, pause_s = time.monotonic() + FOLLOW_S, FIRST_POLL_S
+        ends_s, pause_s = time.monotonic() + FOLLOW_S, POLL_BACKOFF.first_s
         tried: set[str] = set()
         self._stages[digest] = Stage.LOOKING
         while time.monotonic() < ends_s:
@@ -102,7 +104,7 @@ class Peers:
             self._stages[digest] = choice.stage
             if not choice.holders:
                 await asyncio.sleep(pause_s)
-                pause_s = min(2 * pause_s, LONGEST_POLL_S)
+                pause_s = POLL_BACKOFF.after(pause_s)
             elif (data := await self._read(choice.holders[0], digest, size_bytes)) is not None:
                 return data
             tried.update(choice.holders[:1])
@@ -141,7 +143,7 @@ class Peers:
                 for digest, stage in zip(hashes, stages, strict=True):
                     peer.waiting.pop(digest).set_result(stage)
                 if any(stages):
-                    self._helped(name)
+                    put_newest(self._helpful, name, None, MAX_ASKED)
                 if Stage.HELD not in stages:
                     _pause(peer, PAUSE_FOR_EACH_NODE_S * len(self._state().nodes))
         except (RpcError, TimeoutError):
@@ -168,12 +170,6 @@ class Peers:
         if data is None:
             _shun(name, peer, "has a damaged chunk")
         return data
-
-    def _helped(self, name: str) -> None:
-        self._helpful.pop(name, None)
-        self._helpful[name] = None
-        if len(self._helpful) > MAX_ASKED:
-            del self._helpful[next(iter(self._helpful))]
 
     def _on_link(self, name: str, up: bool) -> None:
         if up:
