@@ -7,7 +7,7 @@ so the same files have the same digest, and the same order, on a disk and in a b
 Samples are numbered from 0 through the files in the order of their names. That number is a sample's **id**.
 
 Ten million chunks take 500 MiB, so a reader maps a large table of them from a temporary file. Who goes through all of it
-uses ``paging.blocks``, and who looks up rows calls ``Index.hand_back`` afterwards.
+uses ``paging.blocks``, and code that looks up rows calls ``Index.release_pages`` afterwards.
 """
 
 from __future__ import annotations
@@ -132,7 +132,7 @@ class Summary(Struct, frozen=True, kw_only=True):
     findings: tuple[Finding, ...] = ()
     """The first of what was left out."""
     warnings: tuple[str, ...] = ()
-    """Sentences about the registration, such as which files were passed over."""
+    """Sentences about the registration, such as which files were skipped."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -148,7 +148,7 @@ class Index:
 
     @cached_property
     def digest(self) -> str:
-        """Of the files and of how they are read. What is only told to people is no part of it."""
+        """Of the files and of how they are read. What is only shown to people is no part of it."""
         summary = self.summary
         fields = tuple(Field(one.name, one.type) for one in summary.fields)
         content = Summary(format=summary.format, fields=fields, settings=summary.settings)
@@ -194,13 +194,13 @@ class Index:
         files = self.chunks["file"]
         file = files[self.ids.find(np.array([sample]))[0]]
         first = bisect_left(files, file)  # numpy would copy the column
-        paging.hand_back(files)
+        paging.release_pages(files)
         return self.names[file], sample - self.first_id(first)
 
-    def hand_back(self) -> None:
-        """The pages of mapped tables that were looked at."""
-        paging.hand_back(self.files)
-        paging.hand_back(self.chunks)
+    def release_pages(self) -> None:
+        """Release the pages of mapped tables that were read."""
+        paging.release_pages(self.files)
+        paging.release_pages(self.chunks)
 
     def span(self, chunk: int) -> Span:
         file, offset, length, _, _, digest = self.chunks[chunk].item()
@@ -273,7 +273,7 @@ def _decoded(source: Any, size_bytes: int, join: _Join) -> Index:
             raise ValueError("it names samples that it does not have")
     except UNDECODABLE as error:
         raise InvalidDataset(f"This is not the index of a dataset: {error}.") from None
-    index.hand_back()
+    index.release_pages()
     return index
 
 
@@ -308,7 +308,7 @@ def _parsed(plain: memoryview, kind: type[T]) -> T:
             f"its format is {found}, and this version of DistroML reads {WITH_QUERY}; upgrade it"
         )
     parsed = msgspec.msgpack.decode(plain, type=kind)
-    paging.hand_back(plain)
+    paging.release_pages(plain)
     return parsed
 
 

@@ -31,7 +31,7 @@ def spooled(pieces: Iterable[bytes], what: str) -> memoryview:
             except OSError as error:
                 warnings.warn(
                     f"{what} cannot be written to a temporary file ({error.strerror}), so it stays in memory. Set TMPDIR "
-                    "to a directory with room.",
+                    "to a directory with free space.",
                     stacklevel=1,
                 )
                 if file is not None:

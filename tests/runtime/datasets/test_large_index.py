@@ -125,13 +125,13 @@ def test_a_stream_that_ends_early_is_no_index() -> None:
 @pytest.mark.usefixtures("small_limits")
 @pytest.mark.parametrize("room_bytes", [0, 1000])
 def test_on_a_full_disk_it_stays_in_memory(
-    room_bytes: int, monkeypatch: pytest.MonkeyPatch
+    capacity_bytes: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     class Full(io.BytesIO):
         def write(self, data: Any) -> int:
-            if self.tell() == room_bytes:
+            if self.tell() == capacity_bytes:
                 raise OSError(errno.ENOSPC, "No space left on device")
-            return super().write(data[: room_bytes - self.tell()])
+            return super().write(data[: capacity_bytes - self.tell()])
 
     index = made_up(30, 100)
     monkeypatch.setattr(tempfile, "TemporaryFile", lambda buffering: Full())

@@ -1,7 +1,7 @@
 """Maps of up to a million hashes, in parts so small that nothing they do keeps other threads waiting. Pure.
 
 A dict grows, is freed and is searched for garbage in one call, during which no other thread runs. For a million entries that
-takes longer than an election waits for a node's event loop. The collector passes over plain dicts of bytes, numbers and text.
+takes longer than an election waits for a node's event loop. The garbage collector skips plain dicts of bytes, numbers and text.
 """
 
 from __future__ import annotations
@@ -83,7 +83,7 @@ class Row:
         del page[digest]
         if not page:
             del self._pages[number]
-        elif len(page) == PAGE_ENTRIES // 8:  # a dict keeps the room of what was removed
+        elif len(page) == PAGE_ENTRIES // 8:  # a dict keeps the memory of removed entries
             self._pages[number] = dict(page.items())
         return True
 

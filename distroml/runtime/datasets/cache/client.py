@@ -1,6 +1,6 @@
 """How a process of a job gets datasets from its node.
 
-Each question takes a connection to itself, so any thread may ask. Objects hold an address and no connection: they may be
+Each request has its own connection, so any thread may send one. Objects hold an address and no connection: they may be
 pickled and used after a fork, and they find the next agent where the last one was.
 """
 
@@ -28,7 +28,7 @@ from distroml.errors import (
 from distroml.model.datasets.dataset import DatasetVersion, PinnedDataset
 from distroml.runtime.datasets.cache import wire
 from distroml.runtime.datasets.cache.address import VARIABLE, Address, address_of
-from distroml.runtime.datasets.cache.wire import Answer, Question
+from distroml.runtime.datasets.cache.wire import Reply, Request
 from distroml.runtime.datasets.index import Index, Span, decode_stream
 from distroml.runtime.datasets.stores.direct import DirectSupply
 from distroml.runtime.datasets.stores.interface import DataStore, Listed, Range, Supply
@@ -39,7 +39,7 @@ from distroml.spec.store_urls import data_url
 if TYPE_CHECKING:
     from distroml.runtime.control.messages import WorkerPlan
 
-ANSWER_S = 900
+REPLY_TIMEOUT_S = 900
 """Longer than the node takes to give up on a store."""
 KEPT_CONNECTIONS = 64
 
@@ -50,7 +50,7 @@ _idle: dict[str, deque[socket.socket]] = {}
 
 @dataclass(frozen=True)
 class NodeLink:
-    """Methods raise ``DataAway`` while the node does not answer, and what the node raises."""
+    """Methods raise ``DataAway`` while the node does not respond, and what the node raises."""
 
     address: Address
 
@@ -62,31 +62,31 @@ class NodeLink:
         try:
             return cls(msgspec.json.decode(text, type=Address))
         except UNDECODABLE:
-            raise ConfigError(f"{VARIABLE} is not as a node sets it; leave it alone.") from None
+            raise ConfigError(f"{VARIABLE} is not as a node sets it; do not change it.") from None
 
     @classmethod
     def of_plan(cls, plan: WorkerPlan) -> NodeLink:
         return cls(address_of(plan))
 
     def pinned(self) -> tuple[PinnedDataset, ...]:
-        told = self.ask(wire.Pinned())[1]
-        return msgspec.msgpack.decode(told, type=tuple[PinnedDataset, ...])
+        encoded = self.ask(wire.Pinned())[1]
+        return msgspec.msgpack.decode(encoded, type=tuple[PinnedDataset, ...])
 
     def lineage(self) -> tuple[tuple[DatasetVersion, ...], ...]:
-        told = self.ask(wire.Lineage())[1]
-        return msgspec.msgpack.decode(told, type=tuple[tuple[DatasetVersion, ...], ...])
+        encoded = self.ask(wire.Lineage())[1]
+        return msgspec.msgpack.decode(encoded, type=tuple[tuple[DatasetVersion, ...], ...])
 
     def resolve(self, reference: str) -> DatasetVersion:
         """In the job's project; without a version, the newest one from before the job was submitted. The job pins it."""
-        told = self.ask(wire.Resolve(reference[: wire.MAX_MESSAGE_BYTES // 8]))[1]
-        return msgspec.msgpack.decode(told, type=DatasetVersion)
+        encoded = self.ask(wire.Resolve(reference[: wire.MAX_MESSAGE_BYTES // 8]))[1]
+        return msgspec.msgpack.decode(encoded, type=DatasetVersion)
 
     def index(self, version: DatasetVersion) -> Index:
         """It is decoded as it comes, since it may have hundreds of MiB."""
         with self._reaching():
-            connection, answer, size_bytes = self._first(wire.IndexOf(version.reference), b"")
+            connection, reply, size_bytes = self._first(wire.IndexOf(version.reference), b"")
             with connection:
-                _raise_problem(answer)
+                _raise_problem(reply)
                 return decode_stream(wire.reader(connection, size_bytes), size_bytes)
 
     def previous_scans(self) -> bytes:
@@ -106,38 +106,44 @@ class NodeLink:
             return LocalStore(place.place, self.address.node)
         return _NodeStore(self, data_url(place))
 
-    def ask(self, question: Question, data: bytes = b"") -> tuple[Answer, bytes]:
-        [answer] = self.answers(question, data)
-        return answer
+    def ask(self, request: Request, data: bytes = b"") -> tuple[Reply, bytes]:
+        [reply] = self.replies(request, data)
+        return reply
 
-    def answers(self, question: Question, data: bytes = b"") -> Iterator[tuple[Answer, bytes]]:
+    def replies(self, request: Request, data: bytes = b"") -> Iterator[tuple[Reply, bytes]]:
         with self._reaching(), contextlib.ExitStack() as stack:
-            connection, answer, size_bytes = self._first(question, data)
+            connection, reply, size_bytes = self._first(request, data)
             stack.enter_context(connection)
-            while answer.more:
-                yield answer, wire.exactly(connection, size_bytes)
-                answer, size_bytes = wire.receive(connection, Answer)
+            while reply.more:
+                yield reply, wire.exactly(connection, size_bytes)
+                reply, size_bytes = wire.receive(connection, Reply)
             last = wire.exactly(connection, size_bytes)
             if len(idle := _idle.setdefault(self.address.path, deque())) < KEPT_CONNECTIONS:
                 stack.pop_all()
                 idle.append(connection)
-        _raise_problem(answer)
-        yield answer, last
+        _raise_problem(reply)
+        yield reply, last
 
     @contextlib.contextmanager
     def _reaching(self) -> Iterator[None]:
         try:
             yield
         except OSError as error:
-            why = "it is silent" if isinstance(error, BlockingIOError) else error.strerror or error
-            raise DataAway(f"Node '{self.address.node}' gives no data now: {why}.") from None
+            why = (
+                "it does not respond"
+                if isinstance(error, BlockingIOError)
+                else error.strerror or error
+            )
+            raise DataAway(
+                f"Node '{self.address.node}' cannot serve data right now: {why}."
+            ) from None
 
-    def _first(self, question: Question, data: bytes) -> tuple[socket.socket, Answer, int]:
-        asked = wire.Asked(self.address.job_id, question)
+    def _first(self, request: Request, data: bytes) -> tuple[socket.socket, Reply, int]:
+        envelope = wire.Envelope(self.address.job_id, request)
         # The node closes idle connections, and one that was restarted has closed all.
         with contextlib.suppress(KeyError, IndexError, ConnectionError):
-            return _exchange(_idle[self.address.path].pop(), asked, data)
-        return _exchange(socket.socket(socket.AF_UNIX), asked, data, self.address.path)
+            return _exchange(_idle[self.address.path].pop(), envelope, data)
+        return _exchange(socket.socket(socket.AF_UNIX), envelope, data, self.address.path)
 
 
 @dataclass(frozen=True)
@@ -155,18 +161,18 @@ class _NodeStore:
     url: str
 
     def list(self) -> Iterator[Listed]:
-        for _, page in self.link.answers(wire.List(self.url, with_stamps=True)):
+        for _, page in self.link.replies(wire.List(self.url, with_stamps=True)):
             yield from msgspec.msgpack.decode(page, type=tuple[Listed, ...])
 
     def read(self, name: str, offset: int, length: int) -> Range:
         pieces, end = [], offset + length
         while True:
             wanted = min(end - offset, wire.MAX_READ_BYTES)
-            answer, piece = self.link.ask(wire.Read(self.url, name, offset, wanted))
+            reply, piece = self.link.ask(wire.Read(self.url, name, offset, wanted))
             pieces.append(piece)
             offset += len(piece)
-            if not piece or offset >= min(end, answer.file_bytes):
-                return Range(b"".join(pieces), answer.file_bytes)
+            if not piece or offset >= min(end, reply.file_bytes):
+                return Range(b"".join(pieces), reply.file_bytes)
 
     def write(self, name: str, data: bytes) -> None:
         if len(data) > wire.MAX_WRITE_BYTES:
@@ -177,29 +183,29 @@ class _NodeStore:
         self.link.ask(wire.Write(self.url, name), data)
 
 
-def _raise_problem(answer: Answer) -> None:
-    if answer.problem:
-        raise _KINDS.get(answer.problem, DistroMLError)(answer.detail)
+def _raise_problem(reply: Reply) -> None:
+    if reply.problem:
+        raise _KINDS.get(reply.problem, DistroMLError)(reply.detail)
 
 
 def _exchange(
-    connection: socket.socket, asked: wire.Asked, data: bytes, path: str = ""
-) -> tuple[socket.socket, Answer, int]:
+    connection: socket.socket, envelope: wire.Envelope, data: bytes, path: str = ""
+) -> tuple[socket.socket, Reply, int]:
     """Ask, after connecting to ``path`` if there is one; a failure closes the connection."""
     try:
         if path:
             connection.settimeout(None)  # whatever default the user's code has set
-            wire.limit_waits(connection, ANSWER_S)
+            wire.limit_waits(connection, REPLY_TIMEOUT_S)
             connection.connect(path)
-        wire.send(connection, asked, data)
-        return connection, *wire.receive(connection, Answer)
+        wire.send(connection, envelope, data)
+        return connection, *wire.receive(connection, Reply)
     except BaseException:
         connection.close()
         raise
 
 
 def _close_idle() -> None:
-    """A fork must not read its parent's answers."""
+    """A fork must not read its parent's replies."""
     for idle in list(_idle.values()):
         while idle:
             idle.pop().close()

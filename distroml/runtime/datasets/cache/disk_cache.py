@@ -59,12 +59,12 @@ class DiskCache:
             with self._lock:
                 if digest not in self._ledger:
                     self._ledger.used(digest, size_bytes, NOBODY)
-        self._make_room(0, self.budget_bytes)
+        self._evict_for(0, self.budget_bytes)
 
-    def reconsider(self, is_needed: Callable[[bytes, str], bool], in_play_bytes: int) -> None:
+    def reconsider(self, is_needed: Callable[[bytes, str], bool], working_set_bytes: int) -> None:
         """See ``Ledger.reconsider``."""
         with self._lock:
-            self._ledger.reconsider(is_needed, in_play_bytes)
+            self._ledger.reconsider(is_needed, working_set_bytes)
 
     def get(self, digest: bytes, user: str) -> bytes | None:
         path = self._path(digest)
@@ -72,7 +72,7 @@ class DiskCache:
             data = path.read_bytes()
         except (FileNotFoundError, NotADirectoryError):
             with self._lock:
-                self._ledger.forget(digest)
+                self._ledger.remove(digest)
             return None
         except OSError:
             data = None
@@ -86,7 +86,7 @@ class DiskCache:
         return data
 
     def part(self, digest: bytes, offset: int, length: int) -> bytes | None:
-        """Some bytes of a chunk, for somebody who verifies the whole."""
+        """Some bytes of a chunk, for a reader that verifies the complete chunk."""
         with contextlib.suppress(OSError), self._path(digest).open("rb", buffering=0) as file:
             return os.pread(file.fileno(), length, offset)
         return None
@@ -97,12 +97,12 @@ class DiskCache:
         try:
             self._make_directory()
             path.parent.mkdir(exist_ok=True)
-            room_bytes = min(self.budget_bytes, self.size_bytes + spare_bytes(self.directory))
-            if len(data) > room_bytes:
-                self._not_written(f"there is no room for a chunk of {len(data):,} bytes")
-                self._make_room(0, room_bytes)
+            capacity_bytes = min(self.budget_bytes, self.size_bytes + spare_bytes(self.directory))
+            if len(data) > capacity_bytes:
+                self._not_written(f"there is no disk space for a chunk of {len(data):,} bytes")
+                self._evict_for(0, capacity_bytes)
                 return
-            self._make_room(len(data), room_bytes)
+            self._evict_for(len(data), capacity_bytes)
             with replacing(path, aside):
                 aside.write_bytes(data)
         except OSError as error:
@@ -110,19 +110,19 @@ class DiskCache:
             return
         with self._lock:
             self._ledger.used(digest, len(data), user)
-        self._make_room(0, self.budget_bytes)  # other threads have written meanwhile
+        self._evict_for(0, self.budget_bytes)  # other threads have written meanwhile
 
     def _make_directory(self) -> None:
         held_bytes = self.size_bytes
         with contextlib.suppress(FileExistsError):
             self.directory.mkdir(0o700, parents=True)
-            if held_bytes:  # somebody has removed it, for the room
+            if held_bytes:  # it was deleted from outside, to free disk space
                 with self._lock:
-                    self._ledger.make_room(1, 0)
+                    self._ledger.evict_for(1, 0)
 
-    def _make_room(self, size_bytes: int, budget_bytes: int) -> None:
+    def _evict_for(self, size_bytes: int, budget_bytes: int) -> None:
         with self._lock:
-            victims = self._ledger.make_room(size_bytes, budget_bytes)
+            victims = self._ledger.evict_for(size_bytes, budget_bytes)
             self.counts["evicted"] += len(victims)
         for digest in victims:
             with contextlib.suppress(OSError):
@@ -132,7 +132,7 @@ class DiskCache:
         with contextlib.suppress(OSError):
             self._path(digest).unlink()
         with self._lock:
-            self._ledger.forget(digest)
+            self._ledger.remove(digest)
             self.counts["damaged"] += 1
 
     def _not_written(self, why: str) -> None:
@@ -144,7 +144,7 @@ class DiskCache:
         _log.warning("datasets are read without the cache in %s: %s", self.directory, why)
 
     def _found(self, abandoned_s: float) -> Iterator[Found]:
-        """All chunks, the least recently used first. Foreign files are left alone.
+        """All chunks, the least recently used first. Other files are ignored.
 
         They are sorted folder by folder and kept packed: sorting a million at once would keep all other threads waiting,
         and so would the collector, over as many tuples.
@@ -169,7 +169,7 @@ class SharedCache(DiskCache):
     """
 
     RECOUNT_PARTS = 32
-    IN_PLAY_PARTS = 8
+    WORKING_SET_PARTS = 8
     USER = "since"
 
     def __init__(self, directory: Path, budget_bytes: int, since: float) -> None:
@@ -192,18 +192,18 @@ class SharedCache(DiskCache):
         if self._counting.acquire(blocking=False):
             try:
                 self._uncounted_bytes = 0
-                self._count_anew()
+                self._recount()
             finally:
                 self._counting.release()
 
-    def _count_anew(self) -> None:
+    def _recount(self) -> None:
         ledger = Ledger()
-        ledger.reconsider(lambda *_: True, self.budget_bytes // self.IN_PLAY_PARTS)
+        ledger.reconsider(lambda *_: True, self.budget_bytes // self.WORKING_SET_PARTS)
         for used_at, digest, size_bytes in self._found(ABANDONED_S):
             ledger.used(digest, size_bytes, self.USER if used_at >= self._since else NOBODY)
         with self._lock:
             self._ledger = ledger
-        self._make_room(0, self.budget_bytes)
+        self._evict_for(0, self.budget_bytes)
 
 
 def _found_in(folder: os.DirEntry[str], abandoned_s: float) -> Iterator[Found]:

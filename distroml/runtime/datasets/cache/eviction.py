@@ -6,7 +6,7 @@ hardly ever. So chunks go in this order:
 
 1. those that no running job needs, the least recently used first;
 2. those that one needs again, the most recently used first;
-3. those in play, which other processes of the host, or the successor of a killed one, are about to ask for.
+3. the working set, which other processes of the host, or the successor of a killed one, are about to ask for.
 """
 
 from __future__ import annotations
@@ -28,9 +28,9 @@ class Ledger:
     def __init__(self) -> None:
         self.size_bytes = self._count = 0
         self._sizes = ByHash[int]()
-        self._idle, self._needed, self._in_play = Row(), Row(), Row()
+        self._idle, self._needed, self._working_set = Row(), Row(), Row()
         """Each with the last user of its chunks, in the order of use."""
-        self._in_play_bytes = self._in_play_limit_bytes = 0
+        self._working_set_bytes = self._working_set_limit_bytes = 0
 
     def __contains__(self, digest: bytes) -> bool:
         return digest in self._sizes
@@ -50,42 +50,42 @@ class Ledger:
         if user == NOBODY:
             self._idle.append(digest, user)
             return
-        self._in_play.append(digest, user)
-        self._in_play_bytes += size_bytes
-        while self._in_play_bytes > self._in_play_limit_bytes:
-            oldest, its_user = self._in_play.first()
+        self._working_set.append(digest, user)
+        self._working_set_bytes += size_bytes
+        while self._working_set_bytes > self._working_set_limit_bytes:
+            oldest, its_user = self._working_set.first()
             self._unlist(oldest)
             self._needed.append(oldest, its_user)
 
-    def forget(self, digest: bytes) -> None:
+    def remove(self, digest: bytes) -> None:
         if digest in self._sizes:
             self._unlist(digest)
             self.size_bytes -= self._sizes.part(digest).pop(digest)
             self._count -= 1
 
-    def make_room(self, size_bytes: int, budget_bytes: int) -> list[bytes]:
-        """Forget as few chunks as it takes for so many more bytes to fit, and return them."""
+    def evict_for(self, size_bytes: int, budget_bytes: int) -> list[bytes]:
+        """Evict as few chunks as it takes for so many more bytes to fit, and return them."""
         victims = []
         while self._count and (
             self.size_bytes + size_bytes > budget_bytes or self._count >= MAX_ENTRIES
         ):
             victims.append(self._victim())
-            self.forget(victims[-1])
+            self.remove(victims[-1])
         return victims
 
-    def reconsider(self, is_needed: Callable[[bytes, str], bool], in_play_bytes: int) -> None:
+    def reconsider(self, is_needed: Callable[[bytes, str], bool], working_set_bytes: int) -> None:
         """Jobs have begun, ended or moved.
 
         Args:
             is_needed: of a chunk's hash and its last user.
         """
-        self._in_play_limit_bytes = in_play_bytes
+        self._working_set_limit_bytes = working_set_bytes
         for page in self._idle.pages():
             needed = [entry for entry in page if is_needed(*entry)]
             for digest, _ in needed:
                 self._idle.remove(digest)
             self._needed.prepend(needed)  # their turn in this epoch is yet to come
-        for page in chain(self._needed.pages(), self._in_play.pages()):
+        for page in chain(self._needed.pages(), self._working_set.pages()):
             for digest, user in page:
                 if not is_needed(digest, user):
                     self._unlist(digest)
@@ -94,12 +94,12 @@ class Ledger:
     def _victim(self) -> bytes:
         if self._needed and not self._idle:
             return self._needed.last()[0]
-        return (self._idle or self._in_play).first()[0]
+        return (self._idle or self._working_set).first()[0]
 
     def _unlist(self, digest: bytes) -> None:
         if (size_bytes := self._sizes.part(digest).get(digest)) is None:
             return
-        if self._in_play.remove(digest):
-            self._in_play_bytes -= size_bytes
+        if self._working_set.remove(digest):
+            self._working_set_bytes -= size_bytes
         elif not self._idle.remove(digest):
             self._needed.remove(digest)

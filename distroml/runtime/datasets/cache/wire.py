@@ -1,7 +1,7 @@
-"""What the processes of a job and their node say to each other about datasets, on a blocking Unix socket.
+"""The dataset protocol between the processes of a job and their node, on a blocking Unix socket.
 
-A frame is two lengths, a message, and raw bytes. Each question gets one answer, a listing several. Every question may be
-asked again.
+A frame is two lengths, a message, and raw bytes. Each request gets one reply, a listing several. Every request may be
+repeated.
 """
 
 from __future__ import annotations
@@ -78,20 +78,20 @@ class PreviousScans(_Message, frozen=True, tag=9):
     """What was found in the files of the version that the job's order names as the previous one?"""
 
 
-Question = Pinned | Resolve | IndexOf | Fetch | List | Read | Write | Lineage | PreviousScans
+Request = Pinned | Resolve | IndexOf | Fetch | List | Read | Write | Lineage | PreviousScans
 
 
-class Asked(_Message, frozen=True):
+class Envelope(_Message, frozen=True):
     job_id: str
-    question: Question
+    question: Request
 
 
-class Answer(_Message, frozen=True):
+class Reply(_Message, frozen=True):
     """The frame's bytes are what was asked for."""
 
     file_bytes: _Size = 0
     more: bool = False
-    """Another answer follows."""
+    """Another reply follows."""
     problem: str = ""
     """The slug of an error."""
     detail: str = ""

@@ -1,4 +1,4 @@
-"""Where the messages of Arrow's IPC formats lie. pyarrow decodes them, but does not tell. Pure."""
+"""Where the messages of Arrow's IPC formats lie. pyarrow decodes them, but does not expose their offsets. Pure."""
 
 from __future__ import annotations
 

@@ -109,8 +109,8 @@ def _of_mp3(data: bytes, after: int) -> Framing:
         if at > len(data):
             raise Broken(_CUT)
         at = _next_run(data, at)
-    told = _MP3_COUNT.search(data, start, start + 64)
-    if told and count < int.from_bytes(told[1], "big"):
+    declared = _MP3_COUNT.search(data, start, start + 64)
+    if declared and count < int.from_bytes(declared[1], "big"):
         raise Broken(f"{_CUT}, or has holes")
     return Framing(start, (count - _MP3_SILENT_FRAMES) * frames)
 

@@ -79,7 +79,7 @@ def batches_of(table: pa.Table) -> list[pa.RecordBatch]:
 
 
 def features_of(schema: pa.Schema) -> dict[str, Any]:
-    """What Hugging Face says about the columns; only that tells an image from other bytes."""
+    """What Hugging Face says about the columns; only that distinguishes an image from other bytes."""
     try:
         features = json.loads((schema.metadata or {})[b"huggingface"])["info"]["features"]
     except (LookupError, ValueError, TypeError, RecursionError):
@@ -90,7 +90,7 @@ def features_of(schema: pa.Schema) -> dict[str, Any]:
 def fields_of(table: pa.Table, earlier: Sequence[Field] = ()) -> tuple[Field, ...]:
     """``earlier``: those that the rows before these in the same file had."""
     schema = table.schema
-    _refuse_twins(schema.names, "columns")
+    _refuse_duplicates(schema.names, "columns")
     features, indexes = features_of(schema), _indexes_of(schema)
     before = {one.name: type_of(one) for one in earlier}
     fields = []
@@ -113,7 +113,7 @@ def _indexes_of(schema: pa.Schema) -> set[str]:
         return set()
 
 
-def _refuse_twins(names: list[str], what: str) -> None:
+def _refuse_duplicates(names: list[str], what: str) -> None:
     if twice := [name for name, count in Counter(names).items() if count > 1]:
         raise Broken(f"it has several {what} of the name {min(twice)!r}")
 
@@ -177,9 +177,9 @@ def _extended(kind: pa.BaseExtensionType, stored: Getter) -> Getter:
         shape, axes = kind.shape, kind.permutation
         return lambda row: _tensor(stored(row), shape, axes)
     if kind.extension_name == _VARIABLE_TENSOR:
-        # pyarrow has no class for it, and tells the permutation only in its text.
-        told = re.search(r"permutation=(\[[\d,]+])", str(kind))
-        order = json.loads(told[1]) if told else None
+        # pyarrow has no class for it, and exposes the permutation only in its text.
+        match = re.search(r"permutation=(\[[\d,]+])", str(kind))
+        order = json.loads(match[1]) if match else None
         return lambda row: _tensor((one := stored(row))["data"], one["shape"], order)
     return (lambda row: bool(stored(row))) if kind.extension_name == _BOOL8 else stored
 
@@ -353,7 +353,7 @@ def _typed(kind: pa.DataType, feature: Any) -> ValueType:
     if _is_image(kind, feature):
         return ValueType("image")
     if types.is_struct(kind):
-        _refuse_twins([one.name for one in kind], "members of a struct")
+        _refuse_duplicates([one.name for one in kind], "members of a struct")
         inner = feature if isinstance(feature, dict) else {}
         parts = tuple((one.name, _typed(one.type, inner.get(one.name))) for one in kind)
         return ValueType(STRUCT, parts)

@@ -1,4 +1,4 @@
-"""Files that are compressed as a whole. Their first bytes tell how; their names need not."""
+"""Files that are compressed as a whole. Their first bytes identify the codec; their names need not."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ _MAGIC: Final = {
 
 
 class Damaged(ValueError):
-    """Compressed bytes cannot be unpacked. Its text goes on a sentence about the file."""
+    """Compressed bytes cannot be unpacked. Its text continues a sentence about the file."""
 
 
 class _Member(Protocol):

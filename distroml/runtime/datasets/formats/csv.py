@@ -38,7 +38,7 @@ from distroml.runtime.datasets.schema.value_types import NUMBERS
 MAX_SWALLOWED_LINES = 5_000_000
 """Of one file. What follows a quote that is not closed is read again, and with many that would take for ever."""
 
-_LINES_TO_TELL: Final = 50
+_PROBE_LINES: Final = 50
 _NO_HARM: Final = (0, 0, 0)
 _TOTAL: Final = re.compile(r"(?:(?:grand )?total[es]?|sum(?:me)?|gesamt):?", re.IGNORECASE)
 
@@ -153,7 +153,7 @@ class _Attempt(NamedTuple):
 
 
 def _layout(cutter: Cutter) -> Layout | None:
-    wanted, size_bytes = (cutter.parsing.header_line or 0) + _LINES_TO_TELL, HEAD_BYTES
+    wanted, size_bytes = (cutter.parsing.header_line or 0) + _PROBE_LINES, HEAD_BYTES
     while True:
         lines = cutter.window(size_bytes)
         is_enough = sum(1 for line in lines if line.strip(BLANK)) >= wanted
@@ -198,10 +198,10 @@ class _Scan:
         return self._scanned()
 
     def _cut(self, lines: list[bytes], may_grow: bool) -> bool:
-        """Make a chunk of the whole records in these lines; False if the first goes on beyond them."""
+        """Make a chunk of the whole records in these lines; False if the first extends beyond them."""
         cutter = self._cutter
         top = min(max(self._layout.top + 1 - cutter.line, 0), len(lines))
-        cutter.pass_over(0, top)
+        cutter.skip(0, top)
         whole = b"".join(lines)
         is_sound = b"\0" not in whole and is_utf8(whole)
         self.signs.see(whole, self._layout.dialect)
@@ -232,7 +232,7 @@ class _Scan:
         return end > 0
 
     def _records(self, lines: list[bytes], first: int) -> Iterator[Record]:
-        """A quote that is left open swallows lines up to the next one. Where that gives no row, they are read anew."""
+        """A quote that is left open swallows lines up to the next one. Where that gives no row, they are read again."""
         texts = _texts(lines)
         while first < len(lines):
             for record in csv_layout.records(texts, self._layout.dialect, first):
@@ -247,13 +247,13 @@ class _Scan:
                 return
 
     def _is_cut_off(self, record: Record, texts: list[str]) -> bool:
-        """Whether the lines end with an escaped line end, after which the record goes on."""
+        """Whether the lines end with an escaped line end, after which the record continues."""
         is_last = record.first + record.lines == len(texts) and not self._cutter.at_end
         is_escaped = self._layout.dialect.escape == "all"
         return is_last and is_escaped and texts[-1].endswith(("\\\n", "\\\r"))
 
     def _are_rows(self, data: bytes) -> bool:
-        """Whether each of a record's lines has the delimiters of a whole row. With one column, that tells only of tabs."""
+        """Whether each of a record's lines has the delimiters of a whole row. With one column, that is evidence only for tabs."""
         dialect = self._layout.dialect
         if dialect.escape == "all" or (self._width == 1 and dialect.delimiter != "\t"):
             return False
@@ -271,7 +271,7 @@ class _Scan:
             return False
         # So spreadsheets save an empty row. But "" is how programs write an empty text in a single column.
         if not record.problem and not filled(cells) and not (self._width == 1 and cells == [""]):
-            cutter.pass_over(record.first, record.lines)
+            cutter.skip(record.first, record.lines)
             return False
         reason = (not is_sound and cutter.why_no_text(data)) or record.problem
         if reason and reason == record.problem:
@@ -316,7 +316,7 @@ class _Scan:
                 if one.name in query.judged
             ]
         guesses = csv_dialects.guesses(layout.dialect, self.signs, cutter.parsing)
-        scanned.warnings += [f"{cutter.name}: {told}" for told in guesses]
+        scanned.warnings += [f"{cutter.name}: {text}" for text in guesses]
         has_one = (
             len(columns) == 1 if layout.header else not any(one.has_values for one in columns[1:])
         )
@@ -341,7 +341,7 @@ class _Scan:
                 "others. Remove it if it is none."
             )
         read = [one for one in columns if not (query and query.needed) or one.name in query.needed]
-        scanned.warnings += [f"{cutter.name}, {told}" for one in read for told in one.warnings]
+        scanned.warnings += [f"{cutter.name}, {text}" for one in read for text in one.warnings]
         return scanned
 
 

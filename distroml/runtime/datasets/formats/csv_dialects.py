@@ -1,4 +1,4 @@
-"""Signs that a table's quotes and backslashes mean something else than usual, and what is told of them. Pure."""
+"""Signs that a table's quotes and backslashes mean something else than usual, and the warnings about them. Pure."""
 
 from __future__ import annotations
 
@@ -58,20 +58,20 @@ def others(usual: Dialect, signs: Signs, parsing: Parsing) -> list[Dialect]:
 
 def guesses(dialect: Dialect, signs: Signs, parsing: Parsing) -> list[str]:
     """Sentences about what no option has decided, and could be otherwise."""
-    told = []
+    warnings = []
     if parsing.quote is None and (guess := _of_quotes(dialect, signs)):
-        told.append(guess)
+        warnings.append(guess)
     if parsing.escape is None and dialect.escape != "none":
         where = "quoted values" if dialect.escape == "quoted" else "all values"
-        told.append(
+        warnings.append(
             f"a backslash is read as an escape in {where}. If it is an ordinary character, give --escape none."
         )
     elif parsing.escape is None and signs.only_escapes:
-        told.append(
+        warnings.append(
             "its backslashes look like escapes, and are kept. If they are, give --escape all (MySQL, PostgreSQL, "
             "Python) or --escape quoted (Spark)."
         )
-    return told
+    return warnings
 
 
 def _of_quotes(dialect: Dialect, signs: Signs) -> str:

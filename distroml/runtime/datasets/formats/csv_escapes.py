@@ -19,7 +19,7 @@ _ESCAPE: Final = re.compile(r"\\([tnrbfv\t\n\r -/:-@\[-`{-~])")
 
 
 def hidden(lines: Iterable[str]) -> Iterator[str]:
-    """Lines in which nothing that is escaped parts values or rows. ``shown`` brings it back."""
+    """Lines in which nothing that is escaped parts values or rows. ``shown`` restores it."""
     begun: list[str] = []
     for line in lines:
         begun.append(

@@ -21,7 +21,7 @@ MAX_COLUMNS = 100_000
 
 _DELIMITERS: Final = "\t;,|"
 """Of two that fit equally the first wins: values have commas more often than semicolons."""
-_RECORDS_TO_TELL: Final = 200
+_PROBE_RECORDS: Final = 200
 _DECLARATION: Final = re.compile(r'"?sep=(.)"?\s*', re.IGNORECASE)
 _SINGLE_QUOTED: Final = re.compile(r"'[^']*'(?:[\t;,|] ?'[^']*')+\s*")
 _NUMBER: Final = re.compile(r"[-+]?[0-9]+(?:[.,][0-9]+)*(?:[eE][-+]?[0-9]+)?")
@@ -141,7 +141,7 @@ def layout_of(name: str, lines: list[str], parsing: Parsing) -> Layout | None:
             f"{name}: {delimiter!r} cannot be a delimiter. Give another --delimiter."
         )
     dialect = dialect._replace(delimiter=delimiter)
-    top = list(islice(records(lines, dialect, first), _RECORDS_TO_TELL))
+    top = list(islice(records(lines, dialect, first), _PROBE_RECORDS))
     if parsing.header_line and not (top and filled(top[0].cells)):
         raise InvalidDataset(
             f"{name} has no header in line {parsing.header_line}. Give another --header-line."
@@ -187,7 +187,7 @@ def _delimiter(name: str, lines: list[str], first: int, dialect: Dialect) -> str
 
     def fit(delimiter: str) -> int:
         found = records(lines, dialect._replace(delimiter=delimiter, is_spaced=True), first)
-        rows = [one.cells for one in islice(found, _RECORDS_TO_TELL) if filled(one.cells)]
+        rows = [one.cells for one in islice(found, _PROBE_RECORDS) if filled(one.cells)]
         if _only_ends_texts(rows):
             return 0
         top = [len(cells) for cells in rows]

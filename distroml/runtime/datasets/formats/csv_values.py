@@ -70,13 +70,13 @@ def _widest(*types: str) -> str:
     return "float64" if found == {"int64", "float64"} else "string"
 
 
-class _Told(Struct, frozen=True, array_like=True):
-    """What one file tells of a column. It travels as the ``type`` of the file's field."""
+class _Evidence(Struct, frozen=True, array_like=True):
+    """What one file shows about a column. It travels as the ``type`` of the file's field."""
 
     types: dict[str, str]
     """For each decimal sign that is not ruled out."""
     delimiter: str = ""
-    """Of the file, if the column has points or commas. Files with different ones tell nothing of each other."""
+    """Of the file, if the column has points or commas. Files with different ones are no evidence for each other."""
     doubt: str = ""
     """Line and value that the two read differently."""
 
@@ -108,7 +108,7 @@ class Column:
         for decimal, type in self.types.items():
             self.types[decimal] = _widened(_widest(type, known), others, decimal)
         if set(self.types.values()) == {"string"}:
-            self._tell_why_text(values, lines, was_number)
+            self._note_why_text(values, lines, was_number)
         elif not self.example:
             marked = (
                 pair for pair in zip(lines, values, strict=True) if "." in pair[1] or "," in pair[1]
@@ -118,7 +118,7 @@ class Column:
     def _is_number(self, value: str) -> bool:
         return any(_type_of(value, decimal) in ("int64", "float64") for decimal in self.types)
 
-    def _tell_why_text(self, values: Sequence[str], lines: Sequence[int], was_number: bool) -> None:
+    def _note_why_text(self, values: Sequence[str], lines: Sequence[int], was_number: bool) -> None:
         """One stray value makes text of a column of numbers, which nobody would notice until training fails."""
         given = [(line, value.strip()) for line, value in zip(lines, values, strict=True)]
         given = [(line, value) for line, value in given if value not in MISSING]
@@ -161,14 +161,14 @@ def columns_named(names: list[str], parsing: Parsing) -> list[Column]:
 
 
 def type_alone(field: Field, file: str) -> str:
-    """The type of a column by one file's values. Raises ``InvalidDataset`` where they do not tell what a number means."""
-    told = msgspec.json.decode(field.type, type=_Told)
-    is_null = set(told.types.values()) == {"null"}
-    return "null" if is_null else _field(field.name, [(file, told)], "").type
+    """The type of a column by one file's values. Raises ``InvalidDataset`` where they leave a number ambiguous."""
+    evidence = msgspec.json.decode(field.type, type=_Evidence)
+    is_null = set(evidence.types.values()) == {"null"}
+    return "null" if is_null else _field(field.name, [(file, evidence)], "").type
 
 
 def concluded(columns: list[Column], delimiter: str, parsing: Parsing) -> tuple[list[Field], str]:
-    """The fields of a file, and the decimal sign of each: ``?`` where other files have to tell."""
+    """The fields of a file, and the decimal sign of each: ``?`` where other files have to decide."""
     if delimiter == "," and not parsing.decimal:
         for column in columns:
             _between_commas(column)
@@ -178,13 +178,13 @@ def concluded(columns: list[Column], delimiter: str, parsing: Parsing) -> tuple[
     for column in columns:
         decimal = column.decimal or (of_file if column.example else "")
         if not column.example or set(column.types.values()) == {"string"}:
-            told = _Told({"": next(iter(column.types.values()))})
+            evidence = _Evidence({"": next(iter(column.types.values()))})
         elif decimal:
-            told = _Told({decimal: column.types[decimal]}, delimiter)
+            evidence = _Evidence({decimal: column.types[decimal]}, delimiter)
         else:
-            told = _Told(column.types, delimiter, column.example)
-        fields.append(Field(column.name, msgspec.json.encode(told).decode()))
-        decimals += "?" if told.doubt else decimal or "."
+            evidence = _Evidence(column.types, delimiter, column.example)
+        fields.append(Field(column.name, msgspec.json.encode(evidence).decode()))
+        decimals += "?" if evidence.doubt else decimal or "."
     return fields, decimals
 
 
@@ -199,25 +199,25 @@ def _between_commas(column: Column) -> None:
 
 
 def settled(files: dict[tuple[Field, ...], str]) -> tuple[tuple[Field, ...], str]:
-    """The fields of a dataset from those of its files, and the decimal sign of the files that did not tell theirs.
+    """The fields of a dataset from those of its files, and the decimal sign of the files that left theirs open.
 
     Raises:
-        InvalidDataset: files have different columns, or nothing tells what a number means.
+        InvalidDataset: files have different columns, or a number stays ambiguous.
     """
-    columns: dict[str, list[tuple[str, _Told]]] = {}
+    columns: dict[str, list[tuple[str, _Evidence]]] = {}
     check_columns(files)
     for fields, file in files.items():
         for one in fields:
             try:
-                told = msgspec.json.decode(one.type, type=_Told)
+                evidence = msgspec.json.decode(one.type, type=_Evidence)
             except ValueError:
                 raise InvalidDataset(
                     f"{file} was not scanned as CSV. Register the files again."
                 ) from None
-            columns.setdefault(one.name, []).append((file, told))
-    marked = [told for some in columns.values() for _, told in some if told.delimiter]
-    proven = {decimal for told in marked if not told.doubt for decimal in told.types}
-    are_alike = len({told.delimiter for told in marked}) == 1
+            columns.setdefault(one.name, []).append((file, evidence))
+    marked = [evidence for some in columns.values() for _, evidence in some if evidence.delimiter]
+    proven = {decimal for evidence in marked if not evidence.doubt for decimal in evidence.types}
+    are_alike = len({evidence.delimiter for evidence in marked}) == 1
     decimal = proven.pop() if len(proven) == 1 and are_alike else ""
     return tuple(_field(name, some, decimal) for name, some in columns.items()), decimal or "."
 
@@ -232,20 +232,22 @@ def check_columns(files: dict[tuple[Field, ...], str]) -> None:
 def _check_same(names: list[str], file: str, others: list[str], other: str) -> None:
     if names and set(names) != set(others):
         lacking, more = sorted(set(names) - set(others)), sorted(set(others) - set(names))
-        told = [
+        differences = [
             f"{what} {', '.join(repr(name[:40]) for name in some[:5])}"
             for what, some in (("lacks", lacking), ("has also", more))
             if some
         ]
         raise InvalidDataset(
-            f"{other} has other columns than {file}: it {' and '.join(told)}. Give them the same header, or leave one "
+            f"{other} has other columns than {file}: it {' and '.join(differences)}. Give them the same header, or leave one "
             "of them out with --exclude."
         )
 
 
-def _field(name: str, files: list[tuple[str, _Told]], decimal: str) -> Field:
-    type = _widest(*(told.types.get(decimal) or _widest(*told.types.values()) for _, told in files))
-    doubts = [f"{file}, {told.doubt}" for file, told in files if told.doubt]
+def _field(name: str, files: list[tuple[str, _Evidence]], decimal: str) -> Field:
+    type = _widest(
+        *(evidence.types.get(decimal) or _widest(*evidence.types.values()) for _, evidence in files)
+    )
+    doubts = [f"{file}, {evidence.doubt}" for file, evidence in files if evidence.doubt]
     if doubts and not decimal and type != "string":
         raise InvalidDataset(
             f"{doubts[0]} in the column {name!r} may have a decimal sign or one that sets off thousands, and no other "

@@ -76,7 +76,7 @@ def rows_of(
 
 
 def as_one_chunk(inner: Scanned, codec: str, unpacked_bytes: int, stored: Cut) -> Scanned:
-    """What was found in the unpacked bytes of a file, told of the file as it is stored."""
+    """What was found in the unpacked bytes of a file, expressed for the file as it is stored."""
     if not inner.cuts:
         return replace(inner, shared=None)
     packed: dict[str, Any] = {"codec": codec}

@@ -37,7 +37,7 @@ SUFFIXES: Final = {
         ".jp2",
     ),
     "audio": (".wav", ".wave", ".flac", ".ogg", ".oga", ".opus", ".mp3", ".aif", ".aiff"),
-    "npy": (),  # the name of a file does not tell it from tokens
+    "npy": (),  # the name of a file does not distinguish it from tokens
 }
 PROSE: Final = (".md", ".markdown", ".mdx", ".rst", ".adoc", ".org", ".tex")
 """Suffixes of text that lies beside all kinds of data, and so is read only when it is asked for."""
@@ -90,7 +90,7 @@ _UNREADABLE: Final = (
     (re.compile(rb"%PDF-\d\.\d"), "it is a PDF document"),
 )
 _WEB_PAGE: Final = re.compile(rb"\s*<(?:!doctype html|html[ >]|\?xml )", re.IGNORECASE)
-_LINES_TO_TELL: Final = 20
+_PROBE_LINES: Final = 20
 
 
 def suffix_of(name: str) -> str:
@@ -104,7 +104,7 @@ def by_name(name: str) -> str:
 
 
 def by_content(head: bytes) -> str:
-    """The format that a file's first stored bytes show; empty where they cannot tell."""
+    """The format that a file's first stored bytes show; empty where they are inconclusive."""
     head = unpacked_head(head)
     return _by_magic(head) or ("jsonl" if _has_objects(head) else "")
 
@@ -151,15 +151,15 @@ def unpacked_head(head: bytes) -> bytes:
             if len(plain) >= lines.HEAD_BYTES:
                 break
     except compression.Damaged:
-        pass  # a head is cut short, and what came before that tells enough
+        pass  # a head is cut short, and what came before that is enough
     return plain
 
 
 def _has_objects(head: bytes) -> bool:
     """Whether most of the first lines are JSON objects."""
     text = encodings.as_utf8(head, encodings.of_head(head) or encodings.UTF8)
-    top = [line for line in lines.split(text) if line.strip(lines.BLANK)][:_LINES_TO_TELL]
-    if len(head) >= lines.HEAD_BYTES and len(top) < _LINES_TO_TELL:
+    top = [line for line in lines.split(text) if line.strip(lines.BLANK)][:_PROBE_LINES]
+    if len(head) >= lines.HEAD_BYTES and len(top) < _PROBE_LINES:
         if len(top) == 1:
             return top[0].startswith(b'{"')
         top = top[:-1]

@@ -53,7 +53,7 @@ codecs.register_error(_ERRORS, _marked)
 
 
 def declared(name: str) -> str:
-    """Python's name for an encoding that somebody has named.
+    """Python's name for an encoding that the user has named.
 
     Raises:
         InvalidDataset: there is none, or lines in it cannot be found without reading from the file's start.

@@ -142,7 +142,7 @@ def completed(index: Index, rows: metadata.Metadata | None) -> Index:
 
 def _unlike_audio(index: Index) -> list[str]:
     """The warnings about files that differ in what models take for granted."""
-    told = []
+    warnings = []
     files = np.unique(index.chunks["file"])
     for key, what, unit in (
         (SAMPLING_RATE, "sampling rates", " Hz"),
@@ -156,10 +156,10 @@ def _unlike_audio(index: Index) -> list[str]:
             )
         ]
         if len(found) > 1:
-            told.append(
+            warnings.append(
                 f"The files have different {what}: {first_of(found, _MOST_NAMED)}. Samples keep theirs; a transform can make them alike."
             )
-    return told
+    return warnings
 
 
 def classes_in(names: Sequence[str], parsing: Parsing) -> tuple[list[str], int, str]:

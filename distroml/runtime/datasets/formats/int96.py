@@ -12,7 +12,7 @@ _MAX_MICROSECONDS = 2**63 // 1000
 """From here on, before 1677 and after 2262, nanoseconds wrap around."""
 
 
-def mended(fine: pa.Table, coarse: pa.Table) -> pa.Table:
+def repaired(fine: pa.Table, coarse: pa.Table) -> pa.Table:
     """A table that was read in nanoseconds, where ``coarse`` has those columns in microseconds.
 
     Times that have wrapped around are replaced by the text that samples have.

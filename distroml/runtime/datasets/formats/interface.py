@@ -64,7 +64,7 @@ class Scanned:
     longest: list[tuple[int, int]] = field(default_factory=list)
     """Size and number, within the file, of its largest samples."""
     sizes: array[int] = field(default_factory=lambda: array("q"))
-    """Of all its samples, where a filter or a cast may leave out the largest. Formats of lines need not tell them."""
+    """Of all its samples, where a filter or a cast may leave out the largest. Formats of lines need not report them."""
     unpacked_bytes: int = 0
     """The most that one of its chunks unpacks to; 0 where they are not compressed."""
     skipped: int = 0
@@ -109,7 +109,7 @@ class Chunk:
 
 @dataclass(frozen=True)
 class Selection:
-    """The files that are samples, and what the others told about them."""
+    """The files that are samples, and what the others declare about them."""
 
     names: list[str]
     settings: dict[str, Any] = field(default_factory=dict)

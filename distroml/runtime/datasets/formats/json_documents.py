@@ -71,7 +71,7 @@ def _list(value: Any) -> list[Any]:
 
 
 def _labelled(labels: list[Any], rows: list[dict[str, Any]]) -> list[Any]:
-    """Whole numbers are pandas' count of rows, from which a model could learn their order. Other labels are data."""
+    """Integers are pandas' count of rows, from which a model could learn their order. Other labels are data."""
     if _are_numbers(labels):
         return rows
     return [{"index": label, **row} for label, row in zip(labels, rows, strict=True)]

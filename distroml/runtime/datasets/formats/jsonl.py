@@ -240,7 +240,7 @@ def _is_array(top: list[bytes]) -> bool:
 
 
 def _is_indented(top: list[bytes]) -> bool:
-    """Whether a file with these first lines has objects that go on over several."""
+    """Whether a file with these first lines has objects that span several."""
     if len(top) < 2 or not top[0].startswith(b"{"):
         return False
     return (
@@ -306,7 +306,7 @@ def _items(data: bytes, orient: str, key: str) -> list[bytes]:
         if (orient, key) == _ARRAY and encodings.is_utf8(data):
             return [bytes(item) for item in msgspec.json.decode(data, type=list[msgspec.Raw])]
     except UNDECODABLE:
-        pass  # the other parser reads more, and tells the line
+        pass  # the other parser reads more, and reports the line
     return [
         json.dumps(one).encode() for one in json_documents.samples_in(_lenient(data), orient, key)
     ]

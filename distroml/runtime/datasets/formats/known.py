@@ -29,7 +29,7 @@ def format_named(name: str) -> Format:
         raise InvalidDataset(
             f"The format {name} needs {library}, which is not installed: pip install 'distroml[data]'"
         ) from None
-    except OSError as error:  # soundfile, where its wheel brings no libsndfile
+    except OSError as error:  # soundfile, where its wheel includes no libsndfile
         raise InvalidDataset(
             f"The format {name} needs a library of the system: {error}. Install it on all nodes."
         ) from None

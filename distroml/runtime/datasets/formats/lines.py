@@ -27,9 +27,9 @@ from distroml.runtime.datasets.index import MAX_LONGEST, hash_of
 
 MAX_LINE_BYTES = 2**28
 MAX_LEFT_OUT = 1_000_000
-"""Lines within the chunks of one file; each takes room in the index."""
+"""Lines within the chunks of one file; each takes space in the index."""
 HEAD_BYTES: Final = 2**16
-"""How much of a file tells how it is laid out."""
+"""How much of a file is read to detect its layout."""
 BLANK: Final = b" \t\r\n\f\v\0\x1a"
 """A line of nothing else is empty. Buffers and old editors leave the last two at a file's end."""
 
@@ -55,7 +55,7 @@ class Cutter:
         self.rewind()
 
     def rewind(self) -> None:
-        """Forget what was found, and begin again."""
+        """Discard what was found, and begin again."""
         self.stream.seek(0)
         self.line = 1
         """The number of the window's first line."""
@@ -89,7 +89,7 @@ class Cutter:
         return encodings.as_utf8(data, self.encoding)
 
     def _find_lines(self, size_bytes: int) -> bool:
-        # Some bytes more, to see whether the file goes on, and whether a CR is followed by an LF.
+        # Some bytes more, to see whether the file continues, and whether a CR is followed by an LF.
         wanted = size_bytes + 8
         if len(self._buffer) < wanted:
             self._buffer += self.stream.read(wanted - len(self._buffer))
@@ -98,7 +98,7 @@ class Cutter:
         self._ends = ends if self.at_end else ends[ends <= size_bytes]
         return self.at_end or len(self._ends) > 0
 
-    def pass_over(self, first: int, lines: int = 1) -> None:
+    def skip(self, first: int, lines: int = 1) -> None:
         """These lines of the window are no samples, though nothing is wrong with them."""
         self._left_out.extend(range(self.line + first, self.line + first + lines))
         if len(self._left_out) > MAX_LEFT_OUT:
@@ -107,7 +107,7 @@ class Cutter:
     def leave_out(self, first: int, reason: str, lines: int = 1) -> None:
         """These lines of the window are broken."""
         self._scanned.leave_out(self.name, self.line + first, reason, self.parsing)
-        self.pass_over(first, lines)
+        self.skip(first, lines)
 
     def why_no_text(self, line: bytes) -> str:
         """What keeps a line from being text; empty if nothing does."""
@@ -122,7 +122,7 @@ class Cutter:
             digest = hash_of(memoryview(self._buffer)[:length])
             self._scanned.cuts.append(Cut(self._offset, length, len(sizes), digest, self.line))
             self._scanned.longest = longest(self._scanned.longest, sizes, self._rows)
-        else:  # lines outside of all chunks, such as a spreadsheet's million empty rows, need no room
+        else:  # lines outside of all chunks, such as a spreadsheet's million empty rows, take no space
             del self._left_out[bisect_left(self._left_out, self.line) :]
         self._buffer = self._buffer[length:]
         self._offset += length

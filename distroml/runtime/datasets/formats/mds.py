@@ -71,7 +71,7 @@ class Mds:
     ) -> Selection:
         shards = without(names, INDEX)
         has_index = len(shards) < len(names)
-        chosen = _listed(names, read, parsing) if has_index else _without_twins(shards)
+        chosen = _listed(names, read, parsing) if has_index else _without_duplicates(shards)
         for name in chosen:
             if name.endswith(_UNREAD_COMPRESSIONS):
                 raise InvalidDataset(
@@ -114,14 +114,14 @@ def _listed(names: Sequence[str], read: Callable[[str], bytes], parsing: Parsing
             here = [name for name in copies if name in present]
             if not (here or parsing.include or parsing.exclude):
                 raise InvalidDataset(
-                    f"{index!r} lists the shard {copies[-1]!r}, which is not there. Copy it there, or go without it: "
+                    f"{index!r} lists the shard {copies[-1]!r}, which is not there. Copy it there, or leave it out: "
                     f"--exclude '{copies[-1]}'."
                 )
             chosen.update(here[:1])
     return sorted(chosen)
 
 
-def _without_twins(names: list[str]) -> list[str]:
+def _without_duplicates(names: list[str]) -> list[str]:
     """Who reads a compressed shard with MosaicML's library leaves a plain copy beside it."""
     present = set(names)
     return [name for name in names if posixpath.splitext(name)[0] not in present]

@@ -48,8 +48,8 @@ class Npy:
     ) -> Selection:
         refuse_mixed_splits(names, parsing)
         unlike = "" if parsing.include else arrays.unlike_names(names)
-        told = f"The rows of files of unlike names are read one after the other: {unlike}. {_ONE_ARRAY}"
-        return Selection(list(names), warnings=[told] if unlike else [])
+        warning = f"The rows of files of unlike names are read one after the other: {unlike}. {_ONE_ARRAY}"
+        return Selection(list(names), warnings=[warning] if unlike else [])
 
     def scan(
         self, name: str, stream: BinaryIO, parsing: Parsing, settings: dict[str, Any]
@@ -117,7 +117,7 @@ def _type(dtype: np.dtype[Any], shape: tuple[int, ...]) -> ValueType:
     if dtype.kind in "mM" and np.datetime_data(dtype)[0] not in _units(dtype.kind):
         raise Broken(f"it holds {dtype.name}; save the times in seconds")
     name = _TYPES.get(dtype.kind, dtype.name)
-    # Only the values could tell that int64 holds them all.
+    # Only the values could show that int64 holds them all.
     return ValueType(f"{name}{list(shape)}" if shape else name, is_large=name == "uint64")
 
 

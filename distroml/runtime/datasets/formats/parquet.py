@@ -44,7 +44,7 @@ class Parquet:
         if any("_delta_log" in name.split("/") for name in names):
             raise InvalidDataset(
                 "This is a table of Delta Lake, whose files also hold rows that were deleted or replaced. Export its "
-                "present state as plain Parquet, and register that."
+                "current state as plain Parquet, and register that."
             )
         refuse_mixed_splits(names, parsing)
         return Selection(list(names))
@@ -79,7 +79,7 @@ class Parquet:
             leaves = leaves or [0]  # without a column the rows would not be counted
         table = _table_of(file, groups, leaves)
         if times:
-            table = int96.mended(table, _table_of(footer.open(window, "us"), groups, times))
+            table = int96.repaired(table, _table_of(footer.open(window, "us"), groups, times))
         return tables.rows_of(table, chunk)
 
 
@@ -145,10 +145,10 @@ class _Footers:
     """Those that were used last. A footer grows with its file, so parsing it for each chunk would be quadratic."""
 
     def __init__(self) -> None:
-        self._forget()
-        os.register_at_fork(after_in_child=self._forget)  # another thread may hold the lock
+        self._reset()
+        os.register_at_fork(after_in_child=self._reset)  # another thread may hold the lock
 
-    def _forget(self) -> None:
+    def _reset(self) -> None:
         self._turn = threading.Lock()
         self._recent = Recent[bytes, _Footer](_REMEMBERED_FOOTER_BYTES)
 

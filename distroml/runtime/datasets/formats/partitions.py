@@ -26,7 +26,7 @@ _INTEGER: Final = re.compile(r"-?[0-9]{1,18}")
 def settings_of(
     names: Sequence[str], format: str, parsing: Parsing
 ) -> tuple[dict[str, Any], list[str]]:
-    """The types of the fields that folders add, as settings of the dataset, and what is told of that.
+    """The types of the fields that folders add, as settings of the dataset, and the warnings about them.
 
     Raises:
         InvalidDataset: the folders have different keys, and fields are asked for or usual with this format.

@@ -65,7 +65,7 @@ def settings_of(how: str | None) -> dict[str, Any]:
     return {} if how in (None, "rgb") else {SETTING: how}
 
 
-def told(losses: Mapping[str, str]) -> list[str]:
+def loss_warnings(losses: Mapping[str, str]) -> list[str]:
     """The warning about ``Taking.losses``, each with a file that has it; none without them."""
     what = "; ".join(f"{loss} (first in {file})" for loss, file in sorted(losses.items()))
     advice = "For masks, depth maps and the like, give --images stored."

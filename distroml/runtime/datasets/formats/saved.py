@@ -86,7 +86,7 @@ def _those_present(state: str, listed: list[str], present: set[str], parsing: Pa
     missing = [name for name in listed if name not in present]
     if missing and not (parsing.include or parsing.exclude):
         raise InvalidDataset(
-            f"{state} lists the file {missing[0]!r}, which is not there. Copy it there, or go without it: "
+            f"{state} lists the file {missing[0]!r}, which is not there. Copy it there, or leave it out: "
             f"--exclude '{missing[0]}'."
         )
     return [name for name in listed if name in present]

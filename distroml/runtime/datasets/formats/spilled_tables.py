@@ -50,7 +50,7 @@ def kept_table(table: pa.Table, chunk: Chunk) -> Kept:
 
 
 def _with_thin_columns(mapped: pa.Table) -> pa.Table:
-    """Copies into memory as much of the smallest columns as one look at a mapped one would bring there."""
+    """Copies into memory as much of the smallest columns as one access to a mapped one would page in."""
     columns, left_bytes = mapped.columns, WRITE_BYTES
     sizes = [column.get_total_buffer_size() for column in columns]
     for at in sorted(range(len(columns)), key=sizes.__getitem__):

@@ -1,6 +1,6 @@
 """Where unpacked chunks are kept: in memory up to a reader's budget, and beyond it in temporary files.
 
-The order says which chunks are in play, by their stored sizes, and cannot change. So it is their place that gives way.
+The order fixes the working set of chunks, by their stored sizes, and cannot change. So only where they are kept can.
 The files have no names: they go with their last chunk, or with the process.
 """
 
@@ -24,7 +24,7 @@ LARGE_BYTES = 16 * 1024**2
 LARGE_PARTS = 4
 """Large chunks stay only while no more than this part of the budget is used: unpacking the next ones takes memory too."""
 MAPPED_BYTES = 64 * 1024**2
-"""Pages of mapped files are handed back to the kernel's cache when the process has gained so many."""
+"""Pages of mapped files are released to the kernel's cache when the process has gained so many."""
 
 _ALIGNMENT: Final = 64
 
@@ -105,7 +105,7 @@ class Budget:
             return True
 
     def spill(self, size_bytes: int, fill: Callable[[Write], None]) -> Spilled | None:
-        """What ``fill`` writes, in a file; None if that fails. Memory may yet suffice, so reading goes on."""
+        """What ``fill`` writes, in a file; None if that fails. Memory may yet suffice, so reading continues."""
         try:
             spilled = self._reserved(size_bytes)
             fill(spilled.write)
@@ -113,7 +113,7 @@ class Budget:
             self._has_disk = False
             warnings.warn(
                 f"Unpacked chunks cannot be written to a temporary file ({error.strerror}), so they stay in memory, beyond "
-                f"the budget of {self._limit_bytes:,} bytes. Set TMPDIR to a directory with room.",
+                f"the budget of {self._limit_bytes:,} bytes. Set TMPDIR to a directory with free space.",
                 stacklevel=1,
             )
             return None

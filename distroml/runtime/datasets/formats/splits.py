@@ -52,7 +52,7 @@ def refuse_several(patterns: dict[str, str], parsing: Parsing) -> None:
     pattern = patterns[splits[0]]
     by_url = f", or add /{pattern.rstrip('/')} to the URL" if pattern.endswith("/") else ""
     raise InvalidDataset(
-        f"These files are of several splits ({', '.join(splits)}), which are not mixed unasked. Register each as a "
+        f"These files are of several splits ({', '.join(splits)}), which are not mixed by default. Register each as a "
         f"dataset of its own: give --split {splits[0]} or --include '{pattern}'{by_url}. To have them together, give an "
         "--include for each."
     )

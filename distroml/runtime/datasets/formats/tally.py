@@ -29,7 +29,7 @@ MAX_REASON_CHARACTERS = 300
 
 
 class Broken(ValueError):
-    """A file or a sample cannot be read. The message goes on from its name, such as "it ends too early"."""
+    """A file or a sample cannot be read. The message follows its name, such as "it ends too early"."""
 
 
 class Tally:

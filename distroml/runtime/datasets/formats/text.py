@@ -32,7 +32,7 @@ MAX_PASSAGE_BYTES = 2**28
 """Of a paragraph or a document."""
 
 _FIELDS: Final = (Field("text", "string"),)
-_LINES_TO_TELL: Final = 20
+_PROBE_LINES: Final = 20
 _EMPTY: Final = (b"\n", b"\r\n", b"\r")
 _FEW_DOCUMENTS: Final = 16
 
@@ -152,14 +152,14 @@ def _size_of(cutter: Cutter, lines: list[bytes], first: int, end: int) -> int:
     if not cutter.why_no_text(whole):
         return len(whole)
     broken = next(at for at in range(first, end) if cutter.why_no_text(lines[at]))
-    cutter.pass_over(first, broken - first)
+    cutter.skip(first, broken - first)
     cutter.leave_out(broken, cutter.why_no_text(lines[broken]), end - broken)
     return 0
 
 
 def _is_table(lines: list[bytes]) -> bool:
     """Whether several lines all have the same number of one delimiter."""
-    top = [line for line in lines[:_LINES_TO_TELL] if line.strip(BLANK)]
+    top = [line for line in lines[:_PROBE_LINES] if line.strip(BLANK)]
     counts = ({line.count(delimiter) for line in top} for delimiter in b"\t;,")
     return len(top) > 2 and any(len(found) == 1 and found != {0} for found in counts)
 

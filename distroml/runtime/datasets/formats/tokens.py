@@ -114,7 +114,7 @@ class _Samples:
 
 
 def _of_tokens(names: Sequence[str], parsing: Parsing) -> tuple[list[str], list[str]]:
-    """The files that hold tokens, and what is told of that choice. Only names can tell: all of them hold integers."""
+    """The files that hold tokens, and the warnings about that choice. Only names can decide: all of them hold integers."""
     files = [name for name in without(names, DESCRIPTION) if not name.endswith(".idx")]
     indexed = {f"{name.removesuffix('.idx')}.bin" for name in names if name.endswith(".idx")}
     asked = " ".join(parsing.include).lower()
@@ -185,7 +185,7 @@ def _described(names: Sequence[str], chosen: list[str], read: Callable[[str], by
 def _megatron_dtypes(
     names: Sequence[str], chosen: list[str], read: Callable[[str], bytes], *, is_told: bool
 ) -> dict[str, str]:
-    """Megatron's .bin has bare tokens; the .idx beside it has their type, and the borders of documents."""
+    """Megatron's .bin has bare tokens; the .idx beside it has their type, and the document boundaries."""
     dtypes = {}
     for name in sorted({f"{one.removesuffix('.bin')}.idx" for one in chosen} & set(names)):
         try:
@@ -242,7 +242,7 @@ def _walk(
     tally.found.fields = _fields(layout, width)
 
 
-def _layout(name: str, head: bytes, size_bytes: int, told: str | None) -> _Layout:
+def _layout(name: str, head: bytes, size_bytes: int, declared: str | None) -> _Layout:
     if head.startswith(arrays.MAGIC):
         layout = _npy_layout(head)
     elif (kind := _llmc_kind(head)) in _LLMC_DTYPES:
@@ -250,18 +250,20 @@ def _layout(name: str, head: bytes, size_bytes: int, told: str | None) -> _Layou
         layout = _Layout(_LLMC_HEADER.size, np.dtype(_LLMC_DTYPES[kind]), count)
     elif kind == _LLMC_EVALUATION:
         raise Broken("it holds llm.c's questions for evaluation, not a run of tokens")
-    elif told is None:
+    elif declared is None:
         raise InvalidDataset(
             f"Nothing says what type the tokens in {name!r} have. Give --dtype (uint16 is usual up to 65,536 different "
             f'tokens, else uint32), or register a folder that also has a {DESCRIPTION}: {{"dtype": "uint16", "context": 2048}}.'
         )
-    elif size_bytes % np.dtype(told).itemsize:
-        raise Broken(f"its {size_bytes:,} bytes are no whole number of {told}")
+    elif size_bytes % np.dtype(declared).itemsize:
+        raise Broken(f"its {size_bytes:,} bytes are no whole number of {declared}")
     else:
-        layout = _Layout(0, np.dtype(told).newbyteorder("<"), size_bytes // np.dtype(told).itemsize)
-    if told and told != layout.dtype.name:
+        layout = _Layout(
+            0, np.dtype(declared).newbyteorder("<"), size_bytes // np.dtype(declared).itemsize
+        )
+    if declared and declared != layout.dtype.name:
         raise InvalidDataset(
-            f"The header of {name!r} says that its tokens are {layout.dtype.name}, not {told}. Leave the dtype out."
+            f"The header of {name!r} says that its tokens are {layout.dtype.name}, not {declared}. Leave the dtype out."
         )
     arrays.check_size(size_bytes, layout.offset + layout.tokens * layout.dtype.itemsize)
     return layout

@@ -18,8 +18,8 @@ from distroml.runtime.datasets.formats import detection, tokens
 from distroml.runtime.datasets.formats.compression import plain_name
 from distroml.runtime.datasets.stores.interface import Listed
 
-MAX_LOOKS = 64
-"""Of how many files the first bytes are fetched to tell their format."""
+MAX_PROBES = 64
+"""Of how many files the first bytes are fetched to detect their format."""
 MANY_TEXTS, SMALL_TEXT_BYTES = 20, 2**16
 """So many files, of which half are so small, are more likely documents than shards of lines."""
 
@@ -129,7 +129,7 @@ def _are_arrays(
         list(filled),
         lambda name: detection.unpacked_head(head_of(filled[name])),
         parsing,
-        MAX_LOOKS,
+        MAX_PROBES,
     )
 
 
@@ -159,7 +159,7 @@ def _by_format(
     for place, alike in enumerate(sorted(by_suffix.values(), key=len, reverse=True)):
         format = detection.by_name(alike[0].name)
         first = next((file for file in alike if file.size_bytes), None)
-        if first and format != named and place < MAX_LOOKS:
+        if first and format != named and place < MAX_PROBES:
             format = detection.by_content(head_of(first)) or format
         groups[format] += alike
     return groups
@@ -186,7 +186,7 @@ def _only_format(
             if name == "images"
             or not all(posixpath.basename(one.name).startswith("metadata.") for one in files)
         }
-    if "audio" in known:  # beside the files of another format it is passed over
+    if "audio" in known:  # beside the files of another format it is skipped
         others = {name: files for name, files in known.items() if name != "audio"}
         known = {
             name: files
@@ -196,9 +196,11 @@ def _only_format(
     if len(known) == 1:
         return next(iter(known))
     if known:
-        told = "; ".join(f"{format}: {some(files, 2)}" for format, files in sorted(known.items()))
+        listing = "; ".join(
+            f"{format}: {some(files, 2)}" for format, files in sorted(known.items())
+        )
         raise InvalidDataset(
-            f"The files are of several formats ({told}). Choose one with --format, or the files with --include.",
+            f"The files are of several formats ({listing}). Choose one with --format, or the files with --include.",
             field="parsing.format",
         )
     raise InvalidDataset(
@@ -224,7 +226,7 @@ def may_hold_samples(name: str, parsing: Parsing) -> bool:
     return is_prose or not _is_document(name)
 
 
-def twins(files: Sequence[Listed]) -> list[Listed]:
+def likely_copies(files: Sequence[Listed]) -> list[Listed]:
     """The compressed files beside which lies another of the same name, packed otherwise or not at all."""
     first: dict[str, Listed] = {}
     return [file for file in files if first.setdefault(plain_name(file.name), file) is not file]

@@ -31,14 +31,14 @@ from distroml.runtime.datasets.indexing.streams import read_range
 from distroml.runtime.datasets.queries.query import query_in
 from distroml.runtime.datasets.stores.interface import DataStore, Listed
 
-MAX_LOOKS = 256
-"""Files whose fields are looked at before any is scanned; each costs a request."""
+MAX_PROBES = 256
+"""Files whose fields are probed before any is scanned; each costs a request."""
 MAX_SCHEMAS = 256
 """Different sets of fields that are compared before the merge; each new one is compared with all before it."""
 
-_LOOKS_IN_FLIGHT: Final = 16
+_PROBES_IN_FLIGHT: Final = 16
 _SHARE: Final = 8
-"""The looks read at most one byte in so many."""
+"""The probes read at most one byte in so many."""
 
 _Fields = tuple[Field, ...]
 
@@ -68,7 +68,7 @@ class Comparison:
             format_named(self._format).settle(self._settings, self._schemas)
 
 
-def look_ahead(
+def precheck(
     store: DataStore,
     files: Sequence[Listed],
     format: str,
@@ -88,14 +88,14 @@ def look_ahead(
     known = [file for file in files if is_known(file)]
     files = sorted(set(files).difference(known)) if known else files
     count = min(
-        MAX_LOOKS, len(files), sum(one.size_bytes for one in files) // (_SHARE * HEAD_BYTES)
+        MAX_PROBES, len(files), sum(one.size_bytes for one in files) // (_SHARE * HEAD_BYTES)
     )
     if count < 2:
         return
     picked = [files[at * (len(files) - 1) // (count - 1)] for at in range(count)]
     picked = sorted(picked + known[:1])
 
-    def look(file: Listed) -> tuple[str, _Fields]:
+    def probe(file: Listed) -> tuple[str, _Fields]:
         offset = max(file.size_bytes - HEAD_BYTES, 0) if format == "parquet" else 0
         data = read_range(store, file, offset, HEAD_BYTES) if file.size_bytes else b""
         try:
@@ -104,14 +104,14 @@ def look_ahead(
         except Broken:
             return file.name, ()  # its scan says what is wrong
 
-    with ThreadPoolExecutor(_LOOKS_IN_FLIGHT, "dataset-look") as threads:
-        Comparison(format, settings).add(threads.map(look, picked))
+    with ThreadPoolExecutor(_PROBES_IN_FLIGHT, "dataset-look") as threads:
+        Comparison(format, settings).add(threads.map(probe, picked))
 
 
 def _fields_in(
     file: Listed, data: bytes, format: str, settings: dict[str, Any], parsing: Parsing
 ) -> _Fields:
-    """The fields of a file by its first bytes, or Parquet's last; none where these do not tell for sure."""
+    """The fields of a file by its first bytes, or Parquet's last; none where these are inconclusive."""
     if format == "csv":
         return _columns_in(file.name, detection.unpacked_head(data), parsing)
     if format == "npy":

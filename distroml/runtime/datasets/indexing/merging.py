@@ -58,14 +58,16 @@ def merge(plan: Plan, parts: Iterable[Part]) -> Index:
     _check_whole(plan, files, scans)
     chunks = np.concatenate(pieces)
     pieces.clear()
-    told = querying.concluded(plan.settings, notes.all, files["note"], int(chunks["rows"].sum()))
+    filter_warnings = querying.concluded(
+        plan.settings, notes.all, files["note"], int(chunks["rows"].sum())
+    )
     if not len(chunks):
         raise InvalidDataset(_why_empty(plan, remarks))
     chunks = chunks[np.argsort(chunks["file"], kind="stable")]
     index = Index(_summary(plan, remarks), names, files, chunks, _in_order(files, notes.all))
     index = folders.completed(index, plan.metadata)
     longest = tuple(_id_of(index, sample) for sample in remarks.longest)
-    summary = querying.settled(index.summary, plan.settings, told)
+    summary = querying.settled(index.summary, plan.settings, filter_warnings)
     return replace(index, summary=msgspec.structs.replace(summary, longest=longest))
 
 

@@ -1,4 +1,4 @@
-"""A misspelt field of JSON Lines or of a tar is told before the scan, though only all samples could prove it.
+"""A misspelt field of JSON Lines or of a tar is reported before the scan, though only all samples could prove it.
 
 So it is refused only where the first samples of several files lack it and have one of nearly that name.
 """
@@ -21,24 +21,28 @@ from distroml.runtime.datasets.queries.query import query_in
 from distroml.runtime.datasets.schema.value_types import ANY
 from distroml.runtime.datasets.stores.interface import DataStore, Listed
 
-MAX_LOOKS = 16
+MAX_PROBES = 16
 LEAST_BYTES = 2**24
 """Smaller datasets are simply scanned, which leaves no doubt."""
 
-_LOOK_BYTES: Final = {"jsonl": lines.HEAD_BYTES, "webdataset": 2**20}
+_PROBE_BYTES: Final = {"jsonl": lines.HEAD_BYTES, "webdataset": 2**20}
 
 
 def check(store: DataStore, files: Sequence[Listed], format: str, settings: dict[str, Any]) -> None:
     """Raises ``InvalidDataset``."""
     query = query_in(settings)
-    if not query or format not in _LOOK_BYTES or sum(one.size_bytes for one in files) < LEAST_BYTES:
+    if (
+        not query
+        or format not in _PROBE_BYTES
+        or sum(one.size_bytes for one in files) < LEAST_BYTES
+    ):
         return
     missing = [name for name in query.names if query.casts.get(name) != ANY]
     known: set[str] = set()
-    count = min(MAX_LOOKS, len(files))
+    count = min(MAX_PROBES, len(files))
     for file in (files[at * (len(files) - 1) // max(count - 1, 1)] for at in range(count)):
         if missing and file.size_bytes:
-            head = detection.unpacked_head(read_range(store, file, 0, _LOOK_BYTES[format]))
+            head = detection.unpacked_head(read_range(store, file, 0, _PROBE_BYTES[format]))
             known.update(_keys(head) if format == "jsonl" else _extensions(head))
             known.update(partitions.values_of(file.name))
             missing = [name for name in missing if not paths.split(name, known)]

@@ -32,7 +32,7 @@ class Long(Struct, frozen=True, gc=False, array_like=True):
 
 
 class Remarks(Struct, kw_only=True):
-    """What is told about files, beside their chunks. Each list keeps its first entries in an order of its own, so
+    """What is reported about files, beside their chunks. Each list keeps its first entries in an order of its own, so
     remarks add up to the same however the files were shared out."""
 
     schemas: list[tuple[str, tuple[Field, ...]]] = []
@@ -63,8 +63,11 @@ class Remarks(Struct, kw_only=True):
 
     def sentences(self) -> list[str]:
         more = self.warning_count - len(self.warnings)
-        told = [*pictures.told(self.image_losses), *(sentence for _, sentence in self.warnings)]
-        return [*told, f"There are {more:,} more warnings."] if more > 0 else told
+        shown = [
+            *pictures.loss_warnings(self.image_losses),
+            *(sentence for _, sentence in self.warnings),
+        ]
+        return [*shown, f"There are {more:,} more warnings."] if more > 0 else shown
 
 
 @dataclass(frozen=True, eq=False)

@@ -23,7 +23,7 @@ from distroml.runtime.datasets.indexing.choosing import some
 from distroml.runtime.datasets.indexing.metadata import queried_metadata
 from distroml.runtime.datasets.indexing.metadata.describing import described
 from distroml.runtime.datasets.indexing.splits import cards, naming, split_files
-from distroml.runtime.datasets.indexing.streams import once_back, read_range
+from distroml.runtime.datasets.indexing.streams import once_available, read_range
 from distroml.runtime.datasets.queries import query
 from distroml.runtime.datasets.stores.interface import DataStore, Listed
 
@@ -54,7 +54,7 @@ class Plan(Struct, frozen=True, kw_only=True):
     """In the order of their names."""
     settings: dict[str, Any] = {}
     warnings: tuple[str, ...] = ()
-    """Such as which files were passed over."""
+    """Such as which files were skipped."""
     metadata: Metadata | None = None
     """Of images or audio. The merge adds them, so no scan depends on them."""
 
@@ -112,18 +112,18 @@ def plan(
     ]
     if passed_over := [file for file in matching if file.name not in used]:
         warnings.append(f"Passed over, as no samples of {format.name}: {some(passed_over)}.")
-    if twins := choosing.twins(files):
+    if copies := choosing.likely_copies(files):
         warnings.append(
-            f"Read as well as the file of the same name beside it: {some(twins)}. If that is a copy, its samples "
+            f"Read as well as the file of the same name beside it: {some(copies)}. If that is a copy, its samples "
             "count twice; leave it out with --exclude."
         )
     settings = selection.settings | of_folders | pictures.settings_of(parsing.images)
     settings |= query.settings_of(parsing)
     if rows := beside.metadata:
-        rows, told = queried_metadata.kept(rows, format, settings, parsing)
-        files, warnings = [by_name[name] for name in rows.names], [*told, *warnings]
+        rows, query_warnings = queried_metadata.kept(rows, format, settings, parsing)
+        files, warnings = [by_name[name] for name in rows.names], [*query_warnings, *warnings]
     misspelt_fields.check(store, files, format.name, settings)
-    comparing.look_ahead(store, files, format.name, settings, parsing, is_known)
+    comparing.precheck(store, files, format.name, settings, parsing, is_known)
     return Plan(
         format=format.name,
         files=files,
@@ -134,7 +134,7 @@ def plan(
 
 
 def _listed(store: DataStore) -> list[Listed]:
-    listed = once_back(lambda: list(islice(store.list(), MAX_FILES + 1)))
+    listed = once_available(lambda: list(islice(store.list(), MAX_FILES + 1)))
     if len(listed) > MAX_FILES:
         raise InvalidDataset(
             f"{store.url} has more than {MAX_FILES:,} files. Register its folders one by one, or pack the files "

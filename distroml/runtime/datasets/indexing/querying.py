@@ -52,7 +52,7 @@ def applied(
     if not scanned.cuts or metadata.SETTING in settings:  # the plan has judged its rows
         return scanned
     alone = _as_dataset(format, name, settings, scanned)
-    noted = Noted(lacking=lacking_in(query, format.name, name, alone.fields))
+    noted = Noted(lacking=missing_in(query, format.name, name, alone.fields))
     if query.columns and noted.lacking.keys() >= {*query.columns}:
         scanned.warnings.append(f"{name} has none of the chosen columns, so its samples are nulls.")
     if query.judged:
@@ -76,22 +76,22 @@ def of_file(query: Query | None, format: str, fields: tuple[Field, ...]) -> tupl
     return query.fields(fields)
 
 
-def settled(summary: Summary, planned: dict[str, Any], told: Sequence[str]) -> Summary:
-    """The summary of a dataset whose format has settled what ``of_file`` left. ``told`` is from ``concluded``."""
+def settled(summary: Summary, planned: dict[str, Any], filter_warnings: Sequence[str]) -> Summary:
+    """The summary of a dataset whose format has settled what ``of_file`` left. ``filter_warnings`` is from ``concluded``."""
     if (query := query_in(planned)) is None:
         return summary
     fields = query.fields(summary.fields, is_final=True)
     settings = summary.settings | {SETTING: planned[SETTING]}
     if "classes" in settings and all(one.name != "label" for one in fields):
         settings["classes"] = []
-    warnings = (*told, *summary.warnings)
+    warnings = (*filter_warnings, *summary.warnings)
     return msgspec.structs.replace(summary, fields=fields, settings=settings, warnings=warnings)
 
 
 def concluded(
     settings: dict[str, Any], notes: Sequence[dict[str, Any]], of_files: NDArray[Any], kept: int
 ) -> list[str]:
-    """What is told of the filter. ``of_files`` has the note of each file.
+    """The warnings about the filter. ``of_files`` has the note of each file.
 
     Raises:
         InvalidDataset: no file has a field that is named, or the filter keeps nothing.
@@ -110,7 +110,7 @@ def concluded(
     total = kept + sum(noted.filtered_out * files for noted, files in found)
     if total and not kept:
         raise InvalidDataset(
-            f"The filter keeps none of {counted(total, 'sample')}. Look at their values in a preview of the dataset "
+            f"The filter keeps none of {counted(total, 'sample')}. Check their values in a preview of the dataset "
             "without it; a comparison with a null never holds.",
             field="parsing.filter",
         )
@@ -135,7 +135,7 @@ def _as_dataset(format: Format, name: str, planned: dict[str, Any], scanned: Sca
     return Summary(format=format.name, fields=fields, settings=settings)
 
 
-def lacking_in(query: Query, format: str, file: str, fields: tuple[Field, ...]) -> dict[str, str]:
+def missing_in(query: Query, format: str, file: str, fields: tuple[Field, ...]) -> dict[str, str]:
     if format not in WITHOUT_SCHEMA:
         query.check_has(file, (one.name for one in fields))
     known = list(paths.names_in(whole := as_struct(fields)))

@@ -39,7 +39,7 @@ MAX_STAMPS = 16
 
 _KEY_BYTES: Final = 12
 _CHOOSING_FILES: Final = ("include", "exclude", "missing_shards", "split", "subset")
-"""Options that no scan looks at. Any other, also a future one, counts."""
+"""Options that no scan reads. Any other, also a future one, counts."""
 _NOT_SCANNING: Final = ("cache", "order", "previews", "reading", "registry", "stores", "tasks")
 """Packages beside this one whose code no scan depends on."""
 _DECODING_LIBRARIES: Final = ("pyarrow", "pillow", "soundfile")
@@ -100,7 +100,7 @@ class EarlierScans:
         self._unpacked = lru_cache(2)(self._unpack)  # files are asked for in order
 
     def is_unchanged(self, file: Listed) -> bool:
-        """Whether it is likely to be reused; that can be told before there is a plan."""
+        """Whether it is likely to be reused; that is known before there is a plan."""
         kept = self._kept(file.name)
         return isinstance(kept, _Kept) and _has_stamp(kept.file, file)
 

@@ -43,7 +43,7 @@ _IN_MEMORY_BYTES: Final = 2**26
 """A file that is larger when it is unpacked goes to a temporary one."""
 
 Progress = Callable[[int, int], None]
-"""Is told how many files and bytes of a scan are done. What it raises ends the scan."""
+"""Is called with how many files and bytes of a scan are done. What it raises ends the scan."""
 
 
 class _Flight(NamedTuple):
@@ -74,7 +74,7 @@ def scan_each(
 
     Raises:
         InvalidDataset: about the first of them that cannot be read.
-        DataAway: the store stayed away.
+        DataAway: the store stayed unavailable.
     """
     given_up = threading.Event()
     with (
@@ -164,8 +164,8 @@ def _scan_file(plan: Plan, parsing: Parsing, file: Listed, stream: BinaryIO) -> 
     except BrokenFile as error:
         if parsing.on_error == "refuse":
             raise
-        told = f"{file.name} is left out: {error.finding.reason}."
-        return Scanned(skipped=1, findings=[error.finding], warnings=[told])
+        warning = f"{file.name} is left out: {error.finding.reason}."
+        return Scanned(skipped=1, findings=[error.finding], warnings=[warning])
     if parsing.images is None:
         scanned.image_losses = taking.losses
     largest = max([scanned.unpacked_bytes, *(cut.length for cut in scanned.cuts)])

@@ -22,8 +22,8 @@ _log: Final = logging.getLogger(__name__)
 T = TypeVar("T")
 
 
-def once_back(ask: Callable[[], T], given_up: threading.Event | None = None) -> T:
-    """The answer of a store, which is asked again while it is unavailable.
+def once_available(ask: Callable[[], T], given_up: threading.Event | None = None) -> T:
+    """The result of a request to a store, which is retried while the store is unavailable.
 
     Raises:
         DataAway: after ``AWAY_LIMIT_S``, or ``given_up`` is set.
@@ -50,7 +50,7 @@ def read_range(
     given_up: threading.Event | None = None,
 ) -> bytes:
     """Bytes of a file. Raises ``DatasetChanged`` if it no longer has the size with which it was listed."""
-    data, file_bytes = once_back(lambda: store.read(file.name, offset, length), given_up)
+    data, file_bytes = once_available(lambda: store.read(file.name, offset, length), given_up)
     if file_bytes != file.size_bytes or len(data) != min(length, file_bytes - offset):
         raise DatasetChanged(
             f"{file.name} changed while it was registered: it had {file.size_bytes:,} bytes, and now has "

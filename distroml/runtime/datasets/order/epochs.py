@@ -32,10 +32,10 @@ class EpochEnds(Struct, frozen=True):
         return EpochEnds(steps[excess:], self.forgotten + excess)
 
     def cursor(self, step: int) -> DataCursor:
-        """Where a state that has completed ``step`` steps goes on reading.
+        """Where a state that has completed ``step`` steps resumes reading.
 
         Raises:
-            IndexError: the step is of an epoch that was forgotten.
+            IndexError: the step is of an epoch that is no longer kept.
         """
         place = bisect_right(self.steps, step)
         if place == 0 and self.forgotten:

@@ -1,7 +1,7 @@
 """Going through arrays that may be mapped from a file, without having them all in memory.
 
-A page of a map counts as the process's memory from its first use until it is handed back to the kernel's cache. For arrays
-in ordinary memory, handing back does nothing.
+A page of a map counts as the process's memory from its first use until it is released to the kernel's cache. For arrays
+in ordinary memory, releasing does nothing.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ BLOCK_ROWS = 2**16
 _PICKED_AT_ONCE: Final = 64
 
 
-def hand_back(values: NDArray[Any] | memoryview) -> None:
-    """All pages of the map that these values lie in. They stay readable."""
+def release_pages(values: NDArray[Any] | memoryview) -> None:
+    """Release all pages of the map that these values lie in. They stay readable."""
     owner: Any = values
     while isinstance(owner, np.ndarray | memoryview):
         owner = owner.base if isinstance(owner, np.ndarray) else owner.obj
@@ -27,10 +27,10 @@ def hand_back(values: NDArray[Any] | memoryview) -> None:
 
 
 def blocks(values: NDArray[Any]) -> Iterator[NDArray[Any]]:
-    """One after the other; each is handed back when the next is asked for."""
+    """One after the other; each is released when the next is asked for."""
     for first in range(0, len(values), BLOCK_ROWS):
         yield values[first : first + BLOCK_ROWS]
-        hand_back(values)
+        release_pages(values)
 
 
 def picked(values: NDArray[Any], places: NDArray[np.int64]) -> NDArray[Any]:
@@ -39,5 +39,5 @@ def picked(values: NDArray[Any], places: NDArray[np.int64]) -> NDArray[Any]:
     for first in range(0, len(places), _PICKED_AT_ONCE):
         some = slice(first, first + _PICKED_AT_ONCE)
         found[some] = values[places[some]]
-        hand_back(values)
+        release_pages(values)
     return found

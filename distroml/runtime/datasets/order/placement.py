@@ -63,7 +63,7 @@ def _dealt(files: int, posts: int) -> NDArray[np.int32]:
 
 
 def _put_back(taken: NDArray[np.int32], stacks: NDArray[np.int32], filled: int) -> None:
-    """Go on filling the stacks, which hold ``filled`` files, level by level."""
+    """Continue filling the stacks, which hold ``filled`` files, level by level."""
     level, first = divmod(filled, len(stacks))
     head = min(len(taken), len(stacks) - first)
     stacks[first : first + head, level] = taken[:head]

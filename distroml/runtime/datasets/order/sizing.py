@@ -20,8 +20,8 @@ LANE_SAMPLES: Final = 64
 """Fewest samples of a lane: with fewer, the same ones would meet in a batch in each epoch."""
 WINDOW_CHUNKS: Final = 16
 WINDOW_BYTES: Final = 16 * 1024**2
-IN_PLAY_BYTES: Final = 4 * 1024**3
-"""Large chunks make for fewer lanes, so that all of them together have no more than this in play."""
+WORKING_SET_BYTES: Final = 4 * 1024**3
+"""Large chunks make for fewer lanes, so that their combined working set is no larger than this."""
 
 
 def lanes_for(extent: Extent, *, workers: int = 1, shuffle: bool = True) -> Lanes:
@@ -31,14 +31,16 @@ def lanes_for(extent: Extent, *, workers: int = 1, shuffle: bool = True) -> Lane
     chunk_bytes = _mean_chunk_bytes(extent)
     window = max(1, min(WINDOW_CHUNKS, WINDOW_BYTES // chunk_bytes))
     count = USUAL_LANES
-    if extent.size_bytes > IN_PLAY_BYTES:
-        count = max(FEWEST_LANES, min(count, _power_below(IN_PLAY_BYTES // (window * chunk_bytes))))
+    if extent.size_bytes > WORKING_SET_BYTES:
+        count = max(
+            FEWEST_LANES, min(count, _power_below(WORKING_SET_BYTES // (window * chunk_bytes)))
+        )
     count = max(count, _power_below(2 * workers - 1))
     count = min(count, _power_below(extent.samples // LANE_SAMPLES))
     return Lanes(order=SHUFFLED, count=count, window_chunks=window)
 
 
-def in_play_bytes(extent: Extent, lanes: Lanes, shards_here: int, shards: int) -> int:
+def working_set_bytes(extent: Extent, lanes: Lanes, shards_here: int, shards: int) -> int:
     """About how many stored bytes a host needs at a time that computes ``shards_here`` of the logical shards.
 
     That is a window of each of their lanes, and half as much again for the windows that are read ahead.

@@ -1,6 +1,6 @@
 """The process that decodes the samples of one preview, with limits of memory and time, and then ends.
 
-Its input is an ``Order`` behind its length, and then the bytes of the spans. Its output is an ``Answer``.
+Its input is an ``Order`` after its length, and then the bytes of the spans. Its output is a ``Reply``.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from distroml.runtime.datasets import index
 from distroml.runtime.datasets.formats.decoding import rows_of
 from distroml.runtime.datasets.formats.known import format_named
 from distroml.runtime.datasets.previews import showing
-from distroml.runtime.datasets.previews.documents import MAX_ANSWER_BYTES, Preview, PreviewSample
+from distroml.runtime.datasets.previews.documents import MAX_RESPONSE_BYTES, Preview, PreviewSample
 from distroml.runtime.datasets.previews.picking import Pick, Picked
 
 LENGTH_BYTES: Final = 8
@@ -37,13 +37,13 @@ class Order(Struct, frozen=True, kw_only=True):
     lifetime_s: int
 
 
-class Answer(Struct, frozen=True):
+class Reply(Struct, frozen=True):
     preview: Preview | None = None
     problem: str = ""
 
 
 def preview_of(dataset: str, picked: Picked, fetched: list[bytes]) -> Preview:
-    """``fetched`` has the bytes of ``picked.spans``. The last samples are left out where the answer has no room."""
+    """``fetched`` has the bytes of ``picked.spans``. The last samples are left out where the response would be too large."""
     excerpt, fields = picked.excerpt, picked.excerpt.summary.fields
     by_span = dict(zip(picked.spans, fetched, strict=True))
     shown: dict[int, PreviewSample] = {}
@@ -69,10 +69,10 @@ def preview_of(dataset: str, picked: Picked, fetched: list[bytes]) -> Preview:
 
 def _fitting(samples: list[PreviewSample], head: Preview) -> list[PreviewSample]:
     sizes = np.cumsum([len(msgspec.json.encode(one)) + 1 for one in (head, *samples)])
-    return samples[: int(np.searchsorted(sizes[1:], MAX_ANSWER_BYTES, "right"))]
+    return samples[: int(np.searchsorted(sizes[1:], MAX_RESPONSE_BYTES, "right"))]
 
 
-def _answer(source: BinaryIO) -> Answer:
+def _reply(source: BinaryIO) -> Reply:
     length = int.from_bytes(source.read(LENGTH_BYTES), "little")
     order = msgspec.msgpack.decode(source.read(length), type=Order)
     signal.alarm(order.lifetime_s)  # also when the node has died
@@ -81,11 +81,11 @@ def _answer(source: BinaryIO) -> Answer:
         format_named(picked.excerpt.summary.format)  # while the node fetches
         _confine(order.memory_bytes)
         fetched = [source.read(span.length) for span in picked.spans]
-        return Answer(preview_of(order.dataset, picked, fetched))
+        return Reply(preview_of(order.dataset, picked, fetched))
     except DistroMLError as error:
-        return Answer(problem=error.detail)
+        return Reply(problem=error.detail)
     except MemoryError:
-        return Answer(problem=f"They take more than {order.memory_bytes // 2**20:,} MiB of memory.")
+        return Reply(problem=f"They take more than {order.memory_bytes // 2**20:,} MiB of memory.")
 
 
 def _confine(memory_bytes: int) -> None:
@@ -105,4 +105,4 @@ def _confine(memory_bytes: int) -> None:
 
 
 if __name__ == "__main__":
-    sys.stdout.buffer.write(msgspec.msgpack.encode(_answer(sys.stdin.buffer)))
+    sys.stdout.buffer.write(msgspec.msgpack.encode(_reply(sys.stdin.buffer)))

@@ -6,7 +6,7 @@ from typing import Annotated, Final, Literal
 
 from msgspec import Meta, Struct
 
-MAX_ANSWER_BYTES: Final = 2**20
+MAX_RESPONSE_BYTES: Final = 2**20
 MAX_SAMPLES: Final = 100
 
 Which = Literal["first", "random", "longest"]

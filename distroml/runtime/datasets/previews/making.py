@@ -17,7 +17,7 @@ from distroml.common.text.printable import printable
 from distroml.errors import UNDECODABLE, DataAway, InvalidDataset
 from distroml.runtime.datasets.index import Index, Span, encode
 from distroml.runtime.datasets.previews import decoder
-from distroml.runtime.datasets.previews.documents import MAX_ANSWER_BYTES, Preview, Wanted
+from distroml.runtime.datasets.previews.documents import MAX_RESPONSE_BYTES, Preview, Wanted
 from distroml.runtime.datasets.previews.picking import Picked, pick
 from distroml.runtime.datasets.stores.interface import Supply
 
@@ -34,7 +34,7 @@ _INHERITED: Final = (
 )
 """What Python needs to start; credentials stay with the node."""
 # Threads and pools of memory would count against the limit without being used.
-_SPARING: Final = {
+_LOW_MEMORY_ENV: Final = {
     "OPENBLAS_NUM_THREADS": "1",
     "OMP_NUM_THREADS": "1",
     "ARROW_DEFAULT_MEMORY_POOL": "system",
@@ -51,20 +51,20 @@ async def make_preview(
         stdin=PIPE,
         stdout=PIPE,
         stderr=PIPE,
-        env={name: os.environ[name] for name in _INHERITED if name in os.environ} | _SPARING,
+        env={name: os.environ[name] for name in _INHERITED if name in os.environ} | _LOW_MEMORY_ENV,
     )
     try:
         assert process.stdin
         process.stdin.write(len(order).to_bytes(decoder.LENGTH_BYTES, "little") + order)
-        answer = await _decoded(process, await _fetched(dataset, supply, picked.spans, threads))
+        reply = await _decoded(process, await _fetched(dataset, supply, picked.spans, threads))
     finally:
         with contextlib.suppress(ProcessLookupError):
             if process.returncode is None:
                 process.kill()
         await process.communicate()
-    if answer.preview is None:
-        raise InvalidDataset(f"These samples of {dataset} cannot be shown. {answer.problem}")
-    return answer.preview
+    if reply.preview is None:
+        raise InvalidDataset(f"These samples of {dataset} cannot be shown. {reply.problem}")
+    return reply.preview
 
 
 def _prepared(dataset: str, index: Index, wanted: Wanted) -> tuple[Picked, bytes]:
@@ -101,7 +101,7 @@ async def _fetched(
             one.cancel()
 
 
-async def _decoded(process: Process, fetched: list[bytes]) -> decoder.Answer:
+async def _decoded(process: Process, fetched: list[bytes]) -> decoder.Reply:
     assert process.stdout
     assert process.stderr
     try:
@@ -111,13 +111,11 @@ async def _decoded(process: Process, fetched: list[bytes]) -> decoder.Answer:
             )
             code = await process.wait()
     except TimeoutError:
-        return decoder.Answer(
-            problem=f"Decoding takes more than {DECODE_LIMIT_S:.0f} s; try fewer."
-        )
+        return decoder.Reply(problem=f"Decoding takes more than {DECODE_LIMIT_S:.0f} s; try fewer.")
     with contextlib.suppress(*UNDECODABLE):
-        return msgspec.msgpack.decode(output, type=decoder.Answer)
+        return msgspec.msgpack.decode(output, type=decoder.Reply)
     said = printable(errors.decode(errors="replace").strip().rpartition("\n")[2][:300])
-    return decoder.Answer(problem=f"The process that decodes them ended: {said or f'code {code}'}.")
+    return decoder.Reply(problem=f"The process that decodes them ended: {said or f'code {code}'}.")
 
 
 async def _send(process: Process, fetched: list[bytes]) -> None:
@@ -131,8 +129,8 @@ async def _send(process: Process, fetched: list[bytes]) -> None:
 
 
 async def _last(stream: asyncio.StreamReader) -> bytes:
-    """All of any answer, and the end of what is longer."""
+    """All of any reply, and the end of what is longer."""
     data = b""
     while piece := await stream.read(_PIECE_BYTES):
-        data = (data + piece)[-2 * MAX_ANSWER_BYTES :]
+        data = (data + piece)[-2 * MAX_RESPONSE_BYTES :]
     return data

@@ -48,7 +48,7 @@ def pick(index: Index, wanted: Wanted) -> Picked:
         NotFound: there is no sample ``at``.
         InvalidDataset: even one chunk is too large.
     """
-    wished = _wished(index, wanted)
+    wished = _requested_ids(index, wanted)
     chunks, affordable = _affordable(index, wished)
     chunks.sort()  # as an index has them
     ids = wished[:affordable]
@@ -61,7 +61,7 @@ def pick(index: Index, wanted: Wanted) -> Picked:
     return Picked(picks, metadata.trimmed(_excerpt(index, chunks)), len(ids) < len(wished))
 
 
-def _wished(index: Index, wanted: Wanted) -> list[int]:
+def _requested_ids(index: Index, wanted: Wanted) -> list[int]:
     samples = index.extent.samples
     if wanted.which == "longest":
         return list(index.summary.longest[: wanted.count])
@@ -104,7 +104,7 @@ def _affordable(index: Index, ids: list[int]) -> tuple[list[int], int]:
         if not chunks and spent_bytes > MAX_CHUNK_BYTES:
             raise InvalidDataset(
                 f"{index.names[file]} can only be read in a piece of {spent_bytes / 2**20:,.0f} MiB, and a preview "
-                f"reads {MAX_CHUNK_BYTES / 2**20:,.0f} MiB at most. Look at it in Python, with distroml.dataset."
+                f"reads {MAX_CHUNK_BYTES / 2**20:,.0f} MiB at most. Inspect it in Python, with distroml.dataset."
             )
         chunks.append(chunk)
         files.add(file)

@@ -45,9 +45,9 @@ def values_of(sample: Sample, fields: Sequence[Field]) -> dict[str, PreviewValue
         value = sample[name]
         if types.get(name) in ("image", "image[]") and (images := _images(value)):
             thumbnails += 1
-            values[_name(name)] = _pictured(images, has_room=thumbnails <= MAX_THUMBNAILS)
+            values[_name(name)] = _image_value(images, has_capacity=thumbnails <= MAX_THUMBNAILS)
         elif types.get(name) == "audio" and isinstance(value, np.ndarray):
-            values[_name(name)] = _heard(value, sample.get("sampling_rate"), characters)
+            values[_name(name)] = _audio_value(value, sample.get("sampling_rate"), characters)
         else:
             values[_name(name)] = _value(value, characters)
     return values
@@ -73,14 +73,14 @@ def _images(value: Any) -> list[NDArray[np.uint8]]:
     return arrays if all(one.dtype == np.uint8 and one.shape[2:] == (3,) for one in arrays) else []
 
 
-def _pictured(images: list[NDArray[np.uint8]], *, has_room: bool) -> PreviewValue:
+def _image_value(images: list[NDArray[np.uint8]], *, has_capacity: bool) -> PreviewValue:
     height, width, _ = images[0].shape
     text = f"{width} × {height}" + (f", the first of {len(images):,}" if len(images) > 1 else "")
-    has_pixels = has_room and images[0].size > 0
+    has_pixels = has_capacity and images[0].size > 0
     return PreviewValue("image", text, thumbnail=_thumbnail(images[0]) if has_pixels else None)
 
 
-def _heard(waveform: NDArray[Any], rate: Any, characters: int) -> PreviewValue:
+def _audio_value(waveform: NDArray[Any], rate: Any, characters: int) -> PreviewValue:
     """The first values of a recording are silence, and say nothing of it."""
     if not (isinstance(rate, int) and rate > 0 and waveform.ndim == 2 and waveform.size):
         return _value(waveform, characters)

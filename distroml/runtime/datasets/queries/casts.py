@@ -43,7 +43,7 @@ _DIGITS_OF_FLOAT: Final = 15
 
 
 class Lossy(ValueError):
-    """A value does not fit a type. The message goes on from the name of its field."""
+    """A value does not fit a type. The message follows the name of its field."""
 
 
 @cache
@@ -143,7 +143,7 @@ def _array(values: NDArray[Any], target: str) -> NDArray[Any]:
             is_lost = np.isinf(cast) & np.isfinite(values)
         else:
             is_lost = (cast.astype(values.dtype) != values) | ((cast < 0) != (values < 0))
-            # What a float beyond the range of an integer becomes depends on the processor.
+            # What a float beyond the range of an integer becomes depends on the CPU.
             for floats, integers in ((values, cast), (cast, values)):
                 if floats.dtype.kind == "f" and integers.dtype.kind in "iu":
                     end = np.float64(np.iinfo(integers.dtype).max + 1)

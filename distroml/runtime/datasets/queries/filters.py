@@ -1,6 +1,6 @@
 """What a filter says of a sample: true, false, or None where that depends on a null, as in SQL.
 
-Readers ask again what the registration has asked, so an answer never changes.
+Readers evaluate again what the registration has evaluated, so a result never changes.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ _Get = Callable[[dict[str, Any]], Any]
 
 
 class Mismatch(ValueError):
-    """A filter does not fit a value. The message goes on from "the filter"."""
+    """A filter does not fit a value. The message follows "the filter"."""
 
 
 class Placeholder(str):
@@ -97,7 +97,7 @@ def condition(node: Node, hints: Mapping[str, Hint]) -> _Get:
             return None
         if type(value) is not bool:
             raise Mismatch(
-                f"needs true or false, not {_told(node, value)}; compare it with a value"
+                f"needs true or false, not {_described(node, value)}; compare it with a value"
             )
         return bool(value)
 
@@ -193,7 +193,9 @@ def _within(node: Operation, left: _Get, right: _Get) -> _Get:
         if not _are_comparable(node, one, many):
             return None
         if not isinstance(many, str):
-            raise Mismatch(f"looks into {_told(node.operands[1], many)}, which is no list or text")
+            raise Mismatch(
+                f"looks into {_described(node.operands[1], many)}, which is no list or text"
+            )
         return one in many
 
     return has
@@ -207,14 +209,14 @@ def _are_comparable(node: Operation, one: Any, other: Any) -> bool:
     if one is None or other is None or Placeholder in (type(one), type(other)):
         return False
     first, second = node.operands[:2]
-    raise Mismatch(f"cannot compare {_told(first, one)} with {_told(second, other)}")
+    raise Mismatch(f"cannot compare {_described(first, one)} with {_described(second, other)}")
 
 
 def _length(node: Node, value: Any) -> int | None:
     try:
         return None if value is None else len(value)
     except TypeError:
-        raise Mismatch(f"takes the length of {_told(node, value)}, which has none") from None
+        raise Mismatch(f"takes the length of {_described(node, value)}, which has none") from None
 
 
 def _time(node: Node, value: Any) -> Any:
@@ -230,10 +232,10 @@ def _time(node: Node, value: Any) -> Any:
         with contextlib.suppress(ValueError, OverflowError):
             utc = datetime(year, month, day, hour, minute, second) - ahead
             return _Time(utc, int(fraction.ljust(9, "0")))
-    raise Mismatch(f"needs a time such as '2024-05-31T12:00:00Z', not {_told(node, value)}")
+    raise Mismatch(f"needs a time such as '2024-05-31T12:00:00Z', not {_described(node, value)}")
 
 
-def _told(node: Node, value: Any) -> str:
+def _described(node: Node, value: Any) -> str:
     kind = {"number": "the number ", "text": "the text "}.get(_KINDS.get(type(value), ""), "")
-    told = "a time" if type(value) is _Time else f"{kind}{casts.shown(value)}"
-    return f"{told} in {node.name!r}" if isinstance(node, Name) else told
+    description = "a time" if type(value) is _Time else f"{kind}{casts.shown(value)}"
+    return f"{description} in {node.name!r}" if isinstance(node, Name) else description

@@ -62,7 +62,7 @@ def type_at(type: ValueType, name: str) -> ValueType | None:
     """None where it is certain that there is no such member."""
     if type.name in (ARRAY, LIST) and type.parts:
         item = type.parts[0][1]
-        # Of JSON, the members of objects in lists are not always looked at.
+        # Of JSON, the members of objects in lists are not always inspected.
         inner = ValueType(ANY) if item == ValueType(STRUCT) else type_at(item, name)
         return inner and list_of(inner, LIST)
     if type.name == MAP:

@@ -22,7 +22,7 @@ SETTING: Final = "query"
 """Its key in a dataset's settings, and in the notes of its files."""
 
 _OF_JSON: Final = ("list", "object", "json")
-"""What people are told of such fields, whatever their parts."""
+"""The type that is shown for such fields, whatever their parts."""
 _ALSO_CALLED: Final = {
     "str": "string",
     "text": "string",

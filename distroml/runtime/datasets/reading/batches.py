@@ -41,7 +41,7 @@ class Batches:
         start = max(start, epochs.start * schedule.batches_per_epoch)
         self.steps = range(start, epochs.stop * schedule.batches_per_epoch)
         self.step = start - 1
-        """Of the batch that was given last. To go on after it, pass ``start=step + 1``."""
+        """Of the batch that was given last. To resume after it, pass ``start=step + 1``."""
         self._knows_weight = False
 
     @property

@@ -111,7 +111,7 @@ class DecodedChunks:
                 return list(map(self._given.__getitem__, keys))
             entries = self._hold(keys)
         if late := deque(entry for entry in entries if entry.rows is None):
-            have_come = partial(self._have_come, late)
+            have_come = partial(self._have_arrived, late)
             waits.wait_until(have_come, lambda: self._name_of(late[0].key), self._problem, check)
         found = [entry.rows for entry in entries if entry.rows is not None]
         with self._changed:
@@ -137,14 +137,14 @@ class DecodedChunks:
 
     def _hold(self, keys: Iterable[int]) -> list[_Entry]:
         queued = len(self._queue)
-        entries = [self._held.get(key) or self._take_up(key) for key in keys]
+        entries = [self._held.get(key) or self._acquire(key) for key in keys]
         # A thread for each new one: those that are there may be waiting for a request that stalls.
         for _ in range(min(self._most_threads - self._threads, len(self._queue) - queued)):
             threads.start(self._work)
             self._threads += 1
         return entries
 
-    def _take_up(self, key: int) -> _Entry:
+    def _acquire(self, key: int) -> _Entry:
         if (entry := self._idle.pop(key)) is None:
             entry = _Entry(key, self._budget.keeper())
             self._queue.append(entry)
@@ -153,7 +153,7 @@ class DecodedChunks:
 
     # --- waiting -----------------------------------------------------------------------------------------------
 
-    def _have_come(self, late: deque[_Entry], timeout_s: float) -> bool:
+    def _have_arrived(self, late: deque[_Entry], timeout_s: float) -> bool:
         """Take those that have come off the front of ``late``, and wait a moment if any is left."""
         with self._changed:
             while late and late[0].rows is not None:
@@ -209,7 +209,7 @@ class DecodedChunks:
         with self._decoders, threads.decoding():
             rows = rows_of(index, chunk, data, shared, keeper)
         self._budget.trim()
-        index.hand_back()
+        index.release_pages()
         renumbering = self._members[member].renumbering
         return _Renumbered(rows, renumbering) if renumbering else rows
 

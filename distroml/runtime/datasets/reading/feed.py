@@ -66,7 +66,7 @@ class _Planned:
     keys: list[int]
     """Of each sample's chunk."""
     needed_until: list[tuple[int, int]]
-    """Keys, each with the last step that may need it. Left out is what an earlier step of the same plan has said."""
+    """Keys, each with the last step that may need it. Left out is what an earlier step of the same plan has listed."""
     new_bytes: int = 0
     """Of the chunks that no earlier step holds."""
 
@@ -154,7 +154,7 @@ class Feed:
 
     def close(self) -> None:
         """Fetch nothing more. It may still be asked for a step."""
-        self._forget()
+        self._clear()
         self._chunks.close()
 
     # --- the steps to come -------------------------------------------------------------------------------------
@@ -177,13 +177,13 @@ class Feed:
         return coming[0]
 
     def _seek(self, step: int, shards: tuple[tuple[int, ...], int]) -> None:
-        """Go on elsewhere, or with other shards, and keep the chunks that are needed there too."""
-        before = self._forget()
+        """Continue elsewhere, or with other shards, and keep the chunks that are needed there too."""
+        before = self._clear()
         self._shards, self._planned = shards, self._plans(step, *shards)
-        self._take_on(next(self._planned))
+        self._hold_step(next(self._planned))
         self._chunks.release(key for key in before if key not in self._needed_until)
 
-    def _forget(self) -> list[int]:
+    def _clear(self) -> list[int]:
         held = list(self._needed_until)
         self._coming.clear()
         self._coming_bytes = 0
@@ -197,9 +197,9 @@ class Feed:
         while len(coming) < 2 or (len(coming) <= AHEAD_STEPS and ahead_bytes < AHEAD_BYTES):
             if self.end_step is not None and coming[-1].step + self._stride >= self.end_step:
                 return
-            ahead_bytes += self._take_on(next(self._planned)).new_bytes
+            ahead_bytes += self._hold_step(next(self._planned)).new_bytes
 
-    def _take_on(self, planned: _Planned) -> _Planned:
+    def _hold_step(self, planned: _Planned) -> _Planned:
         """Hold the chunks of a step."""
         new = []
         for key, last in planned.needed_until:
@@ -244,10 +244,10 @@ class Feed:
         news = _first_pairs(keys, lasts)
         news = news[np.lexsort((keys[news], step_of[news]))]
         needed = list(zip(keys[news].tolist(), lasts[news].tolist(), strict=True))
-        told = pairwise([*np.searchsorted(step_of[news], steps).tolist(), len(news)])
+        new_ranges = pairwise([*np.searchsorted(step_of[news], steps).tolist(), len(news)])
         spans = pairwise(accumulate(counts, initial=0))
         for step, sizes, (begin, end), (first, last) in zip(
-            steps, draws.sizes, spans, told, strict=True
+            steps, draws.sizes, spans, new_ranges, strict=True
         ):
             yield _Planned(
                 step=step,

@@ -1,4 +1,4 @@
-"""Waiting for a store that is slow or away: bounded, said in the log, and told to the job's worker.
+"""Waiting for a store that is slow or unavailable: bounded, logged, and reported to the job's worker.
 
 The worker reports such a wait, so that it is shown and not taken for a hang.
 """
@@ -19,9 +19,9 @@ from distroml.runtime.control.worker_side.data_waits import tell_worker
 from distroml.runtime.datasets.reading import threads
 from distroml.runtime.datasets.stores.retrying import AWAY_LIMIT_S, retried
 
-LOOK_S = 0.1
-"""How often a reader that waits looks whether it should go on waiting."""
-SAY_AFTER_S, SAY_EVERY_S = 5.0, 60.0
+POLL_S = 0.1
+"""How often a waiting reader checks whether it should keep waiting."""
+LOG_AFTER_S, LOG_EVERY_S = 5.0, 60.0
 
 Check = Callable[[], None]
 """Is called now and then during a wait; what it raises ends that."""
@@ -47,7 +47,7 @@ def announce_reader() -> None:
 
 
 def wait_until(
-    has_come: Callable[[float], bool],
+    has_arrived: Callable[[float], bool],
     what: Callable[[], str],
     problem: Callable[[], str],
     check: Check | None = None,
@@ -59,28 +59,28 @@ def wait_until(
         problem: what is known to be wrong with the store.
 
     Raises:
-        DataAway: it has not come within ``AWAY_LIMIT_S``.
+        DataAway: it has not arrived within ``AWAY_LIMIT_S``.
     """
-    began_s, look_at_s, say_at_s = time.monotonic(), LOOK_S, SAY_AFTER_S
+    began_s, poll_at_s, log_at_s = time.monotonic(), POLL_S, LOG_AFTER_S
     try:
-        while not has_come(LOOK_S):
-            if (waited_s := time.monotonic() - began_s) < look_at_s:
+        while not has_arrived(POLL_S):
+            if (waited_s := time.monotonic() - began_s) < poll_at_s:
                 continue
-            look_at_s = waited_s + LOOK_S
+            poll_at_s = waited_s + POLL_S
             for one in filter(None, (check, _check.get())):
                 one()
             tell_worker(began_s, problem(), is_over=False)
-            told = f"{what()} for {waited_s:.0f} s. {problem()}".rstrip()
+            text = f"{what()} for {waited_s:.0f} s. {problem()}".rstrip()
             if waited_s >= AWAY_LIMIT_S:
-                raise DataAway(f"Gave up after waiting for {told}")
-            if waited_s >= say_at_s:
-                say_at_s += SAY_EVERY_S
-                _log.warning("Waiting for %s", told)
+                raise DataAway(f"Gave up after waiting for {text}")
+            if waited_s >= log_at_s:
+                log_at_s += LOG_EVERY_S
+                _log.warning("Waiting for %s", text)
     finally:
         tell_worker(began_s, is_over=True)
 
 
-def patiently(call: Callable[[], _T], check: Check | None = None, what: str = "a dataset") -> _T:
+def with_retries(call: Callable[[], _T], check: Check | None = None, what: str = "a dataset") -> _T:
     """The result of ``call``, which is repeated while it raises ``DataAway``. Raises as ``wait_until``."""
     result: Future[_T] = Future()
     given_up, problem = threading.Event(), [""]

@@ -24,13 +24,13 @@ if TYPE_CHECKING:  # a node without slots may have no numpy
     from distroml.runtime.datasets.index import Index
     from distroml.runtime.datasets.registry import results
 
-LOOK_EVERY_S: Final = 1.0
+POLL_INTERVAL_S: Final = 1.0
 MAX_FINISHING: Final = 4
 """Tasks at a time; each holds an index in memory."""
 RETRY_S: Final = 2.0
 MAX_RETRY_S: Final = 60.0
 GIVE_UP_S: Final = 3600.0
-"""How long one node tries while nodes or disks are away."""
+"""How long one node tries while nodes or disks are unavailable."""
 PROPOSE_TIMEOUT_S: Final = 10.0
 MAX_REASON_CHARACTERS: Final = 4000
 
@@ -82,7 +82,7 @@ class Finisher:
                 for job, order in islice(self.due(), MAX_FINISHING - len(self._finishing)):
                     self._finishing.add(job.job_id)
                     attempts.create_task(self.finish(job, order))
-                timer = asyncio.get_running_loop().call_later(LOOK_EVERY_S, self._wake.set)
+                timer = asyncio.get_running_loop().call_later(POLL_INTERVAL_S, self._wake.set)
                 await self._wake.wait()
                 timer.cancel()
 
@@ -125,10 +125,10 @@ class Finisher:
             now_s = self._monotonic()
             if now_s - self._troubles.get(job.job_id, (now_s, now_s))[0] < GIVE_UP_S:
                 raise
-            reason = f"What its job found could not be committed for {GIVE_UP_S / 60:.0f} minutes: {error.detail}"
+            reason = f"Its job's results could not be committed for {GIVE_UP_S / 60:.0f} minutes: {error.detail}"
         except Exception as error:  # one bad task must not end the node, and then the next
             _log.exception("the task of job %s cannot be finished", job.job_id)
-            reason = f"What its job left cannot be read ({type(error).__name__}); the nodes' logs have more."
+            reason = f"Its job's output cannot be read ({type(error).__name__}); the nodes' logs have more."
         return FailDatasetTask(job_id=job.job_id, reason=reason[:MAX_REASON_CHARACTERS])
 
     async def _indexed(self, found: results.Outcome, index: Index) -> Indexed:

@@ -1,6 +1,6 @@
 """What each host has of a dataset: by the cluster's placement, or by what the ranks of a job read. Pure.
 
-The last answer of each kind is kept, since its pages are asked for one by one.
+The last result of each kind is kept, since its pages are asked for one by one.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ def placed(index: Index, roster: Roster) -> Mapping[str, Holding]:
 
 @lru_cache(maxsize=1)
 def read_by(index: Index, lanes: Lanes, hosts: tuple[str, ...]) -> Mapping[str, Holding]:
-    """What is read where ``hosts[s]`` computes logical shard s. A file at the border of two shards may be on two hosts."""
+    """What is read where ``hosts[s]`` computes logical shard s. A file at the boundary of two shards may be on two hosts."""
     chunks = index.chunks
     # The seed orders the chunks within a lane, and moves none to another.
     order = LaneOrder(index.ids, chunks["file"], len(index.names), index.digest, 0, lanes)

@@ -55,7 +55,7 @@ class Indexes:
         """
         if not can_read_indexes():
             raise NotBuilt(
-                f"Node '{self._blobs.node}' cannot look into datasets; ask a node with slots. Here "
+                f"Node '{self._blobs.node}' cannot read datasets; ask a node with slots. Here "
                 f"{advice(ModuleNotFoundError(name='numpy'))}"
             )
         async with self._turns.setdefault(version.index, asyncio.Lock()):
@@ -71,7 +71,7 @@ class Indexes:
             return await self._read(version.index, _PATH)
         except FilesAway:
             raise FilesAway(
-                f"Node '{self._blobs.node}' cannot fetch the index of {version.reference}: no node that answers has a "
+                f"Node '{self._blobs.node}' cannot fetch the index of {version.reference}: no reachable node has a "
                 "good copy. Try again when the others are back."
             ) from None
         except FilesLost:
@@ -81,7 +81,7 @@ class Indexes:
             ) from None
 
     async def scans(self, version: DatasetVersion) -> bytes:
-        """Empty where it has none, or they cannot be had now: the files themselves tell the same."""
+        """Empty where it has none, or they cannot be had now: the files themselves give the same result."""
         try:
             return await self._read(version.index, _SCANS_PATH)
         except (FilesAway, FilesLost, MissingBlob):

@@ -1,4 +1,4 @@
-"""What people are told of a preparation that has packed whole documents. Pure."""
+"""The notes for users about a preparation that has packed whole documents. Pure."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections import Counter
 from distroml.common.text.quantities import counted
 from distroml.model.datasets import task_jobs as tasks
 
-BORDERS = "Call a model of transformers with use_cache=False and no attention_mask, or attention crosses the borders."
+BORDERS = "Call a model of transformers with use_cache=False and no attention_mask, or attention crosses document boundaries."
 
 
 def packing_notes(how: tasks.Preparation, tally: Counter[str]) -> list[str]:

@@ -61,7 +61,7 @@ async def outcome_of(blobs: Blobs, job: Job, order: Order) -> Outcome:
 
     Raises:
         InvalidDataset: the task has failed.
-        StoreError: its files cannot be brought here, as for ``Blobs.bring``.
+        StoreError: its files cannot be fetched, as for ``Blobs.bring``.
     """
     found: dict[str, Entry] = {}
     # No file of these is ever deleted, and one that is written again is as good, so the order of the trees does not matter.
@@ -126,11 +126,11 @@ def outcome_from(order: Order, files: Mapping[str, bytes]) -> Outcome:
     if order.total_samples not in (None, index.extent.samples):
         raise InvalidDataset(
             f"The files have {counted(index.extent.samples, 'sample')}, and total_samples says "
-            f"{order.total_samples:,}. Look whether files are missing, or correct the number."
+            f"{order.total_samples:,}. Check whether files are missing, or correct the number."
         )
     if order.kind == "prepare":
         return Outcome(order.url, index, _bounded(notes))
-    reused = reuse.told(order.previous, _tally(lots)) if order.previous else []
+    reused = reuse.reuse_notes(order.previous, _tally(lots)) if order.previous else []
     scans = joined(files[path] for path in sorted(files) if path.endswith(reuse.SCANS_SUFFIX))
     return Outcome(order.url, index, (*reused, *_bounded(notes)), scans)
 
@@ -185,7 +185,7 @@ def _verified(order: Order, lots: Sequence[Lot]) -> list[str]:
     )
     if not replaced and not missing:
         return [f"{reference}: {files} verified; nothing has changed.", *beside]
-    told = [
+    differences = [
         f"{what}: {first_of(names, MAX_NAMED)}."
         for what, names in (("Replaced", replaced), ("Missing", missing))
         if names
@@ -194,7 +194,14 @@ def _verified(order: Order, lots: Sequence[Lot]) -> list[str]:
     if replaced:  # its stamp may not show it
         advice = "Put them back, or register the files again as a new version, with --reread."
     raise DatasetChanged(
-        " ".join([f"The files of {reference} in {order.url} have changed.", *told, advice, *beside])
+        " ".join(
+            [
+                f"The files of {reference} in {order.url} have changed.",
+                *differences,
+                advice,
+                *beside,
+            ]
+        )
     )
 
 
@@ -221,4 +228,4 @@ def _decoded(what: str, data: bytes, kind: type[_T]) -> _T:
     try:
         return msgspec.msgpack.decode(data, type=kind)
     except UNDECODABLE as error:
-        raise InvalidDataset(f"Its job has left {what}, which cannot be read: {error}.") from None
+        raise InvalidDataset(f"Its job wrote {what}, which cannot be read: {error}.") from None

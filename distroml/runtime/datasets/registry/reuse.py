@@ -1,4 +1,4 @@
-"""What a task tells about the files that it did not read again. Pure."""
+"""What a task reports about the files that it did not read again. Pure."""
 
 from __future__ import annotations
 
@@ -26,11 +26,11 @@ _WHY: Final[dict[Why, str]] = {
     "options": "that {} read with other options",
     "settings": "whose format, labels or types differ from those in {}",
     "code": "that {} read with another version of DistroML or its libraries",
-    "unkept": "of which no scan is at hand from {}",
+    "unkept": "of which no scan is available from {}",
 }
 
 
-def told(previous: DatasetVersion, tally: Mapping[str, int]) -> list[str]:
+def reuse_notes(previous: DatasetVersion, tally: Mapping[str, int]) -> list[str]:
     """What was reused and what that assumes, and why the rest was read."""
     notes, reference = [], previous.reference
     if reused := tally.get(REUSED):

@@ -10,7 +10,7 @@ from typing import Any, Final
 from distroml.runtime.datasets.index import Field
 from distroml.runtime.datasets.schema.value_types import Seen, ValueType, joined
 
-MAX_TOLD_FIELDS = 5
+MAX_REPORTED_FIELDS = 5
 
 _INDEX: Final = re.compile(r"__index_level_\d+__|__null_dask_index__|Unnamed: 0(?:\.\d+)*")
 """These names stay when a table is converted, and its metadata are lost."""
@@ -22,12 +22,12 @@ def is_index(field: Field) -> bool:
 
 
 def index_warnings(fields: Iterable[Field]) -> list[str]:
-    names = [repr(one.name[:40]) for one in fields if is_index(one)][:MAX_TOLD_FIELDS]
-    told = (
+    names = [repr(one.name[:40]) for one in fields if is_index(one)][:MAX_REPORTED_FIELDS]
+    warning = (
         f"Taken for the index of the rows, as pandas writes it: {', '.join(names)}. Samples have it, but a job learns "
         "from it only if dataset_options.inputs names it."
     )
-    return [told] if names else []
+    return [warning] if names else []
 
 
 def type_of(field: Field) -> ValueType:
@@ -35,7 +35,7 @@ def type_of(field: Field) -> ValueType:
 
 
 def field_of(name: str, type: ValueType, *, text: str = "", is_index: bool = False) -> Field:
-    """``text`` is what people are told, if not ``type`` itself."""
+    """``text`` is what is shown to people, if not ``type`` itself."""
     text = text or str(type)
     return Field(name, text, None if type == ValueType(text) else type, is_index)
 
@@ -50,7 +50,7 @@ def all_fields(files: Iterable[Iterable[Field]]) -> list[Field]:
 
 
 class SeenFields:
-    """What only the values tell of the fields of a binary format: the types within JSON, and how large integers are."""
+    """What only the values show about the fields of a binary format: the types within JSON, and how large integers are."""
 
     TYPES: Final = ("json", "uint64")
 

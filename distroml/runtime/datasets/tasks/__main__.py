@@ -12,7 +12,7 @@ import msgspec
 from distroml.errors import DistroMLError
 from distroml.model.datasets.task_jobs import ORDER_VARIABLE, REFUSED_EXIT, RESULTS, Order
 from distroml.runtime.datasets.cache.client import NodeLink
-from distroml.runtime.datasets.reading.waits import patiently
+from distroml.runtime.datasets.reading.waits import with_retries
 from distroml.runtime.datasets.tasks.indexing import index
 from distroml.runtime.datasets.tasks.prefetch import RetryingStore
 from distroml.runtime.datasets.tasks.preparing import prepare
@@ -21,14 +21,16 @@ from distroml.runtime.datasets.tasks.verifying import verify
 
 
 def carry_out(order: Order, rank: Rank, link: NodeLink) -> None:
-    source, store = order.source, RetryingStore(patiently(lambda: link.store(order.url)))
+    source, store = order.source, RetryingStore(with_retries(lambda: link.store(order.url)))
     if source is None:
         scans = (
-            patiently(link.previous_scans, what="the previous version") if order.previous else b""
+            with_retries(link.previous_scans, what="the previous version")
+            if order.previous
+            else b""
         )
         index(rank, store, order.parsing, scans)
         return
-    contents = patiently(lambda: link.index(source), what=f"the index of {source.reference}")
+    contents = with_retries(lambda: link.index(source), what=f"the index of {source.reference}")
     if order.kind == "verify":
         verify(rank, store, contents)
     else:

@@ -1,4 +1,4 @@
-"""Whole documents in samples that keep their borders, so that attention need not cross them."""
+"""Whole documents in samples that keep their boundaries, so that attention need not cross them."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ class Source:
 
 
 def best_fit(lengths: Sequence[int], room: int) -> list[list[int]]:
-    """The numbers of the items in each bin: from the longest on, each goes where it leaves the least room."""
+    """The numbers of the items in each bin: from the longest on, each goes where it leaves the least space."""
     bins: list[list[int]] = []
     with_room: defaultdict[int, list[list[int]]] = defaultdict(list)
     rooms: list[int] = []
@@ -127,7 +127,7 @@ class DocumentPacker(Packer):
         if len(document) > context:
             if self._too_long == "refuse":
                 raise Unfit(
-                    f"has {len(document):,} tokens, and the context is {context:,}. Give a larger --context, or say what "
+                    f"has {len(document):,} tokens, and the context is {context:,}. Give a larger --context, or choose what "
                     "happens to such samples: --too-long drop or --too-long truncate"
                 )
             tally[tasks.TOO_LONG] += 1

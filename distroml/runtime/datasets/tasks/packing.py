@@ -25,7 +25,7 @@ from distroml.runtime.datasets.stores.interface import DataStore
 FILE_BYTES = 64 * 2**20
 """A file ends with the sample that reaches this size."""
 BATCH_CHARACTERS = 2**20
-"""Of text that is tokenized at a time, on all processors."""
+"""Of text that is tokenized at a time, on all CPUs."""
 END_TOKENS: Final = ("<|endoftext|>", "<|end_of_text|>", "</s>", "<eos>", "[EOS]", "[SEP]")
 
 _JSON_TYPES: Final = frozenset({"string", "int64", "float64", "bool", "null"})
@@ -187,8 +187,13 @@ class TokenPacker(Packer):
         self._dtype = dtype_for(size)
         self._sample_bytes = (context + 1) * self._dtype.itemsize
         self._file_bytes = -(-file_bytes // self._sample_bytes) * self._sample_bytes
-        told = {"dtype": self._dtype.name, "context": context, "vocabulary": size, "eos": self._end}
-        self.beside = {"tokens.json": msgspec.json.encode(told) + b"\n"}
+        description = {
+            "dtype": self._dtype.name,
+            "context": context,
+            "vocabulary": size,
+            "eos": self._end,
+        }
+        self.beside = {"tokens.json": msgspec.json.encode(description) + b"\n"}
 
     def taken(self, sample: Sample, number: int) -> str:
         return text_of(sample, self._field)
@@ -215,7 +220,7 @@ def text_of(sample: Sample, field: str) -> str:
     if not isinstance(text, str):
         kind = "null" if text is None else type(text).__name__
         raise Unfit(
-            f"has {kind} in {field!r}, not text. Name another --field, or have a --transform mend or drop it"
+            f"has {kind} in {field!r}, not text. Name another --field, or have a --transform fix or drop it"
         )
     refuse_surrogates(text, repr(field))
     return text

@@ -1,4 +1,4 @@
-"""Reading from a store that may be slow or away. The worker hears of each wait, so that none is taken for a hang."""
+"""Reading from a store that may be slow or unavailable. The worker is notified of each wait, so that none is taken for a hang."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import TypeVar
 
 from distroml.errors import DataAway
 from distroml.runtime.datasets.index import Span
-from distroml.runtime.datasets.reading.waits import patiently
+from distroml.runtime.datasets.reading.waits import with_retries
 from distroml.runtime.datasets.stores.interface import DataStore, Listed, Range
 from distroml.spec.store_urls import is_on_disk
 
@@ -27,20 +27,20 @@ class RetryingStore:
 
     def list(self) -> Iterator[Listed]:
         what = f"the list of files in {self.url}"
-        return iter(patiently(lambda: tuple(self._store.list()), what=what))
+        return iter(with_retries(lambda: tuple(self._store.list()), what=what))
 
     def read(self, name: str, offset: int, length: int) -> Range:
         if is_on_disk(self.url):  # a thread that watches costs more than reading a small file
             with contextlib.suppress(DataAway):
                 return self._store.read(name, offset, length)
-        return patiently(lambda: self._store.read(name, offset, length), what=repr(name))
+        return with_retries(lambda: self._store.read(name, offset, length), what=repr(name))
 
     def write(self, name: str, data: bytes) -> None:
-        patiently(lambda: self._store.write(name, data), what=f"the store to take {name!r}")
+        with_retries(lambda: self._store.write(name, data), what=f"the store to accept {name!r}")
 
 
 def ahead(fetch: Callable[[Span], _T], spans: Iterable[Span]) -> Iterator[_T]:
-    """``map``, with the next spans already under way."""
+    """``map``, with the next spans already in flight."""
     under_way: deque[tuple[int, Future[_T]]] = deque()
     threads = ThreadPoolExecutor(AHEAD_SPANS, "ahead")
     try:

@@ -22,7 +22,7 @@ from distroml.runtime.datasets.formats.interface import Rows, Sample
 from distroml.runtime.datasets.index import Index, Span
 from distroml.runtime.datasets.indexing.parts import encode_part, encode_plan
 from distroml.runtime.datasets.indexing.scanning import scan
-from distroml.runtime.datasets.reading.waits import patiently
+from distroml.runtime.datasets.reading.waits import with_retries
 from distroml.runtime.datasets.stores.interface import DataStore, Listed, Range, Supply
 from distroml.runtime.datasets.tasks.documents import TextPacker
 from distroml.runtime.datasets.tasks.lots import cut
@@ -113,7 +113,7 @@ def _probed(source: Index, supply: Supply, expand: Expand) -> tuple[int, bool]:
         return 0, False
     first = _samples(source, supply, range(len(source.chunks)), lambda _: None, operator.getitem)
     dropped = 0
-    with contextlib.suppress(Unfit):  # the lot that has this sample says so
+    with contextlib.suppress(Unfit):  # the lot that has this sample reports it
         for number, sample in islice(first, MAX_PROBED):
             if made := expand(sample, number):
                 return dropped, any(map(has_files, made))
@@ -155,7 +155,7 @@ def _samples(
     """Each with its id."""
 
     def fetch(span: Span) -> bytes:
-        return patiently(lambda: supply.fetch(span), what=repr(span.file))
+        return with_retries(lambda: supply.fetch(span), what=repr(span.file))
 
     shared_of = functools.lru_cache(1)(fetch)
     done_bytes = 0

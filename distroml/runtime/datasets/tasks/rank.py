@@ -1,4 +1,4 @@
-"""One rank of a dataset job: it does those of its lots that have left no file yet, and tells how far it is."""
+"""One rank of a dataset job: it does those of its lots that have left no file yet, and reports its progress."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from distroml.common.files import replacing
 from distroml.model.datasets.task_jobs import LOT_SUFFIX, TOTAL_BYTES, TOTAL_FILES, Lot
 from distroml.runtime.datasets.tasks.lots import dealt
 
-TELL_S = 0.5
+REPORT_INTERVAL_S = 0.5
 
 Reached = Callable[[int], None]
-"""Is told how many bytes of a lot are done."""
+"""Is called with how many bytes of a lot are done."""
 
 
 class Rank:
@@ -30,7 +30,7 @@ class Rank:
         self.number, self.world_size, self.results = number, world_size, results
         self._totals: dict[str, int] = {}
         self._finished_bytes = 0
-        self._told_s = 0.0
+        self._reported_s = 0.0
         results.mkdir(exist_ok=True)
 
     def work(
@@ -60,6 +60,6 @@ class Rank:
             draft.write_bytes(data)
 
     def _reached(self, size_bytes: int) -> None:
-        if time.monotonic() - self._told_s >= TELL_S:
-            self._told_s = time.monotonic()
+        if time.monotonic() - self._reported_s >= REPORT_INTERVAL_S:
+            self._reported_s = time.monotonic()
             distroml.log(self._totals, step=self._finished_bytes + size_bytes)

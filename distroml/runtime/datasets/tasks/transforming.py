@@ -17,7 +17,7 @@ from distroml.runtime.datasets.tasks.packing import Unfit
 
 Expand = Callable[[Sample, int], list[Sample]]
 """Of a sample and its id. Raises ``Unfit``."""
-_MAY_PASS = (MemoryError, ConnectionError, TimeoutError)
+_TRANSIENT_ERRORS = (MemoryError, ConnectionError, TimeoutError)
 """After these the job starts again; after any other it would only fail again."""
 
 
@@ -37,7 +37,7 @@ def expander(name: str | None, code: Path) -> Expand:
             made = function(*arguments)
             is_several = isinstance(made, Iterable) and not isinstance(made, Mapping | str | bytes)
             found = list(made) if is_several else [] if made is None else [made]
-        except _MAY_PASS:
+        except _TRANSIENT_ERRORS:
             raise
         except Exception as error:
             traceback.print_exc()
@@ -63,7 +63,7 @@ def _load(name: str, code: Path) -> Callable[..., Any]:
     try:
         function = pkgutil.resolve_name(name)
         function = function() if isinstance(function, type) else function
-    except _MAY_PASS:
+    except _TRANSIENT_ERRORS:
         raise
     except Exception as error:
         traceback.print_exc()

@@ -1,4 +1,4 @@
-"""The loop of a voter that brings its outbox and its history into the database. Nothing waits for it."""
+"""The loop of a voter that writes its outbox and its history to the database. Nothing waits for it."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from distroml.runtime.integrations.postgres.points import Copied, copy_points, h
 
 INTERVAL_S: Final = 1.0
 RETRY_RUN_S: Final = 30.0
-"""How long a run that the database refused is passed over."""
+"""How long a run that the database refused is skipped."""
 MAX_PENDING_RUNS: Final = 200_000
 
 _ADD_CLUSTER: Final = "INSERT INTO clusters VALUES ($1, $2) ON CONFLICT DO NOTHING"
@@ -61,7 +61,7 @@ class Archiver:
         release: Callable[[str], None],
     ) -> None:
         self.pending: dict[str, float] = {}
-        """By job: since when the database may lack something of it, in Unix seconds."""
+        """By job: since when the database may be missing some of it, in Unix seconds."""
         self.up = False
         self.points = 0
         self.errors = Counter(database=0, run=0)
@@ -121,8 +121,8 @@ class Archiver:
 
     def _on_written(self, written: Written, local: bool) -> None:
         job_id = written.key.job_id
-        has_room = job_id in self.pending or len(self.pending) < MAX_PENDING_RUNS
-        if written.key.kind == "metrics" and has_room:
+        has_capacity = job_id in self.pending or len(self.pending) < MAX_PENDING_RUNS
+        if written.key.kind == "metrics" and has_capacity:
             self._reported.add(job_id)
             self._touch(job_id)
 
@@ -180,7 +180,9 @@ class Archiver:
         if trouble and trouble != self._trouble:
             _log.warning("archive: the database cannot be used, so changes wait: %s", trouble)
         elif self._trouble and not trouble:
-            _log.info("archive: the database is back; %d runs wait", len(self.pending))
+            _log.info(
+                "archive: the database is available again; %d runs are waiting", len(self.pending)
+            )
         self.up, self._trouble = not trouble, trouble
 
     async def _try(self, job_id: str) -> bool:
@@ -240,7 +242,9 @@ class Archiver:
 
     def _finish(self, job_id: str) -> None:
         if job_id in self._reported and self._history.evicted(job_id):
-            self.losses.add("histories", 1, f"that of job {job_id} had to make room for others")
+            self.losses.add(
+                "histories", 1, f"that of job {job_id} was evicted to free space for others"
+            )
         del self.pending[job_id]
         self._reported.discard(job_id)
         self._differing.discard(job_id)

@@ -55,7 +55,7 @@ class Database:
             self._idle.pop().terminate()
 
     async def migrate(self) -> bool:
-        """Bring the tables to this version; returns whether they were older. Raises DatabaseError."""
+        """Migrate the tables to this version; returns whether they were older. Raises DatabaseError."""
         async with self._transaction(TRANSACTION_TIMEOUT_S) as connection:
             if not await schema.is_behind(connection):
                 return False
@@ -78,7 +78,7 @@ class Database:
                 await connection.execute("COMMIT")
         except _FAILURES as error:
             # Further lines quote the rows.
-            raise DatabaseError(str(error).partition("\n")[0] or "no answer in time") from error
+            raise DatabaseError(str(error).partition("\n")[0] or "no response in time") from error
 
     @contextlib.asynccontextmanager
     async def _begun(self) -> AsyncIterator[asyncpg.Connection]:

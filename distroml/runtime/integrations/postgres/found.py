@@ -1,4 +1,4 @@
-"""What is asked of the archive, and what it answers. This needs no driver."""
+"""Queries of the archive, and their results. This needs no driver."""
 
 from __future__ import annotations
 

@@ -113,11 +113,11 @@ class Outbox:
             _log.warning("archive: %s is not on disk before a snapshot: %r", self._path, error)
 
     async def peek(self, job_id: str) -> Batch | None:
-        """What is to be written next of a job. An import can bring an id back; its earlier run comes first."""
+        """What is to be written next of a job. An import can reintroduce an id; its earlier run comes first."""
         return await self._in_thread(lambda: self._peek(job_id))
 
     async def remove(self, batch: Batch, *, with_run: bool) -> None:
-        """Forget what the database has committed. What was added since stays."""
+        """Delete what the database has committed. What was added since stays."""
         await self._in_thread(lambda: self._remove(batch, with_run))
 
     async def _in_thread(self, work: Callable[[], _T]) -> _T:
@@ -127,7 +127,7 @@ class Outbox:
         self._path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         try:
             return self._open()
-        except sqlite3.OperationalError:  # no room or no access: the file itself may be sound
+        except sqlite3.OperationalError:  # no disk space or no access: the file itself may be sound
             raise
         except sqlite3.DatabaseError as error:
             self._file.close()
@@ -157,7 +157,9 @@ class Outbox:
         while count := min(len(self._buffer), BATCH_CHANGES):
             taken = [self._buffer.popleft() for _ in range(count)]
             if self.size_bytes >= MAX_BYTES:
-                self._losses.add("changes", count, f"{self._path} is full; bring the database back")
+                self._losses.add(
+                    "changes", count, f"{self._path} is full; make the database available again"
+                )
                 continue
             try:
                 self._insert(taken)

@@ -68,7 +68,7 @@ async def copy_points(
     connection: Connection, run_key: int, history: HistoryStore, job: Job
 ) -> Copied:
     """Copy the next batch. The caller has the job's lock."""
-    copied, room_bytes = Copied(), BATCH_BYTES
+    copied, remaining_bytes = Copied(), BATCH_BYTES
     heads = heads_of(history, job)
     found = await connection.fetch(_CURSORS, run_key) if heads else ()
     cursors = {(generation, rank): seq for generation, rank, seq in found}
@@ -78,7 +78,7 @@ async def copy_points(
             continue
         first, readable = history.span(key)
         start = max(cursor, first)
-        records = history.read(key, start, room_bytes)
+        records = history.read(key, start, remaining_bytes)
         points, unusable = _points_of(records)
         end, dropped = start + len(records), start - cursor + unusable
         if points:
@@ -87,8 +87,8 @@ async def copy_points(
         copied.points += len(points)
         copied.dropped_records += dropped
         copied.complete &= end >= head
-        room_bytes -= sum(map(len, records))
-        if room_bytes <= 0 or (records and end < readable):
+        remaining_bytes -= sum(map(len, records))
+        if remaining_bytes <= 0 or (records and end < readable):
             copied.complete, copied.full = False, True
             break
     return copied

@@ -1,4 +1,4 @@
-"""Answers the API from the database, on any node."""
+"""Serves the API from the database, on any node."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from distroml.runtime.integrations.postgres.writing import JOB_LOCK
 
 CONNECTIONS: Final = 4
 MAX_REQUESTS: Final = 16
-"""More are refused at once, so that a silent database cannot use up the API's places."""
+"""More are refused at once, so that an unresponsive database cannot use up the API's request slots."""
 
 _RUNS: Final = """
 SELECT run_key, record, project_uid, forgotten_at, (

@@ -62,7 +62,7 @@ async def key_of(connection: Connection, cluster_uid: str, run: Run) -> int | No
 
 
 async def set_apart_undone(connection: Connection, cluster_uid: str, run: Run) -> None:
-    """Keep what a lost cluster wrote of a run after its backup, as a forgotten run of its own. The caller has the job's lock."""
+    """Keep what a lost cluster wrote of a run after its backup, as a deleted run of its own. The caller has the job's lock."""
     if run.job.submit_index >= run.refounded_index:
         return
     query = f"SELECT run_key, record FROM runs WHERE {_THE_RUN} AND log_index < $4"

@@ -27,7 +27,7 @@ from distroml.spec.tracking import Progress, TrackerStatus
 INTERVAL_S = 3.0
 BATCH_INTERVAL_S = {"wandb": 15.0}
 """While a job runs. W&B limits the requests of a whole project, and its library sends at this pace."""
-SIGN_OF_LIFE_S = 30.0
+HEARTBEAT_S = 30.0
 MAX_BACKOFF_S = 10.0
 SETTLE_S = 3.0
 """The last records of a job may arrive after its end."""
@@ -63,7 +63,7 @@ class Follower:
         self._reader = self._new_reader()
         self._described: Labels | None = None
         self._began_s = sources.monotonic()
-        self._sign_due_s = self._batch_due_s = self._began_s
+        self._heartbeat_due_s = self._batch_due_s = self._began_s
         self._finish_due_s: float | None = None
         self._backoff_s = 0.0
         self.due_s = self._began_s
@@ -80,7 +80,7 @@ class Follower:
             await self._advance()
             self._backoff_s = 0.0
         except DistroMLError:
-            pass  # no quorum, another leader, or the job is removed: the state will tell
+            pass  # no quorum, another leader, or the job is removed: the state will show which
         except TrackerError as error:
             await self._failed(str(error), error.wait_s, is_final=isinstance(error, RunDeleted))
         except OSError as error:
@@ -140,13 +140,13 @@ class Follower:
         if not self._progress.batch:
             await self._record(batch=reader.next_batch(self._progress))
         before = self._progress
-        if before.batch or now_s >= self._sign_due_s:
+        if before.batch or now_s >= self._heartbeat_due_s:
             rows = await reader.rows(before)
             incomplete = before.incomplete or reader.has_gap(before)
             offset = await sink.write(before, rows, reader)
             step = max(rows[-1].step, before.step or 0) if rows else before.step
             await self._record(batch=(), offset=offset, step=step, incomplete=incomplete)
-            self._sign_due_s = now_s + SIGN_OF_LIFE_S
+            self._heartbeat_due_s = now_s + HEARTBEAT_S
         if before.batch and reader.is_behind:
             self.due_s = now_s
         elif before.batch:

@@ -28,7 +28,7 @@ _PER_REQUEST: Final = {"metrics": 1000, "params": 100, "tags": 100}
 _API: Final = "/api/2.0/mlflow/"
 _RUN_TAG: Final = "distroml.run_id"
 _LABELS_TAG: Final = "distroml.labels"
-"""Lists the tags that came from the job's labels, to tell them from those that people add in MLflow."""
+"""Lists the tags that came from the job's labels, to distinguish them from those that people add in MLflow."""
 _STATUSES: Final = {JobStatus.COMPLETED: "FINISHED", JobStatus.FAILED: "FAILED"}
 _KEY_PART: Final = re.compile(r"[\w -][\w. :-]*")
 _DATABRICKS: Final = re.compile(r"https://[^/]+\.(databricks\.com|azuredatabricks\.net)(/|\Z)")
@@ -115,7 +115,7 @@ class MlflowSink:
 
     async def finish(self, progress: Progress) -> None:
         job, run_id = self._job, progress.run
-        # MLflow chooses the ids of runs, so a request of a former leader may have left an empty twin.
+        # MLflow chooses the ids of runs, so a request of a former leader may have left an empty duplicate.
         for other in await self._search((await self._run(run_id)).info.experiment_id):
             if other.info.run_id != run_id and not other.data.params:
                 await self._post("runs/delete", run_id=other.info.run_id)
@@ -197,7 +197,7 @@ class MlflowSink:
             await self._server.post(_API + path, {"run_id": run_id, **body}, Reply)
         except TrackerError as error:
             if error.status == HTTPStatus.BAD_REQUEST and path != "runs/delete":
-                await self._run(run_id)  # the answer for a deleted run is that for any bad value
+                await self._run(run_id)  # the response for a deleted run is that for any bad value
             raise
 
 

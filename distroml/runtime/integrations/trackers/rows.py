@@ -26,7 +26,7 @@ PORTION_BYTES = 32 * 1024
 """Decoded before the event loop gets its turn again."""
 BLOCK_STEPS = 1024
 MAX_BLOCKS = 50_000
-"""About 15 MB, for up to 50 million points. Beyond it the oldest are forgotten."""
+"""About 15 MB, for up to 50 million points. Beyond it the oldest are evicted."""
 
 Stream = tuple[int, int]
 """Generation and rank."""
@@ -82,16 +82,22 @@ class RowReader:
         unsent = list(self.unsent(progress))
         earlier, self._earlier_ends = self._earlier_ends, _ends(unsent)
         batch: list[RecordRange] = []
-        room_bytes, self.is_behind = BATCH_BYTES, False
+        remaining_bytes, self.is_behind = BATCH_BYTES, False
         for one in unsent:
             end = earlier.get((one.generation, one.rank), 0) if one.rank else one.end
             if end <= one.first:
                 continue
-            records = self._store.read(self._key(one), one.first, room_bytes)[: end - one.first]
+            records = self._store.read(self._key(one), one.first, remaining_bytes)[
+                : end - one.first
+            ]
             if records:
                 batch.append(replace(one, end=one.first + len(records)))
-                room_bytes -= sum(map(len, records))
-            if one.first + len(records) < end or room_bytes <= 0 or len(batch) == MAX_BATCH_RANGES:
+                remaining_bytes -= sum(map(len, records))
+            if (
+                one.first + len(records) < end
+                or remaining_bytes <= 0
+                or len(batch) == MAX_BATCH_RANGES
+            ):
                 self.is_behind = True
                 break
         return tuple(batch)

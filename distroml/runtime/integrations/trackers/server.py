@@ -16,13 +16,13 @@ from distroml.runtime.control.masking import Mask
 from distroml.runtime.integrations.trackers.sink import RunDeleted, TrackerError
 from distroml.runtime.integrations.webhooks.posting import AllowedSockets, cause_of
 
-ANSWER_TIMEOUT_S = 30.0
-MAX_ANSWER_BYTES = 4 * 1024 * 1024
+RESPONSE_TIMEOUT_S = 30.0
+MAX_RESPONSE_BYTES = 4 * 1024 * 1024
 USUAL_WAIT_S = 30.0
 """After a 429 that does not say how long."""
 MAX_WAIT_S = 3600.0
 
-_Answer = TypeVar("_Answer")
+_Response = TypeVar("_Response")
 
 
 class Reply(msgspec.Struct):
@@ -33,7 +33,7 @@ class Reply(msgspec.Struct):
     errors: list[Reply] | None = None
 
     @property
-    def complaint(self) -> str:
+    def error_text(self) -> str:
         return self.errors[0].message if self.errors else self.error or self.message
 
 
@@ -52,17 +52,17 @@ class Server:
         self._sockets = AllowedSockets(allowed)
         self._session = aiohttp.ClientSession(
             connector=aiohttp.TCPConnector(socket_factory=self._sockets),
-            timeout=aiohttp.ClientTimeout(total=ANSWER_TIMEOUT_S),
+            timeout=aiohttp.ClientTimeout(total=RESPONSE_TIMEOUT_S),
             headers=headers if secret else None,
         )
 
     async def close(self) -> None:
         await self._session.close()
 
-    async def get(self, path: str, query: Mapping[str, str], kind: type[_Answer]) -> _Answer:
+    async def get(self, path: str, query: Mapping[str, str], kind: type[_Response]) -> _Response:
         return self._decoded(*await self._request("GET", path, params=query), kind)
 
-    async def post(self, path: str, body: object, kind: type[_Answer]) -> _Answer:
+    async def post(self, path: str, body: object, kind: type[_Response]) -> _Response:
         return self._decoded(*await self._request("POST", path, json=body), kind)
 
     async def _request(
@@ -75,38 +75,40 @@ class Server:
                 body = bytearray()
                 async for chunk in response.content.iter_any():
                     body += chunk
-                    if len(body) > MAX_ANSWER_BYTES:
-                        raise TrackerError(f"{self.url} answered over {MAX_ANSWER_BYTES} bytes")
+                    if len(body) > MAX_RESPONSE_BYTES:
+                        raise TrackerError(
+                            f"{self.url} responded with over {MAX_RESPONSE_BYTES} bytes"
+                        )
                 return response, bytes(body)
         except TimeoutError:
-            raise TrackerError(f"{self.url}: no answer within {ANSWER_TIMEOUT_S:g} s") from None
+            raise TrackerError(f"{self.url}: no response within {RESPONSE_TIMEOUT_S:g} s") from None
         except (aiohttp.ClientError, OSError, ValueError) as error:
             refusal = None if self._sockets.made else self._sockets.refusal
             raise TrackerError(f"{self.url}: {refusal or cause_of(error)}") from None
 
     def _decoded(
-        self, response: aiohttp.ClientResponse, body: bytes, kind: type[_Answer]
-    ) -> _Answer:
-        status, complaint = response.status, ""
+        self, response: aiohttp.ClientResponse, body: bytes, kind: type[_Response]
+    ) -> _Response:
+        status, error_text = response.status, ""
         try:
             reply = msgspec.json.decode(body or b"{}", type=Reply)
-            complaint = reply.complaint
+            error_text = reply.error_text
             if status == HTTPStatus.OK and not reply.errors:
                 return msgspec.json.decode(body or b"{}", type=kind)
         except UNDECODABLE:
             if status >= HTTPStatus.BAD_REQUEST and not body.lstrip().startswith(b"<"):
-                complaint = body.decode(errors="replace").strip()
+                error_text = body.decode(errors="replace").strip()
         parts = (
-            f"{self.url} answered {status}",
-            self._mask.text(complaint),
-            _advice(status, complaint),
+            f"{self.url} responded with {status}",
+            self._mask.text(error_text),
+            _advice(status, error_text),
         )
         error = RunDeleted if status == HTTPStatus.GONE else TrackerError
         raise error("; ".join(filter(None, parts)), status, _wait_s(status, response.headers))
 
 
 def _wait_s(status: int, headers: Mapping[str, str]) -> float:
-    """W&B sends RateLimit-Reset with every answer; it is the time until the project's quota is renewed."""
+    """W&B sends RateLimit-Reset with every response; it is the time until the project's quota is renewed."""
     is_limited = status == HTTPStatus.TOO_MANY_REQUESTS
     for name in ("Retry-After", "RateLimit-Reset") if is_limited else ("Retry-After",):
         if re.fullmatch(r"[0-9]+(\.[0-9]+)?", seconds := headers.get(name, "")):
@@ -114,11 +116,11 @@ def _wait_s(status: int, headers: Mapping[str, str]) -> float:
     return USUAL_WAIT_S if is_limited else 0.0
 
 
-def _advice(status: int, complaint: str) -> str:
-    if complaint.startswith("Invalid Host header"):
+def _advice(status: int, error_text: str) -> str:
+    if error_text.startswith("Invalid Host header"):
         return "add this host and port to --allowed-hosts of 'mlflow server'"
     if status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN):
         return "check the secret that 'tracking' names, and its rights"
     if status < HTTPStatus.MULTIPLE_CHOICES:
-        return "that is not what this tracker answers when it succeeds"
+        return "that is not how this tracker responds when it succeeds"
     return "redirects are not followed" if status < HTTPStatus.BAD_REQUEST else ""

@@ -10,12 +10,12 @@ from typing import NamedTuple
 from distroml.runtime.integrations.trackers.follower import Follower, Sources
 from distroml.runtime.wakeups import pause
 
-LOOK_EVERY_S = 0.5
+POLL_INTERVAL_S = 0.5
 JOBS_PER_TURN = 500
 MAX_TURNS = 32
 """At a time. This also bounds what followers add to the log."""
 MAX_TURNS_PER_TRACKER = 4
-"""Within one project, so that a silent server holds up neither other trackers nor other projects."""
+"""Within one project, so that an unresponsive server holds up neither other trackers nor other projects."""
 
 
 class _Key(NamedTuple):
@@ -36,7 +36,7 @@ class TrackingService:
         """For as long as the node runs."""
         try:
             while True:
-                await pause(LOOK_EVERY_S)
+                await pause(POLL_INTERVAL_S)
                 self._followers = await self._wanted() if self._leads() else {}
                 self._turns = {key: turn for key, turn in self._turns.items() if not turn.done()}
                 for key, turn in self._turns.items():

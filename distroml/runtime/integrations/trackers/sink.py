@@ -15,7 +15,7 @@ class TrackerError(Exception):
     """A tracker cannot be fed now. The job's readers see the message.
 
     Args:
-        status: of the server's answer, if there was one.
+        status: of the server's response, if there was one.
         wait_s: the pause that the server has asked for.
     """
 
@@ -48,4 +48,4 @@ class Sink(Protocol):
         """Store the rows of the batch and return the next offset. Without rows it is a sign of life."""
 
     async def finish(self, progress: Progress) -> None:
-        """Tell how the job has ended."""
+        """Report how the job has ended."""

@@ -87,7 +87,7 @@ class TensorboardSink:
         try:
             await self._threads.run(self._job.project, work, WRITE_TIMEOUT_S)
         except StoreError:
-            raise TrackerError(f"the file system of {self._file.parent} does not answer") from None
+            raise TrackerError(f"the file system of {self._file.parent} does not respond") from None
         except OSError as error:
             hint = " (symbolic links are not followed)" if self._confined else ""
             raise TrackerError(f"cannot write {self._file}: {error.strerror}{hint}") from None
@@ -123,7 +123,7 @@ def write_at(path: Path, offset: int, data: bytes, *, confined: bool) -> None:
             raise TrackerError(f"{path} is a hard link, so it may be somebody else's file")
         if found.st_size < offset:
             raise TrackerError(
-                f"{path} lacks what was written before: it was deleted, or the voters do not share its directory"
+                f"{path} is missing what was written before: it was deleted, or the voters do not share its directory"
             )
         file.seek(offset)
         file.write(data)

@@ -1,6 +1,6 @@
 """A run in Weights & Biases, through the two requests with which its library keeps one.
 
-That library needs a process for each run, does not say what has arrived, and connects wherever it is redirected to. Lines of a run's
+That library needs a process for each run, does not report what has arrived, and connects wherever it is redirected to. Lines of a run's
 history are sent with their offset, so a batch may be repeated.
 """
 
@@ -43,7 +43,7 @@ query RunResumeStatus($project: String, $entity: String, $name: String!) {
   model(name: $project, entityName: $entity) { bucket(name: $name, missingOk: true) { config tags } }
 }"""
 _SENT: Final = "distroml_labels"
-"""In a run's configuration: the job's labels as last sent, to tell them from what people set in W&B."""
+"""In a run's configuration: the job's labels as last sent, to distinguish them from what people set in W&B."""
 _SITES: Final = (
     (r"://api\.wandb\.", "://wandb."),
     (r"://(?:api\.)?((?:qa\.)?forge\.coreweave\.com)(?:/api/wandb)?\Z", r"://\1/wandb"),
@@ -72,7 +72,7 @@ class _Data(Struct, rename="camel"):
     upsert_bucket: _Upserted
 
 
-class _Answer(Struct):
+class _UpsertResponse(Struct):
     data: _Data
 
 
@@ -89,7 +89,7 @@ class _ReadData(Struct):
     model: _Model | None = None
 
 
-class _ReadAnswer(Struct):
+class _ReadResponse(Struct):
     data: _ReadData
 
 
@@ -120,7 +120,7 @@ class WandbSink:
         entity, project, name = map(unquote, progress.run.split("/"))
         variables = {"entity": entity, "project": project, "name": name}
         body = {"operationName": "RunResumeStatus", "query": _READ, "variables": variables}
-        model = (await self._server.post("/graphql", body, _ReadAnswer)).data.model
+        model = (await self._server.post("/graphql", body, _ReadResponse)).data.model
         if not (stored := model and model.bucket):  # W&B makes it again, or says that it is deleted
             await self.create()
             return
@@ -188,8 +188,8 @@ class WandbSink:
             **fields,
         }
         body = {"operationName": "UpsertBucket", "query": _UPSERT, "variables": variables}
-        answer = await self._server.post("/graphql", body, _Answer)
-        return answer.data.upsert_bucket.bucket.project
+        response = await self._server.post("/graphql", body, _UpsertResponse)
+        return response.data.upsert_bucket.bucket.project
 
     async def _stream(self, progress: Progress, body: object) -> None:
         await self._server.post(f"/files/{progress.run}/file_stream", body, Reply)

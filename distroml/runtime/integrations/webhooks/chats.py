@@ -1,6 +1,6 @@
 """Which chat is behind a webhook's URL, and the body that it accepts. Pure.
 
-Where the URL does not tell, its owner ends it with ``#chat=NAME``. A fragment is never sent, and fits wherever a URL does.
+Where the URL does not identify the chat, its owner ends it with ``#chat=NAME``. A fragment is never sent, and fits wherever a URL does.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ def chat_of(url: URL) -> Chat | None:
 
 
 def hint_for(url: URL) -> str:
-    """What to add to the result of an attempt. A workflow of Teams answers 202 also to what it drops."""
+    """What to add to the result of an attempt. A workflow of Teams responds with 202 also to what it drops."""
     chat = None if chat_of(url) else _matching(url, _POSSIBLE)
     return f"; if this is {chat.title()}, end its URL with #{OPTION}{chat}" if chat else ""
 

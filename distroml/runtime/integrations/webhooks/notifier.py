@@ -23,10 +23,10 @@ from distroml.runtime.integrations.webhooks.message import new_secret
 from distroml.runtime.integrations.webhooks.posting import post
 from distroml.runtime.wakeups import pause
 
-LOOK_EVERY_S = 0.5
+POLL_INTERVAL_S = 0.5
 MAX_SENDING = 64
 MAX_SENDING_PER_PROJECT = 8
-"""So that the silent receivers of one project do not hold up the others."""
+"""So that the unresponsive receivers of one project do not hold up the others."""
 BEGIN_TIMEOUT_S = (LEASE_S - ANSWER_TIMEOUT_S) / 2
 """An attempt that begins within this is over before its lease is."""
 END_TIMEOUT_S = 60.0
@@ -66,11 +66,11 @@ class Notifier:
         """Attempts of this node."""
 
     def start(self) -> None:
-        """Begin to look for what is due."""
+        """Start polling for what is due."""
         self.task = asyncio.create_task(self._run(), name="notifier")
 
     async def stop(self) -> None:
-        """Begin no more attempts. Those under way get a moment to record their result, which spares a repetition."""
+        """Begin no more attempts. Those in flight get a moment to record their result, which spares a repetition."""
         if self.task is not None:
             self.task.cancel()
         if attempts := set(self._sending.values()):
@@ -81,7 +81,7 @@ class Notifier:
 
     async def _run(self) -> None:
         while True:
-            await pause(LOOK_EVERY_S)
+            await pause(POLL_INTERVAL_S)
             if self._leads():
                 for project, outbox in self._state().notifications.outboxes.items():
                     self._begin_due(project, outbox)

@@ -65,19 +65,19 @@ async def post(
             ) as session,
             session.post(url, data=body, allow_redirects=False) as response,
         ):
-            attempt = _answered(response.status, response.headers.get("Retry-After", ""))
+            attempt = _attempt_for(response.status, response.headers.get("Retry-After", ""))
             return attempt._replace(result=attempt.result + hint_for(url))
     except InvalidSpec as error:
         return Attempt(DeliveryStatus.FAILED, error.detail)
     except TimeoutError:
-        return Attempt(DeliveryStatus.PENDING, f"no answer within {timeout_s:g} s")
+        return Attempt(DeliveryStatus.PENDING, f"no response within {timeout_s:g} s")
     except (aiohttp.ClientError, OSError, ValueError) as error:
         refusal = None if sockets.made else sockets.refusal
         return Attempt(DeliveryStatus.PENDING, refusal or cause_of(error))
 
 
-def _answered(status: int, retry_after: str) -> Attempt:
-    result = f"answered {status}"
+def _attempt_for(status: int, retry_after: str) -> Attempt:
+    result = f"responded with {status}"
     if 200 <= status < 300:
         return Attempt(DeliveryStatus.DELIVERED, result)
     if status == HTTPStatus.GONE:
@@ -97,9 +97,9 @@ def cause_of(error: Exception) -> str:
     if isinstance(error, aiohttp.ClientSSLError):
         return "the TLS handshake failed"
     if isinstance(error, aiohttp.ClientConnectorDNSError | ValueError):
-        return "its name is not known"
+        return "its name cannot be resolved"
     if isinstance(error, aiohttp.ClientConnectorError):
         return (
-            f"cannot connect: {os.strerror(error.errno) if error.errno else 'no address answers'}"
+            f"cannot connect: {os.strerror(error.errno) if error.errno else 'no address responds'}"
         )
-    return "the connection broke, or the answer is not HTTP"
+    return "the connection broke, or the response is not HTTP"

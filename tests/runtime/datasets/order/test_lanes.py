@@ -18,7 +18,7 @@ from distroml.runtime.datasets.order.keyed import permuted
 from distroml.runtime.datasets.order.lanes import LaneOrder
 from distroml.runtime.datasets.order.mixing import MixedOrder, drawn_before, shares_of
 from distroml.runtime.datasets.order.permutation import Schedule
-from distroml.runtime.datasets.order.sizing import SEQUENTIAL, in_play_bytes, lanes_for
+from distroml.runtime.datasets.order.sizing import SEQUENTIAL, lanes_for, working_set_bytes
 
 MIB = 1024**2
 FILES = st.lists(st.lists(st.integers(1, 40), max_size=5), min_size=1, max_size=12).filter(any)
@@ -127,7 +127,7 @@ def test_a_shard_reads_its_own_chunks_in_every_epoch(batch_size, count):
 
 
 @pytest.mark.parametrize("epoch", [0, 1])
-def test_a_chunk_is_not_needed_beyond_its_reach_and_few_are_in_play(epoch):
+def test_a_chunk_is_not_needed_beyond_its_reach_and_the_working_set_is_small(epoch):
     mixed, steps = alone(usual(), 256)
     draws = mixed.draws(range(epoch * steps, (epoch + 1) * steps), [0], 1)
     assert sorted(draws.ids) == list(range(51_200))
@@ -241,9 +241,11 @@ def test_lanes_follow_the_size_of_the_dataset_and_of_its_chunks(size, workers, c
     assert lanes_for(size, workers=workers) == Lanes(count=count, window_chunks=window)
 
 
-def test_what_is_in_play_follows_the_shards_of_a_host_and_never_exceeds_the_dataset():
+def test_the_working_set_follows_the_shards_of_a_host_and_never_exceeds_the_dataset():
     large, small = extent(10**6), extent(10)
-    assert in_play_bytes(large, lanes_for(large), 8, 8) == 1537 * MIB
-    assert in_play_bytes(large, lanes_for(large), 1, 8) == 193 * MIB
-    assert in_play_bytes(small, lanes_for(small), 8, 8) == 10 * MIB
-    assert in_play_bytes(large, Lanes(order=SEQUENTIAL, count=1, window_chunks=1), 1, 8) < 3 * MIB
+    assert working_set_bytes(large, lanes_for(large), 8, 8) == 1537 * MIB
+    assert working_set_bytes(large, lanes_for(large), 1, 8) == 193 * MIB
+    assert working_set_bytes(small, lanes_for(small), 8, 8) == 10 * MIB
+    assert (
+        working_set_bytes(large, Lanes(order=SEQUENTIAL, count=1, window_chunks=1), 1, 8) < 3 * MIB
+    )

@@ -17,7 +17,7 @@ from distroml.errors import InvalidDataset, NotFound
 from distroml.runtime.datasets.index import decode, encode
 from distroml.runtime.datasets.previews import picking, showing
 from distroml.runtime.datasets.previews.decoder import preview_of
-from distroml.runtime.datasets.previews.documents import MAX_ANSWER_BYTES, Preview, Wanted
+from distroml.runtime.datasets.previews.documents import MAX_RESPONSE_BYTES, Preview, Wanted
 from distroml.runtime.datasets.stores.direct import DirectSupply
 from distroml.runtime.datasets.stores.local import LocalStore
 from tests.runtime.datasets.indexed import index_of, samples_of
@@ -81,7 +81,7 @@ def test_the_answer_is_bounded(fields: int, tmp_path: Path) -> None:
     found = preview(tmp_path)
     assert found.truncated
     assert ids_of(found) == list(range(len(found.samples)))
-    assert MAX_ANSWER_BYTES / 2 < len(msgspec.json.encode(found)) <= MAX_ANSWER_BYTES
+    assert MAX_RESPONSE_BYTES / 2 < len(msgspec.json.encode(found)) <= MAX_RESPONSE_BYTES
 
 
 @pytest.mark.parametrize(

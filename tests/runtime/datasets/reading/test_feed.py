@@ -133,8 +133,8 @@ def test_a_call_is_repeated_while_its_store_is_away():
         return answer
 
     with pytest.raises(DatasetChanged):
-        waits.patiently(call)
-    assert waits.patiently(call) == "here"
+        waits.with_retries(call)
+    assert waits.with_retries(call) == "here"
 
 
 def test_a_replaced_file_is_refused_by_the_step_that_needs_it(member, tmp_path):

@@ -169,7 +169,7 @@ def answered(**message: Any) -> dict[str, Any]:
         (PLAIN, {"messages": ["q", "a"]}, "neither role and content .* message 1"),
         (PLAIN, {"conversations": [{"from": "bob", "value": "q"}]}, "'bob' as the speaker"),
         (PLAIN, answered(content=None), "neither role and content .* message 2"),
-        (PLAIN, answered(content=[{"type": "image"}]), "something else than text"),
+        (PLAIN, answered(content=[{"type": "image"}]), "something other than text"),
         (PLAIN, answered(content=[{"type": "text", "text": "a"}]), "prints as a Python list"),
         (PLAIN, answered(content="\ud800"), "surrogate"),
         (PLAIN, answered(content="a", weight=0.5), "weight 0.5"),
@@ -189,7 +189,7 @@ def answered(**message: Any) -> dict[str, Any]:
         ),
         ("{{ raise_exception('Roles must alternate.') }}", ONE, "fail: Roles must alternate. Have"),
         ("{{ messages.pop() }}", ONE, "unsafe"),
-        ("{{ [1, 2] | random }}", ONE, "draws at random"),
+        ("{{ [1, 2] | random }}", ONE, "uses randomness"),
         ("\n{% if %}", ONE, "error in line 2"),
     ],
 )

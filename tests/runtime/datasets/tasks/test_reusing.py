@@ -226,7 +226,7 @@ def test_other_options_other_code_and_lost_scans_read_all_and_say_so(
     assert why().startswith("40 that wiki@1 read with another version of DistroML")
     for scans in (b"", first.scans[:-1], b"\x91\xc4\x01x"):
         versions.last = Outcome(first.url, first.index, (), scans)
-        assert why() == "40 of which no scan is at hand from wiki@1."
+        assert why() == "40 of which no scan is available from wiki@1."
 
 
 def test_a_file_without_a_stamp_is_always_read(versions: Versions, store: Tagged) -> None:

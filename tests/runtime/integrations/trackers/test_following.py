@@ -131,13 +131,13 @@ async def test_an_outage_is_one_entry_and_is_given_up_a_week_after_the_end(rig, 
     ("answer", "said"),
     [
         ({"status": 307, "headers": {"Location": "/graphql"}}, "redirects are not followed"),
-        ({"text": "<html>Sign in</html>"}, "not what this tracker answers"),
+        ({"text": "<html>Sign in</html>"}, "not how this tracker responds"),
         ({"text": '{"errors": [{"message": "no such team"}]}'}, "no such team"),
         (
             {"status": 403, "text": f"No entry for {KEY}\n"},
             "403; No entry for ***; check the secret",
         ),
-        ({"text": " " * 5_000_000}, "answered over"),
+        ({"text": " " * 5_000_000}, "responded with over"),
     ],
 )
 async def test_a_wrong_answer_is_explained(rig, server, answer, said):
@@ -241,7 +241,7 @@ async def test_only_the_secret_of_the_project_is_used(rig, server, tmp_path, mon
     assert server.requests == 0
     rig.secret.write_text("an-expired-key")
     await rig.turn()
-    assert "answered 401" in rig.progress.error
+    assert "responded with 401" in rig.progress.error
     assert "an-expired-key" not in rig.progress.error + caplog.text
     rig.secret.write_text(KEY)
     await rig.finish()
@@ -267,7 +267,7 @@ async def test_with_accounts_both_the_name_and_its_address_must_be_allowed(tmp_p
 
 
 async def test_a_silent_server_holds_up_no_other_project(rig, server, monkeypatch):
-    monkeypatch.setattr(service, "LOOK_EVERY_S", 0.01)
+    monkeypatch.setattr(service, "POLL_INTERVAL_S", 0.01)
     monkeypatch.setenv("DISTROML_SECRET_WANDB_API_KEY", KEY)
     callers = []
 

@@ -43,7 +43,7 @@ SHOWN_BY = {
 async def test_a_named_chat_shows_the_sentence(chat):
     async with receiving() as receiver:
         attempt = await post(queued(f"{receiver.url}#chat={chat}"), [SECRET], [receiver.address])
-    assert attempt.result == "answered 204"
+    assert attempt.result == "responded with 204"
     assert (
         SHOWN_BY[chat](json.loads(receiver.heard[0][0])) == "Job job (job-1) is CANCELLED: enough"
     )

@@ -80,7 +80,7 @@ async def test_what_is_allowed_no_longer_is_given_up(receiver):
 async def test_a_silent_receiver_and_one_without_tls_are_named_as_such(receiver):
     receiver.may_answer.clear()
     silent = await post(queued(receiver.url), [SECRET], [receiver.address], timeout_s=0.05)
-    assert silent[:2] == ("PENDING", "no answer within 0.05 s")
+    assert silent[:2] == ("PENDING", "no response within 0.05 s")
     plain = await post(queued(f"https://{receiver.address}/"), [SECRET], [receiver.address])
     assert plain[:2] == ("PENDING", "the TLS handshake failed")
 

@@ -1,4 +1,4 @@
-"""A limit on the requests of one job that are under way, and on the bytes that they hold in memory."""
+"""A limit on the requests of one job that are in flight, and on the bytes that they hold in memory."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ class Gate:
         self._held_bytes = 0
 
     @contextmanager
-    def passing(self, size_bytes: int) -> Iterator[None]:
-        """Raises ``DataAway`` if there is no turn in time."""
+    def admitting(self, size_bytes: int) -> Iterator[None]:
+        """Raises ``DataAway`` if the request is not admitted in time."""
         size_bytes = min(MAX_BYTES, max(LEAST_BYTES, size_bytes))
         with self._changed:
             if not self._changed.wait_for(

@@ -16,7 +16,7 @@ from pathlib import Path
 from distroml.common.host.isolation.users import peer_of
 from distroml.errors import DataAway, DistroMLError, FilesAway, Unavailable
 from distroml.runtime.datasets.cache import wire
-from distroml.runtime.datasets.cache.wire import Answer, Asked
+from distroml.runtime.datasets.cache.wire import Envelope, Reply
 
 MAX_CONNECTIONS = 1024
 """Of one user. Further ones are closed, and their processes ask again."""
@@ -28,7 +28,7 @@ _log = logging.getLogger(__name__)
 
 
 class Body:
-    """The bytes that follow a question. They stay in the socket until the question is known to be allowed."""
+    """The bytes that follow a request. They stay in the socket until the request is known to be allowed."""
 
     def __init__(self, connection: socket.socket, size_bytes: int) -> None:
         self._connection, self.size_bytes = connection, size_bytes
@@ -43,18 +43,18 @@ class Body:
             self.size_bytes -= len(wire.exactly(self._connection, piece_bytes))
 
 
-Answering = Generator[tuple[Answer, bytes], None, None]
+Replies = Generator[tuple[Reply, bytes], None, None]
 
 
 class ChunkServer:
     """Args:
-    answer: is given a question, the uid of who asks, and the body; blocks.
+    handle: is called with a request, the sender's uid, and the body; blocks.
     """
 
     def __init__(
-        self, path: Path, mode: int, answer: Callable[[Asked, int, Body], Answering]
+        self, path: Path, mode: int, handle: Callable[[Envelope, int, Body], Replies]
     ) -> None:
-        self.path, self._mode, self._answer = path, mode, answer
+        self.path, self._mode, self._handle = path, mode, handle
         self._stopped = threading.Event()
         self._lock = threading.Lock()
         self._open: set[socket.socket] = set()
@@ -106,21 +106,21 @@ class ChunkServer:
             with contextlib.suppress(OSError):
                 wire.limit_waits(connection, IDLE_S)
                 while True:
-                    asked, size_bytes = wire.receive(connection, Asked)
+                    envelope, size_bytes = wire.receive(connection, Envelope)
                     if size_bytes > wire.MAX_WRITE_BYTES:
                         return
-                    self._respond(connection, asked, uid, Body(connection, size_bytes))
+                    self._respond(connection, envelope, uid, Body(connection, size_bytes))
         finally:
             with self._lock, connection:
                 self._open.discard(connection)
                 self._by_user[uid] -= 1
 
-    def _respond(self, connection: socket.socket, asked: Asked, uid: int, body: Body) -> None:
+    def _respond(self, connection: socket.socket, envelope: Envelope, uid: int, body: Body) -> None:
         try:
-            with contextlib.closing(self._answer(asked, uid, body)) as answers:
-                for answer, data in answers:
+            with contextlib.closing(self._handle(envelope, uid, body)) as replies:
+                for reply, data in replies:
                     body.discard()
-                    wire.send(connection, answer, data)
+                    wire.send(connection, reply, data)
             return
         except OSError:
             raise
@@ -128,7 +128,7 @@ class ChunkServer:
             may_pass = isinstance(error, FilesAway | Unavailable)
             slug, detail = DataAway.slug if may_pass else error.slug, error.detail
         except Exception as error:
-            _log.exception("datasets: a question of job %s could not be answered", asked.job_id)
+            _log.exception("datasets: a request of job %s failed", envelope.job_id)
             slug, detail = DistroMLError.slug, f"{type(error).__name__} in the node; see its log."
         body.discard()
-        wire.send(connection, Answer(problem=slug, detail=detail[:MAX_DETAIL_CHARACTERS]))
+        wire.send(connection, Reply(problem=slug, detail=detail[:MAX_DETAIL_CHARACTERS]))

@@ -12,7 +12,7 @@ from distroml.errors import DistroMLError
 from distroml.model.datasets.dataset import DatasetVersion, PinnedDataset
 from distroml.runtime.datasets.cache.by_hash import ByHash
 from distroml.runtime.datasets.cache.disk_cache import DiskCache
-from distroml.runtime.datasets.cache.server.budget import cached_in_play_bytes
+from distroml.runtime.datasets.cache.server.budget import cached_working_set_bytes
 from distroml.spec.store_urls import is_on_disk
 
 if TYPE_CHECKING:
@@ -20,8 +20,8 @@ if TYPE_CHECKING:
 
 AT_ONCE = 8192
 """Hashes that one call converts: the node's event loop does not run meanwhile."""
-UNKNOWN_IN_PLAY_PARTS = 16
-"""This part of the cache counts as in play at least: a job may read datasets that it has not pinned."""
+UNKNOWN_WORKING_SET_PARTS = 16
+"""At least this part of the cache counts as the working set: a job may read datasets that it has not pinned."""
 
 
 class Share(NamedTuple):
@@ -97,9 +97,9 @@ class Needs:
             self._seen_index, shares = state.index, shares_of(state, self._node)
             if shares != self._shares or anew:
                 self._shares = shares
-                self._tell(shares)
+                self._update_cache(shares)
 
-    def _tell(self, shares: list[Share]) -> None:
+    def _update_cache(self, shares: list[Share]) -> None:
         planned = ByHash[None]()
         others = set()
         for share in shares:
@@ -109,12 +109,12 @@ class Needs:
                     for digest in self._planned(share):
                         planned.part(digest)[digest] = None
                     others.remove(share.job_id)
-        in_play_bytes = sum(
-            cached_in_play_bytes(one.pinned, len(one.shards_here), one.shards) for one in shares
+        working_set_bytes = sum(
+            cached_working_set_bytes(one.pinned, len(one.shards_here), one.shards) for one in shares
         )
         self._cache.reconsider(
             lambda digest, user: digest in planned or user in others,
-            max(in_play_bytes, self._cache.budget_bytes // UNKNOWN_IN_PLAY_PARTS),
+            max(working_set_bytes, self._cache.budget_bytes // UNKNOWN_WORKING_SET_PARTS),
         )
         planned.clear()  # or it would be freed in one call
 

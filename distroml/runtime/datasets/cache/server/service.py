@@ -17,7 +17,7 @@ from distroml.model.datasets.dataset import DatasetVersion
 from distroml.runtime.control.sockets import data_path, socket_path
 from distroml.runtime.datasets.cache.disk_cache import DiskCache
 from distroml.runtime.datasets.cache.eviction import NOBODY
-from distroml.runtime.datasets.cache.server.answering import RequestHandler
+from distroml.runtime.datasets.cache.server.handler import RequestHandler
 from distroml.runtime.datasets.cache.server.listener import ChunkServer
 from distroml.runtime.datasets.cache.server.needs import Needs
 from distroml.runtime.datasets.cache.server.peers.fetching import Peers
@@ -89,7 +89,7 @@ class ChunkService:
         self._needs = Needs(settings.node, self.cache, state, blocking.index)
         self.sources = Sources(self.cache, self.peers, self._needs, self._loop, settings.stores)
         uids = confined.uids if confined else None
-        answerer = RequestHandler(
+        handler = RequestHandler(
             self.sources,
             blocking,
             state=state,
@@ -100,7 +100,7 @@ class ChunkService:
         self.server = ChunkServer(
             data_path(confined.control_path if confined else socket_path(settings.data_dir)),
             0o666 if confined else 0o600,
-            answerer.answer,
+            handler.handle,
         )
 
     def start(self) -> None:

@@ -43,13 +43,13 @@ class Sources:
         return self._opened(data_url(place))
 
     def fetch(self, url: str, span: Span, user: str) -> bytes:
-        """As ``Supply.fetch``. Who gets a chunk that came for somebody else counts as served by the cache."""
+        """As ``Supply.fetch``. A chunk that was fetched for another caller counts as served by the cache."""
         source = "cache"
 
         def nearest() -> bytes:
             nonlocal source
             if (data := self._cache.get(span.hash, user)) is None:
-                data, source = self._bring(url, span, user)
+                data, source = self._fetch_uncached(url, span, user)
             return data
 
         # By place too: what is wrong with one bucket is nothing to the readers of another.
@@ -68,7 +68,7 @@ class Sources:
             self._count(self.errors, "changed" if isinstance(error, DatasetChanged) else "refused")
             raise
 
-    def _bring(self, url: str, span: Span, user: str) -> tuple[bytes, str]:
+    def _fetch_uncached(self, url: str, span: Span, user: str) -> tuple[bytes, str]:
         data, source = None, "peer"
         try:
             if self._peers.is_possible:

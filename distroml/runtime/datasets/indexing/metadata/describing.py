@@ -139,7 +139,7 @@ class _Join:
             f"Read as metadata: {sources}, with the fields {first_of(columns, _MOST_COLUMNS) or 'none'}. For the files "
             f"alone, give --exclude {posixpath.basename(tables[0].name)}."
         )
-        self.warnings += [told for one in tables for told in one.scanned.warnings][:MAX_WARNINGS]
+        self.warnings += [text for one in tables for text in one.scanned.warnings][:MAX_WARNINGS]
         return self._in_order(tables, self._renamed([one for one in fields if one.name != key]))
 
     def _add(self, table: Table, rows: Iterable[Sample], key: str, columns: list[str]) -> None:

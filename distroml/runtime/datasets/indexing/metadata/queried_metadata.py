@@ -31,7 +31,7 @@ from distroml.runtime.datasets.queries.query import Query, query_in
 def kept(
     rows: Metadata, format: Format, settings: dict[str, Any], parsing: Parsing
 ) -> tuple[Metadata, list[str]]:
-    """The rows that are samples, and what is told of that. Raises ``InvalidDataset`` where the query does not fit."""
+    """The rows that are samples, and the warnings about that. Raises ``InvalidDataset`` where the query does not fit."""
     if (query := query_in(settings)) is None:
         return rows, []
     assert isinstance(format, Folder)
@@ -63,8 +63,8 @@ def kept(
         skipped=rows.skipped + broken.skipped,
         findings=(*rows.findings, *broken.findings),
     )
-    told = f"The filter keeps {len(packed):,} of {total} of metadata."
-    return chosen, [told] if query.filter else []
+    warning = f"The filter keeps {len(packed):,} of {total} of metadata."
+    return chosen, [warning] if query.filter else []
 
 
 def _checked(query: Query, rows: Metadata, format: Folder, planned: dict[str, Any]) -> Summary:
@@ -77,7 +77,7 @@ def _checked(query: Query, rows: Metadata, format: Folder, planned: dict[str, An
     fields, settings = format.settle(planned, {})
     fields, settings = partitions.settled(format.name, planned, (*fields, *rows.fields), settings)
     source = rows.sources[0].file
-    for name, advice in querying.lacking_in(query, format.name, source, fields).items():
+    for name, advice in querying.missing_in(query, format.name, source, fields).items():
         raise query.unknown(source, name, advice)
     return Summary(format=format.name, fields=fields, settings=settings)
 

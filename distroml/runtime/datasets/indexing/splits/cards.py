@@ -50,9 +50,9 @@ class Config(Struct, frozen=True, kw_only=True):
     is_default: bool = True
     folder: str = ""
     splits: dict[str, list[str]] = {}
-    """Their patterns, from the top. None at all: the names of the files in ``folder`` tell."""
+    """Their patterns, from the top. None at all: the names of the files in ``folder`` decide."""
     options: tuple[str, ...] = ()
-    """The names of what else it tells the readers of ``datasets``, such as ``sep``."""
+    """The names of its other options for the readers of ``datasets``, such as ``sep``."""
 
 
 class _Group(NamedTuple):
@@ -194,7 +194,7 @@ def _refuse(groups: list[_Group], *, names_subset: bool) -> NoReturn:
     splits = first_of(list(dict.fromkeys(one.split for one in groups)), 2 * _MOST_NAMED)
     subset = f"--subset {groups[0].config} " * names_subset
     raise InvalidDataset(
-        f"{CARD} says that these files are of several splits ({splits}), which are not mixed unasked. Register each as "
+        f"{CARD} says that these files are of several splits ({splits}), which are not mixed by default. Register each as "
         f"a dataset of its own: give {subset}--split {groups[0].split}, or {_includes(groups[0])}. To have them "
         "together, give an --include for each."
     )

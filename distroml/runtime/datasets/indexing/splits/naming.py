@@ -97,10 +97,10 @@ def check_complete(
         found.append(f"{unfinished} was left by a writer or a download that has not finished")
     if not found:
         return []
-    told = f"The files may be incomplete: {first_of(found, _MOST_NAMED)}."
+    warning = f"The files may be incomplete: {first_of(found, _MOST_NAMED)}."
     if parsing.missing_shards == "refuse":
-        raise InvalidDataset(f"{told} Complete them, or give --missing-shards ignore.")
-    return [f"{told} If that is meant, give --missing-shards ignore."]
+        raise InvalidDataset(f"{warning} Complete them, or give --missing-shards ignore.")
+    return [f"{warning} If that is meant, give --missing-shards ignore."]
 
 
 def _counted(names: Sequence[str], listed: Sequence[str]) -> Iterator[str]:

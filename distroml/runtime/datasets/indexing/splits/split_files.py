@@ -69,8 +69,8 @@ def choose(
             inner = [name.removeprefix(below) for name in chosen]
             there = [name.removeprefix(below) for name in listed if name.startswith(below)]
             of_saved = saved.splits_of(inner, there, lambda name: read(below + name))
-            inner, told = _inferred(parsing.split, inner, there, of_saved, parsing)
-            chosen, warnings = [below + name for name in inner], warnings + told
+            inner, split_warnings = _inferred(parsing.split, inner, there, of_saved, parsing)
+            chosen, warnings = [below + name for name in inner], warnings + split_warnings
     if not chosen:
         patterns = [one for some in _wanted(config, parsing.split) for one in some] or [below]
         among = " among those that --include and --exclude leave" * (len(names) < len(listed))
@@ -128,7 +128,7 @@ def _declared(
     patterns = [one for some in _wanted(config, parsing.split) for one in some]
     if not (parsing.include or parsing.exclude) and (missing := cards.missing(patterns, listed)):
         raise InvalidDataset(
-            f"{CARD} lists the file {missing[0]!r}, which is not there. Copy it there, or go without it: "
+            f"{CARD} lists the file {missing[0]!r}, which is not there. Copy it there, or leave it out: "
             f"--exclude '{missing[0]}'."
         )
     return cards.matching(patterns, names)

@@ -51,12 +51,10 @@ def by_prompts(
         ends: the tokens that can end a turn.
 
     Raises:
-        Unfit: the answers cannot be told for certain.
+        Unfit: the answers cannot be identified with certainty.
     """
     if chat.answers[0] == 0:
-        raise Unfit(
-            "begins with an answer, which has no prompt. Have a --transform mend or drop it"
-        )
+        raise Unfit("begins with an answer, which has no prompt. Have a --transform fix or drop it")
     found = [Rendered(template.text(chat.messages, chat.variables), [])]
     closing = _closing(template, chat, ends)
     for at in reversed(chat.answers):
@@ -108,7 +106,7 @@ def _closing(template: Template, chat: Chat, ends: tuple[str, ...]) -> str:
     head, _, tail = text.removeprefix(prompt).partition(_PROBE)
     if head.strip() or (tail.strip() and tail.strip() not in ends):
         raise Unfit(
-            "has answers that cannot be told from their headers, since the chat template ignores add_generation_prompt. "
+            "has answers that cannot be distinguished from their headers, since the chat template ignores add_generation_prompt. "
             + _MARK_THEM
         )
     return ""
@@ -118,7 +116,7 @@ def learned(rendered: Rendered, offsets: Sequence[Span], *, is_marked: bool) -> 
     """For each token, whether it belongs to an answer. Marks claim every token that they touch, as in transformers.
 
     Raises:
-        Unfit: without marks, a token has text from both sides of a border.
+        Unfit: without marks, a token has text from both sides of a boundary.
     """
     text, mask = rendered.text, np.zeros(len(offsets), np.bool_)
     firsts, lasts = np.array(offsets, np.int64).reshape(-1, 2).T

@@ -76,7 +76,7 @@ def chat_of(sample: Sample, field: str | None, *, has_structs: bool) -> Chat:
         if found := value(name):
             if not isinstance(found, list) or not all(isinstance(one, dict) for one in found):
                 raise Unfit(
-                    f"has no list of objects in {name!r}. Have a --transform mend or remove it"
+                    f"has no list of objects in {name!r}. Have a --transform fix or remove it"
                 )
             variables[name] = found
     return Chat(messages, answers, variables)
@@ -98,7 +98,7 @@ def _messages(value: Any, field: str) -> list[Message]:
     if not isinstance(value, list):
         kind = "null" if value is None else type(value).__name__
         raise Unfit(
-            f"has {kind} in {field!r}, not a list of messages. Name another --field, or have a --transform mend or drop it"
+            f"has {kind} in {field!r}, not a list of messages. Name another --field, or have a --transform fix or drop it"
         )
     return [_message(one, f"message {at} of {field!r}") for at, one in enumerate(value, 1)]
 
@@ -119,13 +119,13 @@ def _message(value: Any, where: str) -> Message:
         ("content", "tool_calls")
     ):
         raise Unfit(
-            f"has neither role and content nor from and value in {where}: {value!r:.80}. Have a --transform mend or drop it"
+            f"has neither role and content nor from and value in {where}: {value!r:.80}. Have a --transform fix or drop it"
         )
     content = message.get("content", "")
     is_text = isinstance(content, list) and all(_is_text(part) for part in content)
     if not is_text and not isinstance(content, str):
         raise Unfit(
-            f"has something else than text in {where}: {content!r:.80}. Have a --transform mend or drop it"
+            f"has something other than text in {where}: {content!r:.80}. Have a --transform fix or drop it"
         )
     # Templates differ in the name under which they look for it.
     if names := [name for name in _REASONING if name in message]:
@@ -143,7 +143,7 @@ def _parsed(text: str, field: str) -> Any:
         return json.loads(text) if text.strip() else None
     except UNDECODABLE as error:
         raise Unfit(
-            f"has text in {field!r} that is not JSON ({error}). Have a --transform mend or drop it"
+            f"has text in {field!r} that is not JSON ({error}). Have a --transform fix or drop it"
         ) from None
 
 
@@ -159,5 +159,5 @@ def _plain(value: Any, field: str, *, drops_nulls: bool) -> Any:
     if hasattr(value, "tolist"):
         return _plain(value.tolist(), field, drops_nulls=drops_nulls)
     raise Unfit(
-        f"has {type(value).__name__} in {field!r}, which is no text. Have a --transform mend or drop it"
+        f"has {type(value).__name__} in {field!r}, which is no text. Have a --transform fix or drop it"
     )

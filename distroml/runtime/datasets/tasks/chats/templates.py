@@ -53,11 +53,11 @@ class Template:
         environment = ImmutableSandboxedEnvironment(
             trim_blocks=True, lstrip_blocks=True, extensions=[_Generation, ext.loopcontrols]
         )
-        environment.filters |= {"tojson": _json, "random": _by_chance}
+        environment.filters |= {"tojson": _json, "random": _refuse_random}
         environment.globals |= {
             "raise_exception": _raise,
             "strftime_now": self._now,
-            "lipsum": _by_chance,
+            "lipsum": _refuse_random,
         }
         try:
             tree = environment.parse(source)
@@ -87,7 +87,7 @@ class Template:
             raise
         except Exception as error:  # a template is a program
             raise Unfit(
-                f"makes the chat template fail: {str(error).rstrip('.'):.200}. Have a --transform mend or drop it, or name "
+                f"makes the chat template fail: {str(error).rstrip('.'):.200}. Have a --transform fix or drop it, or name "
                 "another --chat-template"
             ) from None
 
@@ -99,7 +99,7 @@ class Template:
         parts = self.text(messages, {**variables, _SHOWS_MARKS: True}).split(_MARK)
         if "".join(parts) != text or len(parts) % 2 == 0:
             raise Unfit(
-                "has answers that cannot be located, since the chat template goes on to change what {% generation %} "
+                "has answers that cannot be located, since the chat template later changes what {% generation %} "
                 "encloses. Put these marks around the finished text"
             )
         spans, at = [], 0
@@ -134,5 +134,5 @@ def _raise(message: str) -> NoReturn:
     raise jinja2.TemplateError(message)
 
 
-def _by_chance(*_: Any, **__: Any) -> NoReturn:
-    raise jinja2.TemplateError("it draws at random, so no two attempts would write the same")
+def _refuse_random(*_: Any, **__: Any) -> NoReturn:
+    raise jinja2.TemplateError("it uses randomness, so no two attempts would write the same")

@@ -43,12 +43,12 @@ def test_a_cache_a_little_smaller_than_the_data_hits_nearly_always(shuffles):
             if digest in ledger:
                 hits += 1
             else:
-                ledger.make_room(1, 100)
+                ledger.evict_for(1, 100)
             ledger.used(digest, 1, "job")
         assert hits >= 93 if epoch else hits == 0
 
 
-def test_chunks_go_in_the_order_unneeded_needed_last_in_play():
+def test_chunks_go_in_the_order_unneeded_needed_working_set():
     ledger = Ledger()
     ledger.used(b"ahead", 1, NOBODY)
     ledger.used(b"old", 1, "ended")
@@ -57,7 +57,7 @@ def test_chunks_go_in_the_order_unneeded_needed_last_in_play():
         ledger.used(digest, 1, "job")
     ledger.used(b"preview", 1, NOBODY)
     ledger.used(b"1", 1, NOBODY)
-    assert ledger.make_room(1, 1) == [b"old", b"preview", b"2", b"1", b"ahead", b"3", b"4"]
+    assert ledger.evict_for(1, 1) == [b"old", b"preview", b"2", b"1", b"ahead", b"3", b"4"]
     assert ledger.size_bytes == 0
 
 

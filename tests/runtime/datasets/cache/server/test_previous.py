@@ -28,5 +28,5 @@ async def test_a_job_gets_stamps_and_only_the_scans_of_its_order(tmp_path, proxy
             await to_thread(world.link(job_id="job-2").previous_scans)
 
         assert await to_thread(list, link.store(version.url).list()) == [("a", 3, "etag")]
-        (_, page), _ = await to_thread(list, link.answers(wire.List(version.url)))
+        (_, page), _ = await to_thread(list, link.replies(wire.List(version.url)))
         assert msgspec.msgpack.decode(page) == [["a", 3]], "as a process of an older version asks"

@@ -16,7 +16,7 @@ from distroml.model.datasets.dataset import Extent, Lanes, PinnedDataset
 from distroml.model.datasets.task import DatasetTask
 from distroml.model.datasets.task_jobs import Order
 from distroml.runtime.datasets.cache import wire
-from distroml.runtime.datasets.cache.server import answering
+from distroml.runtime.datasets.cache.server import handler
 from distroml.runtime.datasets.cache.server.budget import Room, refusal
 from distroml.runtime.datasets.cache.server.service import Confined
 from distroml.runtime.datasets.order.sizing import lanes_for
@@ -56,7 +56,7 @@ async def test_a_second_epoch_fetches_nothing_also_from_the_next_agent(world, da
 
     supply = pickle.loads(pickle.dumps(member.supply))
     await world.stop()
-    with pytest.raises(DataAway, match="Node 'a' gives no data now"):
+    with pytest.raises(DataAway, match="Node 'a' cannot serve data right now"):
         await to_thread(supply.fetch, data.spans[0])
     world.start()
     assert await to_thread(supply.fetch, data.spans[0]) == data.chunks[0]
@@ -181,7 +181,7 @@ async def test_with_project_users_the_kernel_says_who_asks(world, data, tmp_path
 
 @pytest.mark.parametrize("kind", ["index", "prepare", None])
 async def test_a_job_opens_only_the_place_of_its_order(world, data, proxy, monkeypatch, kind):
-    monkeypatch.setattr(answering, "PAGE_FILES", 1)
+    monkeypatch.setattr(handler, "PAGE_FILES", 1)
     monkeypatch.setattr(wire, "MAX_READ_BYTES", 3000)
     url, large = data.version.url, os.urandom(2**20)
     if kind is not None:
@@ -217,7 +217,7 @@ async def test_what_is_no_question_closes_its_connection_only(world, data, sent)
     await world.read(data, [0])
 
 
-def test_a_cache_below_what_is_in_play_is_refused_with_the_numbers(tmp_path):
+def test_a_cache_below_the_working_set_is_refused_with_the_numbers(tmp_path):
     mib = 2**20
     extent = Extent(
         files=9, chunks=10**5, samples=10**8, size_bytes=10**5 * mib, largest_chunk_bytes=mib

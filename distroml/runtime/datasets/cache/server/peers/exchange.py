@@ -21,23 +21,25 @@ from distroml.runtime.datasets.cache.server.peers.wire import (
 from distroml.runtime.storage.peers.rpc import RpcChannel, RpcError
 
 
-class Answers(Protocol):
+class ChunkProvider(Protocol):
     """Serves the requests of peers."""
 
     def stage(self, digest: bytes) -> Stage: ...
     async def part(self, digest: bytes, offset: int, length: int) -> bytes | None: ...
 
 
-class ChunkExchange(RpcChannel[Question, Answers]):
+class ChunkExchange(RpcChannel[Question, ChunkProvider]):
     """One node's end. Requests may raise ``RpcError``."""
 
-    _channel, _fetching = Channel.CHUNKS, Keep  # no question makes a node fetch anything
+    _channel, _fetching = Channel.CHUNKS, Keep  # no request makes a node fetch anything
 
     async def stages(self, peer: str, hashes: Sequence[bytes]) -> tuple[Stage, ...]:
-        told = await self._ask(peer, lambda number: Have(number, tuple(hashes)), Stages)
-        if len(told.stages) != len(hashes):
-            raise RpcError(f"Node '{peer}' told of {len(told.stages)}, not {len(hashes)}.")
-        return told.stages
+        reply = await self._ask(peer, lambda number: Have(number, tuple(hashes)), Stages)
+        if len(reply.stages) != len(hashes):
+            raise RpcError(
+                f"Node '{peer}' reported on {len(reply.stages)} chunks, not {len(hashes)}."
+            )
+        return reply.stages
 
     async def read(self, peer: str, digest: bytes, offset: int, length: int) -> bytes | None:
         part = await self._ask(peer, lambda number: Read(number, digest, offset, length), Part)
@@ -50,9 +52,9 @@ class ChunkExchange(RpcChannel[Question, Answers]):
         else:
             self._take_answer(peer, message.number, message)
 
-    async def _answer(self, question: Question, answers: Answers) -> Struct:
+    async def _answer(self, question: Question, provider: ChunkProvider) -> Struct:
         if isinstance(question, Have):
-            return Stages(question.number, tuple(map(answers.stage, question.hashes)))
-        data = await answers.part(question.hash, question.offset, question.length)
+            return Stages(question.number, tuple(map(provider.stage, question.hashes)))
+        data = await provider.part(question.hash, question.offset, question.length)
         self.counts["sent_bytes"] += len(data or b"")
         return Part(question.number, data)

@@ -1,6 +1,6 @@
 """Chunks from the caches of other nodes. It lives in the node's event loop, and never touches the disk there.
 
-The bucket is always there as well, so every wait is short and every failure is an answer of "no".
+The bucket is always there as well, so every wait is short and every failure counts as a miss.
 """
 
 from __future__ import annotations
@@ -25,20 +25,20 @@ from distroml.runtime.storage.peers.messages import CHUNK_BYTES
 from distroml.runtime.storage.peers.rpc import Links, RpcError
 
 LEVEL = 7
-ANSWER_S = 1.0
-"""For a question. A chunk has twice as long, its wait for a turn included, and more by its size."""
+REPLY_TIMEOUT_S = 1.0
+"""For a request for stages. A chunk has twice as long, its wait for a turn included, and more by its size."""
 LEAST_BYTES_PER_S = 8 * 1024**2
-SHUN_S = 15.0
-"""How long a peer is left alone that was too slow, or sent wrong bytes."""
+PENALTY_S = 15.0
+"""How long a peer is avoided after it was too slow, or sent wrong bytes."""
 FOLLOW_S = 10.0
 """How long a chunk is waited for that another node is fetching."""
 POLL_BACKOFF = Backoff(first_s=0.005, limit_s=0.2)
 PAUSE_FOR_EACH_NODE_S = 0.001
-"""After a question in vain. So a voter, whom all learners may ask, gets a thousand a second at most."""
+"""After a miss. So a voter, whom all learners may ask, gets a thousand requests a second at most."""
 LONGEST_QUEUE_S = 0.1
-"""A peer that may not be asked for longer than this is passed over."""
+"""A peer that may not be asked for longer than this is skipped."""
 TURN_S = 0.1
-"""How long the same few of many peers are asked, so that questions to them can be batched."""
+"""How long the same few of many peers are asked, so that requests to them can be batched."""
 READS_PER_PEER = 4
 """Parts in flight, which bounds what a report waits behind on the lane."""
 DISK_THREADS = 4
@@ -50,7 +50,7 @@ _log = logging.getLogger(__name__)
 @dataclass(slots=True)
 class _Peer:
     waiting: dict[bytes, asyncio.Future[Stage]] = field(default_factory=dict)
-    """For the next question. One is under way at a time."""
+    """For the next request. One is in flight at a time."""
     asking: asyncio.Task[None] | None = None
     next_s: float = 0.0
     """It is not asked before."""
@@ -97,8 +97,8 @@ class Peers:
         tried: set[str] = set()
         self._stages[digest] = Stage.LOOKING
         while time.monotonic() < ends_s:
-            told = {name: self._question(name, digest) for name in self._candidates(tried)}
-            choice = choose(self._node, digest, await _answers(told))
+            reported = {name: self._request_stage(name, digest) for name in self._candidates(tried)}
+            choice = choose(self._node, digest, await _replies(reported))
             if choice.stage is Stage.FETCHING:
                 break
             self._stages[digest] = choice.stage
@@ -115,7 +115,7 @@ class Peers:
         """What ``find`` was asked for is in the cache, or cannot be had."""
         self._stages.pop(digest, None)
 
-    # --- asking ---
+    # --- requesting ---
 
     def _candidates(self, tried: set[str]) -> list[str]:
         now_s, nodes = time.monotonic(), self._state().nodes
@@ -127,7 +127,7 @@ class Peers:
         ]
         return to_ask(able, list(self._helpful), int(now_s / TURN_S))
 
-    def _question(self, name: str, digest: bytes) -> asyncio.Future[Stage]:
+    def _request_stage(self, name: str, digest: bytes) -> asyncio.Future[Stage]:
         peer = self._peers[name]
         if peer.asking is None or peer.asking.done():
             peer.asking = asyncio.create_task(self._ask_in_batches(name, peer))
@@ -138,7 +138,7 @@ class Peers:
             while peer.waiting and (pause_s := peer.next_s - time.monotonic()) <= LONGEST_QUEUE_S:
                 await asyncio.sleep(pause_s)
                 hashes = list(islice(peer.waiting, MAX_HASHES))
-                async with asyncio.timeout(ANSWER_S):
+                async with asyncio.timeout(REPLY_TIMEOUT_S):
                     stages = await self.exchange.stages(name, hashes)
                 for digest, stage in zip(hashes, stages, strict=True):
                     peer.waiting.pop(digest).set_result(stage)
@@ -147,7 +147,7 @@ class Peers:
                 if Stage.HELD not in stages:
                     _pause(peer, PAUSE_FOR_EACH_NODE_S * len(self._state().nodes))
         except (RpcError, TimeoutError):
-            _shun(name, peer, "does not answer")
+            _penalize(name, peer, "does not respond")
         finally:
             while peer.waiting:
                 peer.waiting.popitem()[1].set_result(Stage.NONE)
@@ -157,18 +157,21 @@ class Peers:
             return None
         parts = []
         try:
-            async with asyncio.timeout(2 * ANSWER_S + size_bytes / LEAST_BYTES_PER_S), peer.reads:
+            async with (
+                asyncio.timeout(2 * REPLY_TIMEOUT_S + size_bytes / LEAST_BYTES_PER_S),
+                peer.reads,
+            ):
                 for offset in range(0, size_bytes, CHUNK_BYTES):
                     part = await self.exchange.read(name, digest, offset, CHUNK_BYTES)
                     if part is None:
                         return None
                     parts.append(part)
         except (RpcError, TimeoutError):
-            _shun(name, peer, "is too slow")
+            _penalize(name, peer, "is too slow")
             return None
         data = await asyncio.to_thread(_verified, parts, digest)
         if data is None:
-            _shun(name, peer, "has a damaged chunk")
+            _penalize(name, peer, "has a damaged chunk")
         return data
 
     def _on_link(self, name: str, up: bool) -> None:
@@ -177,10 +180,10 @@ class Peers:
         else:
             self._peers.pop(name, None)
 
-    # --- answering ---
+    # --- serving ---
 
     def stage(self, digest: bytes) -> Stage:
-        # In this order: a chunk is put into the cache before its stage is forgotten.
+        # In this order: a chunk is put into the cache before its stage is removed.
         stage = self._stages.get(digest, Stage.NONE)
         return Stage.HELD if digest in self._cache else stage
 
@@ -195,14 +198,14 @@ class Peers:
             self._disk_reads -= 1
 
 
-async def _answers(asked: dict[str, asyncio.Future[Stage]]) -> dict[str, Stage]:
-    """All of them, or as many as have come when one has the chunk."""
-    told: dict[str, Stage] = {}
-    while len(told) < len(asked) and Stage.HELD not in told.values():
-        open_ones = [answer for name, answer in asked.items() if name not in told]
+async def _replies(asked: dict[str, asyncio.Future[Stage]]) -> dict[str, Stage]:
+    """All of them, or as many as have arrived when one has the chunk."""
+    reported: dict[str, Stage] = {}
+    while len(reported) < len(asked) and Stage.HELD not in reported.values():
+        open_ones = [reply for name, reply in asked.items() if name not in reported]
         await asyncio.wait(open_ones, return_when=asyncio.FIRST_COMPLETED)
-        told = {name: answer.result() for name, answer in asked.items() if answer.done()}
-    return told
+        reported = {name: reply.result() for name, reply in asked.items() if reply.done()}
+    return reported
 
 
 def _verified(parts: list[bytes], digest: bytes) -> bytes | None:
@@ -214,6 +217,6 @@ def _pause(peer: _Peer, pause_s: float) -> None:
     peer.next_s = max(peer.next_s, time.monotonic() + pause_s)
 
 
-def _shun(name: str, peer: _Peer, why: str) -> None:
-    _log.info("datasets: node %s %s; it is not asked for %.0f s", name, why, SHUN_S)
-    _pause(peer, SHUN_S)
+def _penalize(name: str, peer: _Peer, why: str) -> None:
+    _log.info("datasets: node %s %s; it is not asked for %.0f s", name, why, PENALTY_S)
+    _pause(peer, PENALTY_S)

@@ -1,4 +1,4 @@
-"""Whom to ask for a chunk, and who of several nodes that lack it goes to the bucket. Pure.
+"""Whom to ask for a chunk, and who of several nodes that miss it fetches it from the bucket. Pure.
 
 Ranks step together, so two hosts that share a lane miss the same chunk at the same moment. Each says that it is looking
 before it asks, so at least one sees the other. The chunk's hash decides which of them gives way: each fetches half.
@@ -17,7 +17,7 @@ MAX_ASKED = 16
 
 
 class Choice(NamedTuple):
-    """What a node does next about a chunk that it lacks."""
+    """What a node does next about a missing chunk."""
 
     stage: Stage
     """Its own from now on. ``FETCHING``: it goes to the bucket; else it asks its peers again soon."""
@@ -25,12 +25,12 @@ class Choice(NamedTuple):
     """Whom to read it from, the best first."""
 
 
-def choose(node: str, digest: bytes, told: Mapping[str, Stage]) -> Choice:
-    """Nobody waits in a circle: a node gives way only to one that fetches, or that comes before it."""
-    ranked = order(digest.hex(), [node, *(peer for peer, stage in told.items() if stage)])
-    if holders := [peer for peer in ranked if told.get(peer) is Stage.HELD]:
+def choose(node: str, digest: bytes, stages: Mapping[str, Stage]) -> Choice:
+    """Nobody waits in a circle: a node yields only to one that fetches, or that comes before it."""
+    ranked = order(digest.hex(), [node, *(peer for peer, stage in stages.items() if stage)])
+    if holders := [peer for peer in ranked if stages.get(peer) is Stage.HELD]:
         return Choice(Stage.NONE, holders)
-    if ranked[0] != node or Stage.FETCHING in told.values():
+    if ranked[0] != node or Stage.FETCHING in stages.values():
         return Choice(Stage.NONE)
     # One that is still looking may have missed this node, and be about to fetch.
     return Choice(Stage.LOOKING if len(ranked) > 1 else Stage.FETCHING)

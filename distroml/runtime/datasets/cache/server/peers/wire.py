@@ -21,7 +21,7 @@ class Stage(IntEnum):
     """How far a node is with a chunk."""
 
     NONE = 0
-    """It lacks it, and is not going to ask the bucket."""
+    """It does not have it, and is not going to ask the bucket."""
     LOOKING = 1
     """It is asking other nodes, and will ask the bucket if none has it."""
     FETCHING = 2

@@ -15,7 +15,7 @@ from tests.runtime.datasets.cache.server.world import Data, World, fresh_url, ra
 
 @pytest.fixture
 async def world(tmp_path, monkeypatch):
-    monkeypatch.setattr(fetching, "ANSWER_S", 30.0)  # whatever the load
+    monkeypatch.setattr(fetching, "REPLY_TIMEOUT_S", 30.0)  # whatever the load
     async with World(tmp_path, "abc") as made:
         for name in "abc":
             made.start(name)
@@ -70,7 +70,7 @@ async def test_a_bad_peer_is_tried_once_and_then_left_alone(world, proxy, monkey
     data = world.register(Data(fresh_url(proxy)))
     await world.stop("c")
     await world.read(data, node="a")
-    monkeypatch.setattr(fetching, "ANSWER_S", 0.1)
+    monkeypatch.setattr(fetching, "REPLY_TIMEOUT_S", 0.1)
     messages = recorded(world, change)
     await world.read(data, node="b")
     assert world.sources("b") == {"store": 8000}

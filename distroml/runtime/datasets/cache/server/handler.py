@@ -1,4 +1,4 @@
-"""The node's answers to the processes of its jobs, each in the thread of its connection."""
+"""Handles the requests of the processes of this node's jobs, each in the thread of its connection."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ from distroml.model.datasets.dataset import DatasetVersion
 from distroml.runtime.datasets.cache import wire
 from distroml.runtime.datasets.cache.server import permissions
 from distroml.runtime.datasets.cache.server.limits import Gate
-from distroml.runtime.datasets.cache.server.listener import Answering, Body
+from distroml.runtime.datasets.cache.server.listener import Body, Replies
 from distroml.runtime.datasets.cache.server.sources import Sources
 from distroml.runtime.datasets.cache.server.waiting import BlockingIndexes
-from distroml.runtime.datasets.cache.wire import Answer
+from distroml.runtime.datasets.cache.wire import Reply
 from distroml.spec.store_urls import is_on_disk
 
 PAGE_FILES = 1000
@@ -51,30 +51,30 @@ class RequestHandler:
         self._lock = threading.Lock()
         self._gates: WeakValueDictionary[str, Gate] = WeakValueDictionary()
 
-    def answer(self, asked: wire.Asked, uid: int, body: Body) -> Answering:
+    def handle(self, envelope: wire.Envelope, uid: int, body: Body) -> Replies:
         if not self._current():
             raise DataAway("The node is catching up with its cluster.")
         state = self._state()
-        job = permissions.job_of(state, asked.job_id, uid, self._uids)
-        match asked.question:
+        job = permissions.job_of(state, envelope.job_id, uid, self._uids)
+        match envelope.question:
             case wire.Pinned():
-                yield Answer(), msgspec.msgpack.encode(job.datasets)
+                yield Reply(), msgspec.msgpack.encode(job.datasets)
             case wire.Resolve(reference):
-                yield Answer(), msgspec.msgpack.encode(self._pinned(state, job, reference))
+                yield Reply(), msgspec.msgpack.encode(self._pinned(state, job, reference))
             case wire.Lineage():
-                yield Answer(), msgspec.msgpack.encode(job.lineage)
+                yield Reply(), msgspec.msgpack.encode(job.lineage)
             case wire.IndexOf(reference):
                 version = permissions.indexed_version_of(state, job, reference)
-                with self._gate(job).passing(INDEX_BYTES_PER_CHUNK * version.extent.chunks):
-                    yield Answer(), self._indexes.encoded(version)
+                with self._gate(job).admitting(INDEX_BYTES_PER_CHUNK * version.extent.chunks):
+                    yield Reply(), self._indexes.encoded(version)
             case wire.PreviousScans():
                 version = permissions.previous_of(state, job)
-                with self._gate(job).passing(INDEX_BYTES_PER_CHUNK * version.extent.chunks):
-                    yield Answer(), self._indexes.scans(version)
+                with self._gate(job).admitting(INDEX_BYTES_PER_CHUNK * version.extent.chunks):
+                    yield Reply(), self._indexes.scans(version)
             case wire.Fetch() as fetch:
                 yield from self._chunk(state, job, fetch)
-            case question:
-                yield from self._of_store(state, job, question, body)
+            case request:
+                yield from self._of_store(state, job, request, body)
 
     def _pinned(self, state: ClusterState, job: Job, reference: str) -> DatasetVersion:
         """Nothing is read of a version before the log says that the job has it."""
@@ -88,39 +88,39 @@ class RequestHandler:
         state = self._state()  # the version may have been removed just before
         return permissions.version_of(state, state.jobs.get(job.job_id, job), reference)
 
-    def _chunk(self, state: ClusterState, job: Job, fetch: wire.Fetch) -> Answering:
+    def _chunk(self, state: ClusterState, job: Job, fetch: wire.Fetch) -> Replies:
         version = permissions.version_of(state, job, fetch.reference)
         if is_on_disk(version.url):
             raise PermissionDenied(f"A job reads the files of {version.reference} by itself.")
         span = permissions.span_in(
             self._indexes.index(version), fetch.file, fetch.offset, fetch.hash
         )
-        with self._gate(job).passing(span.length):
-            yield Answer(), self._sources.fetch(version.url, span, job.job_id)
+        with self._gate(job).admitting(span.length):
+            yield Reply(), self._sources.fetch(version.url, span, job.job_id)
 
     def _of_store(
         self,
         state: ClusterState,
         job: Job,
-        question: wire.List | wire.Read | wire.Write,
+        request: wire.List | wire.Read | wire.Write,
         body: Body,
-    ) -> Answering:
-        writes = isinstance(question, wire.Write)
-        store = self._sources.store(permissions.place_of(state, job, question.url, writes=writes))
-        size_bytes = question.length if isinstance(question, wire.Read) else body.size_bytes
-        with self._gate(job).passing(size_bytes), self._sources.counting_errors():
-            match question:
+    ) -> Replies:
+        writes = isinstance(request, wire.Write)
+        store = self._sources.store(permissions.place_of(state, job, request.url, writes=writes))
+        size_bytes = request.length if isinstance(request, wire.Read) else body.size_bytes
+        with self._gate(job).admitting(size_bytes), self._sources.counting_errors():
+            match request:
                 case wire.List(_, with_stamps):
                     files = (file if with_stamps else file[:2] for file in store.list())
                     while page := list(islice(files, PAGE_FILES)):
-                        yield Answer(more=True), msgspec.msgpack.encode(page)
-                    yield Answer(), msgspec.msgpack.encode(())
+                        yield Reply(more=True), msgspec.msgpack.encode(page)
+                    yield Reply(), msgspec.msgpack.encode(())
                 case wire.Read(_, name, offset, length):
                     data, file_bytes = store.read(name, offset, length)
-                    yield Answer(file_bytes=file_bytes), data
+                    yield Reply(file_bytes=file_bytes), data
                 case wire.Write(_, name):
                     store.write(name, body.take())
-                    yield Answer(), b""
+                    yield Reply(), b""
 
     def _gate(self, job: Job) -> Gate:
         with self._lock:
