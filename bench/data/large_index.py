@@ -100,8 +100,8 @@ def _node(answers: Answers) -> Iterator[str]:
         def handle(self) -> None:
             with suppress(ConnectionError):
                 while True:
-                    asked, _ = wire.receive(self.request, wire.Asked)
-                    wire.send(self.request, wire.Answer(), answers[type(asked.question)])
+                    asked, _ = wire.receive(self.request, wire.Envelope)
+                    wire.send(self.request, wire.Reply(), answers[type(asked.question)])
 
     with (
         tempfile.TemporaryDirectory() as short,  # the path of a socket has a limit

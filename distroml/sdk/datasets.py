@@ -24,12 +24,12 @@ from distroml.model.datasets.dataset import Parsing, PinnedDataset
 from distroml.runtime.datasets.cache.client import NodeLink
 from distroml.runtime.datasets.index import Index, decode_stream
 from distroml.runtime.datasets.indexing.build import build_index
-from distroml.runtime.datasets.indexing.streams import once_back
+from distroml.runtime.datasets.indexing.streams import once_available
 from distroml.runtime.datasets.order.sizing import lanes_for
 from distroml.runtime.datasets.reading.dataset import Dataset, Member
 from distroml.runtime.datasets.reading.opening import of_job, own_supply
 from distroml.runtime.datasets.reading.transforms import Transform
-from distroml.runtime.datasets.reading.waits import patiently
+from distroml.runtime.datasets.reading.waits import with_retries
 from distroml.runtime.datasets.schema import labels
 from distroml.runtime.datasets.stores.opening import at_commit, open_store
 
@@ -71,7 +71,7 @@ def dataset(
     how = _parsing(parsing)
     weights = {} if reference is None else _weights(reference)
     _check_options([_is_place(one) for one in weights], how, url, project)
-    members = patiently(_of_job) if reference is None else []
+    members = with_retries(_of_job) if reference is None else []
     for one, weight in weights.items():
         member = _on_the_spot(one, how) if _is_place(one) else _named(str(one), url, project)
         members.append(replace(member, weight=weight))
@@ -163,7 +163,7 @@ def _named(reference: str, url: str | None, project: str | None) -> Member:
     try:
         link = NodeLink.of_environment() if url is None else None
         if link is not None:
-            return patiently(lambda: _through_node(link, reference, project), what=reference)
+            return with_retries(lambda: _through_node(link, reference, project), what=reference)
         return _through_client(reference, url, project)
     except (NotFound, Unavailable) as error:
         if os.path.isdir(reference):
@@ -197,7 +197,7 @@ def _through_client(reference: str, url: str | None, project: str | None) -> Mem
 
 
 def _on_the_spot(place: Place, how: Parsing) -> Member:
-    where = once_back(lambda: at_commit(absolute(place)))
+    where = once_available(lambda: at_commit(absolute(place)))
     index = build_index(open_store(where), how)
     if skipped := index.summary.skipped:
         first = index.summary.findings[0]

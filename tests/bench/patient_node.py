@@ -19,6 +19,6 @@ def main() -> None:
     """The process."""
     with (
         patch.multiple(s3, FIRST_SILENCE_S=PATIENCE_S),
-        patch.multiple(fetching, ANSWER_S=PATIENCE_S, FOLLOW_S=PATIENCE_S),
+        patch.multiple(fetching, REPLY_TIMEOUT_S=PATIENCE_S, FOLLOW_S=PATIENCE_S),
     ):
         node.main()

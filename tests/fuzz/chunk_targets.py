@@ -44,7 +44,7 @@ def data_question(data: bytes) -> None:
     with ours, theirs, contextlib.suppress(ConnectionError):
         theirs.sendall(data[:_FITS_A_SOCKET_BYTES])
         theirs.close()
-        asked, _ = link_wire.receive(ours, link_wire.Asked)
+        asked, _ = link_wire.receive(ours, link_wire.Envelope)
         if isinstance(asked.question, link_wire.Read):
             assert 0 <= asked.question.length <= link_wire.MAX_READ_BYTES
 
@@ -55,7 +55,7 @@ def _questions() -> list[bytes]:
         link_wire.Fetch("wiki@1", "a.jsonl", 0, _HASH),
         link_wire.Read("s3://bucket/wiki", "a.jsonl", 0, link_wire.MAX_READ_BYTES),
     )
-    encoded = (msgspec.msgpack.encode(link_wire.Asked("job", one)) for one in made)
+    encoded = (msgspec.msgpack.encode(link_wire.Envelope("job", one)) for one in made)
     return [struct.pack(">IQ", len(one), 0) + one for one in encoded]
 
 

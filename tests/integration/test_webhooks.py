@@ -63,7 +63,7 @@ async def test_each_is_taken_once_whoever_leads(start_cluster, capsys):
         hook = (await command("add", receiver.url, "--on", "failed")).split()[0]
         assert "job.failed" in await command("ls")
         receiver.status = 404
-        assert await command("test", hook, code=1) == "FAILED: answered 404\n"
+        assert await command("test", hook, code=1) == "FAILED: responded with 404\n"
         assert "hidden-path" not in await command("deliveries")
         await command("rm", hook)
         assert "nowhere" in await command("allow", receiver.address, "--undo")

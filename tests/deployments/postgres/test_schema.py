@@ -72,7 +72,7 @@ async def test_a_server_that_falls_silent_is_given_up(server, monkeypatch):
             await connection.execute("SELECT 1")
 
     try:
-        with pytest.raises(DatabaseError, match="no answer in time"):
+        with pytest.raises(DatabaseError, match="no response in time"):
             await ask()
     finally:
         with contextlib.suppress(ProcessLookupError):

@@ -28,7 +28,7 @@ def pinned_dataset(plan: WorkerPlan) -> Dataset:
     """What the job's ``dataset`` meant when it was submitted, with its labels numbered as the model knows them."""
     dataset, spec = _opened(plan, plan.datasets), plan.spec
     if dataset.classes and spec.init_from and spec.init_from.job:
-        before = waits.patiently(partial(_classes_before, NodeLink.of_plan(plan)))
+        before = waits.with_retries(partial(_classes_before, NodeLink.of_plan(plan)))
         dataset = job_labels.after(before, dataset, spec)
     return job_labels.settled(dataset, spec)
 
@@ -50,7 +50,7 @@ def held_out_dataset(plan: WorkerPlan) -> Dataset | None:
     if not (reference := held_out_of(plan.spec)):
         return None
     try:
-        version = waits.patiently(partial(NodeLink.of_plan(plan).resolve, reference))
+        version = waits.with_retries(partial(NodeLink.of_plan(plan).resolve, reference))
     except NotFound as error:
         field = "dataset_options.evaluate_on"
         raise InvalidSpec(f"{field}: {error.detail}", field=field) from None
@@ -58,7 +58,7 @@ def held_out_dataset(plan: WorkerPlan) -> Dataset | None:
 
 
 def _opened(plan: WorkerPlan, pinned: Sequence[PinnedDataset]) -> Dataset:
-    members = waits.patiently(partial(of_job, NodeLink.of_plan(plan), tuple(pinned)))
+    members = waits.with_retries(partial(of_job, NodeLink.of_plan(plan), tuple(pinned)))
     return Dataset(members, seed=plan.spec.seed)
 
 
