@@ -1,7 +1,7 @@
 """Which version of the arithmetic this worker computes in.
 
 A job keeps the version with which it began, so an upgrade neither changes its result nor refuses what it did until then. Code that
-would give such a job other bits asks ``is_first``. ``docs/upgrades.md`` lists what differs.
+would change such a job's exact results checks ``is_first``. ``docs/upgrades.md`` lists what differs.
 """
 
 from __future__ import annotations

@@ -48,7 +48,7 @@ def _processor() -> str:
 
 @cache
 def _probe() -> bytes:
-    """A hash of some results. Torch's libraries choose their kernels by maker, model and settings, and do not say which."""
+    """A hash of some results. Torch's libraries choose their kernels by maker, model and settings, and do not report which."""
     digest = hashlib.sha256()
     for dtype in (torch.float32, torch.float64):
         counted = torch.arange(PROBE_SIDE**2, device="cpu") * 7919 % 1009 + 1

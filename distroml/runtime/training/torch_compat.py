@@ -70,7 +70,7 @@ _PRIVATE: list[_Private] = []
 
 @cache
 def missing(part: Part) -> tuple[str, ...]:
-    """The names of a part that the installed torch lacks.
+    """The names of a part that are missing from the installed torch.
 
     It is safe before a fork: it starts no thread, touches no GPU and draws no random number.
     """
@@ -78,19 +78,19 @@ def missing(part: Part) -> tuple[str, ...]:
 
 
 def probe(*parts: Part) -> str:
-    """What the installed torch lacks for these parts, or for all, and what to install; empty if nothing."""
+    """What the installed torch is missing for these parts, or for all, and what to install; empty if nothing."""
     names = [name for part in parts or Part for name in missing(part)]
-    return _lacks(names) if names else ""
+    return _missing_message(names) if names else ""
 
 
 def require(*parts: Part) -> None:
     """Raise ``DistroMLError`` unless the installed torch has all names of these parts."""
-    if lacks := probe(*parts):
-        raise DistroMLError(lacks)
+    if problem := probe(*parts):
+        raise DistroMLError(problem)
 
 
 def warning() -> str:
-    """What a node says of its torch: that it lacks names, or else that it is another release; empty if all is well."""
+    """What a node reports about its torch: that names are missing, or else that it is another release; empty if all is well."""
     is_supported = torch.__version__.startswith(f"{SUPPORTED}.")
     return probe() or ("" if is_supported else f"torch {torch.__version__} is untested. {_ADVICE}")
 
@@ -103,9 +103,9 @@ def _is_there(private: _Private) -> bool:
     return True
 
 
-def _lacks(names: list[str]) -> str:
+def _missing_message(names: list[str]) -> str:
     more = f" and {len(names) - MAX_NAMED} more" if len(names) > MAX_NAMED else ""
-    return f"torch {torch.__version__} lacks {', '.join(names[:MAX_NAMED])}{more}. {_ADVICE}"
+    return f"torch {torch.__version__} is missing {', '.join(names[:MAX_NAMED])}{more}. {_ADVICE}"
 
 
 # --- the three ways to declare a name ------------------------------------------------------------------------------
@@ -124,7 +124,7 @@ def _object(part: Part, path: str) -> Any:
         return find()
 
     def refuse(*_arguments: object, **_named: object) -> NoReturn:
-        raise DistroMLError(_lacks([private.name]))
+        raise DistroMLError(_missing_message([private.name]))
 
     return type("Missing", (), {"__new__": refuse})
 
@@ -197,7 +197,7 @@ non_persistent_buffers: Callable[[nn.Module], set[str]] = attrgetter(
 MODULE_VERSIONS: Final = _attribute(
     Part.TRAINING, "state_dict._metadata", lambda: nn.Module().state_dict()
 )
-"""The attribute of a ``state_dict`` by which modules tell their older formats."""
+"""The attribute of a ``state_dict`` by which modules recognize their older formats."""
 BatchNorm: type[nn.Module] = _object(Part.TRAINING, "torch.nn.modules.batchnorm:_BatchNorm")
 NormBase: type[nn.Module] = _object(Part.TRAINING, "torch.nn.modules.batchnorm:_NormBase")
 """The base class of all layers that can have running statistics."""

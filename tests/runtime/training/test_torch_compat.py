@@ -173,7 +173,7 @@ def test_a_missing_name_stops_only_what_needs_it(
     torch_compat.probe()  # imports what is to lose a name
     monkeypatch.delattr(resolve_name(owner), name)
     anew = imported_anew()
-    told = f"torch {torch.__version__} lacks {owner.replace(':', '.')}.{name}. {ADVICE}"
+    told = f"torch {torch.__version__} is missing {owner.replace(':', '.')}.{name}. {ADVICE}"
     assert anew.warning() == told
     anew.require(*(other for other in anew.Part if other.name != part))
     with pytest.raises(DistroMLError, match=re.escape(told)):
@@ -185,7 +185,7 @@ def test_a_missing_function_says_what_to_install_when_it_is_called(
 ) -> None:
     monkeypatch.delattr(torch, "_foreach_copy_")
     foreach_copy = imported_anew().foreach_copy
-    with pytest.raises(DistroMLError, match=r"lacks torch._foreach_copy_\. DistroML supports"):
+    with pytest.raises(DistroMLError, match=r"is missing torch._foreach_copy_\. DistroML supports"):
         foreach_copy([], [])
 
 
@@ -194,7 +194,7 @@ def test_attributes_that_only_instances_have_are_missed_too(
 ) -> None:
     torch_compat.probe()
     monkeypatch.setattr(torch.nn.Module, "__init__", lambda self: None)
-    told = "lacks Module._parameters, Module._buffers, Module._modules, Module._non_persistent"
+    told = "is missing Module._parameters, Module._buffers, Module._modules, Module._non_persistent"
     assert told in imported_anew().warning()
 
 

@@ -73,7 +73,7 @@ class FrameworkAdapter:
         """A new model. Called with seeded generators; rank 0's initial weights reach all ranks.
 
         One that is too large for a process is built ``with torch.device("meta")``; see ``init_module``. Copies of it that are
-        made here get its first weights; compute anything else from them in ``build_optimizer``.
+        made here get its initial weights; compute anything else from them in ``build_optimizer``.
         """
         raise NotImplementedError(_missing(self, "build_model(self, spec)"))
 
@@ -274,7 +274,7 @@ class FrameworkAdapter:
             optimizer = self.build_optimizer(self.spec, model)
             scheduler = self.build_scheduler(self.spec, optimizer)
         if overrides(type(self), "new_state") and not arithmetic.is_first():
-            first.bring()  # what it does next is not watched
+            first.ensure_loaded()  # what it does next is not watched
         self._carried.watch()
         scale = LossScale() if self.spec.precision == "fp16" else None
         state = TrainState(model, optimizer, module=model, scheduler=scheduler, loss_scale=scale)

@@ -23,7 +23,7 @@ def explaining_ddp_leftovers() -> Iterator[None]:
         if not any(sign in summary_of(error) for sign in _SIGNS):
             raise
         raise DistroMLError(
-            "An adapter has no process group of torch's: DistroML connects the workers, shares out the samples and averages "
+            "An adapter has no torch process group: DistroML connects the workers, distributes the samples and averages "
             "the gradients. Leave out init_process_group, DistributedDataParallel and DistributedSampler, and use the argument "
             "'dist' in place of torch.distributed. Or run the DDP script as it is: distroml submit -- python train.py"
         ) from error

@@ -1,4 +1,4 @@
-"""The registered datasets of a job with an adapter: opened through the node, and shaped as ``dataset_options`` say."""
+"""The registered datasets of a job with an adapter: opened through the node, and shaped as ``dataset_options`` specify."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ def _transform(name: object) -> Transform:
         found: Transform = pkgutil.resolve_name(str(name))
     except (ModuleNotFoundError, AttributeError) as error:
         raise InvalidSpec(
-            f"{field} '{name}': {error}. Install it on every node, or send it along: distroml submit --code . JOB_FILE",
+            f"{field} '{name}': {error}. Install it on every node, or upload it: distroml submit --code . JOB_FILE",
             field=field,
         ) from error
     return found() if isinstance(found, type) else found

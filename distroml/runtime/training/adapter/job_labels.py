@@ -1,4 +1,4 @@
-"""The labels of a job mean the same in its first weights, in all that it trains on, and in what it is evaluated on."""
+"""The labels of a job mean the same in its initial weights, in all that it trains on, and in what it is evaluated on."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def _fits(own: Names, known: Names, spec: JobSpec) -> bool:
 
 
 def settled(dataset: Dataset, spec: JobSpec) -> Dataset:
-    """The training data, after a word about labels that are not as they are stored."""
+    """The training data, after logging which labels differ from the stored ones."""
     if not any(one.renumbering for one in dataset.members):
         return dataset
     if len(dataset.members) > 1 and _maps_labels(spec):
@@ -53,7 +53,7 @@ def _maps_labels(spec: JobSpec) -> bool:
 
 
 def held_out(dataset: Dataset, trained: Dataset, spec: JobSpec) -> Dataset:
-    """Numbered as the training data are. Where the two share no name, nothing can be said but that.
+    """Numbered as the training data are. Where the two share no name, that is only logged.
 
     Raises:
         InvalidDataset: it has a class for which a built-in model has no output.
@@ -62,18 +62,18 @@ def held_out(dataset: Dataset, trained: Dataset, spec: JobSpec) -> Dataset:
     for field in sorted(given.keys() & trained.classes.keys()):
         own, known = given[field], trained.classes[field]
         unknown = sorted(set(own) - set(known))
-        told = f"{dataset!r} has classes in {field!r} that {trained!r} has not: {shown(unknown)}."
+        problem = f"{dataset!r} has classes in {field!r} that are missing from {trained!r}: {shown(unknown)}."
         if set(own).isdisjoint(known):
-            say(f"distroml: {told} The two share no name, so its labels are taken as they are.")
+            say(f"distroml: {problem} The two share no name, so its labels are taken as they are.")
             continue
         given[field] = known
         if unknown and _has_only_outputs_for(field, spec):
             raise InvalidDataset(
-                f"{told} Register it without them (--exclude), or give the model outputs for them: "
+                f"{problem} Register it without them (--exclude), or give the model outputs for them: "
                 f"dataset_options.classes: {len(known) + len(unknown)}."
             )
         if unknown:
-            say(f"distroml: {told} They get the labels from {len(known)} on.")
+            say(f"distroml: {problem} They get the labels from {len(known)} on.")
     changed = dataset.with_classes(given)
     if any(one.renumbering for one in changed.members):
         say(f"distroml: {labels.told(repr(changed), changed.classes)}")

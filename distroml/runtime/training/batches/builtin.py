@@ -48,7 +48,7 @@ class TensorPairs:
 
 
 class Noisy:
-    """Samples with noise that is drawn anew each time: augmented at random, as most image data are."""
+    """Samples with noise that is redrawn each time: augmented at random, as most image data are."""
 
     def __init__(self, samples: TensorPairs, noise: float) -> None:
         self._samples, self._noise = samples, noise
@@ -69,7 +69,7 @@ class Noisy:
 class Synthetic:
     """Noisy points around one random centre per class, each a pure function of its index.
 
-    Only integer arithmetic decides the bits, so that every machine generates the same data.
+    Only integer arithmetic decides the values, so that every machine generates the same data.
 
     Args:
         first: index of the first sample; the held-out part begins where the training part ends.

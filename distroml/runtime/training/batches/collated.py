@@ -37,7 +37,7 @@ def join(samples: list[Any], collate: Collate) -> Any:
     """One batch of ``samples``.
 
     Raises:
-        DistroMLError: ``collate`` failed, and they differ in shape or type; says where.
+        DistroMLError: ``collate`` failed, and they differ in shape or type; the message names the place.
     """
     try:
         return collate(samples)
@@ -46,7 +46,7 @@ def join(samples: list[Any], collate: Collate) -> Any:
         if why is None:
             raise
         raise DistroMLError(
-            f"Samples could not be joined into a batch: {why}. Give them one form in the dataset, or join them yourself in "
+            f"Samples could not be joined into a batch: {why}. Give them the same shape and type in the dataset, or join them yourself in "
             f"collate(self, samples) of the adapter, for example by padding. ({type(error).__name__}: {error})"
         ) from error
 

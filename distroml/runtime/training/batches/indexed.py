@@ -105,7 +105,7 @@ class BatchSource(Protocol):
         return
 
     def position(self, step: int, shards: int) -> DataPosition | None:
-        """For people: where ``shards`` logical shards go on reading after ``step`` steps; None if ``cursor`` says it all."""
+        """For display: where ``shards`` logical shards resume reading after ``step`` steps; None if ``cursor`` is enough."""
         return None
 
 
@@ -185,7 +185,7 @@ def schedule_of(samples: int, batch_size: int, drop_last: bool, least_samples: i
     if schedule.batches_per_epoch == 0:
         raise DistroMLError(
             f"The training dataset has {samples} samples, fewer than hyperparameters.batch_size ({batch_size}), and "
-            "hyperparameters.drop_last leaves out what does not fill a batch: nothing is left to train on.",
+            "hyperparameters.drop_last drops incomplete batches: nothing is left to train on.",
             field="hyperparameters.drop_last",
         )
     return schedule
@@ -198,7 +198,7 @@ def as_dataset(samples: Any, collate: Collate = default_collate) -> Dataset:
         collate: joins single samples.
 
     Raises:
-        DistroMLError: it can neither be indexed nor give batches; says what to do.
+        DistroMLError: it can neither be indexed nor give batches; the message has advice.
     """
     if not is_indexed(samples):
         raise DistroMLError(_why_not_indexed(samples))
@@ -248,8 +248,8 @@ def _why_not_indexed(samples: Any) -> str:
         )
     if isinstance(samples, DataLoader):
         return (
-            "A dataset is needed, not a DataLoader: return the loader's dataset, which is then shuffled and shared out "
-            "over the workers, or define build_dataloader(self, spec, shard, shards)."
+            "A dataset is needed, not a DataLoader: return the loader's dataset, which is then shuffled and distributed over "
+            "the workers, or define build_dataloader(self, spec, shard, shards)."
         )
     if not hasattr(samples, "__len__"):
         return (

@@ -57,8 +57,8 @@ class LoadedBatches(BatchSource):
         ]
         lengths = [loader.batches for loader in self._loaders]
         own = UNKNOWN if None in lengths else float(max(one or 0 for one in lengths))
-        told = [row[0] for row in ranks.all_gather([own])]
-        self.batches_per_epoch = None if UNKNOWN in told else int(max(told))
+        gathered = [row[0] for row in ranks.all_gather([own])]
+        self.batches_per_epoch = None if UNKNOWN in gathered else int(max(gathered))
         if self.batches_per_epoch == 0:
             raise DistroMLError("build_dataloader yields no batch on any rank: len() is 0.")
         self.digest = f"loader/{self.batches_per_epoch}"
@@ -115,7 +115,7 @@ class LoadedBatches(BatchSource):
         if cursor.batch == 0:
             return (
                 f"build_dataloader yields no batch in epoch {cursor.epoch}, on any rank. What it returns is iterated once "
-                "per epoch and must begin anew each time."
+                "per epoch and must restart from the beginning each time."
             )
         return (
             f"The data loaders ended after {cursor.batch} batches of epoch {cursor.epoch}, on all ranks; their len() "
@@ -158,7 +158,7 @@ class _Loader:
         if self._spent:
             self._loader = self._build(self._shard)
             self._own = OwnGenerators(loader=self._loader)
-        _tell_epoch(self._loader, cursor.epoch)
+        _set_epoch(self._loader, cursor.epoch)
         self._seed_for("epoch", cursor.epoch)
         self._iterator = iter(self._loader)
         self._spent = self._iterator is self._loader
@@ -229,11 +229,11 @@ def _length(loader: Any, *, drop_last: bool) -> int | None:
     return None
 
 
-def _tell_epoch(loader: Any, epoch: int) -> None:
+def _set_epoch(loader: Any, epoch: int) -> None:
     """Do what torch asks of a training loop at the beginning of an epoch.
 
     Samplers of distributed data, and Hugging Face's streams, shuffle by the number that ``set_epoch`` gives them.
-    Processes that outlive an epoch would go on drawing from where they are, which those of a replaced worker cannot know.
+    Processes that outlive an epoch would keep drawing from their current position, which those of a replaced worker cannot know.
     """
     sampler = getattr(loader, "batch_sampler", None)
     for part in (

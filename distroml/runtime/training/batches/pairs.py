@@ -71,7 +71,7 @@ class Pairing:
         Several inputs are joined into one vector. Tokens without targets predict the next token.
 
         Raises:
-            InvalidDataset: a field is missing or has no numbers; says what to do.
+            InvalidDataset: a field is missing or has no numbers; the message has advice.
         """
         inputs, targets = self._fields_of(sample)
         if not targets:
@@ -102,7 +102,7 @@ class Pairing:
         if self.targets and others:
             return others, self.targets
         raise InvalidDataset(
-            "Say what to learn from and what to predict, in dataset_options.inputs and dataset_options.targets. The "
+            "Specify the input and target fields in dataset_options.inputs and dataset_options.targets. The "
             f"samples have: {_shown(sample)}."
         )
 
@@ -124,7 +124,7 @@ class Pairing:
         if numbers.dtype.kind not in "biuf":
             raise InvalidDataset(
                 f"The field {name!r} does not hold numbers, but {value!r:.60}. Name other fields in "
-                f"dataset_options.{option}, or make numbers of it with dataset_options.transform."
+                f"dataset_options.{option}, or convert it to numbers with dataset_options.transform."
             )
         dtype = self.dtypes.get(name, numbers.dtype)
         if dtype == np.uint64 and numbers.min(initial=0) >= 0:
@@ -164,7 +164,7 @@ def is_tokens(numbers: NDArray[Any]) -> bool:
 
 
 def stacked(pairs: list[Pair]) -> tuple[torch.Tensor, torch.Tensor]:
-    """One batch. A transform may give whole numbers among floats, so a part is float32 unless all of it is integers."""
+    """One batch. A transform may give integers among floats, so a part is float32 unless all of it is integers."""
     inputs, targets = (torch.from_numpy(_stacked(part)) for part in zip(*pairs, strict=True))
     return inputs, targets
 

@@ -81,7 +81,9 @@ def parts_of(
             )
         if not arithmetic.is_first() and (others := _of_other_rows(batch, samples)):
             _say_once(
-                _cannot_cut(f"{min(others)} has no row for each sample, so such batches stay whole")
+                _cannot_cut(
+                    f"{min(others)} has no row for each sample, so such batches are not split"
+                )
             )
             return [(batch, samples)]
     return [(part, end - begin) for part, (begin, end) in zip(cut, spans, strict=True)]
@@ -137,8 +139,8 @@ def _tensors(value: Any, name: str) -> Iterator[tuple[str, Any]]:
 
 def _cannot_cut(why: str) -> str:
     return (
-        f"hyperparameters.accumulate cuts the batches of this loader along the first dimension of their tensors, and {why}. "
-        "Return a torch DataLoader, whose samples are cut before they are collated, or define slice_batch(self, batch, begin, "
+        f"hyperparameters.accumulate splits the batches of this loader along the first dimension of their tensors, and {why}. "
+        "Return a torch DataLoader, whose samples are split before they are collated, or define slice_batch(self, batch, begin, "
         "end) in the adapter."
     )
 

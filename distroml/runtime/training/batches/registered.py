@@ -114,7 +114,7 @@ class RegisteredBatches(BatchSource):
         return self._schedule.cursor(step)
 
     def values(self) -> dict[str, Any]:
-        """The step says where to go on; these say in which order."""
+        """The step determines where to resume; these determine the order."""
         return self._values
 
     def at(self, step: int, ranks: Ranks) -> list[LocalBatch]:

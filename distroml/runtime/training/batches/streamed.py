@@ -111,19 +111,19 @@ class StreamedBatches(BatchSource):
         )
 
     def _check_agreement(self, cursor: DataCursor, ranks: Ranks) -> None:
-        """Check that the stream is as long for all ranks; else some would wait for the others for good."""
+        """Check that the stream is as long for all ranks; else some would wait for the others forever."""
         rows = ranks.all_gather([float(len(self._batch)), float(self._goes_on)])
         other = [rank for rank, row in enumerate(rows) if row != rows[0]]
         if other:
             raise DistroMLError(
-                f"The stream of ranks {other} ends elsewhere than rank 0's, at batch {cursor.batch} of epoch "
+                f"The stream of ranks {other} ends at a different point than rank 0's, at batch {cursor.batch} of epoch "
                 f"{cursor.epoch}: build_dataset must give all ranks the same samples in the same order. The runtime "
-                "shares them out; a stream that depends on the rank belongs in build_dataloader."
+                "distributes them; a stream that depends on the rank belongs in build_dataloader."
             )
         if not self._batch:
             raise DistroMLError(
                 f"The stream that build_dataset returned yields no {'full batch' if self._drops else 'sample'} in epoch "
-                f"{cursor.epoch}. It is iterated once per epoch and must begin anew each time."
+                f"{cursor.epoch}. It is iterated once per epoch and must restart from the beginning each time."
             )
 
     # --- reading -----------------------------------------------------------------------------------------------

@@ -52,7 +52,7 @@ from distroml.runtime.training.state.values.tensor_bytes import (
     tensor_view,
 )
 
-MAX_TOLD = 5
+MAX_SHOWN = 5
 """Differing tensors that an error names."""
 BUFFER_SHARE = 1 / 6
 """Of a worker's memory: so much the copy for a checkpoint may add. The rest of it waits on the local disk."""
@@ -98,7 +98,7 @@ class Checkpointer:
         """What the buffer may take; found out once it is needed."""
 
     def join(self, join: Join) -> None:
-        """Save for this rank of this generation from now on; what is under way is finished as it was begun."""
+        """Save for this rank of this generation from now on; a save in progress is finished as it was begun."""
         spec = self._plan.spec
         if self._identity is not None and self._identity.world_size != join.world_size:
             self._writer.drop_buffer()  # its share and its memory are others now
@@ -139,7 +139,7 @@ class Checkpointer:
     def _split(
         self, me: ShardIdentity, tensors: dict[str, Tensor], *, is_sharded: bool
     ) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
-        """Those that are copied into the buffer, and those that it has no room for."""
+        """Those that are copied into the buffer, and those that do not fit."""
         size_bytes = buffer_bytes(tensors)
         if size_bytes <= IN_MEMORY_BYTES:
             return tensors, {}
@@ -232,15 +232,15 @@ class Checkpointer:
 
     def _durable(self, identity: ShardIdentity, shard: ShardFact) -> None:
         # The next shard is begun only when this one's writer has ended, so the request is still that of this one.
-        told = msgspec.structs.replace(shard, save_request=self._save_request)
-        self._link.send(ShardDurable(generation=identity.generation, shard=told))
+        durable = msgspec.structs.replace(shard, save_request=self._save_request)
+        self._link.send(ShardDurable(generation=identity.generation, shard=durable))
 
     def _abandoned(self, identity: ShardIdentity, step: int, reason: str) -> None:
         self._link.send(ShardAbandoned(generation=identity.generation, step=step, reason=reason))
 
 
 def _free_bytes() -> int:
-    """Of the host, or below this process's limit if that leaves less; 0 where the system does not say."""
+    """Of the host, or below this process's limit if that leaves less; 0 where the system does not report it."""
     allowed = capacity()
     return min(allowed.memory_bytes - memory_in_use(allowed), meminfo().get("MemAvailable", 0))
 
@@ -272,7 +272,7 @@ def _in_file_order(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
 
 
 def _frozen(blob: StateBlob) -> dict[str, Any]:
-    """A copy of the blob's values, which training goes on changing."""
+    """A copy of the blob's values, which training keeps changing."""
     values: dict[str, Any] = msgspec.json.decode(msgspec.json.encode(to_store(blob)))
     return values
 
@@ -374,17 +374,19 @@ def check_same_model(
     bare = {name.removeprefix(MODEL_PREFIX): tensor for name, tensor in theirs.items()}
     known = {name.removeprefix(MODEL_PREFIX) for name in own}
     theirs = {MODEL_PREFIX + name: tensor for name, tensor in fitted(bare, known).items()}
-    told = [f"{name} is only in the checkpoint" for name in sorted(set(theirs) - set(own))]
-    told += [f"{name} is only in this job's model" for name in sorted(set(own) - set(theirs))]
+    differences = [f"{name} is only in the checkpoint" for name in sorted(set(theirs) - set(own))]
+    differences += [
+        f"{name} is only in this job's model" for name in sorted(set(own) - set(theirs))
+    ]
     for name in sorted(set(own) & set(theirs)):
         a, b = theirs[name], own[name]
         if (a.shape, a.dtype) != (b.shape, b.dtype):
-            told.append(f"{name} is {_kind(a)} in the checkpoint and {_kind(b)} here")
-    if told:
-        more = f"; and {len(told) - MAX_TOLD} more" if len(told) > MAX_TOLD else ""
+            differences.append(f"{name} is {_kind(a)} in the checkpoint and {_kind(b)} here")
+    if differences:
+        more = f"; and {len(differences) - MAX_SHOWN} more" if len(differences) > MAX_SHOWN else ""
         raise DistroMLError(
             f"init_from: {checkpoint.directory} does not fit this job's model: "
-            f"{'; '.join(told[:MAX_TOLD])}{more}."
+            f"{'; '.join(differences[:MAX_SHOWN])}{more}."
         )
 
 

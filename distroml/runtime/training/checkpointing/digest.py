@@ -1,4 +1,4 @@
-"""One hash for a whole state: equal digests mean equal bits."""
+"""One hash for a whole state: equal digests mean bitwise identical states."""
 
 from __future__ import annotations
 

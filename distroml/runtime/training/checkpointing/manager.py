@@ -53,7 +53,7 @@ STATE_VALUE, DTYPES_VALUE = "state", "dtypes"
 MAX_CANDIDATES = 64
 """Checkpoints that a restore without a step tries, newest first."""
 REPORT_BYTES = 4096
-"""What a rank tells the others of its shard; its reason is cut to that."""
+"""The size of a rank's report on its shard; its reason is truncated to fit."""
 _MANIFEST = re.compile(r"ckpt_step_(\d{8,12})/manifest(?:\.g(\d{1,12}))?\.json\Z")
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}\Z")
 
@@ -67,7 +67,7 @@ class _Report(msgspec.Struct, frozen=True):
     reason: str = ""
 
 
-class _Trouble(msgspec.Struct, frozen=True):
+class _ReadFailure(msgspec.Struct, frozen=True):
     """Why a rank cannot read a checkpoint. An empty text: it can."""
 
     text: str
@@ -75,7 +75,7 @@ class _Trouble(msgspec.Struct, frozen=True):
     """One of ``DAMAGE``."""
 
 
-_trouble_decoder = msgspec.json.Decoder(_Trouble)
+_failure_decoder = msgspec.json.Decoder(_ReadFailure)
 
 
 class CheckpointManager:
@@ -98,7 +98,9 @@ class CheckpointManager:
         self, place: str | Path, *, name: str = "script", keep_last: int | None = None
     ) -> None:
         if not _NAME.match(name):
-            raise DistroMLError(f"'{name}' is not a name: letters, digits, '.', '_' and '-' are.")
+            raise DistroMLError(
+                f"'{name}' is not a valid name: use letters, digits, '.', '_' and '-'."
+            )
         self._store = open_place(place)
         self._name = name
         self._writer = ShardWriter(self._store, self._durable, self._abandoned)
@@ -176,7 +178,7 @@ class CheckpointManager:
         """Return when nothing is being saved any more, on any rank.
 
         Raises:
-            StoreError: the last save failed; says why, once.
+            StoreError: the last save failed; raised once, with the reason.
         """
         if self._byte_save is not None:
             self._byte_save.wait()
@@ -186,7 +188,7 @@ class CheckpointManager:
             raise StoreError(failure)
 
     def steps(self) -> list[int]:
-        """Steps of all whole checkpoints, oldest first; of the saves of bytes where no dict was saved."""
+        """Steps of all complete checkpoints, oldest first; of the saves of bytes where no dict was saved."""
         return sorted(self._manifests() or {one.step for one in self._byte_files.saves()})
 
     def latest(self) -> int | None:
@@ -219,8 +221,8 @@ class CheckpointManager:
         if (
             self._group is not None
         ):  # what rank 0 sees counts: another may have been written meanwhile
-            (told, *_) = self._exchange(msgspec.json.encode(wanted[:MAX_CANDIDATES]))
-            wanted = msgspec.json.decode(told, type=list[int])
+            (gathered, *_) = self._exchange(msgspec.json.encode(wanted[:MAX_CANDIDATES]))
+            wanted = msgspec.json.decode(gathered, type=list[int])
         damage: StoreError | NotFound | None = None
         for one in wanted:
             state, error = self._try(one, manifests)
@@ -263,18 +265,18 @@ class CheckpointManager:
     def _settle(self, mine: _Report) -> None:
         """All ranks have written, or given up; in the writing thread."""
         try:
-            told = [
+            gathered = [
                 msgspec.json.decode(one, type=_Report)
                 for one in self._exchange(msgspec.json.encode(mine))
             ]
-            reason = "; ".join(one.reason for one in told if one.shard is None)
+            reason = "; ".join(one.reason for one in gathered if one.shard is None)
             if not reason and self._rank == 0:
-                reason = self._commit([one.shard for one in told if one.shard is not None])
+                reason = self._commit([one.shard for one in gathered if one.shard is not None])
             # Only now is it listed, or known not to be, for all ranks alike.
             (outcome, *_) = self._exchange(reason[: REPORT_BYTES // 8].encode())
             self._failure = outcome.decode(errors="replace")
         except Exception as error:  # of the group: another rank is gone
-            self._failure = f"rank {self._rank}: the other ranks cannot be told: {error}"
+            self._failure = f"rank {self._rank}: the other ranks cannot be notified: {error}"
 
     def _commit(self, shards: list[ShardFact]) -> str:
         """Create the manifest; return the reason if that fails."""
@@ -302,8 +304,8 @@ class CheckpointManager:
         padded = bytearray(length + mine + bytes(REPORT_BYTES - len(mine)))
         rows = [torch.empty(len(padded), dtype=torch.uint8) for _ in range(self._world_size)]
         dist.all_gather(rows, torch.frombuffer(padded, dtype=torch.uint8), group=self._group)
-        told = [bytes(row.numpy()) for row in rows]
-        return [one[4 : 4 + int.from_bytes(one[:4], "big")] for one in told]
+        gathered = [bytes(row.numpy()) for row in rows]
+        return [one[4 : 4 + int.from_bytes(one[:4], "big")] for one in gathered]
 
     # --- reading -----------------------------------------------------------------------------------------------
 
@@ -331,12 +333,14 @@ class CheckpointManager:
             state = self._read(step, manifests)
         except (StoreError, NotFound) as error:
             failure = error
-        mine = _Trouble(
+        mine = _ReadFailure(
             (str(failure) if failure else "")[: REPORT_BYTES // 8],
             isinstance(failure, DAMAGE),
         )
-        told = map(_trouble_decoder.decode, self._exchange(msgspec.json.encode(mine)))
-        worst = min((one for one in told if one.text), key=lambda one: one.damaged, default=mine)
+        gathered = map(_failure_decoder.decode, self._exchange(msgspec.json.encode(mine)))
+        worst = min(
+            (one for one in gathered if one.text), key=lambda one: one.damaged, default=mine
+        )
         if worst.text and (failure is None or (mine.damaged and not worst.damaged)):
             kind = CorruptCheckpoint if worst.damaged else StoreError
             failure = kind(f"Another rank cannot read step {step}: {worst.text}")

@@ -1,4 +1,4 @@
-"""One sum of gradients for all ranks, the same to the bit: buckets, their order, and how they travel.
+"""One sum of gradients for all ranks, bitwise identical: buckets, their order, and how they travel.
 
 How bytes reach another rank belongs to ``training.communication``, what an optimizer makes of the sum to the step.
 """

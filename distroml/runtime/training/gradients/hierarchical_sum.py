@@ -1,4 +1,4 @@
-"""The sum within each host and then between hosts, with the bits of the sum in shard order.
+"""The sum within each host and then between hosts, bitwise identical to the sum in shard order.
 
 Sums of hosts that are added afterwards would round differently. So one running sum goes from host to host, each adds its
 shards to it, and the result goes back. It is cut into stripes, so that all ranks of a host share the work, and these into

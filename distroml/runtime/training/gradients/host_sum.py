@@ -19,7 +19,7 @@ from distroml.runtime.training.communication.logical_shards import LogicalShards
 from distroml.runtime.training.gradients.buckets import Bucket, even
 
 BLOCK_ELEMENTS = 65_536
-"""Elements that are added up at a time, so that they stay in the processor's cache."""
+"""Elements that are added up at a time, so that they stay in the CPU cache."""
 
 
 class HostSum:

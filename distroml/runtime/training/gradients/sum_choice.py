@@ -87,8 +87,8 @@ class SumChoice:
         return self._sums
 
     def _find_hosts(self, bucket: Bucket) -> None:
-        told = self._gather(bucket, [zlib.crc32(self._group.host.encode())])
-        topology = Topology([host for (host,) in told], self._shards)
+        gathered = self._gather(bucket, [zlib.crc32(self._group.host.encode())])
+        topology = Topology([host for (host,) in gathered], self._shards)
         running_bytes = bucket.count * summing_dtype(bucket.rows.dtype).itemsize
         self._bytes = flat, hierarchical = (
             topology.flat_bytes(bucket.size_bytes),

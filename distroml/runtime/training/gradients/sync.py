@@ -1,4 +1,4 @@
-"""Gradients of all logical shards become one, while backward is still going on.
+"""Reduces the gradients of all logical shards while the backward pass is still running.
 
 Autograd reports each gradient as it is ready. It is copied into its bucket, and once the rank's
 last shard has filled a bucket it is reduced in a thread, overlapping the rest of backward; the last
@@ -22,9 +22,9 @@ from distroml.errors import DistroMLError
 from distroml.runtime.training.communication.backends.gloo import COLLECTIVE_TIMEOUT_S, RankGroup
 from distroml.runtime.training.communication.logical_shards import LogicalShards
 from distroml.runtime.training.gradients.buckets import Bucket
-from distroml.runtime.training.gradients.lane import Lane
 from distroml.runtime.training.gradients.layout import Compressing, GradientLayout
 from distroml.runtime.training.gradients.reduction import Line
+from distroml.runtime.training.gradients.reduction_thread import ReductionThread
 from distroml.runtime.training.gradients.trained_parameters import TrainedParameters
 
 MAX_LAYOUTS = 4
@@ -56,7 +56,7 @@ class GradientSync:
         """For how long the step loop has waited for others in all."""
         self.in_step = False
         """Whether ``train_step`` is running: its gradients are those of all ranks."""
-        self._lane: Lane | None = None
+        self._thread: ReductionThread | None = None
         self._row: int | None = None
         """Local index of the logical shard whose gradients are arriving; None outside
         ``Dist.backward``."""
@@ -113,8 +113,8 @@ class GradientSync:
 
     def close(self) -> None:
         """Let go of the model."""
-        if self._lane is not None:
-            self._lane.end()
+        if self._thread is not None:
+            self._thread.end()
         for layout in self._layouts.values():
             layout.close()
             # What still runs would write into memory that has gone to others.
@@ -168,8 +168,8 @@ class GradientSync:
             raise
         finally:
             self._row = None
-            if self._lane is not None and last:
-                self._lane.drain()
+            if self._thread is not None and last:
+                self._thread.drain()
         return self._gathered
 
     def _begin_exchange(self, layout: GradientLayout) -> None:
@@ -206,7 +206,7 @@ class GradientSync:
         self._settle(index, number)
 
     def _came_too_often(self, index: int) -> DistroMLError:
-        return came_too_often(self._followed[self._layout.parameters[index]])
+        return extra_gradient_error(self._followed[self._layout.parameters[index]])
 
     def _settle(self, index: int, number: int) -> None:
         """Record that the bucket has this gradient. In the rank's last part, send the buckets that
@@ -244,8 +244,8 @@ class GradientSync:
         layout = self._layout
         if layout.usual is None and self._has_samples:
             layout.usual = [max(1, times) for times in self._arrived]
-        lacking = self._has_samples and not all(self._used)
-        layout.buckets[-1].mark(float(lacking))
+        has_unused = self._has_samples and not all(self._used)
+        layout.buckets[-1].mark(float(has_unused))
         for bucket in layout.buckets[self._next : -1]:
             self._submit(bucket)
         self._next = len(layout.buckets)
@@ -268,23 +268,23 @@ class GradientSync:
                 layout.parameters[index].grad = gradient.to_sparse(1)
 
     def _exchange_the_rest(self) -> None:
-        if self._lane is not None:
-            self._lane.drain()
-            if self._lane.failure is not None:
-                raise self._lane.failure
+        if self._thread is not None:
+            self._thread.drain()
+            if self._thread.failure is not None:
+                raise self._thread.failure
         # No computation is left to overlap with.
         stream = self._layout.stream
         self._reduce(self._layout.buckets[-1], stream.mark())
         if not stream.finish(self._group.timeout_s):
             raise self._group.break_off(
-                "the exchange of gradients", f"no end within {self._group.timeout_s:g} s"
+                "the exchange of gradients", f"timed out after {self._group.timeout_s:g} s"
             )
 
     def _submit(self, bucket: Bucket) -> None:
         stream = self._layout.stream
-        if self._lane is None:
-            self._lane = Lane(stream.enter_thread)
-        self._lane.submit(partial(self._reduce, bucket, stream.mark()))
+        if self._thread is None:
+            self._thread = ReductionThread(stream.enter_thread)
+        self._thread.submit(partial(self._reduce, bucket, stream.mark()))
 
     def _reduce(self, bucket: Bucket, filled: torch.cuda.Event | None) -> None:
         layout = self._layout
@@ -315,9 +315,9 @@ def checked_gradient(parameter: nn.Parameter, *, expected: bool) -> Tensor:
     return parameter.grad
 
 
-def came_too_often(name: str) -> DistroMLError:
+def extra_gradient_error(name: str) -> DistroMLError:
     """The error for an extra gradient whose bucket was already sent; the usual count decides when it is sent."""
     return DistroMLError(
-        f"The gradients of '{name}' and its neighbours came more often in this backward pass than in the first one; use "
+        f"The gradients of '{name}' and its neighbours were computed more often in this backward pass than in the first one; use "
         "torch.utils.checkpoint with use_reentrant=False."
     )

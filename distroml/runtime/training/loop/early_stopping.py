@@ -10,7 +10,7 @@ from msgspec import Struct
 from distroml.errors import DistroMLError
 from distroml.spec import EarlyStopping
 
-MAX_TOLD = 20
+MAX_SHOWN = 20
 """Most metrics that an error lists."""
 
 
@@ -21,7 +21,7 @@ class Progress(Struct, frozen=True, omit_defaults=True):
     """None: no value was a finite number."""
     best_step: int = 0
     without: int = 0
-    """Evaluations in a row that brought no improvement."""
+    """Evaluations in a row without improvement."""
 
     @property
     def has_begun(self) -> bool:
@@ -55,16 +55,16 @@ def missing_metric(rule: EarlyStopping, names: Iterable[str], rank: int) -> Dist
     known = sorted(names)
     if rank > 0 and (not known or rule.metric in known):  # rank 0 has others
         return DistroMLError(
-            f"early_stopping.metric is {rule.metric!r}, which the evaluation does not give on rank 0, whose values count."
+            f"early_stopping.metric is {rule.metric!r}, which the evaluation does not return on rank 0, whose values count."
         )
-    more = f" and {len(known) - MAX_TOLD} more" if len(known) > MAX_TOLD else ""
+    more = f" and {len(known) - MAX_SHOWN} more" if len(known) > MAX_SHOWN else ""
     there = (
-        f"it gives: {', '.join(known[:MAX_TOLD])}{more}"
+        f"it returns: {', '.join(known[:MAX_SHOWN])}{more}"
         if known
-        else "it gives none; define build_holdout or evaluate"
+        else "it returns none; define build_holdout or evaluate"
     )
     return DistroMLError(
-        f"early_stopping.metric is {rule.metric!r}, which the evaluation does not give; {there}."
+        f"early_stopping.metric is {rule.metric!r}, which the evaluation does not return; {there}."
     )
 
 

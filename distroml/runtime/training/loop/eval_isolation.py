@@ -90,7 +90,7 @@ class _Statistics:
         }
 
     def put_back(self) -> None:
-        """Restore them, unless they were computed anew as ``torch.optim.swa_utils.update_bn`` does."""
+        """Restore them, unless they were recomputed as ``torch.optim.swa_utils.update_bn`` does."""
         counted = self._layer.num_batches_tracked
         if counted is None or not 0 < self._before["num_batches_tracked"] < counted:
             return

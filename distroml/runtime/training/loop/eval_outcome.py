@@ -17,9 +17,9 @@ def judge(
     value = None if rule is None else found.get(rule.metric)
     # All follow rank 0's result: an evaluation that differs by rank, or runs only there, must
     # not split the ranks.
-    told = dist.all_gather([stop, value is not None, value or 0.0])
-    _, has_value, value = told[0]
-    ended = said_in("evaluate", step) if any(row[0] for row in told) else ""
+    gathered = dist.all_gather([stop, value is not None, value or 0.0])
+    _, has_value, value = gathered[0]
+    ended = stop_reason("evaluate", step) if any(row[0] for row in gathered) else ""
     if rule is not None and not has_value and not so_far.has_begun:
         raise early_stopping.missing_metric(rule, found, dist.rank)
     if rule is None or not has_value:
@@ -39,12 +39,12 @@ def warn_without_best_metric(spec: JobSpec, reported: dict[str, float], step: in
 
 
 def warn_of_loss(step: int | None) -> None:
-    """Say that ``step`` was the first with a loss of NaN or infinity."""
+    """Log that ``step`` was the first with a loss of NaN or infinity."""
     say(
-        f"the loss was first not finite at step {step}. Training goes on; 'distroml checkpoint list' shows which "
+        f"the loss was first not finite at step {step}. Training continues; 'distroml checkpoint list' shows which "
         "checkpoints are finite."
     )
 
 
-def said_in(method: str, step: int) -> str:
+def stop_reason(method: str, step: int) -> str:
     return f"{method} asked to stop after step {step}"

@@ -19,7 +19,7 @@ from distroml.runtime.training.state.modules.module_names import plain_names
 from distroml.runtime.training.state.train_state import TrainState
 
 MAX_SKIPPED_STEPS = 20
-"""So many steps in a row whose loss overflows are no accident that a loss scale mends: it has long fallen to 1."""
+"""So many steps in a row whose loss overflows are no accident that a loss scale fixes: it has long fallen to 1."""
 RUNNING_STATISTICS = (".running_mean", ".running_var")
 
 

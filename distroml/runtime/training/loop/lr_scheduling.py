@@ -21,7 +21,7 @@ Places = tuple[tuple[object, object], ...]
 
 
 def calls_step(adapter: object, scheduler: object) -> bool:
-    """Whether the code of ``adapter``'s class says ``….scheduler.step`` and may mean ``scheduler``.
+    """Whether the code of ``adapter``'s class mentions ``….scheduler.step`` and may mean ``scheduler``.
 
     What it keeps itself under that name may be of another kind, such as the noise schedule of a diffusion model.
     """
@@ -32,7 +32,7 @@ def calls_step(adapter: object, scheduler: object) -> bool:
         for each in vars(kind).values()
     )
     return scheduler is not None and any(
-        _says_step(each.__code__, of_self=kept)
+        _mentions_step(each.__code__, of_self=kept)
         for each in methods
         if isinstance(each, FunctionType)
     )
@@ -55,8 +55,8 @@ def check_first_call(steps_done: int) -> None:
     """
     if steps_done > 0:
         raise DistroMLError(
-            f"The adapter moved the learning-rate scheduler for the first time when {steps_done} steps were done, and the runtime "
-            "had moved it after each of them. Write state.scheduler.step() in a method of the adapter, where it is seen before "
+            f"The adapter stepped the learning-rate scheduler for the first time when {steps_done} steps were done, and the runtime "
+            "had stepped it after each of them. Write state.scheduler.step() in a method of the adapter, where it is seen before "
             "the first step, or leave it to the runtime."
         )
 
@@ -64,12 +64,12 @@ def check_first_call(steps_done: int) -> None:
 def moved_too_early() -> DistroMLError:
     """The error for a call before the step is sure to happen."""
     return DistroMLError(
-        "train_step moved the learning-rate scheduler before dist.backward; call scheduler.step() after optimizer.step(), because a "
-        "step that is cut short by the loss of another worker is trained again."
+        "train_step stepped the learning-rate scheduler before dist.backward; call scheduler.step() after optimizer.step(), because a "
+        "step that is interrupted by the loss of another worker is trained again."
     )
 
 
-def check_knows_enough(scheduler: Any, shards: int) -> None:
+def check_ranks_step_alike(scheduler: Any, shards: int) -> None:
     """Check that ``train_step``, which stepped ``scheduler``, does so alike on all ranks.
 
     Args:
@@ -80,8 +80,8 @@ def check_knows_enough(scheduler: Any, shards: int) -> None:
     """
     if shards > 1 and any(isinstance(one, ReduceLROnPlateau) for one in _all_in(scheduler)):
         raise DistroMLError(
-            "train_step moved a ReduceLROnPlateau by what it knows of its own part of the batch, so the ranks' learning rates "
-            "would differ. Leave it to the runtime, which goes by the mean loss of the whole batch, or move it in evaluate."
+            "train_step stepped a ReduceLROnPlateau with a value from its own part of the batch, so the ranks' learning rates "
+            "would differ. Leave it to the runtime, which uses the mean loss of the whole batch, or step it in evaluate."
         )
 
 
@@ -93,7 +93,7 @@ def check_needs_no_loss(scheduler: Any, strategy: str) -> None:
     """
     if any(isinstance(one, ReduceLROnPlateau) for one in _all_in(scheduler)):
         raise DistroMLError(
-            f"With the strategy '{strategy}' a worker goes on before it knows the others' loss, so the runtime cannot step a "
+            f"With the strategy '{strategy}' a worker continues before it knows the others' loss, so the runtime cannot step a "
             "ReduceLROnPlateau. Call state.scheduler.step(value) in evaluate."
         )
 
@@ -112,7 +112,7 @@ def _all_in(scheduler: Any) -> Iterator[Any]:
     yield from _all_in(getattr(scheduler, torch_compat.INNER_SCHEDULERS, None))
 
 
-def _says_step(code: CodeType, *, of_self: bool) -> bool:
+def _mentions_step(code: CodeType, *, of_self: bool) -> bool:
     """Whether ``code``, or a function in it, reads ``step`` straight off something's ``scheduler``.
 
     Args:
@@ -126,4 +126,4 @@ def _says_step(code: CodeType, *, of_self: bool) -> bool:
     ):
         return True
     inner = (one for one in code.co_consts if isinstance(one, CodeType))
-    return any(_says_step(one, of_self=of_self) for one in inner)
+    return any(_mentions_step(one, of_self=of_self) for one in inner)

@@ -52,7 +52,7 @@ class Serializer(Protocol):
 
 
 class RunControl(msgspec.Struct, omit_defaults=True):
-    """What decides how a run goes on and when it is over, beside its step."""
+    """What decides how a run continues and when it ends, beside its step."""
 
     ended: str = ""
     """Why it is over before its last step; all ranks with this state know it."""
@@ -138,7 +138,7 @@ class Run:
         self._go_on_from(step, records)
 
     def begin_anew(self) -> None:
-        """Go on in another job: what ended the one before does not end this one."""
+        """Continue in another job: what ended the one before does not end this one."""
         course = self.course
         course.ended, course.asked_to_end, course.stopping = "", False, Progress()
         course.losses, course.platforms, course.may_have_drifted = LossRecord(), (), False

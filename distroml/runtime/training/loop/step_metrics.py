@@ -25,12 +25,12 @@ from distroml.runtime.training.step.notes import StepTotals
 
 MAX_METRICS_OF_STEP = MAX_METRIC_NAMES - 4
 """Limit on the user's metrics, in addition to loss, lr, step_time and throughput."""
-LOOK_EVERY_N_STEPS = 64
+CHECK_EVERY_N_STEPS = 64
 """Most scripts return the loss that they gave to ``dist.backward``, or none, and need no exchange
 for it. That is rechecked at this interval."""
 ROUNDING = 1e-6
 """How much the two may differ, relative to their size, and be the same loss."""
-MAX_TOLD = 10
+MAX_SHOWN = 10
 """Metrics that an error names."""
 
 
@@ -62,13 +62,13 @@ class StepMetrics:
 
         Raises:
             CollectiveBroken: a rank is gone, and the means with it.
-            DistroMLError: something returned is no metric, or other ranks returned others; says which.
+            DistroMLError: something returned is no metric, or other ranks returned others; the message names it.
         """
         further = {name: value for name, value in self._returned.items() if name != "loss"}
         further = first_of(
             as_metrics(further, "train_step"), MAX_METRIC_NAMES - len(self.values) - 3
         )
-        due = self._whole and (own_loss is None or self._step % LOOK_EVERY_N_STEPS == 0)
+        due = self._whole and (own_loss is None or self._step % CHECK_EVERY_N_STEPS == 0)
         if not (further or due or own_loss):
             return own_loss
         row = _row(further, samples, loss_in(self._returned), dist.counted)
@@ -108,7 +108,7 @@ def loss_in(returned: Mapping[str, Any]) -> float | None:
         return None
 
 
-# --- what a rank tells the others --------------------------------------------------------------------------------
+# --- what a rank sends the others --------------------------------------------------------------------------------
 
 
 def _row(
@@ -150,8 +150,8 @@ def _check_same_names(
     if other is None:
         return
     names = sorted(further)
-    told = ", ".join(names[:MAX_TOLD]) + ", ..." * (len(names) > MAX_TOLD)
+    shown = ", ".join(names[:MAX_SHOWN]) + ", ..." * (len(names) > MAX_SHOWN)
     raise DistroMLError(
-        f"train_step returned different metrics on rank {other} than on rank {rank}, where it returned {told or 'none'}. They become "
-        "means over all workers, so return the same names on each of them, in the same steps."
+        f"train_step returned different metrics on rank {other} than on rank {rank}, where it returned {shown or 'none'}. They are "
+        "averaged over all workers, so return the same names on each of them, in the same steps."
     )

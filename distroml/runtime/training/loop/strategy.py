@@ -138,7 +138,7 @@ class Strategy(StepRules):
         """Hold these pieces from now on, and no others.
 
         Their tensors may be kept without a copy; some are those that ``give`` returned. What is missing, such as an
-        optimizer's state or tensors with ``STRATEGY_PREFIX``, begins anew.
+        optimizer's state or tensors with ``STRATEGY_PREFIX``, is reset.
         """
 
     def owned(self, state: TrainState) -> list[StateBlob]:
@@ -161,7 +161,7 @@ class Strategy(StepRules):
         flags: int,
         ready: Callable[[], int | None],
     ) -> tuple[TrainState, StepTotals, dict[str, Any]]:
-        """One step, whole or not at all; see ``step.take_step``."""
+        """One atomic step; see ``step.take_step``."""
         return take_step(self.adapter, state, dist, shards, flags, ready)
 
     def after_step(self, run: Run, *, lasting: bool) -> None:

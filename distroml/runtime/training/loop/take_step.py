@@ -70,7 +70,7 @@ def take_step(
             if undo is None:
                 raise DistroMLError(
                     "train_step needed the other workers after it had changed parameters, or used a collective after "
-                    f"dist.backward, and that broke: {error}"
+                    f"dist.backward, and that failed: {error}"
                 ) from error
             undo()
         dist.roll_back(state)

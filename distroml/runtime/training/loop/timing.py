@@ -9,7 +9,7 @@ from distroml.model.reports import StepTiming
 _SHARE = 0.1
 """Weight of the newest step in the moving means."""
 SLOWEST_OF = 64
-"""Steps that ``StepTiming.slowest_s`` looks back on."""
+"""The window of ``StepTiming.slowest_s``, in steps."""
 
 
 class StepClock:

@@ -26,7 +26,7 @@ class TrafficMeter:
         if spec.compression.has_error_feedback:
             period = spec.compression.copy_every_n_steps
         self._judged_steps = -(-MIN_JUDGED_STEPS // period) * period + 1
-        """Whole periods, and the step to which the last copy is counted."""
+        """Complete periods, and the step to which the last copy is counted."""
 
     def step(self) -> dict[str, float]:
         """The metrics of the step that has just ended, with all that was sent since the one before."""
@@ -36,7 +36,7 @@ class TrafficMeter:
         if codec and self._steps == self._judged_steps and self._group.rank == 0:
             in_memory = self._group.traffic.shares_memory
             if reason := why_not_worth_it(*self._means(), in_memory=in_memory):
-                say(f"Compression with {codec} does not pay here: {reason}.")
+                say(f"Compression with {codec} does not pay off here: {reason}.")
         if self._spec.resources.workers == 1:
             return {}
         metrics = {"bytes_sent": float(self._last[0] - before[0])}

@@ -29,7 +29,7 @@ from distroml.runtime.training.loop.eval_outcome import (
     warn_of_loss,
     warn_without_best_metric,
 )
-from distroml.runtime.training.loop.eval_outcome import said_in as said_in
+from distroml.runtime.training.loop.eval_outcome import stop_reason as stop_reason
 from distroml.runtime.training.loop.finiteness import finite_check, scales_loss
 from distroml.runtime.training.loop.learning_rate import lr_metric
 from distroml.runtime.training.loop.run_state import Run
@@ -45,7 +45,7 @@ from distroml.runtime.training.state.train_state import StateBlob, TrainState
 from distroml.runtime.training.step.dist import Dist
 from distroml.runtime.training.step.metrics import as_metrics, first_of
 from distroml.runtime.training.step.notes import StepTotals
-from distroml.runtime.training.step.stop_request import ENOUGH, StepWithdrawn, take_stop
+from distroml.runtime.training.step.stop_request import EARLY_STOP, StepWithdrawn, take_stop
 
 
 @dataclass
@@ -70,8 +70,8 @@ class Training:
     """Whether one of them was."""
     save_request: Callable[[], int] = lambda: 0
     """The newest request for a checkpoint that this rank has heard of."""
-    answered: int = 0
-    """The newest one that the ranks have agreed to answer."""
+    handled_request: int = 0
+    """The newest one that the ranks have agreed to handle."""
     on_first_step: Callable[[], None] = lambda: None
     clock: StepClock = field(default_factory=StepClock)
     data_waits: WaitMeter = field(default_factory=WaitMeter)
@@ -133,7 +133,7 @@ class Training:
             self._to_save(),
             self.state.step,
             self.source.cursor(self.state.step),
-            self.answered,
+            self.handled_request,
             pieces=self.strategy.owned(self.state),
             is_finite=finite_check(self.state, self.run.course.losses),
         )
@@ -162,7 +162,7 @@ class Training:
         data_s = time.perf_counter() - began_s
         lr = lr_metric(self.state)
         self._places = lr_scheduling.places(self.state.scheduler)
-        flags = self.flags() | ENOUGH * run.course.asked_to_end
+        flags = self.flags() | EARLY_STOP * run.course.asked_to_end
         self.strategy.refresh(run.state)
         try:
             run.state, totals, returned = self.strategy.take_step(
@@ -228,7 +228,7 @@ class Training:
             self.run.note(metrics.values)
             self._note_loss(state.step, totals.loss + metrics.values.get("loss", 0.0))
             values = self._with_bytes(metrics.values | speed)
-            self._tell(MetricRecord(state.step, state.epoch, time.time(), values))
+            self._report_metrics(MetricRecord(state.step, state.epoch, time.time(), values))
 
     def _note_loss(self, step: int, loss: float) -> None:
         course, before = self.run.course, self.run.course.losses
@@ -247,7 +247,7 @@ class Training:
         return values
 
     def _ready(self) -> int | None:
-        """The newest request that this rank could answer after the present step; None while its last shard is written."""
+        """The newest request that this rank could handle after the present step; None while its last shard is written."""
         if self.dist.shards.count > 1 and self._scheduler_moved() and not self.dist.has_mixed:
             raise lr_scheduling.moved_too_early()
         if self.checkpointer is None:
@@ -265,7 +265,7 @@ class Training:
         state, course = self.state, self.run.course
         if self._scheduler_moved():
             self._leave_scheduler(steps_before)
-            lr_scheduling.check_knows_enough(state.scheduler, self.dist.shards.count)
+            lr_scheduling.check_ranks_step_alike(state.scheduler, self.dist.shards.count)
         elif not course.schedules_itself:
             lr_schedule.advance(state.scheduler, loss)
 
@@ -288,22 +288,24 @@ class Training:
         return self._at_last_step or bool(self.ended_early)
 
     def _take_word(self, *, stop: bool, flags: int) -> None:
-        """Handle a request of ``train_step`` on this rank to ``stop`` the run. ``flags`` tell whether a rank had asked
+        """Handle a request of ``train_step`` on this rank to ``stop`` the run. ``flags`` indicate whether a rank had asked
         before.
         """
         course, step = self.run.course, self.state.step
         course.asked_to_end |= stop
         if stop and self.dist.world_size == 1:
-            course.ended = said_in("train_step", step)
-        elif flags & ENOUGH:  # a train_step without dist.backward, which nobody could withdraw
-            course.ended = said_in("train_step", step - 1)
+            course.ended = stop_reason("train_step", step)
+        elif flags & EARLY_STOP:  # a train_step without dist.backward, which nobody could withdraw
+            course.ended = stop_reason("train_step", step - 1)
 
     def _withdraw(self) -> None:
         """Abandon the current step, which has changed no parameter: the run was over before it."""
         self.dist.roll_back(self.state)
-        self.answered = max(self.answered, self.dist.end_step(self.state).save_request)
+        self.handled_request = max(
+            self.handled_request, self.dist.end_step(self.state).save_request
+        )
         self.run.course.asked_to_end = True
-        self._withdrew = said_in("train_step", self.state.step)
+        self._withdrew = stop_reason("train_step", self.state.step)
         self._evaluate()
 
     # --- between steps -----------------------------------------------------------------------------------------
@@ -319,7 +321,7 @@ class Training:
     def _follow_up(self, flags: int, save_request: int, *, busy: bool, any_busy: bool) -> None:
         """Do what is due after a step that all ranks have completed."""
         began_s = time.perf_counter()
-        asked = save_request > self.answered
+        asked = save_request > self.handled_request
         ends = bool(flags) or self._is_over
         if self._alignment_is_due():
             self._align()
@@ -329,7 +331,7 @@ class Training:
             self.strategy.after_step(self.run, lasting=ends or self._save_is_due(asked=asked))
         if self._evaluation_is_due():
             self._evaluate()
-        self.answered = max(self.answered, save_request)
+        self.handled_request = max(self.handled_request, save_request)
         if not flags and not self._is_over:
             self._save_if_due(busy=busy, any_busy=any_busy, asked=asked)
         self.clock.saw_pause(time.perf_counter() - began_s - (self.data_waits.lap_s() or 0.0))
@@ -355,7 +357,7 @@ class Training:
             self.replicas.begin(self.strategy, self.run)
         if (step := self.run.course.losses.first_step) is not None:
             self.link.progress(self.position())
-            if self.dist.rank == 0:  # the one before may have been lost before it said so
+            if self.dist.rank == 0:  # the one before may have been lost before it reported that
                 warn_of_loss(step)
 
     def _note_first_step(self) -> None:
@@ -409,7 +411,7 @@ class Training:
             self.link.progress(self.position())
             return
         run.note(values)
-        self._tell(MetricRecord(step, self.state.epoch, time.time(), values))
+        self._report_metrics(MetricRecord(step, self.state.epoch, time.time(), values))
 
     def _save_is_due(self, *, asked: bool) -> bool:
         every = self.adapter.spec.checkpointing.every_n_steps
@@ -421,14 +423,15 @@ class Training:
         step = self.state.step
         if self.checkpointer is None or not self._save_is_due(asked=asked):
             return
-        if self.replicas.drift:  # also if none is saved: the speed of a disk must not change bits
+        if self.replicas.drift:
+            # Also if none is saved: the speed of a disk must not change the result.
             self._align()
         if not any_busy:
             self.strategy.before_saving(self.state)
             blob, cursor = self._to_save(), self.source.cursor(step)
             pieces = self.strategy.owned(self.state)
             is_finite = finite_check(self.state, self.run.course.losses)
-            self.checkpointer.save(blob, step, cursor, self.answered, pieces, is_finite)
+            self.checkpointer.save(blob, step, cursor, self.handled_request, pieces, is_finite)
         elif busy:
             self.checkpointer.leave_out(step)
 
@@ -438,7 +441,7 @@ class Training:
         position = self.source.position(step, shards) if self.dist.rank == 0 else None
         return self.run.blob(self.strategy, position)
 
-    def _tell(self, record: MetricRecord) -> None:
+    def _report_metrics(self, record: MetricRecord) -> None:
         """Keep a record, in case that rank 0, which reports it, is lost."""
         self.run.records.append(record)
         records = (record,) if self.dist.rank == 0 else ()

@@ -1,4 +1,4 @@
-"""Gives all holders of a tensor the same bits again, where ranks round differently.
+"""Makes all copies of a tensor bitwise identical again, where ranks round differently.
 
 Replicas and buddies get the same sums and repeat the same update, so on unlike platforms their copies drift apart by rounding.
 Each copy is as good as any other. The ranks compare hashes, and where these differ the copy of the owner, or of rank 0, replaces
@@ -39,17 +39,17 @@ MAX_ROUNDING = 0.05
 
 
 class Copy(Struct, frozen=True, array_like=True):
-    """What a rank tells of a tensor that it holds."""
+    """What a rank reports about a tensor that it holds."""
 
     digest: bytes
     size_bytes: int
     is_owner: bool
     is_trained: bool
-    """It follows from the summed gradients alone, so it is equal on holders that round alike."""
+    """It follows from the summed gradients alone, so it is equal on holders that round identically."""
 
 
 class Inventory(Struct, frozen=True, array_like=True):
-    """What a rank tells of its state."""
+    """What a rank reports about its state."""
 
     copies: dict[str, Copy]
     """By stored name, type and shape."""
@@ -68,7 +68,7 @@ class Shipment(NamedTuple):
 
 
 class Aligned(NamedTuple):
-    """How an alignment went on one rank."""
+    """The outcome of an alignment on one rank."""
 
     state: TrainState
     warning: str = ""
@@ -78,7 +78,7 @@ def align(strategy: Strategy, state: TrainState, roundings: Sequence[str] = ()) 
     """Make all copies equal. All ranks call it together, between steps.
 
     Args:
-        roundings: of each rank, if the copies were equal earlier in this generation. If ranks that round alike differ now,
+        roundings: of each rank, if the copies were equal earlier in this generation. If ranks that round identically differ now,
             something else is wrong, and nothing is changed: the final digests must show it.
 
     Raises:
@@ -91,9 +91,9 @@ def align(strategy: Strategy, state: TrainState, roundings: Sequence[str] = ()) 
     tensors, copies = _holdings(strategy, state, common)
     plain = {name: common.values[name] for name in PLAIN_STATE if name in common.values}
     mine = Inventory(copies, plain if group.rank == 0 else {}, _rates(state))
-    told = gather_values(group, mine, Inventory)
-    _check_rates([one.rates for one in told])
-    held = [one.copies for one in told]
+    inventories = gather_values(group, mine, Inventory)
+    _check_rates([one.rates for one in inventories])
+    held = [one.copies for one in inventories]
     if difference := unexplained(held, roundings):
         return Aligned(state, difference if group.rank == 0 else "")
     warning = ""
@@ -110,10 +110,10 @@ def align(strategy: Strategy, state: TrainState, roundings: Sequence[str] = ()) 
                 warning = _beyond_rounding(batch[at], tensors[key][0], theirs)
             for tensor in tensors[key]:
                 tensor.detach().copy_(theirs)
-    if plain != told[0].plain or not _is_live(common, strategy.serialize_state(state)):
+    if plain != inventories[0].plain or not _is_live(common, strategy.serialize_state(state)):
         values = state.values
         state = strategy.restore_state(
-            state, StateBlob(common.tensors, common.values | told[0].plain)
+            state, StateBlob(common.tensors, common.values | inventories[0].plain)
         )
         state.values = values
     return Aligned(state, warning)
@@ -135,14 +135,14 @@ def shipments(held: Sequence[Mapping[str, Copy]]) -> list[Shipment]:
 
 
 def unexplained(held: Sequence[Mapping[str, Copy]], roundings: Sequence[str]) -> str:
-    """The first difference between ranks that round alike, for people; empty if there is none."""
+    """The first difference between ranks that round identically, for display; empty if there is none."""
     first: dict[tuple[str, str], int] = {}
     for rank, rounding in enumerate(roundings):
         for key, copy in held[rank].items():
             other = first.setdefault((rounding, key), rank)
             if copy.is_trained and held[other][key].digest != copy.digest:
                 return (
-                    f"Ranks {other} and {rank} round alike and yet differ in {key}. The job will fail after its last step: "
+                    f"Ranks {other} and {rank} round identically but differ in {key}. The job will fail after its last step: "
                     "train_step must make the same update on all workers, or one of their hosts is faulty."
                 )
     return ""
@@ -151,7 +151,7 @@ def unexplained(held: Sequence[Mapping[str, Copy]], roundings: Sequence[str]) ->
 def _holdings(
     strategy: Strategy, state: TrainState, common: StateBlob
 ) -> tuple[dict[str, list[Tensor]], dict[str, Copy]]:
-    """This rank's tensors by key, and what it tells of them. Its pieces may share a key."""
+    """This rank's tensors by key, and what it reports about them. Its pieces may share a key."""
     seat, trained = strategy.seat, trained_names(state)
     owned = seat.layout.owned_by(seat.group.rank)
     tensors: dict[str, list[Tensor]] = defaultdict(list)
@@ -204,7 +204,7 @@ def _beyond_rounding(shipment: Shipment, own: Tensor, theirs: Tensor) -> str:
     if not share > MAX_ROUNDING:
         return ""
     return (
-        f"This rank's {shipment.key} differed from that of rank {shipment.source} by {share:.0%}, which is much for rounding. "
+        f"This rank's {shipment.key} differed from that of rank {shipment.source} by {share:.0%}, which is more than rounding explains. "
         "Check that train_step makes the same update on all workers."
     )
 
@@ -215,11 +215,11 @@ def _rates(state: TrainState) -> list[float]:
 
 
 def _check_rates(by_rank: Sequence[Sequence[float]]) -> None:
-    """Ranks that round alike compare their optimizers' options exactly, in each step."""
+    """Ranks that round identically compare their optimizers' options exactly, in each step."""
     for rank, rates in enumerate(by_rank):
         for own, first in zip(rates, by_rank[0], strict=False):
             if abs(own - first) > MAX_ROUNDING * abs(first):
                 raise DistroMLError(
-                    f"The learning rate is {own:g} on rank {rank} and {first:g} on rank 0. Set it by what all workers know, "
-                    "such as dist.step or a metric of evaluate, not by a worker's own loss."
+                    f"The learning rate is {own:g} on rank {rank} and {first:g} on rank 0. Set it from values that all workers share, "
+                    "such as dist.step or a metric of evaluate, not from a worker's own loss."
                 )

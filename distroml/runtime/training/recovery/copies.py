@@ -1,4 +1,4 @@
-"""Copies, made now and then, of pieces whose updates a buddy cannot repeat. A recovery goes back to the newest whole set."""
+"""Copies, made now and then, of pieces whose updates a buddy cannot repeat. A recovery goes back to the newest complete set."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""What each rank brings to a generation, and what all of them conclude from it.
+"""The status of each rank at the start of a generation, and what all of them conclude from it.
 
-Every rank says where it stands; from these facts all draw the same conclusion: the furthest state wins, and a step that any
+Every rank reports its status; from these facts all draw the same conclusion: the furthest state wins, and a step that any
 of them completed is never done again. Nobody outside of the group takes part, so no stale report can choose the source.
 """
 
@@ -27,7 +27,7 @@ _platform_decoder: msgspec.json.Decoder[Platform | None] = msgspec.json.Decoder(
 
 
 class RankStatus(msgspec.Struct, frozen=True):
-    """What one rank brings to a generation."""
+    """One rank's status at the start of a generation."""
 
     position: int
     """How far the state that it holds has come (``train.Run.position``), or ``NO_STATE``."""
@@ -63,7 +63,7 @@ def _unpacked(row: bytes) -> RankStatus:
 
 
 def check_same_code(by_rank: Sequence[Sources], source: int, rank: int) -> None:
-    """Check that all ranks run the code of rank ``source``, whose state the run goes on with.
+    """Check that all ranks run the code of rank ``source``, whose state the run resumes from.
 
     Raises:
         InvalidSpec: this ``rank`` does not; names the modules that differ. A retry would not help.
@@ -78,7 +78,7 @@ def check_same_code(by_rank: Sequence[Sources], source: int, rank: int) -> None:
         raise CollectiveBroken(f"ranks {ranks} run different code, in {named(differs)}")
     raise InvalidSpec(
         f"The code of ranks {ranks} differs from that of the others in {named(differs)}: the file was changed while the "
-        "job ran, or nodes have different ones. All ranks need the same code until the job ends. To go on with the new one, "
+        "job ran, or nodes have different ones. All ranks need the same code until the job ends. To continue with the new code, "
         "submit a new job that begins with this one's last checkpoint (init_from.job).",
         field="entrypoint",
     )

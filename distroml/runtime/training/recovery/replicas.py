@@ -1,4 +1,4 @@
-"""``Replicas``: when the ranks of a generation align their copies of the state. Ranks that round alike never do."""
+"""``Replicas``: when the ranks of a generation align their copies of the state. Ranks that round identically never do."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class Replicas:
     platforms: Sequence[Platform] = ()
     """Of each rank."""
     have_drifted: bool = False
-    """Whether the copies that the ranks have brought may differ, even if these ranks round alike."""
+    """Whether the copies that the ranks joined with may differ, even if these ranks round identically."""
     attach: Callable[[], None] = lambda: None
     """Trains the run's model from now on, after the adapter has made a new one."""
     _has_noted: bool = False
@@ -32,14 +32,14 @@ class Replicas:
     def __post_init__(self) -> None:
         self.round_alike = round_alike(self.platforms)
         self.drift = not self.round_alike and not arithmetic.is_first()
-        """Whether they are aligned while they train. A job of the first arithmetic keeps its bits up to its end."""
+        """Whether they are aligned while they train. A job of the first arithmetic keeps its exact results to the end."""
 
     def begin(self, strategy: Strategy, run: Run) -> None:
         """The ranks have agreed on a step to resume from."""
         if not self.round_alike and strategy.seat.group.rank == 0:
             kinds = "; ".join(dict.fromkeys(map(str, self.platforms)))
             say(
-                f"the ranks round differently, so the bits of the result depend on which computes what: {kinds}"
+                f"the ranks round differently, so the exact result depends on which rank computes what: {kinds}"
             )
         if self.have_drifted:
             run.course.may_have_drifted = True
@@ -58,7 +58,7 @@ class Replicas:
         return not self.round_alike or (self.have_drifted and arithmetic.is_first())
 
     def align(self, strategy: Strategy, run: Run, *, compares: bool = True) -> None:
-        """See ``alignment.align``; ``compares``: whether a difference between ranks that round alike is a fault."""
+        """See ``alignment.align``; ``compares``: whether a difference between ranks that round identically is a fault."""
         compares &= self.drift
         before = (run.state.model, *optimizers_of(run.state).values())
         roundings = [one.rounding for one in self.platforms] if compares else []

@@ -65,7 +65,7 @@ def gathered_digest(group: RankGroup, common: StateBlob, pieces: Sequence[StateB
 
 def _parts_by_tensor(group: RankGroup, own: StateBlob) -> dict[str, list[_Part]]:
     """The regions of each tensor in rank order, each with the first rank that has it."""
-    told = msgspec.json.encode(
+    encoded = msgspec.json.encode(
         [
             _Part(
                 group.rank,
@@ -76,9 +76,9 @@ def _parts_by_tensor(group: RankGroup, own: StateBlob) -> dict[str, list[_Part]]
             for name, one in own.tensors.items()
         ]
     )
-    sizes = group.all_gather(torch.tensor(len(told) + 1)).tolist()
+    sizes = group.all_gather(torch.tensor(len(encoded) + 1)).tolist()
     first: dict[str, _Part] = {}
-    for listed in _parts_decoder.decode_lines(_gather_bytes(group, [told, b"\n"], sizes)):
+    for listed in _parts_decoder.decode_lines(_gather_bytes(group, [encoded, b"\n"], sizes)):
         for part in listed:
             first.setdefault(part.stored_name, part)
     parts: dict[str, list[_Part]] = defaultdict(list)

@@ -1,7 +1,7 @@
 """Sends the furthest state to the ranks that are behind.
 
 The holder of the furthest state sends it, in a few flat blocks of memory: to all at once, or straight
-to the one rank that lacks it, as after most failures. Only the holder packs what it has.
+to the one rank that is missing it, as after most failures. Only the holder packs what it has.
 """
 
 from __future__ import annotations
@@ -115,9 +115,9 @@ class Transfer:
         self._group.broadcast(torch.frombuffer(first, dtype=torch.uint8), self._source)
         if rest := bytearray(header[_HEADER_BYTES:]):
             self._pass_on(torch.frombuffer(rest, dtype=torch.uint8))
-        room = room_for(parcel.tensors, ROUND_BYTES)
+        staging = staging_buffer(parcel.tensors, ROUND_BYTES)
         for parts in in_rounds(parcel.tensors, ROUND_BYTES):
-            self._pass_on(joined(parts, room))
+            self._pass_on(joined(parts, staging))
 
     def receive(self) -> Arrived:
         """Receive the state, on a rank that is behind."""
@@ -128,9 +128,9 @@ class Transfer:
             header += bytes(rest.numpy())
         arrived = allocate(header)
         tensors = list(arrived.blob.tensors.values())
-        room = room_for(tensors, ROUND_BYTES)
+        staging = staging_buffer(tensors, ROUND_BYTES)
         for parts in in_rounds(tensors, ROUND_BYTES):
-            flat = room[: sum(map(len, parts))]
+            flat = staging[: sum(map(len, parts))]
             self._pass_on(flat)
             for part, came in zip(parts, flat.split([len(part) for part in parts]), strict=True):
                 part.copy_(came)
@@ -142,9 +142,9 @@ class Transfer:
         sizes = [header_bytes - len(header)] * (header_bytes > len(header))
         full, rest = divmod(state_bytes, ROUND_BYTES)
         sizes += [ROUND_BYTES] * full + [rest] * (rest > 0)
-        room = torch.empty(0 if self._direct else max(sizes, default=0), dtype=torch.uint8)
+        staging = torch.empty(0 if self._direct else max(sizes, default=0), dtype=torch.uint8)
         for size in sizes:
-            self._pass_on(room[:size])
+            self._pass_on(staging[:size])
 
     def _first(self) -> tuple[int, int, bytes]:
         """Exchange the first message: the sizes of header and state in bytes, and the start of the
@@ -180,30 +180,30 @@ class Transfer:
 def in_rounds(tensors: Sequence[Tensor], round_bytes: int) -> Iterator[list[Tensor]]:
     """The tensors' memory as lists of byte views of at most ``round_bytes`` together."""
     parts: list[Tensor] = []
-    room = round_bytes
+    remaining = round_bytes
     for tensor in tensors:
         left = flat_bytes(tensor)
         while len(left):
-            part, left = left[:room], left[room:]
+            part, left = left[:remaining], left[remaining:]
             parts.append(part)
-            room -= len(part)
-            if room == 0:
+            remaining -= len(part)
+            if remaining == 0:
                 yield parts
-                parts, room = [], round_bytes
+                parts, remaining = [], round_bytes
     if parts:
         yield parts
 
 
-def room_for(tensors: Sequence[Tensor], round_bytes: int) -> Tensor:
+def staging_buffer(tensors: Sequence[Tensor], round_bytes: int) -> Tensor:
     """Memory for all rounds of these tensors. A new block for each round would leave the heap full of holes."""
     return torch.empty(min(round_bytes, sum(one.nbytes for one in tensors)), dtype=torch.uint8)
 
 
-def joined(parts: list[Tensor], room: Tensor) -> Tensor:
-    """The bytes of a round as one tensor; in ``room`` if they have to be copied."""
+def joined(parts: list[Tensor], staging: Tensor) -> Tensor:
+    """The bytes of a round as one tensor; in ``staging`` if they have to be copied."""
     if len(parts) <= 1:
-        return parts[0] if parts else room[:0]
-    return torch.cat(parts, out=room[: sum(map(len, parts))])
+        return parts[0] if parts else staging[:0]
+    return torch.cat(parts, out=staging[: sum(map(len, parts))])
 
 
 def _dtype_name(dtype: torch.dtype) -> str:

@@ -18,7 +18,7 @@ from distroml.runtime.training.recovery.state_transfer import (
     in_rounds,
     joined,
     pack,
-    room_for,
+    staging_buffer,
 )
 from distroml.runtime.training.state.train_state import StateBlob
 
@@ -86,7 +86,7 @@ def _exchange_tensors(
     sending = [in_rounds(one, share_bytes) for one in outgoing]
     receiving = [in_rounds(one, share_bytes) for one in incoming]
     out, into = (
-        room_for([tensor for one in side for tensor in one], share_bytes * partners)
+        staging_buffer([tensor for one in side for tensor in one], share_bytes * partners)
         for side in (outgoing, incoming)
     )
     for _ in range(-(-longest_bytes // share_bytes)):

@@ -1,8 +1,8 @@
 """The vote before an update, which lets pieces change in place.
 
 A failure can leave some ranks before a step and others after it. Pieces of two versions make no state, and a copy of the
-older version in each step would cost the memory that sharding saves. So each rank first says that it has all that its update
-needs, and waits until the others have said so:
+older version in each step would cost the memory that sharding saves. So each rank first announces that it has all that its update
+needs, and waits until the others have done so:
 
 - A rank that is cut off before it votes rolls back. Then no rank has heard all votes.
 - A rank that hears all votes updates in place. Then no rank rolls back.
@@ -46,7 +46,7 @@ class OnDisk(StateBlob):
     """A piece with tensors that are in a mapped file. Training needs a ``copy_of`` it."""
 
 
-def put_aside(pieces: Mapping[int, StateBlob]) -> dict[int, StateBlob]:
+def spill_copies(pieces: Mapping[int, StateBlob]) -> dict[int, StateBlob]:
     """Copies for a rank in doubt. Most are never used, and in memory they would nearly double what the rank needs."""
     return {piece: _aside(blob, IN_MEMORY_BYTES // len(pieces)) for piece, blob in pieces.items()}
 
@@ -54,7 +54,7 @@ def put_aside(pieces: Mapping[int, StateBlob]) -> dict[int, StateBlob]:
 def take_in_memory(
     take: Callable[[Mapping[int, StateBlob]], None], pieces: Mapping[int, StateBlob]
 ) -> None:
-    """Let ``take`` hold the pieces. Those on disk are read only when it has let go of the newer version, which makes room."""
+    """Let ``take`` hold the pieces. Those on disk are read only when it has released the newer version, which frees memory."""
     take(pieces)
     if on_disk := {at: one for at, one in pieces.items() if isinstance(one, OnDisk)}:
         take({**pieces, **{at: copy_of(one) for at, one in on_disk.items()}})

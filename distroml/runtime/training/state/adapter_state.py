@@ -50,7 +50,7 @@ DATA = (DataLoader, Dataset, Sampler)
 LATE = "*"
 """Key, among the attribute states, of the names of lazily created attributes. It is not a valid
 attribute name."""
-PATIENCE_STEPS = 100
+WARN_AFTER_STEPS = 100
 """For how long a state may wait for its attribute before that is logged."""
 
 
@@ -103,7 +103,7 @@ class Carried:
         return state
 
     def remember(self) -> Callable[[], None]:
-        """Returns what forgets the attributes that are made from now on, for a step that is done again."""
+        """Returns a function that deletes the attributes created from now on, for a step that is repeated."""
         made, replaced, waiting = dict(self._made), set(self._replaced), dict(self._waiting)
         waits_for = self._waits_for
 
@@ -141,7 +141,7 @@ class Carried:
     def assigned(self, name: str, thing: Any) -> None:
         """Take note that the adapter's attribute ``name`` is ``thing`` from now on, and load the state that waits for it.
 
-        It must be loaded at once: the same step may go on to change it.
+        It must be loaded at once: the same step may change it later.
         """
         if not self._watches or name in self._replaced or not _has_state(thing):
             return
@@ -167,7 +167,7 @@ class Carried:
             except Exception as error:
                 own.problems.append(str(error))
             if own.problems:
-                _tell(f"self.{name} is not saved with the training state: {own.problems[0]}")
+                _log_once(f"self.{name} is not saved with the training state: {own.problems[0]}")
             elif plain:
                 saved[name] = plain
                 aside.tensors |= own.tensors
@@ -202,7 +202,7 @@ class Carried:
                 own = {at: one.clone() for at, one in aside.items() if at.startswith(inside)}
                 self._waiting[name] = Waiting(plain, own)
             elif name != LATE:
-                _tell_missing(name)
+                _log_missing(name)
         if not self._waiting:
             self._waits_for = None
 
@@ -233,7 +233,7 @@ class Carried:
         try:
             _load(found[name], plain, built, _named(state, found), tensors, device)
         except Exception as error:
-            _tell(f"self.{name} does not take the state that was saved of it: {error}")
+            _log_once(f"self.{name} cannot load its saved state: {error}")
 
     def _go_back(self, unsaved: Mapping[str, Any]) -> None:
         """Give what a state leaves out its first values.
@@ -249,7 +249,7 @@ class Carried:
                 self._unmoved[name] = _contents(thing)
             elif self._is_late(name, thing) and thing.state_dict():
                 raise DistroMLError(
-                    f"self.{name} was made during training, and this worker must go back to a step before that. Make it in "
+                    f"self.{name} was made during training, and this worker must roll back to an earlier step. Create it in "
                     "build_model."
                 )
 
@@ -257,8 +257,8 @@ class Carried:
         place = self.places.get(self._adapter, name) if self.places else None
         if place and place.is_used and not place.changes_early:
             raise DistroMLError(
-                f"train_step uses self.{name} and makes it only afterwards, so this worker, which has joined later, would take "
-                "a step without it. Make it in build_model."
+                f"train_step uses self.{name} and creates it only afterwards, so this worker, which joined later, would take "
+                "a step without it. Create it in build_model."
             )
 
     def _end_waiting(self, name: str) -> None:
@@ -281,9 +281,9 @@ class Carried:
     def _tell_of_waiting(self, step: int) -> None:
         if self._waits_since_step is None:
             self._waits_since_step = step
-        if step - self._waits_since_step >= PATIENCE_STEPS:
+        if step - self._waits_since_step >= WARN_AFTER_STEPS:
             for name in self._waiting:
-                _tell_missing(name)
+                _log_missing(name)
 
     def _built(self, name: str, thing: Any) -> AsBuilt | None:
         """The model as it was before the first step, as far as is known; None if it is not
@@ -396,14 +396,14 @@ def _contents(module: nn.Module) -> int:
     return hash(tuple(fingerprint(tensor) for _, tensor in tensors_of(module)))
 
 
-def _tell_missing(name: str) -> None:
-    _tell(
-        f"self.{name} was saved with the training state and is not there: make it in build_model, "
+def _log_missing(name: str) -> None:
+    _log_once(
+        f"self.{name} was saved with the training state but is missing: create it in build_model, "
         "so that a worker that joins later has it too"
     )
 
 
 @cache
-def _tell(text: str) -> None:
-    """Say ``text``, once."""
+def _log_once(text: str) -> None:
+    """Log ``text``, once."""
     say(text)

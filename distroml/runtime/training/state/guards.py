@@ -41,7 +41,7 @@ class ShardedGradient(Tensor):
 
     @classmethod
     def of(cls, parameter: Tensor, refusal: str) -> ShardedGradient:
-        """One that answers any use with the error ``refusal``."""
+        """One that on any use raises the error ``refusal``."""
         made: ShardedGradient = make_wrapper_subclass(
             cls, parameter.shape, dtype=parameter.dtype, device=parameter.device
         )

@@ -38,17 +38,17 @@ def load(
     device: torch.device | None = None,
 ) -> None:
     """Put back what ``dump`` took out of a scheduler that was built in the same way."""
-    told = from_plain(values, aside, device)
-    scheduler.load_state_dict(_over(scheduler.state_dict(), told))
+    saved = from_plain(values, aside, device)
+    scheduler.load_state_dict(_overlay(scheduler.state_dict(), saved))
 
 
-def _over(built: Any, told: Any) -> Any:
-    """``told``, except that values which did not change stay the objects that were built, such as the user's own."""
-    if isinstance(built, Tensor) or isinstance(told, Tensor):
-        return told
-    if isinstance(built, dict) and isinstance(told, dict):
-        merged = {key: _over(built.get(key), value) for key, value in told.items()}
+def _overlay(built: Any, saved: Any) -> Any:
+    """``saved``, except that values which did not change stay the objects that were built, such as the user's own."""
+    if isinstance(built, Tensor) or isinstance(saved, Tensor):
+        return saved
+    if isinstance(built, dict) and isinstance(saved, dict):
+        merged = {key: _overlay(built.get(key), value) for key, value in saved.items()}
         return built if type(built) is not dict and merged == built else merged
-    if isinstance(built, list) and isinstance(told, list) and len(built) == len(told):
-        return [_over(one, other) for one, other in zip(built, told, strict=True)]
-    return built if built == told else told
+    if isinstance(built, list) and isinstance(saved, list) and len(built) == len(saved):
+        return [_overlay(one, other) for one, other in zip(built, saved, strict=True)]
+    return built if built == saved else saved

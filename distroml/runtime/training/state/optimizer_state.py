@@ -117,7 +117,7 @@ def load(
     if any(WHOLE_VALUE in values or f".{FURTHER_STATE}" in key for key in tensors):
         raise DistroMLError(
             f"The checkpoint has the state of the optimizer {type(optimizer).__name__} as a strategy that shards it saved it, "
-            "and its load_state_dict takes another form. Go on with such a strategy, or begin with the weights alone."
+            "and its load_state_dict expects another format. Resume with such a strategy, or start from the weights alone."
         )
     if WHOLE_VALUE in values:
         optimizer.load_state_dict(back(values[WHOLE_VALUE]))
@@ -146,12 +146,12 @@ def load(
         strides = own_strides.get(unwrapped(key)) or _strides_beside(parameter, tensor)
         state.setdefault(index_of[name], {})[slot] = laid_out(tensor, strides)
     state |= dict(back(values.get("common", [])))
-    told = {
+    entries = {
         "state": {key: _portable(slots) for key, slots in state.items()},
         "param_groups": [_group(group, index_of, back) for group in values["groups"]],
     }
-    optimizer.load_state_dict(told | back(values.get("further", {})))
-    _mend(optimizer.state_dict()["state"], state)
+    optimizer.load_state_dict(entries | back(values.get("further", {})))
+    _undo_conversions(optimizer.state_dict()["state"], state)
 
 
 def _regroup(
@@ -205,7 +205,7 @@ def _plain_group(group: dict[str, Any], names: list[str], aside: Aside) -> dict[
 
     An option that is a tuple, as most are, is a JSON list, and one that is a list has a tag.
     """
-    told: dict[str, Any] = {"params": [names[index] for index in group["params"]]}
+    entries: dict[str, Any] = {"params": [names[index] for index in group["params"]]}
     for option, value in group.items():
         if option != "params":
             plain = to_plain(value, f"optimizer/{option}", aside)
@@ -213,20 +213,20 @@ def _plain_group(group: dict[str, Any], names: list[str], aside: Aside) -> dict[
                 plain = plain["$tuple"]
             elif type(value) is list:
                 plain = {"$list": plain}
-            told[option] = plain
-    return told
+            entries[option] = plain
+    return entries
 
 
 def _group(
-    told: dict[str, Any], index_of: Mapping[str, int], back: Callable[[Any], Any]
+    entries: dict[str, Any], index_of: Mapping[str, int], back: Callable[[Any], Any]
 ) -> dict[str, Any]:
     """Undo ``_plain_group``."""
     group: dict[str, Any] = {
         option: tuple(back(value)) if isinstance(value, list) else back(value)
-        for option, value in told.items()
+        for option, value in entries.items()
         if option != "params"
     }
-    return group | {"params": [index_of[name] for name in told["params"]]}
+    return group | {"params": [index_of[name] for name in entries["params"]]}
 
 
 def _strides_beside(parameter: Tensor, slot: Tensor) -> tuple[int, ...]:
@@ -235,13 +235,13 @@ def _strides_beside(parameter: Tensor, slot: Tensor) -> tuple[int, ...]:
 
 
 def _portable(slots: Any) -> Any:
-    """Without arrays, which torch tries to build anew from their elements; ``_mend`` puts them back."""
+    """Without arrays, which torch tries to rebuild from their elements; ``_undo_conversions`` puts them back."""
     if not isinstance(slots, dict):
         return slots
     return {slot: None if isinstance(value, np.ndarray) else value for slot, value in slots.items()}
 
 
-def _mend(live: Any, saved: Any) -> Any:
+def _undo_conversions(live: Any, saved: Any) -> Any:
     """Undo the conversions that ``load_state_dict`` applied to a saved state, in place if possible.
 
     Torch gives all tensors the parameter's type, which rounds float32 moments of bfloat16
@@ -252,8 +252,10 @@ def _mend(live: Any, saved: Any) -> Any:
         return live if alike or live.shape != saved.shape else saved.to(live.device)
     if isinstance(live, dict) and type(saved) is dict:
         for key in live.keys() & saved.keys():
-            live[key] = _mend(live[key], saved[key])
+            live[key] = _undo_conversions(live[key], saved[key])
         return live
     if type(live) is type(saved) and isinstance(live, (list, tuple)) and len(live) == len(saved):
-        return type(saved)(_mend(one, other) for one, other in zip(live, saved, strict=True))
+        return type(saved)(
+            _undo_conversions(one, other) for one, other in zip(live, saved, strict=True)
+        )
     return saved if live is None or type(live) in (type(saved), dict) else live

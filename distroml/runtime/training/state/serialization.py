@@ -56,7 +56,7 @@ PLAIN_VALUES = frozenset(
     )
 )  # fmt: skip
 """Values of a blob that ``dump`` has made plain already, and the metrics, which others read in manifests."""
-MAX_TOLD = 5
+MAX_SHOWN = 5
 """Most values that an error lists."""
 
 
@@ -108,7 +108,7 @@ def _plain_user_values(state: TrainState, aside: Aside) -> Any:
     try:
         return to_plain(state.values, "values", aside)
     except RecursionError:
-        aside.problems.append("'values' has something that contains itself")
+        aside.problems.append("'values' contains a circular reference")
         return {}
 
 
@@ -169,8 +169,8 @@ def with_model(state: StateBlob, other: StateBlob) -> StateBlob:
     }
     dtypes = {**state.values.get("dtypes", {}), **other.values.get("dtypes", {})}
     values = {name: one for name, one in state.values.items() if name not in ("model", "dtypes")}
-    told = {"model": about, "dtypes": dtypes}
-    return StateBlob(kept | tensors, values | {what: one for what, one in told.items() if one})
+    metadata = {"model": about, "dtypes": dtypes}
+    return StateBlob(kept | tensors, values | {what: one for what, one in metadata.items() if one})
 
 
 def to_store(blob: StateBlob) -> dict[str, Any]:
@@ -186,9 +186,9 @@ def to_store(blob: StateBlob) -> dict[str, Any]:
     inside = [f"'{name}' is a tensor in a value" for name in aside.tensors]
     problems = [*blob.values.get("problems", ()), *aside.problems, *inside]
     if problems:
-        more = f" (and {len(problems) - MAX_TOLD} more)" if len(problems) > MAX_TOLD else ""
+        more = f" (and {len(problems) - MAX_SHOWN} more)" if len(problems) > MAX_SHOWN else ""
         raise DistroMLError(
-            f"In the training state {', '.join(problems[:MAX_TOLD])}{more}, which cannot be saved or sent to another "
+            f"In the training state {', '.join(problems[:MAX_SHOWN])}{more}, which cannot be saved or sent to another "
             "worker: keep numbers, text, tensors, arrays, and lists, tuples, sets or dicts of them."
         )
     return values

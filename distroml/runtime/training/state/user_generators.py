@@ -1,6 +1,6 @@
 """Random generators that the user's objects keep: a dataset's ``self.rng``, the one given to a ``DataLoader``, a module's.
 
-Their state goes on from draw to draw, so a worker that replaces another would draw something else. They are searched
+Their state advances with each draw, so a worker that replaces another would draw something else. They are searched
 for once, and then seeded with the global ones.
 """
 

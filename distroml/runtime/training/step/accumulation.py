@@ -48,7 +48,7 @@ class KeptGradients:
             hook.remove()
 
     def set_aside(self) -> dict[nn.Parameter, Tensor]:
-        """Take away the gradients that are there; autograd would add those of one shard to those of all."""
+        """Remove the existing gradients; autograd would add those of one shard to those of all."""
         kept = {one: one.grad.clone() for one in self._trained.all if one.grad is not None}
         for parameter in kept:
             parameter.grad = None

@@ -22,7 +22,7 @@ def check_loss(loss: Tensor) -> None:
 
 
 def warn_of_additions(state: TrainState) -> None:
-    """Tell of tensors that a new worker could not have."""
+    """Warn of tensors that a new worker could not have."""
     names = added(state.model, state.built.model) if state.built is not None else []
     if names:
         say(
@@ -37,7 +37,7 @@ def refuse_sync_batch_norm(model: nn.Module) -> None:
     if any(isinstance(module, nn.SyncBatchNorm) for module in model.modules()):
         raise DistroMLError(
             "The model has a SyncBatchNorm, which normalises over all workers' samples; here each worker normalises its own. Use "
-            "BatchNorm, or GroupNorm where the result must not depend on how batches are cut."
+            "BatchNorm, or GroupNorm where the result must not depend on how batches are split."
         )
 
 
@@ -53,7 +53,7 @@ def check_ranks_agree(totals: StepTotals) -> None:
     """Refuse a step in which ``train_step`` did different things on the ranks."""
     if not totals.agree:
         raise DistroMLError(
-            "train_step changed parameters before dist.backward, on each worker in another way. A forward pass may do that, such "
+            "train_step changed parameters before dist.backward, differently on each worker. A forward pass may do that, such "
             "as one of nn.Embedding(max_norm=...) or a layer that initializes itself by its first batch: change parameters after "
             "dist.backward, or in build_model."
         )

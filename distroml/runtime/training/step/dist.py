@@ -7,7 +7,7 @@ the rest back.
 
 A rank may have several parts of a batch to compute: several logical shards (fewer ranks than the job asked for), or one in
 ``accumulate`` parts. ``train_step`` runs once for each: all but the last end at ``backward``, by ``ShardDone``, and the last
-one goes on with the gradients of all.
+one continues with the gradients of all.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ from distroml.runtime.training.step.rollback import StepStart
 from distroml.runtime.training.step.rules import GradientExchange, StepRules
 from distroml.runtime.training.step.running_stats import RunningStatistics
 from distroml.runtime.training.step.scaled_loss import remember_scaling, unscaled
-from distroml.runtime.training.step.stop_request import ENOUGH, StepWithdrawn
+from distroml.runtime.training.step.stop_request import EARLY_STOP, StepWithdrawn
 from distroml.runtime.training.step.weighting.shares import OF_A_SUM, Share, by_samples, share_of
 from distroml.runtime.training.step.weighting.units import Weights, has_parts, weight_of
 from distroml.spec import JobSpec
@@ -54,7 +54,7 @@ if TYPE_CHECKING:
 
 STOP, MOVE, VACATE = 1, 2, 4
 """Flags that reach all ranks with the next step: end after it; leave this generation after it; end after it with a
-checkpoint in any case, since the run goes on elsewhere."""
+checkpoint in any case, since the run resumes elsewhere."""
 
 
 class ShardDone(BaseException):
@@ -266,7 +266,7 @@ class Dist(Exchanges):
 
         Args:
             flags: this rank's requests; one rank's request is enough.
-            ready: the newest request for a checkpoint that this rank could answer after the step,
+            ready: the newest request for a checkpoint that this rank could handle after the step,
                 None while it still writes an earlier shard; all ranks must be ready. Evaluated at
                 the last moment at which it can still be exchanged.
         """
@@ -312,7 +312,7 @@ class Dist(Exchanges):
         self.samples, self.batch_samples = samples, shard.batch_samples
 
     def describe_part(self, batch: Any, count: object) -> None:
-        """The present part's batch, and what the adapter's ``loss_count`` says of it."""
+        """The present part's batch, and what the adapter's ``loss_count`` returns for it."""
         step = self._step()
         step.batch, step.count = batch, count
 
@@ -401,7 +401,7 @@ class Dist(Exchanges):
         if loss is not None and self._scale is not None:
             loss = loss.float() * self._scale.scale
         packed, call = self._notes.packed, max(0, step.calls - 1)
-        if self._weights.lacks_unit(call):
+        if self._weights.needs_unit(call):
             self._agree_on_unit(share)
         unit = self._weights.unit(call) if self._has_parts else None
         weight = weight_of(share, unit, self.batch_samples)
@@ -428,7 +428,7 @@ class Dist(Exchanges):
         self._weights.agree(share)
 
     def _remark_on(self, share: Share, excess: float) -> None:
-        """Say once what was assumed of the loss, where it makes a difference."""
+        """Log once what was assumed of the loss, where it makes a difference."""
         matters = excess != 1 or share.remark == OF_A_SUM
         is_new = share.remark and share.remark not in self._remarks
         if is_new and matters and self.rank == 0 and self._has_parts:
@@ -451,7 +451,7 @@ class Dist(Exchanges):
 
     def _step(self) -> OpenStep:
         if self._current is None:
-            raise RuntimeError("no step is under way")
+            raise RuntimeError("no step is in progress")
         return self._current
 
     def _take_note(self, loss: float, metrics: dict[str, float], share: Share) -> None:
@@ -464,7 +464,7 @@ class Dist(Exchanges):
     def _read_notes(self, rows: Tensor | None) -> StepTotals:
         """Compute the step's totals and the model's running statistics from the notes of all shards."""
         step = self._step()
-        assert rows is not None  # the rank's last part brings them
+        assert rows is not None  # the rank's last part provides them
         self._group.check()
         totals = self._notes.read(step, rows)
         checks.check_ranks_agree(totals)
@@ -476,6 +476,6 @@ class Dist(Exchanges):
         self._versions = self._trained.versions()
         waited_s = self._sync.waited_s if self._sync else 0.0
         self.waited_s, self._waited_before_s = waited_s - self._waited_before_s, waited_s
-        if totals.flags & ENOUGH and step.calls > 0:
+        if totals.flags & EARLY_STOP and step.calls > 0:
             raise StepWithdrawn
         self._rules.commit(step.state)

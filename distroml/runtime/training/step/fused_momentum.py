@@ -1,4 +1,4 @@
-"""Lets torch's fused SGD go on when a parameter gets its first gradient later than others: it takes all momenta or none."""
+"""Lets torch's fused SGD continue when a parameter gets its first gradient later than others: it takes all momenta or none."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ SLOT = "momentum_buffer"
 
 
 def add_late_momenta(optimizer: Optimizer) -> None:
-    """Before a step, which then gives the latecomers the bits of a first step."""
+    """Before a step, which then updates those parameters exactly as a first step would."""
     if type(optimizer) is not SGD:
         return
     state = optimizer.state

@@ -18,12 +18,14 @@ def as_metrics(values: object, giver: str) -> dict[str, float]:
         giver: whose they are, for errors.
 
     Raises:
-        DistroMLError: something is not a number, or has no name; says which.
+        DistroMLError: something is not a number, or has no name; the message names it.
     """
     if values is None:
         return {}
     if not isinstance(values, Mapping):
-        raise DistroMLError(f"{giver} must give a dict of metrics, not a {type(values).__name__}.")
+        raise DistroMLError(
+            f"{giver} must return a dict of metrics, not a {type(values).__name__}."
+        )
     metrics = {}
     for name, value in values.items():
         if not isinstance(name, str):

@@ -1,4 +1,4 @@
-"""What the ranks tell each other in each step beside gradients: a few numbers for each logical shard.
+"""What the ranks exchange in each step beside gradients: a few numbers for each logical shard.
 
 A note is packed as float64; running statistics follow it in the same row of bytes, so that all travels in one exchange.
 """
@@ -60,7 +60,7 @@ class StepTotals:
     least_waited_s: float
     """The shortest time that any rank waited for others in the previous step."""
     save_request: int = 0
-    """The newest request for a checkpoint that each rank is ready to answer after this step."""
+    """The newest request for a checkpoint that each rank is ready to handle after this step."""
     any_busy: bool = False
     """Whether a rank was still writing an earlier shard."""
     agree: bool = True
@@ -159,8 +159,8 @@ def read(rows: Tensor, names: Sequence[str], step: int) -> tuple[StepTotals, lis
         )
     if len({note.options for note in notes}) > 1:
         raise DistroMLError(
-            "The optimizers' options (learning rate and the like) are not the same on all workers any more. Set them by what all "
-            "workers know, such as dist.step or a metric of evaluate, not by a worker's own loss."
+            "The optimizers' options (learning rate and the like) are not the same on all workers any more. Set them from values that all "
+            "workers share, such as dist.step or a metric of evaluate, not from a worker's own loss."
         )
     samples, counted = sum(note.samples for note in notes), sum(note.counted for note in notes)
     total = max(samples, 1.0)

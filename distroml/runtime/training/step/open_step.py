@@ -1,4 +1,4 @@
-"""The step that is under way on one rank, and the rows of bytes in which its notes travel."""
+"""The step in progress on one rank, and the rows of bytes in which its notes travel."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ ANY_REQUEST = 2**53
 
 @dataclass
 class OpenStep:
-    """The step that is under way."""
+    """The step in progress."""
 
     state: TrainState
     number: int
@@ -61,7 +61,7 @@ class OpenStep:
     batch: Any = None
     """The present part."""
     count: object = None
-    """What the adapter's ``loss_count`` says of it."""
+    """What the adapter's ``loss_count`` returns for it."""
 
     def count_part(self, loss: float, metrics: dict[str, float], share: Share) -> None:
         """Add a part to its shard's note. With the last one, ask whether this rank could save after the step."""

@@ -151,7 +151,7 @@ def as_one_step(optimizer: Optimizer, *, is_seen: bool) -> Iterator[None]:
     """Meanwhile the steps of inner optimizers are not watched: they have only some of the gradients, and must not clip them.
 
     Args:
-        is_seen: whether torch's hooks tell of the step of ``optimizer`` itself.
+        is_seen: whether torch's hooks report the step of ``optimizer`` itself.
     """
     watch = _current()
     if watch and not is_seen:
@@ -182,7 +182,7 @@ def clip(parameters: Iterable[nn.Parameter], norm: float) -> Tensor:
 
 
 def clip_factor(total: Tensor, norm: float) -> Tensor:
-    """What brings gradients of the norm ``total`` down to ``norm``."""
+    """The factor that scales gradients of the norm ``total`` down to ``norm``."""
     return (norm / (total + 1e-6)).clamp(max=1.0)
 
 

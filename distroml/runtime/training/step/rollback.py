@@ -1,4 +1,4 @@
-"""What a training step began with, beside its tensors: a step that is cut short is done again from there."""
+"""What a training step began with, beside its tensors: an interrupted step is repeated from there."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ class StepStart:
     def adding_groups_once(self, state: TrainState) -> Iterator[None]:
         """Meanwhile ``add_param_group`` accepts a group again that this step has added before.
 
-        Taking the group away in ``put_back`` would lose it where the user's code remembers having added it.
+        Removing the group in ``put_back`` would lose it where the user's code remembers having added it.
         """
         with ExitStack() as stack:
             for name, optimizer in optimizers_of(state).items():

@@ -42,9 +42,9 @@ class RunningStatistics:
         self._starts: dict[str, Tensor] = {}
         """What the parts begin with, by path."""
         self._parts: list[tuple[dict[str, Tensor], int]] = []
-        """What the present shard's parts have made of those that do not go on, with their samples; the earlier ones as one."""
+        """What the present shard's parts have made of those that do not carry over, with their samples; the earlier ones as one."""
         self._samples = 1
-        self._told: set[str] = set()
+        self._logged: set[str] = set()
 
     def follow(self, modules: Mapping[str, nn.Module]) -> None:
         """Use the buffers that ``modules`` have now, if they have changed."""
@@ -112,7 +112,7 @@ class RunningStatistics:
             self._parts = []
             return
         for one in self._unmerged:
-            self._tell(
+            self._log_once(
                 one,
                 f"'{one.path}' is updated for each part of a batch, so it may depend on hyperparameters.accumulate.",
             )
@@ -181,15 +181,15 @@ class RunningStatistics:
             and not is_torch(type(one.place.owner))
             and not now.equal(before)
         ):
-            self._tell(
+            self._log_once(
                 one,
-                f"All workers have changed the buffer '{one.path}' alike, so that counts once. If it counts samples or tokens, "
-                f'say so in the adapter: state_rules = {{"{one.path}": "sum"}}.',
+                f"All workers have changed the buffer '{one.path}' identically, so the change counts once. If it counts samples or tokens, "
+                f'declare that in the adapter: state_rules = {{"{one.path}": "sum"}}.',
             )
 
-    def _tell(self, one: Shared, text: str) -> None:
-        if one.path not in self._told:
-            self._told.add(one.path)
+    def _log_once(self, one: Shared, text: str) -> None:
+        if one.path not in self._logged:
+            self._logged.add(one.path)
             say(text)
 
     def _of_parts(self) -> dict[str, Tensor]:

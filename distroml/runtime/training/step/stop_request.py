@@ -1,4 +1,4 @@
-"""A run that ends before its last step because its own code says so.
+"""A run that ends before its last step because its own code requests it.
 
 ``evaluate`` requests this on all ranks at once. ``train_step`` may request it on one rank only,
 when the others are already in the next step. So the request travels in that step's note, which all
@@ -16,7 +16,7 @@ import torch
 
 STOP_NAME = "stop"
 """Key under which ``train_step`` and ``evaluate`` ask for the end of the run."""
-ENOUGH = 16
+EARLY_STOP = 16
 """Flag that tells the other ranks, next to ``dist.STOP`` and the others, that the run was over before the present step."""
 
 

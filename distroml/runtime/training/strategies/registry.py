@@ -32,7 +32,7 @@ def strategy_of(adapter: FrameworkAdapter) -> Strategy:
     """A new strategy for the adapter's job.
 
     Raises:
-        DistroMLError: the installed torch lacks private names that the strategy needs.
+        DistroMLError: the installed torch is missing private names that the strategy needs.
     """
     module, name = _class_of(adapter.spec).rsplit(".", 1)
     kind: type[Strategy] = getattr(import_module(f"{__package__}.{module}"), name)

@@ -29,7 +29,7 @@ from distroml.runtime.training.step.rules import GradientExchange
 from distroml.runtime.training.strategies.compressed import Compressed
 from distroml.runtime.training.strategies.sharding.base import ShardedStrategy
 from distroml.runtime.training.strategies.sharding.cutting import Cut, balanced
-from distroml.runtime.training.strategies.sharding.optimizers.kinds import better_whole
+from distroml.runtime.training.strategies.sharding.optimizers.kinds import sensitive_to_splitting
 from distroml.runtime.training.strategies.sharding.pieces import saved_names
 from distroml.runtime.training.strategies.sharding.reduce_scatter import ReduceScatter
 
@@ -41,7 +41,7 @@ class Zero(ShardedStrategy):
     """One piece for each logical shard."""
 
     keeps_whole_model = True
-    for_whole_gradients = "For whole gradients set distributed.zero_stage: 1."
+    for_whole_gradients = "For full gradients set distributed.zero_stage: 1."
     for_whole_weights = "Set distributed.gather_after_update: true."
 
     def new_state(self) -> TrainState:
@@ -119,7 +119,7 @@ def cut_of(state: TrainState, pieces: int, whole: Collection[str]) -> Cut:
     named = parameters_by_name(state.model)
     sparse = _sparse(state.model)
     unsplit = {name for name, one in named.items() if one in sparse}
-    unsplit |= {*whole, *better_whole(optimizers_of(state), named)}
+    unsplit |= {*whole, *sensitive_to_splitting(optimizers_of(state), named)}
     return balanced({name: named[name] for name in saved_names(state.model)}, pieces, unsplit)
 
 

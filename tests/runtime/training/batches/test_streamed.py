@@ -131,7 +131,9 @@ def test_a_stream_that_does_not_begin_anew_is_named() -> None:
     spent = iter(range(6))
     source, dist = source_of(spent, again=lambda: spent), alone()
     epoch_of(source, dist)
-    with pytest.raises(DistroMLError, match=r"yields no sample in epoch 1\. .* must begin anew"):
+    with pytest.raises(
+        DistroMLError, match=r"yields no sample in epoch 1\. .* must restart from the beginning"
+    ):
         source.at(2, dist)
 
 
@@ -156,7 +158,10 @@ def test_a_stream_that_differs_between_ranks_is_refused() -> None:
         return str(caught.value)
 
     for told in run_ranks(2, work):
-        assert "stream of ranks [1] ends elsewhere than rank 0's, at batch 1 of epoch 0" in told
+        assert (
+            "stream of ranks [1] ends at a different point than rank 0's, at batch 1 of epoch 0"
+            in told
+        )
 
 
 @pytest.mark.parametrize(

@@ -53,7 +53,7 @@ REFUSALS = (
     ),
     Refusal(
         "a loader's batch cannot be cut",
-        "accumulate cuts the batches of this loader",
+        "accumulate splits the batches of this loader",
         lambda job: job.source == "batches" and job.accumulate > 1 and job.shape != "pairs",
     ),
     Refusal(
@@ -63,7 +63,7 @@ REFUSALS = (
     ),
     Refusal(
         "weights are read outside of their stage",
-        "is used outside of its layer's turn",
+        "is used outside of its layer's forward pass",
         _under(*MESHED, has=_reads_weights),
     ),
     Refusal(
@@ -82,7 +82,7 @@ REFUSALS = (
     ),
     Refusal(
         "sparse gradients",
-        "The gradient of 'tokens.weight' is sparse|cannot cut 'tokens' with max_norm, sparse",
+        "The gradient of 'tokens.weight' is sparse|cannot shard 'tokens' with max_norm, sparse",
         _under(*SHARDED, SERVER, has=lambda job: "sparse" in job.traits),
     ),
     Refusal(
@@ -92,7 +92,7 @@ REFUSALS = (
     ),
     Refusal(
         "an own optimizer that is not elementwise, in slices",
-        "The state of the optimizer .* cannot be sharded: .* (slice|cannot be cut)|DeclaredRows needs whole rows",
+        "The state of the optimizer .* cannot be sharded: .* (slice|cannot be sharded)|DeclaredRows needs whole rows",
         _under("tensor", "hybrid", has=lambda job: job.optimizer in NOT_ELEMENTWISE),
     ),
     Refusal(

@@ -108,9 +108,9 @@ class ByItsOwnLoss(Plain):
 
 
 REFUSED = {
-    Late: "for the first time when 3 steps were done, and the runtime had moved it after each",
+    Late: "for the first time when 3 steps were done, and the runtime had stepped it after each",
     Early: "before dist.backward; call scheduler.step.. after optimizer.step",
-    ByItsOwnLoss: "a ReduceLROnPlateau by what it knows of its own part of the batch",
+    ByItsOwnLoss: "a ReduceLROnPlateau with a value from its own part of the batch",
 }
 
 

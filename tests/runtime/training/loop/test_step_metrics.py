@@ -85,7 +85,7 @@ def test_the_loss_that_is_returned_is_shown(adapter: type[Plain]) -> None:
 def test_a_loss_that_is_no_mean_over_all_ranks_leaves_that_of_backward(
     monkeypatch: pytest.MonkeyPatch, adapter: type[Plain]
 ) -> None:
-    monkeypatch.setattr(step_metrics, "LOOK_EVERY_N_STEPS", 4)
+    monkeypatch.setattr(step_metrics, "CHECK_EVERY_N_STEPS", 4)
     assert losses_of(adapter) == losses_of(Plain)
 
 
@@ -110,7 +110,7 @@ def exchanges(rank: Rank, monkeypatch: pytest.MonkeyPatch) -> list[int]:
 def test_a_loss_that_all_know_is_not_exchanged_again(
     monkeypatch: pytest.MonkeyPatch, adapter: type[Plain], expected: list[int]
 ) -> None:
-    monkeypatch.setattr(step_metrics, "LOOK_EVERY_N_STEPS", 4)
+    monkeypatch.setattr(step_metrics, "CHECK_EVERY_N_STEPS", 4)
     ranks = ranks_of(adapter, 2)
     steps = exchanges(ranks[0], monkeypatch)
     train(ranks, STEPS)

@@ -136,7 +136,7 @@ def test_what_cannot_be_saved_is_told_once_and_left_out(capfd: pytest.CaptureFix
             super().__init__()
             self.register_buffer("mask", torch.eye(2).to_sparse())
 
-    adapter_state._tell.cache_clear()
+    adapter_state._log_once.cache_clear()
     adapter = Adapter()
     adapter.secretive = Secretive()  # type: ignore[attr-defined]
     adapter.hooks = Hooks()  # type: ignore[attr-defined]
@@ -150,11 +150,11 @@ def test_what_cannot_be_saved_is_told_once_and_left_out(capfd: pytest.CaptureFix
 
 
 def test_an_attribute_that_is_made_too_late_is_told_of(capfd: pytest.CaptureFixture[str]) -> None:
-    adapter_state._tell.cache_clear()
+    adapter_state._log_once.cache_clear()
     adapter, joins = Adapter(), Adapter()
     adapter.late = nn.Linear(2, 2)  # type: ignore[attr-defined]
     serialization.load(joins.state, by_checkpoint(adapter.dump()), joins.carried)
-    assert "self.late was saved with the training state and is not there" in capfd.readouterr().out
+    assert "self.late was saved with the training state but is missing" in capfd.readouterr().out
 
 
 class Averaging(Adapter):
@@ -196,16 +196,16 @@ def test_what_is_made_when_first_needed_goes_on_from_what_was_saved(way: Any) ->
 
 
 def test_a_state_that_waits_in_vain_is_told_of(capfd: pytest.CaptureFixture[str]) -> None:
-    adapter_state._tell.cache_clear()
+    adapter_state._log_once.cache_clear()
     adapter, joins = Averaging(), Adapter()
     for _ in range(2):
         adapter.step()
     serialization.load(joins.state, by_transfer(adapter.dump()), joins.carried)
     joins.dump()
     assert "self.average" not in capfd.readouterr().out
-    joins.state.step += adapter_state.PATIENCE_STEPS
+    joins.state.step += adapter_state.WARN_AFTER_STEPS
     joins.dump()
-    assert "self.average was saved with the training state and is" in capfd.readouterr().out
+    assert "self.average was saved with the training state but is" in capfd.readouterr().out
 
 
 class Hooks:

@@ -75,7 +75,7 @@ def test_what_cannot_be_shown_is_named_by_its_type() -> None:
 
 def test_nothing_is_no_metric_and_other_things_are_refused() -> None:
     assert as_metrics(None, "evaluate") == {}
-    with pytest.raises(DistroMLError, match="evaluate must give a dict of metrics, not a float"):
+    with pytest.raises(DistroMLError, match="evaluate must return a dict of metrics, not a float"):
         as_metrics(0.5, "evaluate")
 
 

@@ -151,10 +151,10 @@ def test_a_metric_that_the_evaluation_does_not_give_is_an_error_that_names_those
     None
 ):
     ranks = ranks_of(Plays, evaluate_every_n_steps=1, early_stopping={"metric": "scores"})
-    with pytest.raises(DistroMLError, match=r"is 'scores', .* it gives: other, score\."):
+    with pytest.raises(DistroMLError, match=r"is 'scores', .* it returns: other, score\."):
         train(ranks)
     ranks = ranks_of(Plain, evaluate_every_n_steps=1, early_stopping=RULE)
-    with pytest.raises(DistroMLError, match="it gives none; define build_holdout or evaluate"):
+    with pytest.raises(DistroMLError, match="it returns none; define build_holdout or evaluate"):
         train(ranks)
 
 

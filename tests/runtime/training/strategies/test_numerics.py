@@ -62,7 +62,7 @@ def test_unlike_nodes_end_with_the_state_of_their_checkpoint(agent: AgentStub, n
     played = play(agent, spec_of("Small", name), nodes="ax")
     assert len({use.platform.rounding for use in played.outcome.platforms}) == 2
     assert state_digest(read_checkpoint(agent.store, played.checkpoint)[1]) == played.digest
-    assert "round alike and yet differ" not in agent.log(played.ranks[0])
+    assert "round identically but differ" not in agent.log(played.ranks[0])
 
 
 @pytest.mark.parametrize("name", ["data_parallel", "zero"])
@@ -108,7 +108,7 @@ def test_learning_rates_that_differ_by_more_than_rounding_are_refused(agent: Age
 def test_a_difference_between_like_nodes_is_not_hidden(agent: AgentStub, nodes: str) -> None:
     first, second, *_ = on_nodes(agent, spec_of("Flipped", workers=len(nodes)), nodes)
     assert first.outcome.state_digest != second.outcome.state_digest
-    assert ("Ranks 0 and 1 round alike and yet differ" in agent.log(first)) == ("x" in nodes)
+    assert ("Ranks 0 and 1 round identically but differ" in agent.log(first)) == ("x" in nodes)
 
 
 def test_copies_are_aligned_without_checkpoints_and_a_large_difference_is_told(

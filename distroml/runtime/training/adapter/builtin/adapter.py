@@ -142,9 +142,9 @@ def _user_class(entrypoint: str, code: str | None) -> type[FrameworkAdapter]:
         module = importlib.import_module(module_name)
     except ModuleNotFoundError as error:
         advice = (
-            "Nor is it in the job's code: submit the directory that has it"
+            "It is not in the job's code either: submit the directory that contains it"
             if code
-            else "Install it on every node, or send it along: distroml submit --code . JOB_FILE"
+            else "Install it on every node, or upload it: distroml submit --code . JOB_FILE"
         )
         whose = (
             f"is not on this node's Python path. {advice}"

@@ -39,7 +39,7 @@ def read_by_built_in(dataset: Dataset, spec: JobSpec) -> tuple[Registered, dict[
     """The dataset as ``spec.model`` reads it, and the model's arguments that follow from it. Reads the first sample.
 
     Raises:
-        InvalidDataset: the model cannot read it; says what to do.
+        InvalidDataset: the model cannot read it; the message has advice.
     """
     first = _fields(dataset[0])
     if spec.model == "transformer":
@@ -94,7 +94,7 @@ def _for_classifier(
 def _classes_of(dataset: Dataset, field: str) -> int:
     if not all(field in classes_of(one.index.summary) for one in dataset.members):
         raise InvalidDataset(
-            f"{dataset!r} does not say how many classes there are; set dataset_options.classes."
+            f"{dataset!r} does not specify the number of classes; set dataset_options.classes."
         )
     return len(dataset.classes[field])
 
@@ -143,7 +143,7 @@ class _Documents:
             raise InvalidDataset("The position_ids of a sample must count from 0 in each document.")
         if len(tokens) > self.context:
             raise InvalidDataset(
-                f"A sample has {len(tokens):,} tokens of packed documents, which are not cut, and the model a context of "
+                f"A sample has {len(tokens):,} tokens of packed documents, which are never truncated, but the model has a context of "
                 f"{self.context:,}. Raise model_options.context, or prepare the dataset with a smaller --context."
             )
         _check_vocabulary(np.concatenate([tokens, labels[labels != IGNORED]]), self.vocabulary)
@@ -193,7 +193,7 @@ def _for_transformer(
     vocabulary = vocabulary or (BYTE_VALUES if is_text else _setting(dataset, "vocabulary"))
     if not vocabulary:
         raise InvalidDataset(
-            f"{dataset!r} does not say how many different tokens there are; set dataset_options.vocabulary."
+            f"{dataset!r} does not specify the vocabulary size; set dataset_options.vocabulary."
         )
     context = int(option_value(spec, "model", "context"))
     if "context" not in spec.model_options:

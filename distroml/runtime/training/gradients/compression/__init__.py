@@ -1,5 +1,5 @@
 """Gradients that travel in fewer bytes: the codecs, and the error feedback that makes up for what they leave out.
 
-A codec works on each logical shard by itself, and sums are added in shard order, so the bits do not depend on the number of ranks.
+A codec works on each logical shard by itself, and sums are added in shard order, so the result is bitwise identical for any number of ranks.
 Exact sums belong to ``gradients``, and keeping the feedback through failures to ``strategies`` and ``elastic``.
 """

@@ -1,6 +1,6 @@
 """``bf16`` and ``fp16``: gradients travel in half precision. Nothing is kept between steps.
 
-All strategies round alike: the gradient of each logical shard, whether it travels or not, and then their sum, which is added up in
+All strategies round identically: the gradient of each logical shard, whether it travels or not, and then their sum, which is added up in
 single precision.
 """
 

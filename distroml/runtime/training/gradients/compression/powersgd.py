@@ -40,7 +40,7 @@ class PowerSGD(Codec):
             [_take_projection(matrix, left) for matrix in rows]
             for rows, left in zip(matrices, lefts, strict=True)
         ]
-        # Cloned, because the bits of a product can depend on where its factors lie in memory.
+        # Cloned, because the rounding of a product can depend on where its factors lie in memory.
         rights = [one.clone() for one in wire.sum(projections, torch.float32)]
         totals = []
         for summand, basis, left, right in zip(summands, bases, lefts, rights, strict=True):

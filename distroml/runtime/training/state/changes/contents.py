@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from distroml.runtime.training.state.changes.place import Place, is_number
 from distroml.runtime.training.state.changes.source import table_of
 from distroml.runtime.training.state.values.plain_values import Aside, to_plain
-from distroml.runtime.training.state.values.tensor_bytes import oddity, tensor_view
+from distroml.runtime.training.state.values.tensor_bytes import tensor_view, why_not_storable
 
 SCALARS = (int, float, bool, str, type(None), np.generic)
 COLLECTIONS = (list, tuple, dict, set, deque)
@@ -45,7 +45,9 @@ def is_data(value: object, depth: int = MAX_NESTING) -> bool:
 
 def mark_of(value: Any) -> str:
     """Differs once a number or a small tensor has changed; empty for anything else."""
-    if type(value) is Tensor and not (oddity(value) or value.is_meta or value.requires_grad):
+    if type(value) is Tensor and not (
+        why_not_storable(value) or value.is_meta or value.requires_grad
+    ):
         is_small = 0 < value.nbytes <= MAX_MARKED_BYTES
         return repr(crc32(tensor_view(value.clone()))) if is_small else ""
     return repr(value) if is_number(value) else ""

@@ -23,7 +23,7 @@ _OF_NORMS = ("running_mean", "running_var", "num_batches_tracked")
 """By name, since a scripted layer has lost its class."""
 
 
-class Beside(Protocol):
+class StatefulAttributes(Protocol):
     """The attributes of an adapter that have a ``state_dict``."""
 
     things: Callable[[], Mapping[str, Any]]
@@ -48,7 +48,11 @@ class Places:
     """
 
     def __init__(
-        self, adapter: Any, model: nn.Module, optimizers: Mapping[str, Optimizer], beside: Beside
+        self,
+        adapter: Any,
+        model: nn.Module,
+        optimizers: Mapping[str, Optimizer],
+        beside: StatefulAttributes,
     ) -> None:
         _by_model[model] = ref(self)
         self.adapter, self.model, self.beside = adapter, model, beside
@@ -96,7 +100,7 @@ class Places:
         meant = {key: one for key, one in known.items() if fnmatchcase(one.path, pattern)}
         if not meant:
             raise DistroMLError(
-                f"state_rules names '{pattern}', which is no buffer or attribute of a new model or adapter. Write names such "
+                f"state_rules names '{pattern}', which is not a buffer or attribute of a new model or adapter. Write names such "
                 "as 'blocks.*.router.load' or 'self.tokens'."
             )
         self.all |= {key: declared(one, Rule(word)) for key, one in meant.items()}

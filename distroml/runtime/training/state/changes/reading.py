@@ -19,7 +19,15 @@ from torch import Tensor, nn
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.training.state.changes import source, terms
 from distroml.runtime.training.state.changes.source import UNKNOWN
-from distroml.runtime.training.state.changes.terms import ANYBODY, DATA, Key, Needs, Over, Term, Use
+from distroml.runtime.training.state.changes.terms import (
+    ANY_OWNER,
+    DATA,
+    Key,
+    Needs,
+    Over,
+    Term,
+    Use,
+)
 
 MAX_DEPTH = 6
 """Calls within calls that are followed."""
@@ -113,7 +121,7 @@ def read(
     reader = _Reader(is_late)
     try:
         returned = reader.follow(function, arguments, {}, rest=DATA)
-    except Exception as error:  # the user's objects may answer a look at them in any way
+    except Exception as error:  # the user's objects may raise anything when they are inspected
         say(f"Could not read what {function!r} changes: {type(error).__name__}: {error}")
         return Findings()
     if not reader.is_late:
@@ -244,7 +252,7 @@ class _Reader:
             self.stored[key] = terms.either(term, self.stored.get(key, term))
 
     def _picks_layers(self, test: ast.expr) -> bool:
-        """As ``isinstance(layer, Cell)`` in a loop: each step gives the same answers."""
+        """As ``isinstance(layer, Cell)`` in a loop: each step gives the same results."""
         match test:
             case ast.Call(ast.Name("isinstance" | "hasattr"), [ast.Name() as asked, _]):
                 term = self._term(asked)
@@ -311,7 +319,7 @@ class _Reader:
         if owner.needs or isinstance(owner.thing, (type, ModuleType, Tensor)):
             return None
         if owner.thing is UNKNOWN or owner.thing is None:
-            return ANYBODY, name
+            return ANY_OWNER, name
         self.found.owners[id(owner.thing)] = owner.thing
         return id(owner.thing), name
 

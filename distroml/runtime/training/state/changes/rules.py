@@ -45,7 +45,7 @@ class Rule(StrEnum):
 
     @property
     def needs_start(self) -> bool:
-        """Whether merging looks at what the parts began with."""
+        """Whether merging uses the values that the parts began with."""
         return self in (Rule.SUM, Rule.TOTAL, Rule.ELEMENTS, Rule.UNFIT)
 
 
@@ -86,7 +86,7 @@ def rule_of(key: Key, new: Term, *, is_whole: bool) -> Rule:
 
 
 def is_cache(key: Key, new: Term, *, is_conditional: bool, is_tensor: bool) -> bool:
-    """Whether a value that depends on the batch could be made anew by any worker, like a table of positions."""
+    """Whether a value that depends on the batch could be recomputed by any worker, like a table of positions."""
     use = new.uses.get(key)
     if use is None:
         return new.needs is Needs.SHAPE or (is_conditional and new.over is Over.EACH)
@@ -130,7 +130,7 @@ def is_unchanged(rows: Tensor, start: Tensor) -> bool:
 
 
 def _mean(rows: Tensor, shares: Tensor) -> Tensor:
-    """The weighted mean, for dtypes that can be averaged; otherwise the first row. Constants keep their bits."""
+    """The weighted mean, for dtypes that can be averaged; otherwise the first row. Constants stay bitwise identical."""
     if not (rows.is_floating_point() or rows.is_complex()):
         return rows[0]
     wide = _wide(rows)

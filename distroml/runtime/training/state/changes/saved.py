@@ -46,13 +46,13 @@ def load(
 ) -> None:
     """Undo ``dump``. What this job's code does not change is passed over."""
     for place in (*places.all.values(), *(one for one, _ in places.constants)):
-        told = saved.get(place.path)
-        if told is None or not _is_state(place) or not contents.is_data(place.value):
+        entry = saved.get(place.path)
+        if entry is None or not _is_state(place) or not contents.is_data(place.value):
             continue
-        if ABSENT in told:
+        if ABSENT in entry:
             place.table.pop(place.name, None)
         else:
-            place.table[place.name] = _into(place.value, from_plain(told[VALUE], aside, device))
+            place.table[place.name] = _into(place.value, from_plain(entry[VALUE], aside, device))
 
 
 def caches_of(places: Places, module: nn.Module) -> set[str]:

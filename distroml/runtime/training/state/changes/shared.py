@@ -1,4 +1,4 @@
-"""``Shared``: a buffer or attribute whose value the shards tell each other in each step, as a tensor of a fixed form."""
+"""``Shared``: a buffer or attribute whose value the shards exchange in each step, as a tensor of a fixed form."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ class Shared:
             is_due = place.problem == ADDED_TOO_LATE or not rules.is_unchanged(rows, start)
             if is_due:
                 raise DistroMLError(
-                    f"{self._title} {place.problem} If the result may depend on how a batch is cut, name its rule in the "
+                    f"{self._title} {place.problem} If the result may depend on how a batch is split, name its rule in the "
                     f'adapter: state_rules = {{"{self.path}": "{self.rule if self.rule in DECLARED else Rule.ONCE}"}}.'
                 )
         values = rules.merged(self.rule, start, rows, shares)
@@ -141,8 +141,8 @@ class _Digest(Shared):
 
     def present(self) -> Tensor:
         plain, aside = contents.plain_form(self.place, Aside())
-        told = repr((plain, [fingerprint(one) for one in aside.tensors.values()]))
-        digest = hashlib.blake2b(told.encode(), digest_size=8).digest()
+        text = repr((plain, [fingerprint(one) for one in aside.tensors.values()]))
+        digest = hashlib.blake2b(text.encode(), digest_size=8).digest()
         return torch.tensor(int.from_bytes(digest, signed=True))
 
     def put(self, values: Tensor) -> None:
@@ -151,7 +151,7 @@ class _Digest(Shared):
     @property
     def _advice(self) -> str:
         return (
-            "Make it a buffer of a fixed shape. If each worker may have its own, and lose it in a recovery, say so in the "
+            "Make it a buffer of a fixed shape. If each worker may have its own, and lose it in a recovery, declare that in the "
             f'adapter: state_rules = {{"{self.path}": "local"}}.'
         )
 

@@ -22,7 +22,7 @@ from distroml.runtime.training.state.changes.contents import MODULE_OWN, keeps_o
 from distroml.runtime.training.state.changes.place import Place
 from distroml.runtime.training.state.changes.places import Places
 from distroml.runtime.training.state.changes.source import is_library
-from distroml.runtime.training.state.values.tensor_bytes import oddity
+from distroml.runtime.training.state.values.tensor_bytes import why_not_storable
 from distroml.runtime.training.torch_compat import (
     buffer_table,
     is_lazy_copy,
@@ -34,7 +34,7 @@ _ABSENT = object()
 
 
 class Snapshot:
-    """What each worker keeps for itself is left out, and so is what goes on from part to part.
+    """What each worker keeps for itself is left out, and so is what carries over from part to part.
 
     Args:
         trained: the modules whose parameters and buffers others take care of.
@@ -147,7 +147,7 @@ class Snapshot:
                 table(one) for one in self._trained for table in (parameter_table, buffer_table)
             )
             self._seen |= {id(one) for table in tables for one in table.values()}
-        if id(tensor) in self._seen or nn.parameter.is_lazy(tensor) or oddity(tensor):
+        if id(tensor) in self._seen or nn.parameter.is_lazy(tensor) or why_not_storable(tensor):
             return
         self._seen.add(id(tensor))
         if tensor.is_leaf and tensor.numel() and not tensor.is_meta and not tensor.is_inference():

@@ -17,7 +17,7 @@ from distroml.runtime.training.state.changes.contents import MODULE_OWN, keeps_o
 from distroml.runtime.training.state.changes.place import Change, Place, is_number, judged
 from distroml.runtime.training.state.changes.reading import DIST, Findings, read, sources
 from distroml.runtime.training.state.changes.rules import Rule
-from distroml.runtime.training.state.changes.terms import ANYBODY, DATA, Key, Term
+from distroml.runtime.training.state.changes.terms import ANY_OWNER, DATA, Key, Term
 from distroml.runtime.training.state.modules.module_names import plain_names
 from distroml.runtime.training.torch_compat import (
     HOOKS_SUFFIX,
@@ -152,7 +152,7 @@ class Survey:
 
     def _meant_by(self, key: Key, found: Findings) -> list[Key]:
         at, name = key
-        if at == ANYBODY:
+        if at == ANY_OWNER:
             layers = self._within(found)
             # In a layer's code it may as well be an object that was made for this call.
             table = buffer_table if found.layer is not None else partial(source.table_of, name=name)

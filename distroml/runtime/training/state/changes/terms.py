@@ -10,8 +10,8 @@ from typing import Any
 from distroml.runtime.training.state.changes.source import UNKNOWN
 
 Key = tuple[int, str]
-"""An attribute: the id of its owner, or ``ANYBODY``, and its name."""
-ANYBODY = 0
+"""An attribute: the id of its owner, or ``ANY_OWNER``, and its name."""
+ANY_OWNER = 0
 
 
 class Needs(IntEnum):
@@ -156,7 +156,7 @@ def extreme(use: Use, terms: Sequence[Term]) -> Term:
 
 def indexed(old: Term, index: Term, new: Term) -> Term:
     """``old`` with the elements at ``index`` replaced."""
-    if not index.needs:  # what is said of the new elements holds, and the others stay
+    if not index.needs:  # what is known of the new elements holds, and the others stay
         over = _common([old, new])
         rest = dict.fromkeys(old.uses, Use.OTHER) if over is Over.SUM else {}
         return Term(max(old.needs, new.needs), over, {**rest, **new.uses})

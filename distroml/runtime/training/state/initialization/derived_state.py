@@ -1,4 +1,4 @@
-"""Keeps what was derived from the first weights equal on all workers, also on those that never see these weights."""
+"""Keeps what was derived from the initial weights equal on all workers, also on those that never see these weights."""
 
 from __future__ import annotations
 
@@ -193,20 +193,20 @@ class DerivedState:
         self._tensors = []
         if start is None:
             return
-        lacking = self._unsaved if self._saved.is_on else [*self._names, *self._unsaved]
-        if lacking and first.has_missed:
+        missing = self._unsaved if self._saved.is_on else [*self._names, *self._unsaved]
+        if missing and first.has_missed:
             raise DistroMLError(
-                f"{lacking[0]} was made from the model's first weights, which this worker could not have from init_from, and "
+                f"{missing[0]} was derived from the model's initial weights, which this worker could not load from init_from, and "
                 "no checkpoint has it. Make it in build_optimizer, in a job with init_from.file or init_from.weights_only: "
                 "then it is saved."
             )
-        if lacking and start.file is None and not start.weights_only:
+        if missing and start.file is None and not start.weights_only:
             say(
-                f"{lacking[0]} was made from the weights of build_model, not from those of init_from.job, unless that job "
+                f"{missing[0]} was made from the weights of build_model, not from those of init_from.job, unless that job "
                 "saved it. For those, set init_from.weights_only."
             )
         if first.has_missed and descendants(first.origins.as_numbers, first.used):
             say(
-                "The adapter has computed numbers from the model's first weights, which this worker could not have from "
+                "The adapter has computed numbers from the model's initial weights, which this worker could not load from "
                 "init_from. If training depends on them, keep them as tensors."
             )

@@ -1,6 +1,6 @@
 """The weights that a run begins with. They are in the model before anything is derived from them.
 
-The model is built first, so the weights of ``init_from`` come later, and the parameters of a model that no rank has room for
+The model is built first, so the weights of ``init_from`` come later, and the parameters of a model that fits on no rank
 stay hollow. Both are made up for at the moment when the user's code reads a weight; most never does. Copies that
 ``build_model`` has made get the same weights as the model.
 """
@@ -26,9 +26,9 @@ from distroml.runtime.training.state.initialization.derived import (
 )
 from distroml.runtime.training.state.initialization.meta_init import (
     Initializer,
+    guard_meta_modules,
     is_recomputed,
     refuse_loose_tensors,
-    secure_others,
 )
 from distroml.runtime.training.state.initialization.on_demand import OnDemand
 from distroml.runtime.training.state.initialization.origins import (
@@ -94,7 +94,7 @@ class FirstWeights:
         """Tensors of the meta device that wait for ``init_from``."""
         self._has_tried = False
         self._count: int | None = None
-        """Of the tensors in the file, once they are in the model for good."""
+        """Of the tensors in the file, once they are in the model permanently."""
 
     def close(self) -> None:
         """The run has its state. Let go of files and notes."""
@@ -128,7 +128,7 @@ class FirstWeights:
             self._serve_copies()
         if has_used_meta:
             beside = self.names(without=model.modules())
-            secure_others({at: one for at, one in beside if isinstance(one, nn.Module)})
+            guard_meta_modules({at: one for at, one in beside if isinstance(one, nn.Module)})
         if is_whole:
             return model.to(adapter.device)
         for buffer in model.buffers():
@@ -140,7 +140,7 @@ class FirstWeights:
         for name, parameter in self.model.named_parameters(remove_duplicate=False):
             if parameter is not built[name] and built[name] in copied:
                 raise InvalidSpec(
-                    f"init_from.file parts '{name}' from the weight that it is tied to, and build_model has copied the model "
+                    f"init_from.file unties '{name}' from the weight that it is tied to, and build_model has copied the model "
                     "before that. Make the copy in build_optimizer.",
                     field="init_from.file",
                 )
@@ -158,7 +158,7 @@ class FirstWeights:
                     hollow(parameter, device)
 
     def _serve_copies(self) -> None:
-        """Bring the first weights now if ``build_model`` has used some, beyond the model's ``state_dict``."""
+        """Load the initial weights now if ``build_model`` has used some, beyond the model's ``state_dict``."""
         relations, weights = self._relations, self._listed()
         listed = set(weights)
         for tensor, copy in relations.copies.items():
@@ -171,14 +171,14 @@ class FirstWeights:
         # What TorchScript does is not seen.
         is_scripted = any(isinstance(one, ScriptModule) for one in self.model.modules())
         if self._copies or is_scripted or descendants(results | self.origins.as_numbers, self.used):
-            self.bring()
+            self.ensure_loaded()
         self._follow(set())
         # In the order of their making: those of the meta device get new origins, which number them in checkpoints.
         self.used |= {self.origins.of(one) for one in relations.copies if one in self._copies}
 
     @contextmanager
     def readable(self, *, for_good: bool) -> Iterator[None]:
-        """Meanwhile whatever reads a tensor of the model finds its first weights.
+        """Meanwhile whatever reads a tensor of the model finds its initial weights.
 
         Args:
             for_good: whether what is done to the weights meanwhile stays; else a file is loaded once more.
@@ -186,7 +186,7 @@ class FirstWeights:
         origins, count = self.origins, self._count
         listed = self._listed()
         weights = [one for one in weights_of(self.model) if one in listed or is_hollow(one)]
-        on_demand = OnDemand(weights, origins, self.bring, self._value, self.used)
+        on_demand = OnDemand(weights, origins, self.ensure_loaded, self._value, self.used)
         origins.before_use = on_demand.before_use
         try:
             with nullcontext() if is_first() else origins:
@@ -227,8 +227,8 @@ class FirstWeights:
             )
         return count
 
-    def bring(self) -> None:
-        """The weights are about to be used. A process that cannot have them goes on, since it may be given a later state."""
+    def ensure_loaded(self) -> None:
+        """The weights are about to be used. A process that cannot load them continues, since it may be given a later state."""
         start = self._adapter.spec.init_from
         if start is None or self._has_tried:
             return
@@ -269,8 +269,8 @@ class FirstWeights:
             self._open()
             self._check_derived()
             changed = self._zeroed | self._given_as.keys()
-            lacking, self._zeroed = self._zeroed - self._given_as.keys(), set()
-            for tensor, values in self._values(lacking):
+            missing, self._zeroed = self._zeroed - self._given_as.keys(), set()
+            for tensor, values in self._values(missing):
                 _put(tensor, values)
         if start.file is not None:
             self._count = load_weights(self.model, start.file)
@@ -299,7 +299,7 @@ class FirstWeights:
                 _put(tensor, values)
 
     def _check_derived(self) -> None:
-        """Raise, or say, what ``build_model`` has made of weights that are about to be replaced."""
+        """Raise an error about, or log, what ``build_model`` has made of weights that are about to be replaced."""
         relations = self._relations
         replaced = {one for tensor in self._given_as for one in relations.origins.get(tensor, ())}
         stale = descendants(set(relations.computed.values()), replaced)

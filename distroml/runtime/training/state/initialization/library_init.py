@@ -13,26 +13,26 @@ from distroml.runtime.training.arithmetic import is_first
 from distroml.runtime.training.state.initialization.pretrained import hugging_face, lora
 from distroml.runtime.training.state.initialization.pretrained.libraries import is_instance
 
-_around: ContextVar[tuple[nn.Module, ...]] = ContextVar("around", default=())
+_ancestors: ContextVar[tuple[nn.Module, ...]] = ContextVar("around", default=())
 """The modules from the model down to the one that gets values; ``init_module`` is only given one of them at a time."""
 
 
 @contextmanager
-def towards(model: nn.Module, path: str) -> Iterator[None]:
+def initializing(model: nn.Module, path: str) -> Iterator[None]:
     """Meanwhile ``initialize`` knows where the module at ``path`` and those around it are."""
     modules = [model]
     for leaf in filter(None, path.split(".")):
         modules.append(modules[-1].get_submodule(leaf))
-    token = _around.set(tuple(modules))
+    token = _ancestors.set(tuple(modules))
     try:
         yield
     finally:
-        _around.reset(token)
+        _ancestors.reset(token)
 
 
 def initialize(module: Any) -> None:
     """Do to a module what these libraries do to it when they build it; nothing if it is not theirs."""
-    around = _around.get()
+    around = _ancestors.get()
     if module not in around or is_first():
         return
     owner: Any = None

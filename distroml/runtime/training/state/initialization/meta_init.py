@@ -1,7 +1,7 @@
-"""First values for a model on the meta device, which no rank may have room for.
+"""Initial values for a model on the meta device, which may not fit on any rank.
 
 Such a model is initialized one module at a time, on the CPU, with random numbers that are keyed by the module's name. So its
-first weights depend neither on the strategy nor on which rank makes which of them.
+initial weights depend neither on the strategy nor on which rank makes which of them.
 """
 
 from __future__ import annotations
@@ -95,7 +95,10 @@ class Initializer:
             with stand_ins.but_for(blanks), torch.no_grad():
                 seed_all(adapter.spec.seed, "weights", plain(path))
                 try:
-                    with _through_parametrization(model, path), library_init.towards(model, path):
+                    with (
+                        _through_parametrization(model, path),
+                        library_init.initializing(model, path),
+                    ):
                         for name, one in around.items():
                             adapter.init_module(name, one)
                 except RuntimeError as error:
@@ -103,7 +106,7 @@ class Initializer:
                         raise
                     raise DistroMLError(
                         f"The initialization of '{plain(path)}' needs the values of another module, but on the meta device "
-                        f"one module at a time has memory. Build this part on the CPU. Torch says: {error}"
+                        f"one module at a time has memory. Build this part on the CPU. Torch reported: {error}"
                     ) from error
                 made = _own(module)
             for tensor, leaf in own.items():
@@ -113,8 +116,8 @@ class Initializer:
                     yield tensor, torch.zeros(tensor.shape, dtype=tensor.dtype)
                 else:
                     raise DistroMLError(
-                        f"build_model made '{plain(f'{path}.{leaf}'.lstrip('.'))}' on the meta device, and nothing gives it "
-                        "values. Set it in a method reset_parameters of its module, or in the adapter's "
+                        f"build_model made '{plain(f'{path}.{leaf}'.lstrip('.'))}' on the meta device, and nothing initializes "
+                        "it. Set it in a method reset_parameters of its module, or in the adapter's "
                         "init_module(self, name, module)."
                     )
             del blanks, made
@@ -219,7 +222,7 @@ def refuse_loose_tensors(model: nn.Module, known: Collection[Tensor]) -> None:
             t.is_meta for t in module.parameters()
         ):
             raise DistroMLError(
-                f"'{plain(path) or 'The model'}' is TorchScript on the meta device, which cannot be given values. Build it on "
+                f"'{plain(path) or 'The model'}' is TorchScript on the meta device, which cannot be initialized. Build it on "
                 "the CPU."
             )
         tables = [parameter_table(module), buffer_table(module)]
@@ -231,7 +234,7 @@ def refuse_loose_tensors(model: nn.Module, known: Collection[Tensor]) -> None:
                 if isinstance(one, Tensor) and one.is_meta and one not in own and one not in known:
                     raise DistroMLError(
                         f"build_model made '{plain(f'{path}.{leaf}'.lstrip('.'))}' on the meta device, but it is neither a "
-                        "parameter nor a buffer, so it would never get values. Use register_buffer, or make it with "
+                        "parameter nor a buffer, so it would never be initialized. Use register_buffer, or make it with "
                         "device='cpu'."
                     )
 
@@ -241,7 +244,7 @@ def is_recomputed(module: nn.Module, leaf: str) -> bool:
     return any(f"{leaf}_{end}" in parameter_table(module) for end in ("v", "orig"))
 
 
-def secure_others(modules: Mapping[str, nn.Module]) -> None:
+def guard_meta_modules(modules: Mapping[str, nn.Module]) -> None:
     """Make modules beside the model fail if they are called without values: some of torch's functions would return garbage."""
     for name, module in modules.items():
         if isinstance(module, AveragedModel) and module.n_averaged.is_meta:
@@ -255,5 +258,5 @@ def _check_has_values(name: str, module: nn.Module, args: tuple[Any, ...]) -> No
     if not is_tracing and any(one.is_meta for one in _own(module).values()):
         raise DistroMLError(
             f"{name} is called, but it is on the meta device and has no values. Only the model that build_model returns, and "
-            "copies of it, are given some: build other models on the CPU."
+            "copies of it, are initialized: build other models on the CPU."
         )

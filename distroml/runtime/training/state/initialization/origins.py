@@ -147,7 +147,7 @@ class Origins(TorchFunctionMode):
         if self._count == MAX_ORIGINS:
             say(
                 f"The adapter has computed {MAX_ORIGINS:,} tensors before the first step. Copies of the model that it makes "
-                "from now on are not noticed, and do not get its first weights."
+                "from now on are not tracked, and do not get its initial weights."
             )
         return Origin(self._count, tuple(map(self.of, inputs)))
 

@@ -1,7 +1,7 @@
 """Keeps short-lived copies of tensors on the local disk, where the worker has no memory to spare for them.
 
 The file has no name, so nothing is left of it however the process ends. Nothing waits for the disk: the bytes are in the page
-cache, and the kernel writes them out if it needs the room.
+cache, and the kernel writes them out if it needs the memory.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ class Spilled:
 
 
 def spilled(tensors: dict[str, Tensor]) -> Spilled:
-    """Copy the tensors to the disk; into memory if it has no room."""
+    """Copy the tensors to the disk; into memory if disk space is short."""
     size_bytes = buffer_bytes(tensors)
     if size_bytes:
         try:
@@ -71,7 +71,7 @@ def spilled(tensors: dict[str, Tensor]) -> Spilled:
 def split_at(
     tensors: Mapping[str, Tensor], room_bytes: int
 ) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
-    """Those whose copies fit into so much memory, and the others. A copy from a GPU takes no room there, so it always fits."""
+    """Those whose copies fit into so much memory, and the others. A copy from a GPU takes no GPU memory, so it always fits."""
     fitting, others = {}, {}
     for name, tensor in tensors.items():
         size_bytes = tensor.nbytes if tensor.device.type == "cpu" else 0
@@ -85,7 +85,7 @@ def split_at(
 def _written(tensors: dict[str, Tensor], size_bytes: int) -> mmap.mmap:
     directory = _directory or tempfile.gettempdir()
     if size_bytes > MAX_SHARE_OF_FREE * shutil.disk_usage(directory).free:
-        raise OSError(errno.ENOSPC, "too little space is left")
+        raise OSError(errno.ENOSPC, "not enough free disk space")
     with tempfile.TemporaryFile(dir=directory) as file:
         # Not through the mapping, where a full disk would be SIGBUS.
         for offset_bytes, tensor in zip(offsets_of(tensors), tensors.values(), strict=True):
@@ -98,4 +98,6 @@ def _written(tensors: dict[str, Tensor], size_bytes: int) -> mmap.mmap:
 
 @cache
 def _warn_once(directory: str, reason: str | None) -> None:
-    say(f"A copy of the state takes memory, since it cannot be put into {directory}: {reason}.")
+    say(
+        f"A copy of the state is kept in memory, since it cannot be written to {directory}: {reason}."
+    )

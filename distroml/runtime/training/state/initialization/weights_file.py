@@ -42,7 +42,7 @@ from distroml.runtime.training.state.initialization.pretrained.verdict import Di
 
 NAMES_PER_LINE = 20
 
-_told: WeakKeyDictionary[nn.Module, list[str]] = WeakKeyDictionary()
+_logged: WeakKeyDictionary[nn.Module, list[str]] = WeakKeyDictionary()
 """What the log has about each model; a file is opened for each piece of it."""
 
 
@@ -58,7 +58,7 @@ def load_weights(model: nn.Module, file: str) -> int:
 def weights_for(model: nn.Module, file: str) -> Mapping[str, Any]:
     """The weights of ``file``, by their names in the model's ``state_dict``. Each is read when it is asked for.
 
-    What the file lacks, such as a new head, and what of it is not used, is named in the log.
+    Tensors missing from the file, such as a new head, and unused ones in it are logged.
 
     Raises:
         InvalidSpec: the file cannot be read, or is that of another model; names it and the tensors.
@@ -87,7 +87,7 @@ def untie(model: nn.Module, file: str) -> None:
     except InvalidSpec:
         if in_doubt:
             raise
-        return  # it is told when the file is loaded
+        return  # it is logged when the file is loaded
     for first, name in pairs:
         tied, holder = outline.own[name], outline.holder(name)
         if name.startswith(tuple(scopes) if tied.requires_grad else in_doubt):
@@ -127,11 +127,11 @@ def _weights(model: nn.Module, file: str, *, writes: bool) -> _Weights:
             values, notes = _of_model(outline, base, writes=writes)
             notes.insert(0, f"the base is that of {base}")
         values |= adapter.load(writes=writes)
-    new = [name for name in _lacking(outline, values) if not name.endswith("num_batches_tracked")]
+    new = [name for name in _missing(outline, values) if not name.endswith("num_batches_tracked")]
     new += [name for name, one in model.named_parameters() if nn.parameter.is_lazy(one)]
     notes += _listed("not from the file, so as the model initializes them", new)
-    if _told.get(model) != notes:
-        _told[model] = notes
+    if _logged.get(model) != notes:
+        _logged[model] = notes
         for note in notes:
             say(f"{FIELD}: {note}")
     return _Weights(values)
@@ -143,7 +143,7 @@ def _added_by_peft(outline: Outline) -> list[str]:
 
 
 def _of_model(outline: Outline, path: Path, *, writes: bool) -> tuple[dict[str, Any], list[str]]:
-    """The values in the file of a whole model or of its base, and what the log is to say."""
+    """The values in the file of a whole model or of its base, and the notes to log."""
     given, own = placed(outline, path), outline.own
     mapped = given.values.copy()
     vars(mapped).update(vars(given.values))
@@ -161,7 +161,7 @@ def _of_model(outline: Outline, path: Path, *, writes: bool) -> tuple[dict[str, 
     values, found = _compared(outline, given, loaded)
     if wrong := Verdict(outline, given.roots, found).wrong():
         names = dict.fromkeys([*wrong, *found.unexpected, *found.mismatched, *found.missing])
-        raise unfit(path, [_in_words(name, own, given, found) for name in names])
+        raise unfit(path, [_describe(name, own, given, found) for name in names])
     if not is_first() and (pair := next(_not_tied(own, given), None)):
         both = " and ".join(given.origins[name] for name in pair)
         raise unfit(path, [f"{both} differ in the file, and are one tensor here"])
@@ -174,7 +174,7 @@ def _of_model(outline: Outline, path: Path, *, writes: bool) -> tuple[dict[str, 
     notes = [f"the state_dict is {given.key} of the file"] if given.key else []
     parts = (root for root in given.roots if not all(name.startswith(root) for name in own))
     notes += [f"the file is for '{root[:-1]}' of the model" for root in parts]
-    notes += [_in_words(name, own, given, found) for name in found.mismatched]
+    notes += [_describe(name, own, given, found) for name in found.mismatched]
     taken = mapped.keys() - loaded.unexpected - outline.model.state_dict().keys()
     notes += _listed("left to the model's own loader", sorted(str(given.origins[n]) for n in taken))
     unused = {given.origins.get(name, name) for name in loaded.unexpected}
@@ -206,7 +206,7 @@ def _compared(
     values |= {name: one for name, one in renamed.items() if name not in mismatched}
     missing = [
         name
-        for name in _lacking(outline, values)
+        for name in _missing(outline, values)
         if name in absent and name not in mismatched and not name.endswith("num_batches_tracked")
     ]
     unexpected = {
@@ -216,7 +216,7 @@ def _compared(
     return values, Differences(values.keys(), missing, mismatched, unexpected)
 
 
-def _lacking(outline: Outline, values: Collection[str]) -> list[str]:
+def _missing(outline: Outline, values: Collection[str]) -> list[str]:
     """The model's tensors that get no value; a file may have only one of several that are tied."""
     present = {place_of(outline.own[name]) for name in values}
     return [name for name, one in outline.own.items() if place_of(one) not in present]
@@ -241,7 +241,7 @@ def _derived(outline: Outline, values: Mapping[str, Any], path: Path) -> dict[st
     if setting := lora.derived_from_base(outline.model):
         raise refused(
             path,
-            f"comes too late for peft, which with {setting} may compute first values from the weights of the base. "
+            f"comes too late for peft, which with {setting} may compute initial values from the weights of the base. "
             "Load the base in build_model, before get_peft_model, and leave init_from out",
         )
 
@@ -256,7 +256,7 @@ def _derived(outline: Outline, values: Mapping[str, Any], path: Path) -> dict[st
     }
 
 
-def _in_words(name: str, own: Mapping[str, Any], given: Placed, found: Differences) -> str:
+def _describe(name: str, own: Mapping[str, Any], given: Placed, found: Differences) -> str:
     if name in found.unexpected:
         return f"{given.origins.get(name, name)} is only in the file"
     if name in found.mismatched:

@@ -21,7 +21,7 @@ from distroml.runtime.training.state.modules.meta_parameters import is_hollow
 from distroml.runtime.training.state.modules.module_names import plain_names
 from distroml.runtime.training.state.values.memory_layout import kept_strides, once, usual_strides
 from distroml.runtime.training.state.values.plain_values import Aside, from_plain, to_plain
-from distroml.runtime.training.state.values.tensor_bytes import oddity
+from distroml.runtime.training.state.values.tensor_bytes import why_not_storable
 from distroml.runtime.training.torch_compat import buffer_table
 
 Names = Callable[[str], str]
@@ -113,16 +113,16 @@ def added(model: nn.Module, built: AsBuilt) -> list[str]:
 def apply_forms(model: nn.Module, built: AsBuilt, changed: dict[str, Any]) -> None:
     """Give the tensors their types, shapes and memory formats; their elements are to be loaded afterwards."""
     plain = plain_names(model)
-    told = {name: Form(form[0], *map(tuple, form[1:])) for name, form in changed.items()}
+    saved = {name: Form(form[0], *map(tuple, form[1:])) for name, form in changed.items()}
     owners = dict(model.named_modules())
-    wanted = {**built.forms, **told}
+    wanted = {**built.forms, **saved}
     for name, tensor in list(tensors_of(model)):
         form = wanted.get(plain(name))
         if form is not None and form != _form(tensor):
             tensor.data = _empty(form, tensor.device)
     for path, owner in owners.items():
         for leaf, buffer in buffer_table(owner).items():
-            form = told.get(plain(f"{path}.{leaf}" if path else leaf))
+            form = saved.get(plain(f"{path}.{leaf}" if path else leaf))
             if buffer is None and form is not None:
                 buffer_table(owner)[leaf] = _empty(form, _device(model))
 
@@ -138,9 +138,9 @@ def apply_flags(model: nn.Module, built: AsBuilt, changed: dict[str, Any]) -> No
     training = {**built.training, **changed.get("training", {})}
     for name, module in model.named_modules():
         module.training = training.get(plain(name), module.training)
-    told = changed.get("attributes", {})
+    saved = changed.get("attributes", {})
     for name, module in _unwrapped(model, plain).items():
-        wanted = {**built.attributes.get(name, {}), **from_plain(told.get(name, {}))}
+        wanted = {**built.attributes.get(name, {}), **from_plain(saved.get(name, {}))}
         _set_attributes(module, wanted, _caches(model, module))
 
 
@@ -171,14 +171,18 @@ def unlisted(model: nn.Module, entries: Mapping[str, Any], plain: Names) -> dict
 
 def id_of(tensor: Tensor) -> tuple[int, torch.Size]:
     """Equal for a tensor and what ``detach`` makes of it."""
-    return (id(tensor), torch.Size()) if oddity(tensor) else (tensor.data_ptr(), tensor.shape)
+    return (
+        (id(tensor), torch.Size())
+        if why_not_storable(tensor)
+        else (tensor.data_ptr(), tensor.shape)
+    )
 
 
 def fingerprint(tensor: Tensor) -> int:
     """A value that changes whenever an element changes, except for rare collisions. A version counter would miss fused
     optimizers.
     """
-    if oddity(tensor) or not tensor.numel():
+    if why_not_storable(tensor) or not tensor.numel():
         return 0
     flat = once(tensor.detach()).resolve_conj().resolve_neg().contiguous().reshape(-1)
     words = flat.view(_WORDS.get(flat.element_size(), torch.int64))

@@ -1,4 +1,4 @@
-"""Nested values as JSON-able ones, exactly: what JSON lacks is tagged, and tensors are put aside by name.
+"""Nested values as JSON-able ones, exactly: types that JSON does not have are tagged, and tensors are stored separately by name.
 
 JSON has no infinities, no tuples, no keys that are numbers and no certain order of keys; optimizers, schedulers and users
 keep all of these. A tag is a dict with one key, such as ``{"$tuple": [1, 2]}``.
@@ -26,7 +26,7 @@ from distroml.runtime.training.state.values.memory_layout import (
     laid_out,
     usual_strides,
 )
-from distroml.runtime.training.state.values.tensor_bytes import oddity
+from distroml.runtime.training.state.values.tensor_bytes import why_not_storable
 
 _ITEMS, _TENSOR, _ARRAY = "$items", "$tensor", "$array"
 EXACT = "$exact"
@@ -110,7 +110,7 @@ def to_plain(value: Any, name: str, aside: Aside) -> Any:
 
     Args:
         name: of the value, for errors and for its tensors, such as ``optimizer/state/0/exp_avg``.
-        aside: takes the tensors and arrays, and is told of what has no plain form.
+        aside: takes the tensors and arrays, and is notified of what has no plain form.
     """
     kind = type(value)
     if value is None or kind in (bool, str):
@@ -119,7 +119,7 @@ def to_plain(value: Any, name: str, aside: Aside) -> Any:
         return value if -(2**63) <= value < 2**64 else {"$int": str(value)}
     if kind is float:
         return value if math.isfinite(value) else {"$float": repr(value)}
-    if isinstance(value, Tensor) and (odd := oddity(value)):
+    if isinstance(value, Tensor) and (odd := why_not_storable(value)):
         aside.problems.append(f"'{name}' is {odd}")
         return None
     if isinstance(value, Tensor):
@@ -169,15 +169,15 @@ def from_plain(
         return [from_plain(one, tensors, device) for one in value]
     if not isinstance(value, dict):
         return value
-    tag, told = next(iter(value.items())) if len(value) == 1 else ("", None)
+    tag, encoded = next(iter(value.items())) if len(value) == 1 else ("", None)
     if tag == _TENSOR:
-        return _found(told, tensors or {}, device)
+        return _found(encoded, tensors or {}, device)
     if tag == _ARRAY:
-        return _array(told, tensors or {})
+        return _array(encoded, tensors or {})
     if tag == _ITEMS:
-        return dict(from_plain(told, tensors, device))
+        return dict(from_plain(encoded, tensors, device))
     if tag in _UNTAGGED:
-        return _UNTAGGED[tag](from_plain(told, tensors, device))
+        return _UNTAGGED[tag](from_plain(encoded, tensors, device))
     return {key: from_plain(one, tensors, device) for key, one in value.items()}
 
 
@@ -207,27 +207,27 @@ def _plain_dict(value: dict[Any, Any], name: str, aside: Aside) -> Any:
 
 
 def _described(tensor: Tensor, name: str) -> Any:
-    """The tensor's name, with what its bytes do not tell."""
-    told: dict[str, Any] = {}
+    """The tensor's name, with the metadata that its bytes do not hold."""
+    encoded: dict[str, Any] = {}
     strides = kept_strides(tensor)
     if strides != usual_strides(tensor.shape):
-        told["strides"] = list(strides)
+        encoded["strides"] = list(strides)
     if tensor.device.type != "cpu":
-        told["device"] = tensor.device.type
+        encoded["device"] = tensor.device.type
     if tensor.requires_grad and tensor.is_leaf:
-        told["requires_grad"] = True
-    return {"name": name, **told} if told else name
+        encoded["requires_grad"] = True
+    return {"name": name, **encoded} if encoded else name
 
 
-def _found(told: Any, tensors: dict[str, Tensor], device: torch.device | None) -> Tensor:
-    if isinstance(told, str):
-        return tensors[told]
-    tensor = tensors[told["name"]]
-    if device is not None and told.get("device") == device.type:
+def _found(encoded: Any, tensors: dict[str, Tensor], device: torch.device | None) -> Tensor:
+    if isinstance(encoded, str):
+        return tensors[encoded]
+    tensor = tensors[encoded["name"]]
+    if device is not None and encoded.get("device") == device.type:
         tensor = tensor.to(device)
-    if "strides" in told:
-        tensor = laid_out(tensor, told["strides"])
-    return tensor.requires_grad_(told.get("requires_grad", False))
+    if "strides" in encoded:
+        tensor = laid_out(tensor, encoded["strides"])
+    return tensor.requires_grad_(encoded.get("requires_grad", False))
 
 
 def _plain_array(value: Any, name: str, aside: Aside) -> Any:
@@ -243,15 +243,15 @@ def _plain_array(value: Any, name: str, aside: Aside) -> Any:
     return {_ARRAY: [dtype, list(value.shape), order, aside.put(held, name)]}
 
 
-def _array(told: Any, tensors: dict[str, Tensor]) -> np.ndarray[Any, Any]:
-    dtype, shape, order, name = told
+def _array(encoded: Any, tensors: dict[str, Tensor]) -> np.ndarray[Any, Any]:
+    dtype, shape, order, name = encoded
     data = bytearray(tensors[name].numpy().tobytes())
     return np.frombuffer(data, _dtype(dtype)).reshape(shape, order=order)
 
 
-def _dtype(told: Any) -> np.dtype[Any]:
+def _dtype(encoded: Any) -> np.dtype[Any]:
     """JSON has made lists of the tuples in which numpy describes fields."""
-    fields = [tuple(field) for field in told] if isinstance(told, list) else told
+    fields = [tuple(field) for field in encoded] if isinstance(encoded, list) else encoded
     return np.lib.format.descr_to_dtype(fields)
 
 

@@ -63,7 +63,7 @@ def as_stored(name: str, tensor: Tensor) -> Tensor:
     Raises:
         DistroMLError: it is not a plain dense tensor; names it and its kind.
     """
-    if kind := oddity(tensor):
+    if kind := why_not_storable(tensor):
         raise DistroMLError(
             f"'{name}' is {kind}, which a checkpoint cannot hold: only dense tensors with memory of their own can be "
             "saved, or sent to another worker."
@@ -98,7 +98,7 @@ def all_from_stored(stored: dict[str, Tensor], dtypes: dict[str, str]) -> dict[s
     }
 
 
-def oddity(tensor: Tensor) -> str:
+def why_not_storable(tensor: Tensor) -> str:
     """What keeps the tensor from being saved as its bytes; empty: nothing."""
     if is_lazy(tensor):
         return "not initialized yet (a lazy module's; give build_model's model one batch first)"
@@ -113,7 +113,7 @@ def oddity(tensor: Tensor) -> str:
 
 def is_storable(tensor: Tensor) -> bool:
     """Whether its bytes, in the usual order, make the same tensor again."""
-    is_plain = not (oddity(tensor) or tensor.is_conj() or tensor.is_neg())
+    is_plain = not (why_not_storable(tensor) or tensor.is_conj() or tensor.is_neg())
     return is_plain and tensor.dtype in _NAMES
 
 

@@ -27,11 +27,11 @@ DIVISORS = 2 * len(Kind)
 _ABSENT = -1.0
 _NO_DIVISORS = (_ABSENT,) * DIVISORS
 OF_A_QUOTIENT = (
-    "The loss is a sum divided by a number. That number is taken for a count, such as of tokens, and the parts of a batch are "
-    "weighted by it. If it is none, give the right one: dist.backward(loss, count=n)."
+    "The loss is a sum divided by a number. That number is treated as a count, such as of tokens, and the parts of a batch are "
+    "weighted by it. If it is not a count, pass the right one: dist.backward(loss, count=n)."
 )
 OF_A_SUM = (
-    "The loss looks like a sum, and is taken for a mean: the parts of a batch are averaged, not added up. For the gradient of "
+    "The loss looks like a sum, but is treated as a mean: the parts of a batch are averaged, not added up. For the gradient of "
     "one process, give dist.backward the mean over the samples, multiplied by dist.batch_samples."
 )
 
@@ -49,7 +49,7 @@ class Share(NamedTuple):
     is_void: bool = False
     """Whether its gradients must not be used: nothing was counted, and they may be 0 / 0."""
     remark: str = ""
-    """What the job's log is to say of it."""
+    """The message for the job's log."""
 
 
 def share_of(loss: Tensor, count: object, samples: int, batch: Any) -> Share:
@@ -72,7 +72,7 @@ def share_of(loss: Tensor, count: object, samples: int, batch: Any) -> Share:
 
 
 def declared_by(adapter: Any, batch: Any) -> object:
-    """What its ``loss_count`` says. Adapters that are older than that method may have a counter of this name."""
+    """What its ``loss_count`` returns. Adapters that are older than that method may have a counter of this name."""
     return adapter.loss_count(batch) if callable(adapter.loss_count) else None
 
 

@@ -79,7 +79,7 @@ class Weights:
         """``units`` are the run's, one for each call of ``dist.backward`` in a step; calls count from 0."""
         self._now, self._next = [Unit(*one) for one in units], {}
 
-    def lacks_unit(self, call: int) -> bool:
+    def needs_unit(self, call: int) -> bool:
         return min(call, MAX_UNITS - 1) >= len(self._now)
 
     def agree(self, share: Share) -> None:

@@ -50,9 +50,11 @@ class Counts:
             worker: [bytes(one.view(torch.uint8).numpy()) for one in ends]
             for worker, ends in self._ends.items()
         }
-        told = in_shard_order(gather_values(group, mine, dict[int, list[bytes]]))
-        told = [ends for ends, count in zip(told, samples, strict=True) if count]
-        for one, start, ends in zip(self._all, self._starts, zip(*told, strict=True), strict=True):
+        gathered = in_shard_order(gather_values(group, mine, dict[int, list[bytes]]))
+        gathered = [ends for ends, count in zip(gathered, samples, strict=True) if count]
+        for one, start, ends in zip(
+            self._all, self._starts, zip(*gathered, strict=True), strict=True
+        ):
             rows = torch.frombuffer(bytearray().join(ends), dtype=start.dtype).view(len(ends), -1)
             if _lacks_rule(one):  # refused unless all agree
                 self._merged.append(one.merged(rows[0], rows, torch.empty(0)))

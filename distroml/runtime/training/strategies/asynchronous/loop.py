@@ -23,7 +23,7 @@ from distroml.runtime.training.loop import lr_scheduling
 from distroml.runtime.training.loop.learning_rate import lr_metric
 from distroml.runtime.training.loop.step_metrics import MAX_METRICS_OF_STEP, loss_in
 from distroml.runtime.training.loop.take_step import take_step
-from distroml.runtime.training.loop.training import Training, said_in
+from distroml.runtime.training.loop.training import Training, stop_reason
 from distroml.runtime.training.step.metrics import as_metrics, first_of
 from distroml.runtime.training.step.stop_request import take_stop
 from distroml.runtime.training.strategies.asynchronous.reports import (
@@ -31,7 +31,7 @@ from distroml.runtime.training.strategies.asynchronous.reports import (
     ShardReport,
     means_of,
 )
-from distroml.runtime.training.strategies.asynchronous.solo import Alone, SoloDist, SoloRules
+from distroml.runtime.training.strategies.asynchronous.solo import SoloDist, SoloRanks, SoloRules
 
 
 @dataclass
@@ -101,7 +101,7 @@ class DecoupledTraining(Training):
                 f"With the strategy '{self.adapter.spec.distributed.kind}' what build_dataloader returns needs a len(): the "
                 "workers do not ask each other in each step whether the epoch is over."
             )
-        return Alone(self.dist.shards)
+        return SoloRanks(self.dist.shards)
 
     def _read(self) -> tuple[Tentative, dict[int, LocalBatch]]:
         """Begin the next step: its batches, by logical shard."""
@@ -168,7 +168,7 @@ class DecoupledTraining(Training):
         if tentative.ends_epoch:
             run.course.epochs, run.course.epoch_step = tentative.epoch + 1, step
         if any(one.stop for one in shards):
-            run.course.ended = run.course.ended or said_in("train_step", step)
+            run.course.ended = run.course.ended or stop_reason("train_step", step)
         step_s, self._waited_s = tentative.own_s + waited_s, waited_s
         own_s = self._if_registered(max(one.data_wait_s for one in tentative.shards.values()))
         self.clock.add(step_s, tentative.data_s, waited_s, of_all.waited_s, own_s)
@@ -181,7 +181,7 @@ class DecoupledTraining(Training):
         speed = {**tentative.lr, "step_time": step_s, "throughput": throughput}
         speed |= self._wait_metric(max(one.data_wait_s for one in shards))
         values = self._with_bytes(values | speed)
-        self._tell(MetricRecord(step, tentative.epoch, tentative.ended_at, values))
+        self._report_metrics(MetricRecord(step, tentative.epoch, tentative.ended_at, values))
 
     def _go_back_to(self, step: int) -> None:
         """Put the place in the run back to the last step that was accepted."""

@@ -1,4 +1,4 @@
-"""What ranks tell each other about steps that they took by themselves, and what all conclude from it."""
+"""What ranks report to each other about steps that they took by themselves, and what all conclude from it."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ class Requests(Struct, frozen=True, array_like=True):
 
     flags: int = 0
     save_request: int = 0
-    """The newest request for a checkpoint that can be answered."""
+    """The newest request for a checkpoint that can be handled."""
     busy: bool = False
     """Whether an earlier checkpoint is still being written."""
     waited_s: float = 0.0
@@ -57,8 +57,8 @@ def combined(requests: Sequence[Requests]) -> Requests:
 
 
 def in_shard_order(by_rank: Iterable[Mapping[int, _T]]) -> list[_T]:
-    """What the ranks said of their logical shards."""
-    merged = {shard: one for said in by_rank for shard, one in said.items()}
+    """What the ranks reported about their logical shards."""
+    merged = {shard: one for reported in by_rank for shard, one in reported.items()}
     return [merged[shard] for shard in sorted(merged)]
 
 
@@ -88,10 +88,10 @@ def check_alike(shards: Sequence[ShardReport], step: int) -> None:
     if not any(one.samples for one in shards):
         raise DistroMLError(
             f"No data loader had a batch for step {step}: len() must return the number of batches of each epoch, and a loader "
-            "must begin anew each time that it is iterated."
+            "must restart from the beginning each time that it is iterated."
         )
     if len({one.options for one in shards}) > 1:
         raise DistroMLError(
-            f"The optimizers' options (learning rate and the like) differed between the workers in step {step}. Set them by "
-            "what all workers know, such as dist.step or a metric of evaluate, not by a worker's own loss."
+            f"The optimizers' options (learning rate and the like) differed between the workers in step {step}. Set them from "
+            "values that all workers share, such as dist.step or a metric of evaluate, not from a worker's own loss."
         )

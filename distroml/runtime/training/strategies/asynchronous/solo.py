@@ -20,7 +20,7 @@ from distroml.runtime.training.step.rules import StepRules
 
 
 @dataclass(frozen=True)
-class Alone:
+class SoloRanks:
     """The ranks, for a source of batches that must not wait for them: it hears only itself."""
 
     shards: LogicalShards
@@ -78,7 +78,7 @@ class SoloRules(StepRules):
 
 
 class SoloDist(Dist):
-    """The ``dist`` of such a step: it tells the rank's real place, and exchanges nothing."""
+    """The ``dist`` of such a step: it reports the rank's real position, and exchanges nothing."""
 
     _may_repeat = False  # all workers' options are compared, whichever of them a rank begins with
 

@@ -36,7 +36,7 @@ def take_over(optimizer: Optimizer, twins: Mapping[Tensor, nn.Parameter]) -> Opt
 class TwinOptimizer:
     """As ``take_over``, for an optimizer that may know the model's parameters by identity: only groups and state get the twins.
 
-    The original goes on making steps that update nothing, so it has all counts, and it is the one that checkpoints see.
+    The original keeps taking steps that update nothing, so it has all counts, and it is the one that checkpoints see.
     """
 
     def __init__(self, optimizer: Optimizer, twins: Mapping[Tensor, nn.Parameter]) -> None:

@@ -51,7 +51,8 @@ class UnitExchange(ReduceScatter):
 
     def follow_the_model(self) -> None:
         super().follow_the_model()
-        if self._usual is None:  # there is no room for a first pass that only counts gradients
+        if self._usual is None:
+            # There is not enough memory for a first pass that only counts gradients.
             self._usual = Counter()
             self._shipments.clear()
 

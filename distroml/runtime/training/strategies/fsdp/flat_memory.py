@@ -23,7 +23,7 @@ MAX_SPARES = 2
 class Pool:
     """Passes memory on from one unit to the next.
 
-    On the host, freeing it would cost either time or room. If it goes back to the system, each page is faulted in again. If it
+    On the host, freeing it would cost either time or memory. If it goes back to the system, each page is faulted in again. If it
     stays on the heap, activations chip at the hole, the next unit no longer fits, and the process grows by the whole model.
     """
 
@@ -48,7 +48,7 @@ class Pool:
 
 
 class FlatMemory:
-    """Room for tensors like ``forms``."""
+    """Memory for tensors like ``forms``."""
 
     def __init__(self, forms: Mapping[str, Tensor], pool: Pool) -> None:
         sizes_bytes = (

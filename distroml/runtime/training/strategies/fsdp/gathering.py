@@ -1,7 +1,7 @@
-"""Brings the parameters of a unit from the holders of their pieces to the ranks that ask for them.
+"""Fetches the parameters of a unit from the holders of their pieces to the ranks that ask for them.
 
 Ranks do not always need the same units: some have more logical shards or more batches to evaluate, and a model may skip layers.
-So each exchange begins with all ranks saying which unit they want, and one that wants none serves the others.
+So each exchange begins with all ranks announcing which unit they want, and one that wants none serves the others.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from distroml.runtime.training.strategies.sharding.sums import Sums
 from distroml.runtime.training.strategies.sharding.transport import MAX_PLANS, Delivery, Shipment
 
 PAUSED, DONE = -1, -2
-"""What a rank says instead of a unit: it may want more after an exchange of the adapter's own; it wants no more."""
+"""What a rank sends instead of a unit: it may want more after an exchange of the adapter's own; it wants no more."""
 
 
 class Gathering:
@@ -56,8 +56,8 @@ class Gathering:
     def _exchange(self, wanted: int, into: Mapping[str, Tensor]) -> list[int]:
         held, cut = self._pieces.held, self._pieces.cut
         with torch.inference_mode(False):  # the transport keeps its memory for training
-            said = torch.tensor([wanted], device="cpu")
-            wishes: list[int] = self._transport.all_gather(said).view(-1).tolist()
+            request = torch.tensor([wanted], device="cpu")
+            wishes: list[int] = self._transport.all_gather(request).view(-1).tolist()
             if max(wishes) >= 0:
                 self._shipment_of(tuple(wishes)).run(
                     lambda key, _: held[key[0]][key[1]],

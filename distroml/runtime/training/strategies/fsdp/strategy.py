@@ -32,7 +32,7 @@ from distroml.runtime.training.strategies.fsdp.unit import ModuleUnit, Unit
 from distroml.runtime.training.strategies.fsdp.wrapping import default_units, parameters_by_unit
 from distroml.runtime.training.strategies.sharding.base import ShardedStrategy
 from distroml.runtime.training.strategies.sharding.cutting import Cut, balanced
-from distroml.runtime.training.strategies.sharding.optimizers.kinds import better_whole
+from distroml.runtime.training.strategies.sharding.optimizers.kinds import sensitive_to_splitting
 from distroml.runtime.training.torch_compat import Part
 
 
@@ -62,7 +62,7 @@ class Fsdp(ShardedStrategy):
 
     def cut(self, state: TrainState, whole: Collection[str]) -> Cut:
         named = parameters_by_name(state.model)
-        unsplit = {*whole, *better_whole(optimizers_of(state), named)}
+        unsplit = {*whole, *sensitive_to_splitting(optimizers_of(state), named)}
         return balanced(named, mesh_of(self.spec).shard, unsplit)
 
     def join(self, seat: RankContext) -> None:

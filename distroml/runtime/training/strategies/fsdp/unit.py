@@ -127,7 +127,7 @@ class ModuleUnit(Unit):
         if not self._has_warned:
             self._has_warned = True
             say(
-                f"The fsdp unit of '{next(iter(self.parameters))}' is used outside of its forward pass, so it stays whole for "
+                f"The fsdp unit of '{next(iter(self.parameters))}' is used outside of its forward pass, so it stays gathered for "
                 "the rest of that step or evaluation."
             )
         self._pin()

@@ -58,7 +58,7 @@ def _checked(model: nn.Module, units: Iterable[nn.Module]) -> set[nn.Module]:
         if not isinstance(unit, nn.Module) or unit not in paths:
             raise DistroMLError(
                 "The adapter's fsdp_units must return modules of the model, such as list(model.blocks). The "
-                f"{type(unit).__name__} that it returned is none."
+                f"{type(unit).__name__} that it returned is not one."
             )
         if not _has_forward(unit) and unit is not model:
             raise DistroMLError(

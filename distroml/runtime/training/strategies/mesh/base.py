@@ -103,7 +103,7 @@ class MeshStrategy(ShardedStrategy):
         for parameter, name in self._trained.names.items():
             if parameter not in self.pieces.names:
                 raise DistroMLError(
-                    f"The job trains '{name}', which is no parameter of the model as build_model made it. With pipeline or tensor "
+                    f"The job trains '{name}', which is not a parameter of the model as build_model made it. With pipeline or tensor "
                     "parallelism make it one, or use the strategy zero."
                 )
         super().commit(state)

@@ -1,7 +1,7 @@
 """Lets each rank call the model in ``evaluate``, as often as it likes, although none has all of it.
 
-Calls are computed in rounds, which all ranks join: each brings one call or none, and the calls go through the pipeline one
-behind the other. A rank that is about to wait for others, or has finished, joins rounds until nobody brings a call.
+Calls are computed in rounds, which all ranks join: each contributes one call or none, and the calls go through the pipeline one
+behind the other. A rank that is about to wait for others, or has finished, joins rounds until no rank has a call.
 """
 
 from __future__ import annotations
@@ -67,11 +67,11 @@ class _Server:
         call = Call(args, kwargs, calls.random_state(self._device), training, autocast, buffers)
         self._mail.send(("call", rank, 0), call, team.ranks_of(0))
         self._round(has_call=True)
-        answer = self._mail.take(("answer",), self._local.reporter(team, rank))
+        reply = self._mail.take(("answer",), self._local.reporter(team, rank))
         self._mail.finish()
-        calls.set_random_state(answer.random, self._device)
-        self._buffers.put({path: self._at_first[path] for path in buffers} | answer.buffers)
-        return answer.args[0]
+        calls.set_random_state(reply.random, self._device)
+        self._buffers.put({path: self._at_first[path] for path in buffers} | reply.buffers)
+        return reply.args[0]
 
     def serve(self) -> None:
         """Compute the calls of others until none has any."""
@@ -85,8 +85,8 @@ class _Server:
 
     def _round(self, *, has_call: bool) -> bool:
         """Returns whether any rank had a call."""
-        told = self._local.group.all_gather(torch.tensor(has_call)).tolist()
-        callers = {rank: self._team_of(rank) for rank, has_one in enumerate(told) if has_one}
+        gathered = self._local.group.all_gather(torch.tensor(has_call)).tolist()
+        callers = {rank: self._team_of(rank) for rank, has_one in enumerate(gathered) if has_one}
         for stage in range(len(self._local.split.stages)):
             for caller, team in callers.items():
                 if self._mail.rank in team.ranks_of(stage):
@@ -104,7 +104,7 @@ class _Server:
             mail.send(("answer",), call, [caller])
 
     def _compute(self, call: Call, team: Team, stage: int) -> None:
-        """Bring a call one stage further."""
+        """Advance a call by one stage."""
         buffers = self._at_first | call.buffers
         with (
             modes.kept(self._model),

@@ -58,7 +58,7 @@ class LocalStages:
         return [team for team in self.teams if self.group.rank in team.ranks_of(stage)]
 
     def reporter(self, team: Team, asking: int) -> int:
-        """The rank that tells another one what came out of a team's last stage."""
+        """The rank that sends another one the output of a team's last stage."""
         ranks = team.ranks_of(self.split.last_stage)
         return asking if asking in ranks else ranks[0]
 

@@ -137,7 +137,7 @@ class Passes:
         return reports
 
     def _needs_unit(self, reports: Sequence[Report]) -> bool:
-        """Find the unit in a run's first step, and say whether any part has had another weight than it gives.
+        """Find the unit in a run's first step, and return whether any part has had another weight than it gives.
 
         Only the last stages know the counts, and they cannot wait for each other within the timetable.
         """

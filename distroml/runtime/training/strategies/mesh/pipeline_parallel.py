@@ -6,4 +6,4 @@ from distroml.runtime.training.strategies.mesh.base import MeshStrategy
 
 
 class Pipeline(MeshStrategy):
-    """A piece is a position's stages, with whole parameters. Without replicas the bits are those of ``data_parallel``."""
+    """A piece is a position's stages, with whole parameters. Without replicas it is bitwise identical to ``data_parallel``."""

@@ -33,7 +33,7 @@ class _Term:
     shards: int = 0
     """How many are in the total."""
     of_shard: Tensor | None = None
-    """The sum over the parts of the shard that is under way."""
+    """The sum over the parts of the current shard."""
 
 
 class GradientSums:
@@ -147,8 +147,8 @@ class GradientSums:
                     if term.shards < len(self._local.teams[0].readers):
                         term.total.add_(0.0)  # as the other shards' zeros would, to a -0.0
         names = list(self._sums.pieces.cut)
-        told = self._sums.transport.all_gather(torch.tensor([name in here for name in names]))
-        return frozenset(compress(names, told.any(dim=0).tolist()))
+        gathered = self._sums.transport.all_gather(torch.tensor([name in here for name in names]))
+        return frozenset(compress(names, gathered.any(dim=0).tolist()))
 
     def _sources(self, weight: Weight) -> list[tuple[Team, int]]:
         """Team and stage of each term of a weight's sum."""

@@ -6,4 +6,4 @@ from distroml.runtime.training.strategies.mesh.base import MeshStrategy
 
 
 class TensorParallel(MeshStrategy):
-    """A mesh of one stage. The bits depend on the number of slices, not on that of the ranks."""
+    """A mesh of one stage. The exact result depends on the number of slices, not on that of the ranks."""

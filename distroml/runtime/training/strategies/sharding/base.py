@@ -1,6 +1,6 @@
 """``ShardedStrategy``: the base of the strategies whose pieces are regions of parameters with their optimizer state.
 
-A subclass says how the model is ``cut``, brings the summed gradients to the held tensors in its ``exchange``, calls
+A subclass defines how the model is ``cut``, delivers the summed gradients to the held tensors in its ``exchange``, calls
 ``gradients_summed``, and derives what the model computes with in ``refresh``. The adapter's ``train_step`` stays as it is: its
 ``optimizer.step()`` updates the held tensors.
 """
@@ -22,7 +22,7 @@ from distroml.runtime.training.loop.run_state import Run
 from distroml.runtime.training.loop.strategy import RankContext, Strategy
 from distroml.runtime.training.recovery.vote import (
     all_will_update,
-    put_aside,
+    spill_copies,
     take_in_memory,
 )
 from distroml.runtime.training.state.changes.places import places_of
@@ -56,7 +56,7 @@ class ShardedStrategy(Strategy, ABC):
     """Whether the exchange gives each parameter its ``grad`` instead of calling ``gradients_summed``."""
     sums_after_passes = False
     """Whether gradients reach the held tensors only after all passes. Until then the passes can use that memory."""
-    for_whole_gradients = "For whole gradients use distributed.strategy: zero."
+    for_whole_gradients = "For full gradients use distributed.strategy: zero."
     for_whole_weights = "Use distributed: {strategy: zero, gather_after_update: true}."
     """What errors advise."""
 
@@ -144,7 +144,7 @@ class ShardedStrategy(Strategy, ABC):
         self._generation.close()
 
     def drop_first_weights(self) -> None:
-        """Free the weights that the model was built with, to make room for pieces from elsewhere."""
+        """Free the weights that the model was built with, to have memory for pieces from elsewhere."""
         if self.keeps_whole_model:
             return
         for parameter in self.pieces.parameters.values():
@@ -153,7 +153,7 @@ class ShardedStrategy(Strategy, ABC):
                 self.has_first_weights = False
 
     def drop_pieces(self, state: TrainState) -> None:
-        """Hold none until the next ``take``, to make room for those of a checkpoint."""
+        """Hold none until the next ``take``, to have memory for those of a checkpoint."""
         self.kept.clear()
         self._pieces_of(state).take({})
 
@@ -259,7 +259,7 @@ class ShardedStrategy(Strategy, ABC):
                 + self.for_whole_weights
             )
         if not (all_have_voted := all_will_update(self.seat.group)):
-            self.kept.setdefault(state.step, {}).update(put_aside(self.give(state)))
+            self.kept.setdefault(state.step, {}).update(spill_copies(self.give(state)))
         self._whole.keep(state, all_have_voted=all_have_voted)
 
     def clip(self, parameters: Iterable[nn.Parameter], norm: float) -> Tensor:

@@ -1,4 +1,4 @@
-"""Has the parameters of a unit come back for exactly those nodes of the autograd graph that its forward pass made.
+"""Gathers the parameters of a unit again for exactly those nodes of the autograd graph that its forward pass made.
 
 Autograd numbers its nodes as it makes them, so a call of a unit is a range of numbers. Hooks on the inputs and outputs of a module
 would miss what leaves it in other ways: an auxiliary loss in an attribute, a tensor within a distribution. And no node is added,

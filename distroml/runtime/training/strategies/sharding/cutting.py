@@ -15,7 +15,7 @@ from distroml.runtime.checkpoint.format.regions import Region
 
 ALIGNMENT_ELEMENTS = 64
 """Cuts lie at multiples of this. Kernels round the elements after their last full vector differently, so a cut elsewhere
-would change the bits of an update."""
+would change the rounding of an update."""
 MIN_PART_ELEMENTS = 16_384
 """Handling a smaller part costs more than it evens out."""
 

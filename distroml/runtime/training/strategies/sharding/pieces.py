@@ -137,7 +137,7 @@ class Pieces:
         for name in sorted(needing_whole({"": optimizer}, self.parameters)):
             if len(self.cut[name]) > 1:
                 raise DistroMLError(
-                    f"The optimizer {type(optimizer).__name__} needs whole parameters, and '{name}' is cut into parts. Use an "
+                    f"The optimizer {type(optimizer).__name__} needs whole parameters, and '{name}' is split into parts. Use an "
                     "elementwise one such as AdamW, or make it in build_optimizer and use distributed.strategy: zero."
                 )
 
@@ -290,8 +290,10 @@ class Pieces:
         for _, optimizer in sorted(self._optimizers.items()):
             if not is_known(optimizer.optimizer):
                 mine = {name: optimizer.values_of(name, part) for name, part in self._all_parts()}
-                told = gather_values(group, mine, dict[str, Any])
-                optimizer.plain = {n: from_plain(one) for some in told for n, one in some.items()}
+                gathered = gather_values(group, mine, dict[str, Any])
+                optimizer.plain = {
+                    n: from_plain(one) for some in gathered for n, one in some.items()
+                }
 
 
 def saved_names(model: nn.Module) -> dict[str, list[str]]:

@@ -20,15 +20,15 @@ from torch.utils.hooks import RemovableHandle
 from distroml.errors import DistroMLError
 from distroml.runtime.training.communication.device import Stream
 from distroml.runtime.training.communication.logical_shards import LogicalShards
-from distroml.runtime.training.gradients.lane import Lane
-from distroml.runtime.training.gradients.sync import came_too_often, checked_gradient
+from distroml.runtime.training.gradients.reduction_thread import ReductionThread
+from distroml.runtime.training.gradients.sync import checked_gradient, extra_gradient_error
 from distroml.runtime.training.gradients.trained_parameters import TrainedParameters
 from distroml.runtime.training.strategies.sharding.calls import nodes_behind
 from distroml.runtime.training.strategies.sharding.sums import Key, Sums
 from distroml.runtime.training.strategies.sharding.transport import Delivery, Read, Shipment
 
 BUCKET_BYTES = 8 * 1024 * 1024
-"""Gradients that are sent together. One bucket is under way while the next one fills."""
+"""Gradients that are sent together. One bucket is in flight while the next one fills."""
 
 
 @dataclass
@@ -42,7 +42,7 @@ class Bucket:
 
 @dataclass
 class _Pass:
-    """A backward pass that is under way; see ``GradientSync.backward``."""
+    """A backward pass in progress; see ``GradientSync.backward``."""
 
     shard: int
     silent: bool
@@ -73,7 +73,7 @@ class ReduceScatter:
         self._trained, self._shards, self._sums = trained, shards, sums
         self._summed, self._advice = summed, advice
         self.waited_s, self.in_step = 0.0, False
-        self._lane = Lane(Stream(sums.pieces.device).enter_thread)
+        self._thread = ReductionThread(Stream(sums.pieces.device).enter_thread)
         self._followed: object = None
         self._hooks: list[RemovableHandle] = []
         self._buckets: list[Bucket] = []
@@ -112,7 +112,7 @@ class ReduceScatter:
         return reversed(self._trained.names.items())
 
     def close(self) -> None:
-        self._lane.end()
+        self._thread.end()
         self._unhook()
         self._gradients = {}
 
@@ -147,7 +147,7 @@ class ReduceScatter:
             raise
         finally:
             self._pass = None
-            self._lane.drain()
+            self._thread.drain()
 
     def _on_gradient(self, name: str, parameter: nn.Parameter) -> None:
         this = self._pass
@@ -160,7 +160,7 @@ class ReduceScatter:
                 f"The gradient of '{name}' is sparse, so it cannot be sharded. {self._advice}"
             )
         if self._bucket_of[name] < this.sent:
-            raise came_too_often(name)
+            raise extra_gradient_error(name)
         parameter.grad = None
         this.arrived[name] += 1
         if not this.silent:
@@ -181,14 +181,14 @@ class ReduceScatter:
 
     def _start(self, bucket: Bucket) -> None:
         self._wait_for_lane()
-        self._lane.submit(partial(self._reduce, bucket))
+        self._thread.submit(partial(self._reduce, bucket))
 
     def _wait_for_lane(self) -> None:
         began_s = time.monotonic()
-        self._lane.drain()
+        self._thread.drain()
         self.waited_s += time.monotonic() - began_s
-        if self._lane.failure is not None:
-            raise self._lane.failure
+        if self._thread.failure is not None:
+            raise self._thread.failure
 
     def _finish(self, this: _Pass, notes: Tensor) -> Tensor:
         """Send what is left, and return the notes of all shards."""
@@ -198,8 +198,8 @@ class ReduceScatter:
             self._reduce(bucket)
         names = list(self._bucket_of)
         here = torch.tensor([name in self._used for name in names], dtype=torch.uint8)
-        told = self._sums.transport.all_gather(torch.cat([notes.view(-1), here]))
-        rows, used = told.split([notes.numel(), len(names)], dim=1)
+        gathered = self._sums.transport.all_gather(torch.cat([notes.view(-1), here]))
+        rows, used = gathered.split([notes.numel(), len(names)], dim=1)
         anywhere = zip(names, used.any(dim=0).tolist(), strict=True)
         self._summed(frozenset(name for name, is_used in anywhere if is_used))
         self.waited_s += time.monotonic() - began_s

@@ -15,9 +15,9 @@ import torch
 from torch import Tensor
 
 BLOCK_BYTES = 1024 * 1024
-"""Larger tensors travel in blocks of rows, which stay in the processor's cache while they are added up."""
+"""Larger tensors travel in blocks of rows, which stay in the CPU cache while they are added up."""
 ALIGNMENT_BYTES = 16
-EVERYBODY = -1
+ALL_RANKS = -1
 """The receiver of what a rank writes into memory that all can read."""
 MAX_ROUTES = 2048
 """Routes that are remembered, since each bucket of gradients takes the same ones."""
@@ -68,7 +68,7 @@ class Round:
     received_bytes: Counter[int] = field(default_factory=Counter)
     """By sender."""
     most_bytes: int = 0
-    """What the busiest of all ranks needs room for."""
+    """The buffer size that the busiest rank needs."""
 
 
 class _Route:
@@ -103,7 +103,7 @@ def _incoming(rank: int) -> int:
 def rounds_of(
     deliveries: Iterable[Delivery], rank: int, world_size: int, limit_bytes: int, *, shared: bool
 ) -> list[Round]:
-    """The rounds in which no rank needs more room than ``limit_bytes``, or than single rows take.
+    """The rounds in which no rank needs more memory than ``limit_bytes``, or than single rows take.
 
     Args:
         shared: ranks read each other's memory, so a term is written once for all targets.
@@ -147,7 +147,7 @@ class _Planner:
             targets = [one for one in block.delivery.targets if one != rank]
             if self._shared and targets:
                 offset_bytes = self._written_bytes(rank) + earlier * size_bytes
-                this.sends.append((block, term, Place(EVERYBODY, offset_bytes)))
+                this.sends.append((block, term, Place(ALL_RANKS, offset_bytes)))
             for target in targets:
                 if not self._shared:
                     this.sends.append((block, term, Place(target, this.sent_bytes[target])))

@@ -20,7 +20,7 @@ Key = tuple[int, str]
 
 
 class Sums:
-    """Looks after the ``grad`` of the held tensors during one generation. What exchanges is called by all ranks together."""
+    """Manages the ``grad`` of the held tensors during one generation. What exchanges is called by all ranks together."""
 
     def __init__(
         self, pieces: Pieces, transport: Transport, layout: Layout, compression: Compression
@@ -83,7 +83,7 @@ class Sums:
     def measure(self) -> None:
         """Find the norm of each gradient.
 
-        One rank puts a gradient together for that: a norm made of the norms of parts would have other bits than without
+        One rank puts a gradient together for that: a norm made of the norms of parts would round differently than without
         sharding, and so would all weights after a clipped step.
         """
         pieces, rank, names = self.pieces, self.transport.group.rank, sorted(self.used)

@@ -22,7 +22,7 @@ from distroml.runtime.training.communication.backends.same_host import HostLine
 from distroml.runtime.training.communication.backends.shared_memory import share
 from distroml.runtime.training.gradients.host_sum import add_up
 from distroml.runtime.training.strategies.sharding.rounds import (
-    EVERYBODY,
+    ALL_RANKS,
     Block,
     Place,
     Round,
@@ -169,7 +169,7 @@ class Transport:
         known = self._views.setdefault(this, {})
         if turn not in known:
             slots = {rank: both[turn] for rank, both in enumerate(self._slots)}
-            known[turn] = _Views(this, {EVERYBODY: slots[group.rank]}, slots)
+            known[turn] = _Views(this, {ALL_RANKS: slots[group.rank]}, slots)
         self._pack(this, known[turn], read)
         self._headers[group.rank][turn] = self._rounds
         for rank, size_bytes in this.sent_bytes.items():

@@ -16,7 +16,7 @@ class Weights:
         self._pieces, self._transport, self._layout = pieces, transport, layout
 
     def gather(self) -> None:
-        """Bring what has changed from its owners to the ranks that do not hold it. All ranks call it together.
+        """Send what has changed from its owners to the ranks that do not hold it. All ranks call it together.
 
         Raises:
             CollectiveBroken: a rank is gone; the pieces are unharmed.

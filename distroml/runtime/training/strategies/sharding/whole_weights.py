@@ -16,7 +16,7 @@ from torch import Tensor
 from distroml.errors import DistroMLError
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.training.communication.rendezvous import CollectiveBroken
-from distroml.runtime.training.recovery.vote import copy_of, put_aside
+from distroml.runtime.training.recovery.vote import copy_of, spill_copies
 from distroml.runtime.training.state.changes.places import Places
 from distroml.runtime.training.state.changes.snapshot import Snapshot
 from distroml.runtime.training.state.train_state import TrainState
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from distroml.runtime.training.strategies.sharding.base import ShardedStrategy
 
 DONE = -1
-"""What a rank says that wants no weights in this step any more. Others say how many updates they have made in it."""
+"""Sent by a rank that needs no more weights in this step. Others send how many updates they have made in it."""
 
 
 class _Lost(BaseException):
@@ -69,7 +69,7 @@ class WholeWeights:
             self._give_back()
             if self._undo is None:
                 raise DistroMLError(
-                    f"train_step used the weights after dist.backward for the first time, and that broke: {lost}"
+                    f"train_step used the weights after dist.backward for the first time, and that failed: {lost}"
                 ) from None
             self._strategy.end_step()
             self._undo()
@@ -91,8 +91,8 @@ class WholeWeights:
             pieces = self._strategy.give(state)
             if self._was_used:
                 kept[state.step] = {piece: copy_of(one) for piece, one in pieces.items()}
-            else:  # the job may never need room for that
-                kept[state.step] = put_aside(pieces)
+            else:  # the job may never need memory for that
+                kept[state.step] = spill_copies(pieces)
 
     def fetch(self, used: Tensor) -> bool:
         """Make the parameters whole, if that gives ``used`` its values."""
@@ -111,7 +111,7 @@ class WholeWeights:
         self._updates += 1
 
     def settle(self) -> None:
-        """Take the whole copies away. What the step has written to them goes to the pieces.
+        """Free the full copies. What the step has written to them goes to the pieces.
 
         Raises:
             DistroMLError: only some ranks have written.
@@ -143,7 +143,7 @@ class WholeWeights:
             return None
         is_likely = self._was_used
         if self._generation is not strategy.seat:
-            # A new rank lacks what is made on first use, and has not seen earlier steps.
+            # A new rank is missing what is made on first use, and has not seen earlier steps.
             mine = torch.tensor([places.reads_model_late, places.has_copies, self._was_used])
             reads, has_copies, self._was_used = strategy.transport.all_gather(mine).any(0).tolist()
             self._generation, self.is_offered = strategy.seat, reads or has_copies
@@ -161,10 +161,10 @@ class WholeWeights:
         return undo
 
     def _exchange(self, wish: int) -> bool:
-        """Bring the weights to the ranks that want them; False if none does."""
+        """Send the weights to the ranks that want them; False if none does."""
         strategy, pieces = self._strategy, self._strategy.pieces
-        said = torch.tensor([wish, self._updates], device="cpu")
-        wishes, updates = strategy.transport.all_gather(said).t().tolist()
+        request = torch.tensor([wish, self._updates], device="cpu")
+        wishes, updates = strategy.transport.all_gather(request).t().tolist()
         targets = tuple(rank for rank, one in enumerate(wishes) if one != DONE)
         if not targets:
             return False

@@ -120,7 +120,7 @@ class Steered(kinds.Base):
         (kinds.with_layer(Adds), r"buffer '1\.total' depends on the samples.*state_rules"),
         (Steered, r"attribute 'self\.level' depends on the samples"),
         (kinds.with_layer(Adds, **{"1.total": "all"}), "'1.total' the rule 'all'; choose one of"),
-        (kinds.with_layer(Adds, **{"2.total": "sum"}), "names '2.total', which is no buffer"),
+        (kinds.with_layer(Adds, **{"2.total": "sum"}), "names '2.total', which is not a buffer"),
         (kinds.with_layer(Adds, **{"1.total": "local"}), "persistent=False"),
         (kinds.with_layer(Remembers, **{"1.before": "sum"}), "needs a tensor or a number"),
     ],
@@ -150,7 +150,7 @@ def test_a_job_from_before_an_upgrade_keeps_the_first_shard_s_counts() -> None:
 
 def test_a_new_worker_takes_no_step_without_a_teacher_that_the_others_have() -> None:
     begun = train(kinds.TaughtLater, 2, steps=2)
-    with pytest.raises(DistroMLError, match=r"uses self\.teacher and makes it only afterwards"):
+    with pytest.raises(DistroMLError, match=r"uses self\.teacher and creates it only afterwards"):
         train(kinds.TaughtLater, 2, steps=3, before=begun)
 
 
@@ -173,7 +173,9 @@ def test_what_is_assumed_of_code_that_cannot_be_read_is_said(
         forward = eval("lambda self, inputs: inputs + 0 * self.at.add_(1)")
 
     assert train(kinds.with_layer(Unread), 2, steps=2).state.tensors["model.1.at"] == 2
-    assert "changed the buffer '1.at' alike, so that counts once" in capfd.readouterr().out
+    assert (
+        "changed the buffer '1.at' identically, so the change counts once" in capfd.readouterr().out
+    )
 
 
 def test_a_model_that_a_step_does_not_change_is_not_copied() -> None:

@@ -271,7 +271,7 @@ def test_a_copy_whose_tied_weights_the_file_parts_is_refused(tmp_path: Path) -> 
     late = Built(make, late=COPIES["deepcopy"], device="meta", strategy="fsdp", file=tmp_path)
     late.new_state()
     assert_close(late.kept(), untied.state_dict())
-    with pytest.raises(DistroMLError, match=r"parts 'lm_head\.weight'.*build_optimizer"):
+    with pytest.raises(DistroMLError, match=r"unties 'lm_head\.weight'.*build_optimizer"):
         Built(make, early=COPIES["deepcopy"], file=tmp_path).new_state()
 
 

@@ -140,10 +140,10 @@ def test_files_that_are_none_are_named(tmp_path: Path) -> None:
     assert "has no state_dict: it holds a list" in refusal(own, file)
     torch.save(own.state_dict(), file)
     file.write_bytes(file.read_bytes()[:-200])
-    assert "may be damaged or cut short" in refusal(own, file)
+    assert "may be damaged or truncated" in refusal(own, file)
     safetensors.torch.save_model(own, str(file))
     file.write_bytes(file.read_bytes()[:-20])
-    assert "may be damaged or cut short" in refusal(own, file)
+    assert "may be damaged or truncated" in refusal(own, file)
     file.write_bytes(b"")
     assert "damaged" in refusal(own, file)
     for name, value in own.state_dict().items():

@@ -32,5 +32,5 @@ def test_what_cannot_be_a_unit_is_named() -> None:
     model = Transformer(11, 4, 1, 2, 8, 0.0)
     with pytest.raises(DistroMLError, match="'blocks', which has no forward"):
         parameters_by_unit(model, [model.blocks])
-    with pytest.raises(DistroMLError, match="The Linear that it returned is none"):
+    with pytest.raises(DistroMLError, match="The Linear that it returned is not one"):
         parameters_by_unit(model, [nn.Linear(1, 1)])

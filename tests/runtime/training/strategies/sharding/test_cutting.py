@@ -75,6 +75,6 @@ def test_a_cut_that_the_optimizer_cannot_work_on_is_refused() -> None:
     model = nn.Linear(256, 256)
     cut = balanced(dict(model.named_parameters()), 2)
     with pytest.raises(
-        DistroMLError, match="Adafactor needs whole parameters, and 'weight' is cut"
+        DistroMLError, match="Adafactor needs whole parameters, and 'weight' is split"
     ):
         Pieces(model, {"": optim.Adafactor(model.parameters())}, cut, torch.device("cpu"))

@@ -82,7 +82,7 @@ def test_a_wrapper_goes_between_zero_and_data_parallel() -> None:
     kind = job_with(own.LookaheadWithState)
     with pytest.raises(DistroMLError, match="in the form of its own state_dict"):
         train(kind, 2, before=train(kind, 2, steps=1), distributed=STRATEGIES["zero"])
-    with pytest.raises(DistroMLError, match="its load_state_dict takes another form"):
+    with pytest.raises(DistroMLError, match="its load_state_dict expects another format"):
         train(kind, 2, before=train(kind, 2, steps=1, distributed=STRATEGIES["zero"]))
 
 
@@ -95,7 +95,7 @@ def test_a_wrapper_goes_between_zero_and_data_parallel() -> None:
             "UnitRows.*applies norm to '2.weight'.*distroml_updates_by = 'element'",
         ),
         (own.Averaging, "tensor", "Averaging.*its step fails on slices such as that of '2.weight'"),
-        (optim.Adafactor, "tensor", "Adafactor needs whole parameters, and '2.weight' is cut"),
+        (optim.Adafactor, "tensor", "Adafactor needs whole parameters, and '2.weight' is split"),
         (
             own.late(own.Clipping),
             "pipeline",
@@ -123,7 +123,7 @@ def test_rows_can_be_declared() -> None:
     declared = type("Declared", (own.UnitRows,), {"distroml_updates_by": "row"})
     kind = job_with(declared, tensor_plan=lambda self, model: {"2": "colwise"})
     check_as_plain(kind, train(kind, 2, steps=2, distributed=STRATEGIES["tensor"]))
-    with pytest.raises(DistroMLError, match=r"needs whole rows, and '4\.weight' is cut"):
+    with pytest.raises(DistroMLError, match=r"needs whole rows, and '4\.weight' is split"):
         train(job_with(declared), 2, distributed=STRATEGIES["tensor"])
 
 

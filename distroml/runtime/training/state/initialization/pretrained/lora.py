@@ -58,7 +58,7 @@ def by_hand(tensors: Mapping[str, Any]) -> ByHand | None:
     ]
     if not fitting:
         return None
-    # Where the rank is as large as a side of the weight, shapes do not tell.
+    # Where the rank is as large as a side of the weight, shapes are ambiguous.
     weight = min(fitting, key=lambda one: (tensors[one].requires_grad, "lora" in one.lower()))
     inner = weight.removesuffix("weight") if weight.endswith("weight") else ""
     base = {name.removeprefix(inner): name for name in tensors if inner and name.startswith(inner)}
@@ -73,7 +73,7 @@ def by_hand(tensors: Mapping[str, Any]) -> ByHand | None:
     return ByHand(base, added)
 
 
-def is_named_so(name: str, value: Any) -> bool:
+def has_lora_name(name: str, value: Any) -> bool:
     """Whether it is a LoRA's matrix by its name, wherever it is kept."""
     parts = name.lower().replace("_", ".").split(".")
 

@@ -1,6 +1,6 @@
 """Run a model's own loader, and note what it copies into which tensor.
 
-So modules that know their older formats, and hooks, have their say, also where parameters have no memory.
+So modules that know their older formats, and hooks, take effect, also where parameters have no memory.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ class Loaded:
     """With their shapes in the file."""
     errors: list[str] = field(default_factory=list)
     has_reported: bool = False
-    """Whether it has said what is missing and unexpected."""
+    """Whether it has reported what is missing and unexpected."""
 
 
 def has_memory(tensor: Tensor) -> bool:
@@ -122,7 +122,8 @@ class _Copies(TorchFunctionMode):
         target = args[0]
         names = [name for name, one in sharing.items() if _view(one) == _view(target)]
         if func is Tensor.copy_ and names:
-            if args[1] is not target:  # as BatchNorm does with a counter that the file lacks
+            if args[1] is not target:
+                # As BatchNorm does with a counter that is missing from the file.
                 self._loaded.copied |= dict.fromkeys(names, args[1].detach().expand(target.shape))
         elif not has_memory(target):
             self._loaded.errors.append(

@@ -43,7 +43,7 @@ class SavedAdapter:
         if len(active) != 1:
             raise refused(
                 file,
-                "is an adapter of peft, and this job's model has not exactly one that is active. Return "
+                "is an adapter of peft, and this job's model does not have exactly one active adapter. Return "
                 "get_peft_model(base, config) from build_model",
             )
         (self._prefix, self._model), self._name = outermost[0], active[0]

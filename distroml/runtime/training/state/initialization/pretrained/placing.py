@@ -62,7 +62,7 @@ def placed(outline: Outline, path: Path) -> Placed:
             return one
         if score > most:
             best, most = [one], score
-        elif score == most and score[0] and all(_is_rival(outline, one, at) for at in best):
+        elif score == most and score[0] and all(_is_ambiguous(outline, one, at) for at in best):
             best.append(one)
     return _joined(outline, best, path)
 
@@ -153,7 +153,8 @@ def _fill(
             unused = hugging_face.ignored(outline.transformers[scope], saved, are_missing=False)
         for name, source, value in found:
             for one in outline.own_names(prefix + name):
-                if one in into.values:  # the file has it under two names, and the loader will tell
+                if one in into.values:
+                    # The file has it under two names, and the loader will decide.
                     one = f"{one} (twice)"
                 into.values[one], into.origins[one] = value, known[prefix + source]
                 if source in unused:
@@ -197,7 +198,7 @@ def _shape(value: Any) -> object:
     return getattr(hugging_face.like(value), "shape", None)
 
 
-def _is_rival(outline: Outline, one: Placed, earlier: Placed) -> bool:
+def _is_ambiguous(outline: Outline, one: Placed, earlier: Placed) -> bool:
     """Whether it is another reading of the file that is as likely as an earlier one."""
     if one.key != earlier.key:
         return bool(earlier.key)

@@ -31,10 +31,10 @@ INDEX = ".index.json"
 IN_FOLDER = tuple(
     name + ending for name in ("model.safetensors", "pytorch_model.bin") for ending in ("", INDEX)
 )
-"""What a folder of Hugging Face has its weights in, in the order in which ``from_pretrained`` looks."""
+"""What a folder of Hugging Face has its weights in, in the order in which ``from_pretrained`` searches."""
 LFS_POINTER = b"version https://git-lfs"
 _SCALARS = (np.bool_, np.int32, np.int64, np.float32, np.float64)
-HARMLESS: list[Any] = [
+SAFE_GLOBALS: list[Any] = [
     Namespace,
     PosixPath,
     np.dtype,
@@ -124,13 +124,15 @@ def _read_shards(index: Path) -> dict[str, Any]:
     shards = {one: _read_one(index.parent / one) for one in sorted(set(places.values()))}
     for shard, tensors in shards.items():
         if not isinstance(tensors, Mapping):
-            raise refused(index.parent / shard, "is no shard: it has no state_dict")
+            raise refused(index.parent / shard, "is not a shard: it has no state_dict")
     found = {name: one for tensors in shards.values() for name, one in tensors.items()}
     if is_first():
         return found
     for name, shard in places.items():
         if name not in found:
-            raise refused(index.parent / shard, f"lacks {name}, which {index.name} says it has")
+            raise refused(
+                index.parent / shard, f"is missing {name}, which {index.name} lists for it"
+            )
         found[name] = shards[shard].get(name, found[name])
     return found
 
@@ -151,7 +153,7 @@ def _read_one(path: Path) -> Any:
         _refuse_pointer(path, head)
         if head[8:9] == b"{":  # after the length of its header
             return safetensors.torch.load_file(path)
-        with torch.serialization.safe_globals(HARMLESS):
+        with torch.serialization.safe_globals(SAFE_GLOBALS):
             # Only a zip file can be mapped; the legacy format is not one.
             return torch.load(path, map_location="cpu", weights_only=True, mmap=head[:2] == b"PK")
     except InvalidSpec:
@@ -160,7 +162,9 @@ def _read_one(path: Path) -> Any:
         # torch's own text is about other ways to load it.
         found = re.search(r"GLOBAL (\S+)", str(error))
         if found is None:
-            raise refused(path, "is damaged, or neither safetensors nor of torch.save") from None
+            raise refused(
+                path, "is damaged, or is neither a safetensors nor a torch.save file"
+            ) from None
         raise refused(
             path,
             f"holds more than tensors and plain values: it needs the class {found[1]}. Save the weights alone, by "
@@ -172,11 +176,11 @@ def _read_one(path: Path) -> Any:
 
 def _refuse_pointer(path: Path, head: bytes) -> None:
     if head.startswith(LFS_POINTER):
-        raise refused(path, "is only a pointer of Git LFS. Run 'git lfs pull' in its repository")
+        raise refused(path, "is only a Git LFS pointer. Run 'git lfs pull' in its repository")
 
 
 def _damaged(path: Path, error: Exception) -> InvalidSpec:
-    doubt = "" if isinstance(error, PermissionError) else "; it may be damaged or cut short"
+    doubt = "" if isinstance(error, PermissionError) else "; it may be damaged or truncated"
     return refused(path, f"cannot be read{doubt} ({first_line(error)})")
 
 

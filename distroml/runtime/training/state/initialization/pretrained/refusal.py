@@ -1,4 +1,4 @@
-"""How a file of weights is refused."""
+"""The errors for a file of weights that cannot be used."""
 
 from __future__ import annotations
 
@@ -8,21 +8,21 @@ from pathlib import Path
 from distroml.errors import InvalidSpec
 
 FIELD = "init_from.file"
-MAX_TOLD = 5
+MAX_SHOWN = 5
 """Differing tensors that an error names."""
 MAX_CAUSE_CHARS = 300
 
 
 def refused(path: Path, what: str) -> InvalidSpec:
-    """The error for a file; ``what`` goes on from its name."""
+    """The error for a file; ``what`` continues the sentence after its name."""
     return InvalidSpec(f"{FIELD}: {path} {what}.", field=FIELD)
 
 
 def unfit(path: Path, differences: Sequence[str]) -> InvalidSpec:
     """The error for a file of another model."""
-    more = f"; and {len(differences) - MAX_TOLD} more" if len(differences) > MAX_TOLD else ""
+    more = f"; and {len(differences) - MAX_SHOWN} more" if len(differences) > MAX_SHOWN else ""
     return refused(
-        path, f"does not fit this job's model: {'; '.join(differences[:MAX_TOLD])}{more}"
+        path, f"does not fit this job's model: {'; '.join(differences[:MAX_SHOWN])}{more}"
     )
 
 

@@ -35,7 +35,7 @@ class Differences:
 
 
 class Verdict:
-    """Tells the differences that are in order from the others."""
+    """Separates acceptable differences from errors."""
 
     def __init__(self, outline: Outline, roots: list[str], found: Differences) -> None:
         self._outline, self._roots, self._found = outline, tuple(roots), found
@@ -70,10 +70,12 @@ class Verdict:
             return False
         if name.startswith(self._by_peft):
             return True
-        return outline.added.get(name) in found.loaded or lora.is_named_so(name, outline.own[name])
+        return outline.added.get(name) in found.loaded or lora.has_lora_name(
+            name, outline.own[name]
+        )
 
     def _is_small_part(self) -> bool:
-        """Whether so little fits that it may do so by chance. A model of Hugging Face says itself what its body is."""
+        """Whether so little fits that it may do so by chance. A model of Hugging Face declares its own body."""
         own, found = self._outline.own, self._found
         if any(name.startswith(tuple(self._transformers)) for name in found.loaded):
             return False

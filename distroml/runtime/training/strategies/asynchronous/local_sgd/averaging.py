@@ -33,7 +33,7 @@ MIN_CHANGE = 1e-30
 
 
 class Outline(Struct, frozen=True, array_like=True):
-    """What a rank says of its workers' states before their tensors travel."""
+    """What a rank reports about its workers' states before their tensors travel."""
 
     forms: set[bytes]
     """Hashes of the names, shapes and types of each worker's tensors."""
@@ -67,7 +67,7 @@ class Averaging:
         samples: Sequence[int],
         trained: Collection[str],
     ) -> tuple[dict[str, Change], dict[str, Any]]:
-        """How the tensors have changed since ``start``, and the values to go on with; equal on all ranks.
+        """How the tensors have changed since ``start``, and the values to continue with; equal on all ranks.
 
         Args:
             ends: the state of each of this rank's workers.
@@ -118,7 +118,7 @@ class Averaging:
         if len({form for one in outlines for form in one.forms}) > 1:
             raise DistroMLError(
                 "The workers' states cannot be averaged: their tensors differ in name, shape or type. Keep in the model, in "
-                "state.values and in the adapter only tensors that all workers have alike."
+                "state.values and in the adapter only tensors that match on all workers."
             )
         anywhere = sorted({place for one in outlines for place in one.changed})
         first = outlines[self._shards.owner_of(0)].values or {}

@@ -25,7 +25,7 @@ class DiLoCo(LocalSgd):
     def outer_step(self, name: str, delta: Tensor) -> Tensor:
         knobs = self.spec.distributed
         momentum = self._momenta.setdefault(MOMENTUM_PREFIX + name, torch.zeros_like(delta))
-        # One operation at a time: sites have different processors, and not all of them fuse a product and a sum.
+        # One operation at a time: sites have different CPUs, and not all of them fuse a product and a sum.
         momentum.mul_(knobs.outer_momentum).add_(delta)
         return (momentum * knobs.outer_momentum).add_(delta).mul_(knobs.outer_lr)
 

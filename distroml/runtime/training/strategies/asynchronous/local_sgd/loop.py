@@ -23,12 +23,12 @@ from distroml.runtime.training.strategies.asynchronous.reports import (
     in_shard_order,
 )
 
-PATIENCE_S = 2.0
+ROUND_GRACE_S = 2.0
 """For how long a rank that is asked to stop or move tries to finish its round. A round may take hours."""
 
 
 class RoundReport(Struct, frozen=True, array_like=True):
-    """What a rank brings to a meeting."""
+    """What a rank reports at the end of a round."""
 
     steps: list[dict[int, ShardReport]]
     """Empty: it gave the round up."""
@@ -89,7 +89,7 @@ class LocalTraining(DecoupledTraining):
                 return steps
             if not self.flags():
                 unasked_s = time.monotonic()
-            elif time.monotonic() - unasked_s > PATIENCE_S:
+            elif time.monotonic() - unasked_s > ROUND_GRACE_S:
                 return []
 
     def _give_up(self, first: int) -> None:
@@ -99,7 +99,9 @@ class LocalTraining(DecoupledTraining):
 
 def _by_step(reports: list[RoundReport], first: int) -> list[list[ShardReport]]:
     """The reports of all shards for each step after step ``first``; none if a rank gave up."""
-    by_step = [in_shard_order(said) for said in zip(*(one.steps for one in reports), strict=False)]
+    by_step = [
+        in_shard_order(reported) for reported in zip(*(one.steps for one in reports), strict=False)
+    ]
     for step, shards in enumerate(by_step, start=first + 1):
         check_alike(shards, step)
     return by_step

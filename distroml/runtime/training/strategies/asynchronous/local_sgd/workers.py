@@ -45,7 +45,7 @@ class _Round:
 
 
 class LocalWorkers(DecoupledStrategy):
-    """A subclass says in ``outer_step`` what becomes of the workers' mean."""
+    """A subclass defines in ``outer_step`` what becomes of the workers' mean."""
 
     _untrained: PrivateState
     _workers: dict[int, PrivateState]

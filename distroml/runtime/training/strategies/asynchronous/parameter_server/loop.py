@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     )
 
 AVERAGE_EVERY_N_STEPS = 50
-"""Each worker updates running statistics of its own. So often, and at evaluations, all go on from their mean."""
+"""Each worker updates running statistics of its own. So often, and at evaluations, all continue from their mean."""
 
 
 @dataclass(frozen=True)
@@ -123,7 +123,13 @@ class ServerTraining(DecoupledTraining):
         self._end(tentative)
         requests = self._requests()
         contribution = Contribution(
-            tentative.step, pushes, tentative.shards, statistics, assumed, requests, self.answered
+            tentative.step,
+            pushes,
+            tentative.shards,
+            statistics,
+            assumed,
+            requests,
+            self.handled_request,
         )
         applied = serving.submit(contribution)
         return _Pushed(tentative, before, requests, self._meets_after(tentative), applied)
@@ -188,7 +194,7 @@ class ServerTraining(DecoupledTraining):
         self._own_statistics = {shard: rows[shard].clone() for shard in shards.mine}
 
     def _collect_statistics(self, last: Applied) -> None:
-        """The model gets their mean. A checkpoint or a failure must not change what each worker goes on with."""
+        """The model gets their mean. A checkpoint or a failure must not change what each worker continues with."""
         packed = torch.frombuffer(bytearray().join(last.statistics), dtype=torch.uint8)
         rows = packed.view(len(last.statistics), -1)
         samples = [float(one.samples) for one in last.shards]

@@ -20,7 +20,7 @@ class Pulled:
 
     def __init__(self, max_staleness: int) -> None:
         self.newest: dict[str, Tensor] = {}
-        """Pulled anew in each generation."""
+        """Pulled again in each generation."""
         self.statistics: Tensor | None = None
         """Each worker's packed running statistics; None: all have the model's."""
         self._replaced: deque[dict[str, Tensor]] = deque(

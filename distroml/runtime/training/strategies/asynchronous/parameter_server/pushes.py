@@ -56,7 +56,7 @@ def refusal(what: str, advice: str = "Use distributed.strategy: data_parallel.")
     """The error for something that a worker cannot do."""
     return DistroMLError(
         f"{what} With the strategy 'parameter_server' only the servers add up gradients and change weights, while the workers "
-        f"go on. {advice}"
+        f"continue. {advice}"
     )
 
 

@@ -106,7 +106,7 @@ class Servers:
         self._to_owners = lru_cache(MAX_PLANS)(self._plan)
 
     def push(self, pushes: Mapping[int, Push], used: frozenset[str], excess: float) -> None:
-        """Bring the sum of all shards' gradients to all holders.
+        """Send the sum of all shards' gradients to all holders.
 
         Args:
             pushes: of this rank, by logical shard.
@@ -154,7 +154,7 @@ class Servers:
             group.update(options)
         for name in self._sums.used.intersection(update.names):
             twin = self.pieces.parameters[name]
-            twin.grad = ShardedGradient.of(twin, "The optimizer uses a whole gradient.")
+            twin.grad = ShardedGradient.of(twin, "The optimizer uses a full gradient.")
         borrows = update.optimizer in self.twin_optimizers
         with self.model_lock if borrows else nullcontext():
             optimizer.step()
@@ -164,7 +164,7 @@ class Servers:
             map(_are_tensors, optimizer.state.values())
         ):
             raise refusal(
-                f"The optimizer {type(optimizer).__name__} keeps state that is no tensor.",
+                f"The optimizer {type(optimizer).__name__} keeps state that is not a tensor.",
                 "Use another optimizer, or distributed.strategy: zero.",
             )
 

@@ -49,7 +49,7 @@ class Contribution:
 
 
 class PushReport(Struct, frozen=True, array_like=True):
-    """What a rank tells all others of its contribution."""
+    """What a rank reports to all others about its contribution."""
 
     shards: dict[int, ShardReport]
     statistics: dict[int, bytes]
@@ -91,7 +91,7 @@ class Serving:
         return self._thread.submit(self._serve, own)
 
     def close(self) -> None:
-        """An exchange that is under way ends with the group."""
+        """An exchange in progress ends with the group."""
         self._thread.shutdown(wait=False, cancel_futures=True)
 
     def _enter_thread(self) -> None:
@@ -121,7 +121,7 @@ class Serving:
         if len({digest for one in reports for digest in one.actions}) > 1:
             raise refusal(
                 f"The workers clipped or stepped their optimizers differently in step {own.step}.",
-                "Decide that by what all workers know, such as dist.step.",
+                "Decide that from values that all workers share, such as dist.step.",
             )
         nowhere = set(unused).intersection(*(one.unused for one in reports))
         used = frozenset(name for at, name in enumerate(names) if at not in nowhere)
@@ -149,8 +149,8 @@ def _weigh(own: Contribution, shards: Sequence[ShardReport]) -> None:
 
 
 def _actions_digest(push: Push) -> int:
-    told = [
+    summary = [
         one._replace(options=[*map(numbers_of, one.options)]) if isinstance(one, Update) else one
         for one in push.actions
     ]
-    return zlib.crc32(repr(told).encode())
+    return zlib.crc32(repr(summary).encode())

@@ -14,7 +14,7 @@ from distroml.runtime.training.loop.strategy import RankContext
 from distroml.runtime.training.recovery.vote import (
     all_will_update,
     copy_of,
-    put_aside,
+    spill_copies,
     take_in_memory,
 )
 from distroml.runtime.training.state.changes.places import places_of
@@ -143,7 +143,7 @@ class ParameterServer(DecoupledStrategy):
     def vote_after(self, steps: int) -> None:
         """``vote``, for the thread that serves: the state's own step is further on."""
         if not all_will_update(self.seat.group):
-            self.kept[steps] = put_aside(self.servers.pieces.give())
+            self.kept[steps] = spill_copies(self.servers.pieces.give())
 
     def evaluate(self, state: TrainState, dist: Dist) -> Any:
         self.pulled.statistics = None

@@ -1,4 +1,4 @@
-"""A model's buffers, and the attributes that shards merge, while micro-batches of several logical shards are under way.
+"""A model's buffers, and the attributes that shards merge, while micro-batches of several logical shards are in flight.
 
 Each shard begins with the values that the step began with (``statistics``). So a pass works on copies, and what it changed
 goes to the rank that reports on the shard.
@@ -36,10 +36,10 @@ class Buffers:
 
     @contextmanager
     def copied(self, changed: dict[str, Tensor], *, is_part: bool = True) -> Iterator[None]:
-        """Let a pass go on from the ``changed`` values, and add its own changes to them.
+        """Let a pass continue from the ``changed`` values, and add its own changes to them.
 
         Args:
-            is_part: it is one of a step, so it goes on only from those whose rule says so.
+            is_part: it is one of a step, so it continues only from those whose rule requires it.
         """
         for path in list(changed) if is_part else ():
             if path in self._all and not self._all[path].rule.goes_on:
@@ -93,8 +93,8 @@ def _refuse_unreported(places: Places) -> None:
         is_state = place.in_forward and place.is_used and place.rule is not Rule.LOCAL
         if is_state and not place.is_shared and not place.is_buffer:
             raise DistroMLError(
-                f"A layer changes its attribute '{place.path}', which is no number and no tensor of a fixed shape. With pipeline "
-                "or tensor parallelism other workers would not learn of it. Keep it in a buffer, or say that it is a cache: "
+                f"A layer changes its attribute '{place.path}', which is neither a number nor a tensor of a fixed shape. With pipeline "
+                "or tensor parallelism other workers would not learn of it. Keep it in a buffer, or declare it a cache: "
                 f'state_rules = {{"{place.path}": "local"}}.'
             )
 

@@ -2,7 +2,7 @@
 
 Each stage runs ``train_step`` for each micro-batch, with the same seed and a model that computes this stage only. It ends
 when the model returns, or on the last stage at ``dist.backward``. So what it does before, such as augmentation, autocast or
-freezing a layer, holds on all stages. Torch's random numbers go on from stage to stage as they would in one process.
+freezing a layer, holds on all stages. Torch's random numbers continue from stage to stage as they would in one process.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ class StageDist:
 
 
 class UpdateDist:
-    """What it gets in its last call of a step, which goes on to the optimizer."""
+    """What it gets in its last call of a step, which continues to the optimizer."""
 
     def __init__(self, dist: Dist, backward: Callable[..., None]) -> None:
         self._dist, self.backward = dist, backward

@@ -34,7 +34,7 @@ TrainStep = Callable[[Callable[..., None]], None]
 """Runs ``train_step`` with this in place of ``dist.backward``; same batch and seed each time."""
 
 
-class _Unfit(BaseException):
+class _CheckFailed(BaseException):
     """Carries an error's text past the ``except`` clauses of the adapter."""
 
 
@@ -60,11 +60,11 @@ def check_stages(
             with buffers.copied({}):
                 whole = _run(model, train_step, model.forward, standing_in(model, device))
             _compare(staged, whole, tracker.epsilon)
-    except _Unfit as unfit:
+    except _CheckFailed as unfit:
         raise DistroMLError(str(unfit)) from unfit
     except Exception as error:  # it may need its real weights, or gradients
         say(
-            "Could not check that the model computes the same when it is cut; compare the loss of a few steps with that of "
+            "Could not check that the model computes the same when it is partitioned; compare the loss of a few steps with that of "
             f"another strategy. A dry run on random weights ended with {type(error).__name__}: {error}"
         )
 
@@ -114,7 +114,7 @@ def _compare(staged: _Result, whole: _Result, epsilon: float) -> None:
         ours, theirs = (one.float().nan_to_num(0.0, 0.0, 0.0) for one in (found, expected))
         difference = float((ours - theirs).norm() / theirs.norm())
         if difference > epsilon**0.5:
-            raise _Unfit(
+            raise _CheckFailed(
                 f"The layers of pipeline_layers do not compute what the model does: on the same batch, weights and random "
                 f"numbers the {what} differs by {difference:.2%}. Check their order, and put all that the model's forward does "
                 "between them (activations, scaling, dropout, masks, skip connections) into layers too."
@@ -163,7 +163,7 @@ class _Tracker(TorchDispatchMode):
         read = [one.untyped_storage() for one in _dense_leaves((args, kwargs)) if reads_values]
         for storage in read:
             if self._made_in.get(storage, self._stage) != self._stage:
-                raise _Unfit(self._went_around(storage))
+                raise _CheckFailed(self._went_around(storage))
         result = func(*args, **kwargs or {})
         if any(one in self._made_in or one in self._weights for one in read):
             self._mark(made := _dense_leaves(result))

@@ -54,7 +54,7 @@ class Mailbox:
                 self._under_way += [(due, one.wait) for one in sent]
 
     def take(self, subject: Subject, source: int) -> Any:
-        """Wait for a message, and forget it."""
+        """Wait for a message, and remove it."""
         value = self.read(subject, source)
         del self._arrived[subject]
         return value
@@ -80,6 +80,6 @@ class Mailbox:
         self._under_way = [one for one in self._under_way if one[0] > turn]
 
     def finish(self) -> None:
-        """Wait until all messages have been received, and forget those that were only read."""
+        """Wait until all messages have been received, and discard those that were only read."""
         self.flush(math.inf)
         self._arrived.clear()

@@ -19,7 +19,7 @@ from torch import Tensor
 from distroml.errors import DistroMLError
 from distroml.runtime.training.state.values.memory_layout import kept_strides, once
 from distroml.runtime.training.state.values.plain_values import Aside, from_plain, to_plain
-from distroml.runtime.training.state.values.tensor_bytes import oddity
+from distroml.runtime.training.state.values.tensor_bytes import why_not_storable
 from distroml.runtime.training.strategies.mesh.tensor.sliced import gathered
 
 ALIGNMENT = 16
@@ -27,7 +27,7 @@ ALIGNMENT = 16
 
 
 class Form(msgspec.Struct, array_like=True):
-    """What a tensor's bytes do not tell. Strides decide in which order later sums add."""
+    """The metadata that a tensor's bytes do not hold. Strides decide in which order later sums add."""
 
     at: int
     dtype: str
@@ -97,7 +97,7 @@ def flatten(value: Any) -> tuple[Any, dict[str, Tensor]]:
 
 def _structure(value: Any, aside: Aside) -> list[Any]:
     kind, name = type(value), str(len(aside.tensors))
-    if isinstance(value, Tensor) and not oddity(value):
+    if isinstance(value, Tensor) and not why_not_storable(value):
         return ["tensor", aside.put(gathered(value), name)]
     if _container(kind.__module__, kind.__qualname__) is kind:
         items = [_structure(item, aside) for item in _items_of(value)]
@@ -105,7 +105,7 @@ def _structure(value: Any, aside: Aside) -> list[Any]:
     plain = to_plain(value, name, aside)
     if aside.problems or type(from_plain(plain, aside.tensors)) is not kind:
         is_cache = kind.__module__ == "transformers.cache_utils"
-        what = oddity(value) if isinstance(value, Tensor) else f"a {kind.__qualname__}"
+        what = why_not_storable(value) if isinstance(value, Tensor) else f"a {kind.__qualname__}"
         raise DistroMLError(
             f"A batch, or what the model or one of its layers returns, has {what}, which cannot be sent to another worker. Use "
             "dense tensors, arrays, numbers and texts, in tuples, lists, dicts, or dataclasses defined at the top of a module."
@@ -131,7 +131,7 @@ def unflatten(structure: Any, tensors: dict[str, Tensor]) -> Any:
             kind = _container(module, name)
             if kind is None:
                 raise DistroMLError(
-                    f"Another worker sent a {module}.{name}, which is no container that this one knows. Import it at the top of "
+                    f"Another worker sent a {module}.{name}, which is not a container type known to this worker. Import it at the top of "
                     "the adapter's module."
                 )
             return _filled(kind, [unflatten(item, tensors) for item in items])
@@ -153,7 +153,7 @@ def _filled(kind: Any, items: list[Any]) -> Any:
 
 
 def _container(module: str, name: str) -> type | None:
-    """The loaded class of that name, if it is one whose items say all about it."""
+    """The loaded class of that name, if it is one whose items fully describe it."""
     kind: Any = reduce(
         lambda at, part: getattr(at, part, None), name.split("."), sys.modules.get(module)
     )

@@ -29,7 +29,7 @@ class _Elsewhere(nn.Parameter):
         if uses_values(func):
             used = next(one for one in tree_leaves((args, kwargs)) if isinstance(one, _Elsewhere))
             raise DistroMLError(
-                f"The parameter '{used.path}' is used outside of its layer's turn in a call of the model, but other workers "
+                f"The parameter '{used.path}' is used outside of its layer's forward pass in a call of the model, but other workers "
                 "have its values. Call the model itself, not a part of it. Each layer of pipeline_layers must have all that it "
                 "uses among its modules, and those of tensor_plan must be called. Or use the strategy zero."
             )

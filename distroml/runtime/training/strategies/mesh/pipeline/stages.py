@@ -29,7 +29,7 @@ def stages_of(adapter: FrameworkAdapter, model: nn.Module, count: int) -> list[S
     """Cut ``model`` into ``count`` stages with about as many parameters each.
 
     Raises:
-        DistroMLError: it cannot be cut so; says what to do.
+        DistroMLError: it cannot be cut so; the message has advice.
     """
     _refuse_extra_state(model)
     if count == 1:

@@ -18,7 +18,7 @@ LAYER_OF: dict[str, type[nn.Module]] = {
     ROWWISE: nn.Linear,
     EMBEDDING: nn.Embedding,
 }
-MAX_TOLD = 8
+MAX_SHOWN = 8
 """Layers that an error names."""
 
 
@@ -26,16 +26,16 @@ def styles_of(model: nn.Module, plan: Mapping[str, str]) -> dict[nn.Module, str]
     """The style of each layer that ``plan`` names, in the model's order.
 
     Raises:
-        DistroMLError: the plan does not fit the model; says where.
+        DistroMLError: the plan does not fit the model; the message names the place.
     """
     plain = plain_names(model)
     paths = dict(model.named_modules())
     modules = {plain(path): module for path, module in paths.items()}
     layers = [name for name, one in modules.items() if isinstance(one, (nn.Linear, nn.Embedding))]
-    known = f"Layers of the model: {', '.join(layers[:MAX_TOLD]) or 'none that can be cut'}"
+    known = f"Layers of the model: {', '.join(layers[:MAX_SHOWN]) or 'none that can be sharded'}"
     if not isinstance(plan, Mapping) or not plan:
         raise _refused(
-            "must return the layers to cut, such as {'blocks.*.up': 'colwise', 'blocks.*.down': 'rowwise'}. "
+            "must return the layers to shard, such as {'blocks.*.up': 'colwise', 'blocks.*.down': 'rowwise'}. "
             + known
         )
     styles: dict[nn.Module, str] = {}
@@ -76,7 +76,7 @@ def _check_layer(name: str, layer: nn.Module, parent: nn.Module, style: str) -> 
     if isinstance(layer, nn.Embedding) and (
         layer.max_norm is not None or layer.sparse or layer.scale_grad_by_freq
     ):
-        raise _refused(f"cannot cut '{name}' with max_norm, sparse or scale_grad_by_freq")
+        raise _refused(f"cannot shard '{name}' with max_norm, sparse or scale_grad_by_freq")
 
 
 def _check_tied(modules: Mapping[str, nn.Module], styles: Mapping[nn.Module, str]) -> None:
@@ -87,7 +87,7 @@ def _check_tied(modules: Mapping[str, nn.Module], styles: Mapping[nn.Module, str
             other, theirs = seen.setdefault(parameter, (name, dimension))
             if theirs != dimension:
                 raise _refused(
-                    f"cuts '{other}' and '{name}' in different ways, but they share their {leaf}. Name both or neither; "
+                    f"shards '{other}' and '{name}' in different ways, but they share their {leaf}. Name both or neither; "
                     f"{EMBEDDING} goes with {COLWISE}"
                 )
 

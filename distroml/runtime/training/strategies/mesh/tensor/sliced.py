@@ -1,7 +1,7 @@
 """Activations under tensor parallelism: whole and equal on the ranks that share a layer, or in slices.
 
 There is a fixed number of slices. Each is computed by itself, in memory of its own, and sums over slices are added in their
-order. So the bits do not depend on which rank computes how many of them.
+order. So the exact result does not depend on which rank computes how many of them.
 """
 
 from __future__ import annotations
@@ -119,7 +119,7 @@ class _Paired(Function):
 
 
 class Sliced(Tensor):
-    """The output of a column-wise layer. It stays in slices through activation functions, so that a row-wise layer can go on
+    """The output of a column-wise layer. It stays in slices through activation functions, so that a row-wise layer can continue
     with them; whatever else uses it gets the whole. So any plan is right for any model, and a good one sends less."""
 
     group: SliceGroup

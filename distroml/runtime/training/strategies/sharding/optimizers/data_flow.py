@@ -85,7 +85,7 @@ class DataFlow(TorchFunctionMode):
         """Those of which Python has a number, until their next update; with another one that was updated meanwhile."""
         self._has_read = False
         self._sizes: list[tuple[torch.Size, torch.Size]] = []
-        """Shapes that were told in this step, with those of the slices."""
+        """Shapes that were reported in this step, with those of the slices."""
         self._has_slices = self._has_entries = False
         self._written: dict[int, str] = {}
         """What this step has changed outside of ``state``, with the parameter that it is of."""
@@ -162,12 +162,14 @@ class DataFlow(TorchFunctionMode):
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         name, kwargs = _name_of(func), kwargs or {}
         if self._has_slices and name in _SIZES and (whole := self._whole_shape(args[0])):
-            told = func(torch.empty(whole, device="meta"), *args[1:], **kwargs)
-            if isinstance(told, torch.Size):
-                self._sizes.append((told, args[0].shape))
-            return told
+            reported = func(torch.empty(whole, device="meta"), *args[1:], **kwargs)
+            if isinstance(reported, torch.Size):
+                self._sizes.append((reported, args[0].shape))
+            return reported
         if self._sizes:  # as in torch.zeros(parameter.shape)
-            args = [next((own for told, own in self._sizes if told is one), one) for one in args]
+            args = [
+                next((own for reported, own in self._sizes if reported is one), one) for one in args
+            ]
         if _has_tag(name, torch.Tag.nondeterministic_seeded):
             raise self._is_random(name)
         result = func(*args, **kwargs)

@@ -73,7 +73,7 @@ def _declared(optimizer: Optimizer) -> UpdatesBy | None:
     """A subclass with a ``step`` of its own does not inherit the declaration."""
     kind = type(optimizer)
     declaring = next((one for one in kind.__mro__ if DECLARATION in vars(one)), None)
-    # Torch wraps the inherited ``step`` anew in each class that has an instance.
+    # Torch wraps the inherited ``step`` again in each class that has an instance.
     step = unwrap(kind.step)
     is_inherited = declaring is not None and unwrap(getattr(declaring, "step", step)) is step
     if DECLARATION not in vars(optimizer) and not is_inherited:
@@ -104,8 +104,10 @@ def of_other_optimizers(
     return _names_in([one for one in optimizers.values() if not is_known(one)], named)
 
 
-def better_whole(optimizers: Mapping[str, Optimizer], named: Mapping[str, Tensor]) -> set[str]:
-    """The names of the parameters whose updates might have other bits if they were cut."""
+def sensitive_to_splitting(
+    optimizers: Mapping[str, Optimizer], named: Mapping[str, Tensor]
+) -> set[str]:
+    """The names of the parameters whose updates might round differently if they were cut."""
     by_sgd = _names_in([one for one in optimizers.values() if type(one) is optim.SGD], named)
     half = {name for name in by_sgd if named[name].element_size() == 2}  # for its fused kernel
     return half | of_other_optimizers(optimizers, named)
@@ -121,7 +123,7 @@ def check_region(optimizer: Optimizer, by: UpdatesBy | None, name: str, region: 
     first = {UpdatesBy.PARAMETER: 0, UpdatesBy.ROW: 1}.get(by) if by else None
     if first is not None and region.sizes[first:] != region.shape[first:]:
         raise DistroMLError(
-            f"The optimizer {type(optimizer).__name__} needs whole {by}s, and '{name}' is cut into slices. Leave its layer "
+            f"The optimizer {type(optimizer).__name__} needs whole {by}s, and '{name}' is split into slices. Leave its layer "
             "out of tensor_plan, or give it to an elementwise optimizer such as AdamW."
         )
 

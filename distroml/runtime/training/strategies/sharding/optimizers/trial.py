@@ -27,7 +27,7 @@ def is_elementwise(optimizer: Optimizer, refusal: Callable[[object, str], Except
     """Copies of the optimizer take a few steps on small matrices, whole and in parts."""
     wraps = any(isinstance(one, Optimizer) for one in vars(optimizer).values())
     if wraps or not hasattr(optimizer, STEP_PRE_HOOKS):
-        raise refusal(optimizer, "it wraps another optimizer, or is no torch.optim.Optimizer")
+        raise refusal(optimizer, "it wraps another optimizer, or is not a torch.optim.Optimizer")
     first, second = slice(0, TRIAL_SIDE), slice(TRIAL_SIDE, None)
     try:
         together = _trials(optimizer, [[first, second]])

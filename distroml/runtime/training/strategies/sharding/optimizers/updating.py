@@ -76,11 +76,13 @@ class ShardedOptimizer:
         }
         """Those that have each state, by the prefix of its slots; a wrapper may have another one than what it wraps."""
         if not self._owners:
-            raise refusal(optimizer, "it is no torch.optim.Optimizer, and has none in an attribute")
+            raise refusal(
+                optimizer, "it is not a torch.optim.Optimizer, and has none in an attribute"
+            )
         self._lending = None if takes_stand_ins(optimizer) else Lending(layers, names, parts)
         self._has_stepped = False
         self._step = ExitStack()
-        """Ends the step that is under way."""
+        """Ends the step in progress."""
         self._depth = 0
         """Hooks run again if ``step`` calls that of its base class."""
         self._attached, self._is_closed = ExitStack(), False
@@ -134,7 +136,7 @@ class ShardedOptimizer:
         """Keep state for the present parts only: what is ``given``, else their share of what it has for whole parameters.
 
         Raises:
-            DistroMLError: the optimizer has state that the parts do not bring along.
+            DistroMLError: the optimizer has state that the parts do not include.
         """
         if self._lending and given:
             self._lending.start_anew()
@@ -165,7 +167,7 @@ class ShardedOptimizer:
         for slot, one in tensors.items():
             fits = is_whole or one.shape == part.region.sizes or one.numel() == 1
             if not fits or not isinstance(slot, str) or "." in slot:
-                raise refusal(self.optimizer, f"its {slot!r} of '{name}' cannot be cut")
+                raise refusal(self.optimizer, f"its {slot!r} of '{name}' cannot be sharded")
         return tensors
 
     def values_of(self, name: str, part: Part) -> Any:
@@ -215,7 +217,9 @@ class ShardedOptimizer:
         tensors = (one for slots in loaded for one in slots.values() if isinstance(one, Tensor))
         # Else ``load_state_dict`` has made up for what it missed.
         if any(map(Tensor.dim, tensors)) and self.optimizer.state_dict().keys() != _USUAL_KEYS:
-            reason = "the checkpoint has it in the form of its own state_dict, which cannot be cut"
+            reason = (
+                "the checkpoint has it in the form of its own state_dict, which cannot be sharded"
+            )
             raise refusal(self.optimizer, reason)
 
     def _state(self, prefix: str) -> dict[Any, Any]:

@@ -69,5 +69,5 @@ def test_what_would_arrive_as_something_else_is_refused(value: Any) -> None:
 
 
 def test_no_other_class_than_a_container_is_made() -> None:
-    with pytest.raises(DistroMLError, match="no container"):
+    with pytest.raises(DistroMLError, match="not a container"):
         unflatten(["container", "pathlib", "PurePath", []], {})

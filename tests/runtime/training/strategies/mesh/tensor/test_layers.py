@@ -139,7 +139,7 @@ def test_a_token_outside_of_all_slices_is_an_error() -> None:
 @pytest.mark.parametrize(
     ("plan", "told"),
     [
-        ({}, "must return the layers to cut.*tokens, positions"),
+        ({}, "must return the layers to shard.*tokens, positions"),
         ({"blocks.*.up": "colwise"}, "which the model does not have"),
         ({"head": "columns"}, "'columns'; use colwise"),
         ({"norm": "rowwise"}, "not for this LayerNorm"),

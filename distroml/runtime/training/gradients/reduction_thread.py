@@ -1,4 +1,4 @@
-"""A thread beside the step loop that exchanges gradients while backward goes on."""
+"""A thread beside the step loop that exchanges gradients during the backward pass."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from collections.abc import Callable
 import torch
 
 
-class Lane:
+class ReductionThread:
     """A thread that reduces buckets in the order in which they come.
 
     Args:
@@ -31,7 +31,7 @@ class Lane:
         self._jobs.put(reduce)
 
     def drain(self) -> None:
-        """Wait until nothing is under way; an aborted group lets everything fail at once."""
+        """Wait until no reduction is pending; an aborted group lets everything fail at once."""
         with self._done:
             self._done.wait_for(lambda: self._open == 0)
 
