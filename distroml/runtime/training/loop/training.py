@@ -26,10 +26,10 @@ from distroml.runtime.training.loop import lr_scheduling
 from distroml.runtime.training.loop.eval_isolation import measuring
 from distroml.runtime.training.loop.eval_outcome import (
     judge,
+    stop_reason,
     warn_of_loss,
     warn_without_best_metric,
 )
-from distroml.runtime.training.loop.eval_outcome import stop_reason as stop_reason
 from distroml.runtime.training.loop.finiteness import finite_check, scales_loss
 from distroml.runtime.training.loop.learning_rate import lr_metric
 from distroml.runtime.training.loop.run_state import Run

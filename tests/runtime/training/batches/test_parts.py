@@ -15,7 +15,7 @@ from distroml.runtime.training.batches.loaded import LoadedBatches, collating_in
 from distroml.runtime.training.batches.parts import Cutting, check_rows, parts_of
 from distroml.runtime.training.batches.streamed import StreamedBatches
 from distroml.runtime.training.communication.logical_shards import LogicalShards
-from distroml.runtime.training.strategies.asynchronous.solo import Alone
+from distroml.runtime.training.strategies.asynchronous.solo import SoloRanks
 
 Pair = namedtuple("Pair", "inputs targets")
 ROWS = torch.arange(10).view(5, 2)
@@ -64,7 +64,7 @@ def test_a_batch_without_rows_is_refused() -> None:
         parts_of({"graph": torch.ones(7)}, 5, Cutting(2))
 
 
-ALONE = Alone(LogicalShards(1, 0, 1))
+ALONE = SoloRanks(LogicalShards(1, 0, 1))
 PICTURES = [torch.full((rows,), number) for number, rows in enumerate([2, 0, 1, 1])]
 
 

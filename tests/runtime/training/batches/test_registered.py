@@ -28,7 +28,7 @@ from distroml.runtime.training.batches.registered import Registered, RegisteredB
 from distroml.runtime.training.communication.logical_shards import LogicalShards
 from distroml.runtime.training.loop.run_state import Run
 from distroml.runtime.training.step.weighting.shares import IGNORED
-from distroml.runtime.training.strategies.asynchronous.solo import Alone
+from distroml.runtime.training.strategies.asynchronous.solo import SoloRanks
 from distroml.runtime.worker.batch_sources import resume
 from distroml.spec import convert_spec
 from tests.runtime.datasets.indexed import dataset_of, index_of
@@ -50,7 +50,7 @@ def shaped(dataset: Dataset, kind: type = FrameworkAdapter, **options: Any) -> R
 
 
 def batch_of(source: RegisteredBatches, step: int, ranks: int, shards: int) -> list[LocalBatch]:
-    views = (Alone(LogicalShards(shards, rank, ranks)) for rank in range(ranks))
+    views = (SoloRanks(LogicalShards(shards, rank, ranks)) for rank in range(ranks))
     return [part for view in views for part in source.at(step, view)]
 
 

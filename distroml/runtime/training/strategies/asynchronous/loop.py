@@ -20,10 +20,11 @@ from distroml.runtime.training.batches.indexed import LocalBatch, Ranks
 from distroml.runtime.training.batches.ledger import advance
 from distroml.runtime.training.batches.loaded import LoadedBatches
 from distroml.runtime.training.loop import lr_scheduling
+from distroml.runtime.training.loop.eval_outcome import stop_reason
 from distroml.runtime.training.loop.learning_rate import lr_metric
 from distroml.runtime.training.loop.step_metrics import MAX_METRICS_OF_STEP, loss_in
 from distroml.runtime.training.loop.take_step import take_step
-from distroml.runtime.training.loop.training import Training, stop_reason
+from distroml.runtime.training.loop.training import Training
 from distroml.runtime.training.step.metrics import as_metrics, first_of
 from distroml.runtime.training.step.stop_request import take_stop
 from distroml.runtime.training.strategies.asynchronous.reports import (
