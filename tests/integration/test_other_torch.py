@@ -30,7 +30,7 @@ for step in distroml.elastic(model, optimizer).steps(2):
     optimizer.step()
 """
 TOLD = (
-    f"torch {torch.__version__} lacks torch._C._storage_Use_Count. "
+    f"torch {torch.__version__} is missing torch._C._storage_Use_Count. "
     "DistroML supports torch 2.13.x: pip install 'torch==2.13.*'"
 )
 

@@ -48,9 +48,6 @@ class Mesh:
         """The number of pieces. Piece i has the coordinates of position i."""
         return self.pipeline * self.shard * self.tensor
 
-    def piece_of(self, position: int) -> int:
-        return position % self.pieces
-
     def coordinates(self, position: int) -> Coordinates:
         return Coordinates(*(position // self._stride(axis) % getattr(self, axis) for axis in AXES))
 

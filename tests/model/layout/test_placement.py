@@ -59,7 +59,7 @@ def test_a_rank_holds_what_its_logical_shards_need(spec: JobSpec, data: st.DataO
     holders = layout_of(spec, nodes).holders
     shards = LogicalShards(spec.resources.workers, 0, len(nodes))
     for shard in range(shards.count):
-        piece = shard if spec.distributed.kind == "diloco" else mesh_of(spec).piece_of(shard)
+        piece = shard if spec.distributed.kind == "diloco" else shard % mesh_of(spec).pieces
         assert shards.owner_of(shard) in holders[piece]
         assert shards.owner_of(piece) == holders[piece][0]
 
@@ -108,7 +108,7 @@ def test_positions_along_an_axis_differ_in_that_coordinate_only(sizes: tuple[int
     for position in range(mesh.size):
         at = mesh.coordinates(position)
         assert mesh.position(at) == position
-        assert mesh.coordinates(mesh.piece_of(position)) == at._replace(replica=0)
+        assert mesh.coordinates(position % mesh.pieces) == at._replace(replica=0)
         for axis in AXES:
             expected = [at._replace(**{axis: one}) for one in range(getattr(mesh, axis))]
             assert [*map(mesh.coordinates, mesh.along(axis, position))] == expected

@@ -115,13 +115,3 @@ class Schedule(Struct, frozen=True):
         begin, end = self.span(cursor)
         first, last = rank_slice(end - begin, rank, world_size, self.least)
         return begin + first, begin + last
-
-
-def batch_indices(
-    schedule: Schedule, step: int, rank: int, world_size: int, dataset_digest: str, seed: int
-) -> list[int]:
-    """The samples that ``rank`` trains on in 0-based step ``step``, in order."""
-    cursor = schedule.cursor(step)
-    keys = round_keys(dataset_digest, seed, cursor.epoch)
-    begin, end = schedule.rank_span(cursor, rank, world_size)
-    return [sample_at(position, schedule.samples, keys) for position in range(begin, end)]

@@ -9,7 +9,6 @@ from hypothesis import strategies as st
 from distroml.model.reports import DataCursor
 from distroml.runtime.datasets.order.permutation import (
     Schedule,
-    batch_indices,
     half_bits,
     rank_slice,
     round_keys,
@@ -19,6 +18,16 @@ from distroml.runtime.datasets.order.permutation import (
 seeds = st.integers(0, 2**63 - 1)
 PINNED = [6, 9, 7, 2, 3, 8, 0, 4, 5, 1]
 PINNED_LARGE = [73250873, 888151832, 593959500]
+
+
+def batch_indices(
+    schedule: Schedule, step: int, rank: int, world_size: int, dataset_digest: str, seed: int
+) -> list[int]:
+    """The samples that ``rank`` trains on in 0-based step ``step``, in order."""
+    cursor = schedule.cursor(step)
+    keys = round_keys(dataset_digest, seed, cursor.epoch)
+    begin, end = schedule.rank_span(cursor, rank, world_size)
+    return [sample_at(position, schedule.samples, keys) for position in range(begin, end)]
 
 
 @settings(max_examples=40, deadline=None)

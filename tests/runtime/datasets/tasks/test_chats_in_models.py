@@ -110,7 +110,7 @@ def test_the_built_in_transformer_learns_as_from_each_chat_alone(dataset: Datase
 
 
 def test_nothing_reads_packed_samples_without_their_labels_and_borders(dataset: Dataset) -> None:
-    with pytest.raises(InvalidDataset, match=r"are not cut.* model_options\.context"):
+    with pytest.raises(InvalidDataset, match=r"are never truncated.* model_options\.context"):
         read(dataset, model_options={"context": 64})
     with pytest.raises(InvalidDataset, match="Use model: transformer"):
         read(dataset, model="mlp")
