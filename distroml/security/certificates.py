@@ -1,4 +1,4 @@
-"""A small certificate authority for one cluster: its CA, node certificates, and what a certificate says.
+"""A small certificate authority for one cluster: its CA, node certificates, and reading certificates.
 
 Only ``distroml certs`` makes certificates; nodes just read the PEM files, so the ``cryptography`` package is an
 extra and imported when it is needed. Keys are ECDSA P-256, which every TLS library and browser knows.
@@ -7,8 +7,6 @@ extra and imported when it is needed. Keys are ECDSA P-256, which every TLS libr
 from __future__ import annotations
 
 import ipaddress
-import os
-import secrets
 from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -16,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec import Struct
 
-from distroml.common.files import make_directory, sync_directory
+from distroml.common.files import make_directory, write_durably
 from distroml.common.text.decoding import recoded
 from distroml.errors import ConfigError
 from distroml.security.credentials import cluster_uri, node_uri, read_private, read_public, read_uri
@@ -175,7 +173,7 @@ def describe_file(path: Path) -> Description:
 
 
 def describe(pem: bytes, where: Path) -> Description:
-    """What the first certificate of a PEM file says. Raises ConfigError if there is none."""
+    """Describe the first certificate of a PEM file. Raises ConfigError if there is none."""
     require_extra()
     from cryptography import x509
 
@@ -271,14 +269,18 @@ def _load_authority(directory: Path) -> tuple[x509.Certificate, ec.EllipticCurve
         key = serialization.load_pem_private_key(key_pem, password=None)
     except (ValueError, TypeError) as error:
         raise ConfigError(f"the CA in {directory} cannot be read: {error}.") from None
-    said = _describe(certificate)
-    if not isinstance(key, ec.EllipticCurvePrivateKey) or not said.authority or not said.cluster:
+    described = _describe(certificate)
+    if (
+        not isinstance(key, ec.EllipticCurvePrivateKey)
+        or not described.authority
+        or not described.cluster
+    ):
         raise ConfigError(f"{certificate_path} is not a CA made by 'distroml certs init'.")
     if key.public_key() != certificate.public_key():
         raise ConfigError(f"{key_path} is not the key of {certificate_path}.")
-    if said.valid_to <= datetime.now(UTC):
-        raise ConfigError(f"the CA in {directory} expired on {said.valid_to:%Y-%m-%d}.")
-    return certificate, key, said.cluster
+    if described.valid_to <= datetime.now(UTC):
+        raise ConfigError(f"the CA in {directory} expired on {described.valid_to:%Y-%m-%d}.")
+    return certificate, key, described.cluster
 
 
 def _describe(certificate: x509.Certificate) -> Description:
@@ -363,26 +365,13 @@ def _write_pair(
 
 
 def write_new(path: Path, data: bytes, *, mode: int, force: bool) -> None:
-    """Writes a file whole or not at all; an existing one only with ``force``.
+    """Write a file atomically; replace an existing one only with ``force``.
 
     Raises:
         ConfigError: it exists, or the operating system refuses.
     """
-    fresh = path.with_name(f".{path.name}.{secrets.token_hex(4)}")
     try:
-        descriptor = os.open(fresh, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, mode)
-        try:
-            with open(descriptor, "wb") as file:
-                file.write(data)
-                file.flush()
-                os.fsync(descriptor)
-            if force:
-                fresh.replace(path)
-            else:
-                os.link(fresh, path)  # unlike a rename this fails if the file exists
-        finally:
-            fresh.unlink(missing_ok=True)
-        sync_directory(path.parent)
+        write_durably(path, data, mode=mode, overwrite=force)
     except FileExistsError:
         raise ConfigError(f"{path} exists; --force replaces it.") from None
     except OSError as error:

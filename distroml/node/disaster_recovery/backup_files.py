@@ -1,6 +1,6 @@
 """Finds the files that a state names, on this node or on others, and gives them verified, one after the other.
 
-What comes from other nodes passes through a spool directory, so this disk needs room for one file at a time.
+What comes from other nodes passes through a spool directory, so this disk needs space for one file at a time.
 """
 
 from __future__ import annotations
@@ -77,7 +77,7 @@ class BackupFiles:
         """Its checkpoints, its code and what its script wrote."""
         for checkpoint in checkpoints_on_disks(job):
             try:
-                manifest = await self._copies.bringer.manifest(checkpoint, patience_s=0.0)
+                manifest = await self._copies.gatherer.manifest(checkpoint, patience_s=0.0)
                 for file in (manifest_file(checkpoint), *shard_files(checkpoint, manifest)):
                     if file.path not in self._given:
                         yield f"{STORE}/{file.path}", await self._checkpoint_file(file)
@@ -104,7 +104,7 @@ class BackupFiles:
                 if FILE_NAME.match(name):
                     yield name, io.BytesIO(await asyncio.to_thread(path.read_bytes))
             except FileNotFoundError:
-                pass  # it has made room for newer records
+                pass  # it was evicted for newer records
             except OSError as error:
                 self._missing.add(f"job {directory.name}, history: {error}")
 

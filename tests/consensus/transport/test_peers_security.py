@@ -14,14 +14,22 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from distroml.consensus.transport.authentication import LinkSecurity, load_link_security
-from distroml.consensus.transport.frames import encode_frame, encode_link_message
+from distroml.consensus.transport.frames import encode_frame
 from distroml.consensus.transport.peers import Channel, LinkLimits, PeerLinks
 from distroml.consensus.transport.tls import MAX_TLS_HANDSHAKE_BYTES, load_link_tls
 from distroml.errors import ConfigError
 from distroml.security.certificates import make_authority, make_node
 from distroml.security.credentials import ClusterKeys
 from tests.consensus.live import free_addresses, until
-from tests.consensus.memory_links import FRAMES, KEY, OTHER_KEY, WITH_KEY, Wire, flipped
+from tests.consensus.memory_links import (
+    FRAMES,
+    KEY,
+    OTHER_KEY,
+    WITH_KEY,
+    Wire,
+    encode_link_message,
+    flipped,
+)
 
 
 class Pair:
@@ -222,7 +230,7 @@ async def test_a_certificate_of_another_node_is_refused(
     shown = "shows the certificate of distroml://test/node/c"
     await until(lambda: f"peer b {shown}" in caplog.text, "a said what it dialed")
     assert "distroml://test/node/c at 127.0.0.1" in caplog.text
-    assert "says that it is 'b' of cluster 'test'" in caplog.text
+    assert "claims that it is 'b' of cluster 'test'" in caplog.text
     assert "this node's certificate names another node" in caplog.text
 
 

@@ -1,4 +1,4 @@
-"""What the supervisor asks about sandboxes and limits: how a worker starts, whether to believe it, and why it ended."""
+"""What the supervisor asks about sandboxes and limits: how a worker starts, whether to trust it, and why it ended."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ class Confinement:
         Raises:
             ProtocolViolation: an isolated worker reaches beyond its job.
         """
-        if self._sandboxes is not None and (problem := trespass(message, fact.job_id, self._node)):
+        if self._sandboxes is not None and (problem := violation(message, fact.job_id, self._node)):
             raise ProtocolViolation(problem)
         match message:
             case control.Parked(program_end=ProgramEnd() as end):
@@ -83,7 +83,7 @@ class Confinement:
             self._sandboxes.close()
 
 
-def trespass(message: FromWorker, job_id: str, node: str) -> str:
+def violation(message: FromWorker, job_id: str, node: str) -> str:
     """What is wrong with a message from a worker of this job and node; empty if nothing is."""
     reported: object = None
     match message:
@@ -91,9 +91,9 @@ def trespass(message: FromWorker, job_id: str, node: str) -> str:
             if (commit.job_id, commit.part.node) != (job_id, node):
                 return "it commits files of another job or node"
             if not all(map(trees.is_name, (commit.part.tree, commit.base or commit.part.tree))):
-                return "it commits something that is no tree"
+                return "it commits something that is not a tree"
         case control.ShardDurable(shard=shard) if not _is_shard(shard):
-            return "it reports a file that is no shard"
+            return "it reports a file that is not a shard"
         case control.Progress():
             reported = replace(message, metrics=())
         case control.Finished(outcome=outcome):

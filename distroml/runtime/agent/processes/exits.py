@@ -33,9 +33,9 @@ LAST_FRAMES_S = 2.0
 LATE_HELLO_S = 0.3
 """How long to wait for a late connection from a worker that exited without sending anything."""
 LINK_LOST_S = 2.0
-"""How long a worker may live on without its control connection; it would train, but nobody could tell."""
+"""How long a worker may live on without its control connection; it would train, but unobserved."""
 SPAWN_TIMEOUT_S = 120.0
-"""A forkserver that has not answered a spawn for this long hangs: it is replaced, and its workers with it."""
+"""A forkserver that has not replied to a spawn request for this long hangs: it is replaced, and its workers with it."""
 
 _log = logging.getLogger(__name__)
 
@@ -71,7 +71,7 @@ class Exits:
     # --- ended by the agent ---
 
     def retire(self, worker: WorkerId) -> None:
-        """Kill a worker that is not needed any more, or forget it if it is gone."""
+        """Kill a worker that is not needed any more, or remove its record if it is gone."""
         local = self._workers[worker]
         if not local.alive:
             del self._workers[worker]
@@ -108,17 +108,17 @@ class Exits:
         self._end(local, exit_code=1)
 
     def gone(self, local: LocalWorker, exit_code: int) -> None:
-        """Take note that a process is gone. Its end is settled once its last frames were read."""
+        """Record that a process is gone. Its end is settled once its last frames were read."""
         local.exit_code = exit_code
         if local.link is not None:
-            local.patience_ends_s = self._monotonic() + LAST_FRAMES_S
+            local.timeout_at_s = self._monotonic() + LAST_FRAMES_S
         elif not local.said_hello and exit_code >= 0:
-            local.patience_ends_s = self._monotonic() + LATE_HELLO_S
+            local.timeout_at_s = self._monotonic() + LATE_HELLO_S
         else:
             self._end(local)
 
     def all_gone(self) -> None:
-        """Take note that the forkserver is gone, and all workers with it."""
+        """Record that the forkserver is gone, and all workers with it."""
         self._roster.all_ended()
         for local in list(self._workers.values()):
             if local.alive and local.exit_code is None:
@@ -129,19 +129,19 @@ class Exits:
         self._changed()
 
     def connected(self, local: LocalWorker) -> None:
-        """Take note of a worker's control connection, even if it only brings its last frames."""
-        local.patience_ends_s = None
+        """Record a worker's control connection, even if it only delivers its last frames."""
+        local.timeout_at_s = None
         if local.exit_code is not None:
-            local.patience_ends_s = self._monotonic() + LAST_FRAMES_S
+            local.timeout_at_s = self._monotonic() + LAST_FRAMES_S
 
     def disconnected(self, local: LocalWorker, reason: str) -> None:
-        """Take note that a worker has no control connection any more: it closed it, or there is a ``reason``."""
+        """Record that a worker has no control connection any more: it closed it, or there is a ``reason``."""
         if local.exit_code is not None:
             self._end(local)
         elif local.alive:
             if reason:
                 self.give_up(local, f"its control connection was closed: {reason}")
-            local.patience_ends_s = self._monotonic() + LINK_LOST_S
+            local.timeout_at_s = self._monotonic() + LINK_LOST_S
 
     def _end(self, local: LocalWorker, *, exit_code: int | None = None) -> None:
         local.exit_code = local.exit_code if exit_code is None else exit_code
@@ -149,41 +149,41 @@ class Exits:
         local.settle_end()
         self._settled()
 
-    # --- patience ---
+    # --- timeouts ---
 
-    def tend(self) -> None:
+    def tick(self) -> None:
         """Read the logs and enforce timeouts."""
         now_s = self._monotonic()
         for worker, local in list(self._workers.items()):
             try:
-                self._tend(local, now_s)
+                self._check(local, now_s)
             except Exception:  # one worker's trouble must not keep the others unwatched
-                _log.exception("worker %s could not be tended", worker)
+                _log.exception("worker %s could not be checked", worker)
 
-    def needs_close_look(self) -> bool:
+    def needs_frequent_checks(self) -> bool:
         """Whether a timeout runs, or a process may be found stopped any moment."""
         now_s = self._monotonic()
         return any(
-            local.patience_ends_s is not None
+            local.timeout_at_s is not None
             or local.fact.program_pid is not None
             or now_s - local.heard_s > PULSE_S
             for local in self._workers.values()
             if local.alive
         )
 
-    def _tend(self, local: LocalWorker, now_s: float) -> None:
+    def _check(self, local: LocalWorker, now_s: float) -> None:
         if not local.alive:
             return
         self._output.ship_log(local)
         local.stopped_at(now_s if _is_stopped(local, now_s) else None)
-        if local.patience_ends_s is not None and now_s >= local.patience_ends_s:
+        if local.timeout_at_s is not None and now_s >= local.timeout_at_s:
             if local.exit_code is not None:
                 self._end(local)
             else:
                 self.give_up(local, _without_link(local))
         unanswered = local.fact.pid is None and local.exit_code is None
         if local.alive and unanswered and now_s - local.spawned_s >= SPAWN_TIMEOUT_S:
-            self._replace_spawner(f"the forkserver did not answer for {SPAWN_TIMEOUT_S:g} s")
+            self._replace_spawner(f"the forkserver did not respond for {SPAWN_TIMEOUT_S:g} s")
 
 
 def _is_stopped(local: LocalWorker, now_s: float) -> bool:
@@ -195,9 +195,9 @@ def _is_stopped(local: LocalWorker, now_s: float) -> bool:
 
 def _without_link(local: LocalWorker) -> str:
     if not local.is_silent:
-        return "it has no control connection and went on running"
-    why = "its process is stopped" if local.stopped_since_s is not None else "it went on running"
-    return f"its agent started again, and it did not connect: {why}"
+        return "it has no control connection and kept running"
+    why = "its process is stopped" if local.stopped_since_s is not None else "it kept running"
+    return f"its agent restarted, and it did not connect: {why}"
 
 
 def kill_group(pid: int | None) -> None:

@@ -26,7 +26,7 @@ Sources = dict[str, str]
 
 MAX_MODULES = 1024
 """Modules that are compared, the entry module and then the first in name order."""
-MAX_TOLD = 5
+MAX_LISTED = 5
 """Most modules that an error lists."""
 DIGEST_CHARS = 16
 SUFFIXES = (".py", ".pyw", ".ipynb")
@@ -119,7 +119,7 @@ def differing(by_rank: Sequence[Sources]) -> dict[str, list[int]]:
 
 
 def check_unchanged(values: Mapping[str, Any], step: int) -> None:
-    """Check that the run goes on with the code that it began with.
+    """Check that the run resumes with the code that it began with.
 
     Args:
         values: of the run's own checkpoint; one of an earlier version says nothing of the code.
@@ -132,7 +132,7 @@ def check_unchanged(values: Mapping[str, Any], step: int) -> None:
     if differs:
         raise InvalidSpec(
             f"The code has changed since this job saved its checkpoint of step {step}, in {named(differs)}. A job must run the same code "
-            "from its first step to its last. To go on with the new one, submit a new job that begins with that checkpoint "
+            "from its first step to its last. To continue with the new one, submit a new job that starts from that checkpoint "
             "(init_from.job).",
             field="entrypoint",
         )
@@ -140,13 +140,13 @@ def check_unchanged(values: Mapping[str, Any], step: int) -> None:
 
 def named(modules: Collection[str]) -> str:
     """Modules with their files, such as ``'train' (/home/me/train.py), 'nets'``, for an error."""
-    told = []
-    for name in sorted(modules)[:MAX_TOLD]:
+    listed = []
+    for name in sorted(modules)[:MAX_LISTED]:
         module = sys.modules.get(name)
         path = _path_of(module) if module is not None else None
-        told.append(f"'{name}' ({path})" if path else f"'{name}'")
-    more = f" and {len(modules) - MAX_TOLD} more" if len(modules) > MAX_TOLD else ""
-    return ", ".join(told) + more
+        listed.append(f"'{name}' ({path})" if path else f"'{name}'")
+    more = f" and {len(modules) - MAX_LISTED} more" if len(modules) > MAX_LISTED else ""
+    return ", ".join(listed) + more
 
 
 def _is_in(name: str, package: str) -> bool:

@@ -48,7 +48,7 @@ def pick(index: Index, wanted: Wanted) -> Picked:
         NotFound: there is no sample ``at``.
         InvalidDataset: even one chunk is too large.
     """
-    wished = _wished(index, wanted)
+    wished = _requested_ids(index, wanted)
     chunks, affordable = _affordable(index, wished)
     chunks.sort()  # as an index has them
     ids = wished[:affordable]
@@ -56,12 +56,12 @@ def pick(index: Index, wanted: Wanted) -> Picked:
         ids = _drawn_within(index, chunks, wanted)
     picks = []
     for sample, chunk in zip(ids, index.chunks_of(np.array(ids, np.int64)).tolist(), strict=True):
-        row = sample - int(index.first_ids[chunk])
+        row = sample - index.first_id(chunk)
         picks.append(Pick(sample, index.place_of(sample)[1], chunks.index(chunk), row))
     return Picked(picks, metadata.trimmed(_excerpt(index, chunks)), len(ids) < len(wished))
 
 
-def _wished(index: Index, wanted: Wanted) -> list[int]:
+def _requested_ids(index: Index, wanted: Wanted) -> list[int]:
     samples = index.extent.samples
     if wanted.which == "longest":
         return list(index.summary.longest[: wanted.count])
@@ -84,7 +84,8 @@ def _drawn_within(index: Index, chunks: list[int], wanted: Wanted) -> list[int]:
     firsts = np.cumsum([0, *index.chunks["rows"][chunks]])
     places = np.array(_drawn(int(firsts[-1]), wanted))
     owners = np.searchsorted(firsts, places, "right") - 1
-    return [int(one) for one in index.first_ids[chunks][owners] + places - firsts[owners]]
+    first_ids = index.ids.before(np.array(chunks, np.int64))
+    return [int(one) for one in first_ids[owners] + places - firsts[owners]]
 
 
 def _affordable(index: Index, ids: list[int]) -> tuple[list[int], int]:
@@ -103,7 +104,7 @@ def _affordable(index: Index, ids: list[int]) -> tuple[list[int], int]:
         if not chunks and spent_bytes > MAX_CHUNK_BYTES:
             raise InvalidDataset(
                 f"{index.names[file]} can only be read in a piece of {spent_bytes / 2**20:,.0f} MiB, and a preview "
-                f"reads {MAX_CHUNK_BYTES / 2**20:,.0f} MiB at most. Look at it in Python, with distroml.dataset."
+                f"reads {MAX_CHUNK_BYTES / 2**20:,.0f} MiB at most. Inspect it in Python, with distroml.dataset."
             )
         chunks.append(chunk)
         files.add(file)

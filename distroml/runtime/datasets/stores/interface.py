@@ -1,37 +1,23 @@
-"""The interfaces of places where files of datasets lie. All methods block, and may be called from many threads."""
+"""The interfaces of the stores that hold the files of datasets. All methods block, and may be called from many threads."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Protocol
+
+from distroml.runtime.storage.stores.objects import Listed, Range
 
 if TYPE_CHECKING:
     from distroml.runtime.datasets.index import Span
 
-
-class Listed(NamedTuple):
-    """A file in a store."""
-
-    name: str
-    """Relative to the store, with ``/`` between its parts."""
-    size_bytes: int
-    stamp: str = ""
-    """Changes whenever its contents do, such as an ETag; empty where the store does not tell."""
-
-
-class Range(NamedTuple):
-    """Bytes of a file."""
-
-    data: bytes
-    file_bytes: int
-    """The size of the whole file now."""
+__all__ = ["DataStore", "Listed", "Range", "Supply"]
 
 
 class DataStore(Protocol):
     """A directory, or a prefix in a bucket.
 
-    Methods raise ``DataAway`` where trying again later may help, ``DatasetChanged`` for a file that is not there, and
-    ``InvalidDataset`` where the store refuses for good.
+    Methods raise ``DataAway`` where trying again later may help, ``DatasetChanged`` for a missing file, and
+    ``InvalidDataset`` for a permanent failure.
     """
 
     url: str
@@ -45,7 +31,7 @@ class DataStore(Protocol):
         ...
 
     def write(self, name: str, data: bytes) -> None:
-        """Make or replace a file, whole and durably."""
+        """Create or replace a file, atomically and durably."""
         ...
 
 
@@ -57,7 +43,7 @@ class Supply(Protocol):
 
         Raises:
             DatasetChanged: the file was replaced or removed since; names it.
-            DataAway: it cannot be had now. The caller decides how long to go on trying.
+            DataAway: it is unavailable now. The caller decides how long to retry.
             InvalidDataset: the store refuses.
         """
         ...

@@ -39,7 +39,7 @@ class Activity(NamedTuple):
     """When it last computed or read."""
 
 
-class Reserve:
+class StandbySlot:
     """At most one standby process.
 
     Args:
@@ -57,7 +57,7 @@ class Reserve:
     def pids(self) -> tuple[int, ...]:
         return () if self._program is None else (self._program.pid,)
 
-    def tend(
+    def maintain(
         self, running: Program, launch: Launch, code: Collection[str], activity: Activity
     ) -> None:
         """Start one when it is due, and see how it gets on."""
@@ -109,7 +109,7 @@ class Reserve:
         try:
             self._program = Program(launch, self._root)
             self._program.stand_by(running, code)
-        except (OSError, InvalidSpec) as error:  # training goes on without
+        except (OSError, InvalidSpec) as error:  # training continues without
             self._give_up(f"its standby process could not be started: {error}")
         else:
             self.fact = Standby(pid=self._program.pid, ready=False)
@@ -122,12 +122,12 @@ class Reserve:
             self.dismiss("its standby process was killed")
         elif exit_code is not None:
             error, _ = last_traceback(end_of_file(program.file(line.HELD_OUTPUT)))
-            self._give_up(f"its standby process ended by itself: {error or f'code {exit_code}'}")
+            self._give_up(f"its standby process exited on its own: {error or f'code {exit_code}'}")
         else:
             memory_bytes, ready = own_memory_bytes(program.pid), bool(program.waits_before)
             self.fact = Standby(pid=program.pid, ready=ready, memory_bytes=memory_bytes)
             if ready and not was_ready:
-                _remark(
+                _log_line(
                     f"a standby process holds {memory_bytes / 2**20:.0f} MiB, and waits before the script "
                     f"{program.waits_before}"
                 )
@@ -135,10 +135,10 @@ class Reserve:
     def _give_up(self, why: str) -> None:
         self.dismiss(why)
         self._starts, self._why_none = MAX_STARTS, why
-        _remark(f"this rank would start cold after a failure: {why}")
+        _log_line(f"this rank would start cold after a failure: {why}")
 
 
-def _remark(text: str) -> None:
+def _log_line(text: str) -> None:
     """Log a line of its own, also while the script's progress bar has the present one."""
     last = end_of_file(Path("/proc/self/fd/1"))[-1:]
     say(("" if last in ("", "\n") else "\n") + f"distroml: {text}")

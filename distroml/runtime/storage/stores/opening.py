@@ -7,6 +7,7 @@ import threading
 from collections.abc import Callable
 from pathlib import Path
 
+from distroml.common.lru import put_newest
 from distroml.errors import InvalidSpec, StoreError
 from distroml.runtime.storage.stores.file import FileStore
 from distroml.runtime.storage.stores.interface import CheckpointStore
@@ -25,7 +26,7 @@ class Stores:
     thread-safe.
 
     Args:
-        local: directory of the store ``local`` on this node, or what stands for it.
+        local: directory of the store ``local`` on this node, or a store that replaces it.
         settings: this node's settings for stores, beyond their URLs.
     """
 
@@ -47,9 +48,8 @@ class Stores:
             return self._local
         with self._lock:
             if (store := self._opened.get(name)) is None:
-                while len(self._opened) >= MAX_OPENED:
-                    del self._opened[next(iter(self._opened))]
-                store = self._opened[name] = _open(name, self._settings)
+                store = _open(name, self._settings)
+                put_newest(self._opened, name, store, MAX_OPENED)
             return store
 
 
@@ -62,7 +62,7 @@ def preload(name: str) -> None:
     """Import a store's libraries in this process before workers are forked from it.
 
     A worker that loads it for its first checkpoint does so in a thread of low priority, which may take many seconds.
-    Never raises: where it cannot be loaded, the worker says so.
+    Never raises: if it cannot be loaded, the worker reports that.
     """
     with contextlib.suppress(Exception):
         if name != LOCAL and parse_store(name, "the store").scheme == "s3":

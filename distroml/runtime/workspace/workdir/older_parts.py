@@ -1,6 +1,6 @@
 """A directory from parts without moments: those of earlier versions, and those committed below level 8. Pure.
 
-They do not say when they were taken. So the names of checkpoint directories must tell which ones lack the share of a node.
+They do not say when they were taken. So the names of checkpoint directories must show which ones lack the share of a node.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from distroml.runtime.workspace.workdir.merge import Entries, base_of
 
 
 def incomplete(folder: KeptFolder, trees: Mapping[str, Tree]) -> list[Numbered]:
-    """The checkpoint directories that lack the files of some node, and are newer than all whole ones of their series."""
+    """The checkpoint directories that lack the files of some node, and are newer than all complete ones of their series."""
     base = base_of(folder, trees)
     writers: dict[Numbered, set[str]] = defaultdict(set)
     names: dict[Numbered, set[str]] = defaultdict(set)
@@ -31,7 +31,7 @@ def incomplete(folder: KeptFolder, trees: Mapping[str, Tree]) -> list[Numbered]:
                 writers[one].add(part.node)
                 names[one].add(entry.path.removeprefix(one.path))
 
-    def lacks_a_node(one: Numbered) -> bool:
+    def is_missing_a_node(one: Numbered) -> bool:
         absent = [part for part in folder.parts if part.node not in writers[one]]
         begun = (numbered(path) for part in absent for path in part.unfinished)
         if any(_up_to(one, begun)):
@@ -45,7 +45,7 @@ def incomplete(folder: KeptFolder, trees: Mapping[str, Tree]) -> list[Numbered]:
 
     found, whole_series = [], set()
     for one in sorted(writers.keys() - map(checkpoint_of, base), reverse=True):
-        if one.series not in whole_series and lacks_a_node(one):
+        if one.series not in whole_series and is_missing_a_node(one):
             found.append(one)
         else:
             whole_series.add(one.series)

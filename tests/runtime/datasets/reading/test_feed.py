@@ -133,8 +133,8 @@ def test_a_call_is_repeated_while_its_store_is_away():
         return answer
 
     with pytest.raises(DatasetChanged):
-        waits.patiently(call)
-    assert waits.patiently(call) == "here"
+        waits.with_retries(call)
+    assert waits.with_retries(call) == "here"
 
 
 def test_a_replaced_file_is_refused_by_the_step_that_needs_it(member, tmp_path):
@@ -183,7 +183,7 @@ def test_a_fetch_that_stalls_holds_up_no_other(member, monkeypatch):
     try:
         chunks.hold([0])
         assert stalled.wait(30)
-        assert chunks.get([1])[0][0]["number"] == one.index.first_ids[1]
+        assert chunks.get([1])[0][0]["number"] == one.index.first_id(1)
     finally:
         may_go.set()
 

@@ -12,7 +12,7 @@ from distroml.model.trees import Tree
 from distroml.runtime.storage.blobs import roots
 from distroml.runtime.storage.blobs.local.disk import Disk
 from distroml.runtime.storage.blobs.shared_store import RunStores
-from distroml.runtime.storage.blobs.transfer.download import Source, Transfer
+from distroml.runtime.storage.blobs.transfer.download import BlobSource, Transfer
 from distroml.runtime.storage.blobs.transfer.exchange import BlobExchange
 from distroml.runtime.storage.blobs.transfer.sources import Search
 from distroml.runtime.storage.peers.replication import Neighbours
@@ -33,7 +33,7 @@ class Fetcher:
         self._turns: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
     def search(self, tree: str, job: Job | None = None, first: str | None = None) -> Search:
-        """Where to look for a tree of this job, and what to say if that is in vain."""
+        """Where to look for a tree of this job, and what to report if it is not found."""
         what, remedy, store = f"the tree {tree[:12]}", "send it again", None
         if job is not None and tree == job.spec.code:
             what, remedy = "the job's code", "submit the job again, which sends the code again"
@@ -69,7 +69,7 @@ class Fetcher:
     async def tree(self, name: str, search: Search) -> Tree:
         """A tree, whether or not its blobs are here."""
 
-        async def take(source: Source) -> bool:
+        async def take(source: BlobSource) -> bool:
             size_bytes = await source.size(name)
             if size_bytes is None or size_bytes > trees.MAX_TREE_BYTES:
                 return False

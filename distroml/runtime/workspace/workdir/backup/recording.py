@@ -1,4 +1,4 @@
-"""The versions in a ledger: when each began, how long it has lasted, and why it is whole."""
+"""The versions in a ledger: when each began, how long it has lasted, and why it is complete."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from distroml.runtime.workspace.workdir.merge import Entries
 
 
 class Recorder:
-    """Times are monotonic, and those of the look that found the changes."""
+    """Times are monotonic, and those of the scan that found the changes."""
 
     def __init__(self, ledger: Ledger) -> None:
         self._ledger = ledger
@@ -69,7 +69,7 @@ class Recorder:
         if lasts:
             self._change(until_s=until_s, last_step=ranks.steps)
             # A pause counts after a node's loss only if the log says that it was long.
-            is_long_now = moment.until_s < moment.since_s + saves.PATIENCE_S <= until_s
+            is_long_now = moment.until_s < moment.since_s + saves.SAVE_TIMEOUT_S <= until_s
             self._ledger.revision += moment.basis is Basis.PAUSE and is_long_now
         is_unproven = moment.basis in (Basis.PAUSE, Basis.PATTERN)
         if is_unproven and ranks.passed_ns > self._saved_ns and not ranks.saving:
@@ -100,12 +100,12 @@ class Recorder:
             self._ledger.revision += 1
 
     def _confirm(self, basis: Basis, ranks: Ranks) -> None:
-        """Say why the newest version is whole, and learn from it how the scripts save."""
+        """Record why the newest version is complete, and learn from it how the scripts save."""
         ledger = self._ledger
         *earlier, newest = ledger.versions
         if not earlier:
             return
-        # Where steps tell, a presumed version may have been the first half of this save.
+        # Where steps are the signal, a presumed version may have been the first half of this save.
         whole = [
             one for one in earlier if one.moment.basis is not Basis.PAUSE or not ranks.training
         ]

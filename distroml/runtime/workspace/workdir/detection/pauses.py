@@ -10,8 +10,8 @@ from collections import deque
 from distroml.runtime.workspace.workdir.detection.saves import QUIET_S
 
 REMEMBERED_S = 10.0
-RESTLESS_S = 0.1
-"""Shorter pauses are not waited for: looks would miss them."""
+MIN_PAUSE_S = 0.1
+"""Shorter pauses are not waited for: scans would miss them."""
 HABIT = 3
 """After this many pauses, a save that is unlike the earlier ones counts as the script's new way of saving."""
 
@@ -30,7 +30,7 @@ class Pauses:
         return self._count >= HABIT
 
     def see(self, now_s: float, quiet_s: float, changed_ns: int) -> None:
-        """A look has found changes that are not kept yet, the last of which is so old."""
+        """A scan has found changes that are not kept yet, the last of which is so old."""
         if self._began_s is None:
             self._began_s = now_s - quiet_s
         while self._longest and self._longest[-1][1] <= quiet_s:
@@ -49,7 +49,7 @@ class Pauses:
         if self.waited_s(now_s) < QUIET_S:
             return QUIET_S
         longest_s = self._longest[0][1]
-        return 0.0 if longest_s < RESTLESS_S else min(QUIET_S, longest_s / 2)
+        return 0.0 if longest_s < MIN_PAUSE_S else min(QUIET_S, longest_s / 2)
 
     def settle(self) -> None:
         """All changes are kept."""

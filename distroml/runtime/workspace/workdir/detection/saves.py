@@ -1,4 +1,4 @@
-"""Whether a script is in the middle of a save, where neither a step nor a declaration tells. Pure.
+"""Whether a script is in the middle of a save, where neither a step nor a declaration shows it. Pure.
 
 The evidence is how this script has saved before, not what files are called. It only ever chooses between two states that the
 directory really had: the present one, and the last one that was kept.
@@ -19,9 +19,9 @@ from distroml.model.trees import Entry
 
 QUIET_S = 2.0
 """A save is presumed to be over after a pause of this length."""
-PATIENCE_S = 60.0
+SAVE_TIMEOUT_S = 60.0
 """After this long, what speaks against that no longer counts."""
-DOUBT_S = 1800.0
+TORN_FILE_TIMEOUT_S = 1800.0
 """A file that looks like half a save is waited for this long. It is longer than a script may hang."""
 MAX_PATTERNS, MAX_SHAPES = 4, 32
 MANY = 16
@@ -134,7 +134,7 @@ def numbered_directory(save: Collection[Written]) -> str:
 
 
 def continues(save: Collection[Written], presumed: Collection[Written]) -> bool:
-    """Whether a save looks like the second half of what was presumed whole: it is in its new directory, or of its type."""
+    """Whether a save looks like the second half of what was presumed complete: it is in its new directory, or of its type."""
     directory = numbered_directory(presumed)
     types = {splitext(one.path)[1] for one in presumed if not one.path.endswith("/")}
     return any(
