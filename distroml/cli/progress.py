@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections import Counter, deque
 from typing import TYPE_CHECKING, Any
 
-from distroml.client import Json
 from distroml.client.job_document import NOT_FINITE, numbers, shown_status
 from distroml.common.text.printable import printable
 from distroml.common.text.sizes import size
@@ -18,17 +17,16 @@ from distroml.model import WAITING, JobStatus
 if TYPE_CHECKING:
     from rich.console import RenderableType
 
+    from distroml.client import types
+
 MAX_CHANGES = 8
 """State changes that are shown."""
 _SAVING = "CHECKPOINTING"
 _TRAINING = "TRAINING"
-_NUMBERS = (float, type(None))
-"""Types of the metrics in an event; no other member is a float or null."""
 LEAST_DECIMAL = 0.001
 LEAST_WHOLE_RATE = 10
 LEAST_SHOWN_WAIT_S = 1.0
 """A shorter wait for data is over before anybody has read of it."""
-_RESOURCES = ("workers", "total_steps", "eta_s")
 _COLOURS = {
     "QUEUED": "cyan",
     "STARTING": "cyan",
@@ -51,7 +49,7 @@ class JobProgress:
         job: its document, as ``GET /api/jobs/{id}`` answers.
     """
 
-    def __init__(self, job: Json) -> None:
+    def __init__(self, job: types.JobView) -> None:
         self.job = job
         self.metrics: dict[str, float] = {}
         self.status = ""
@@ -60,13 +58,13 @@ class JobProgress:
         """The generation that came to the step that is shown."""
         self.refresh(job)
 
-    def refresh(self, job: Json) -> None:
+    def refresh(self, job: types.JobView) -> None:
         """Take a newer document of the job."""
         self.job = job
         self.metrics.update(numbers(job.get("metrics") or {}, job.get(NOT_FINITE)))
         self._change(shown_status(job), job.get("reason", ""))
 
-    def apply(self, event: Json) -> None:
+    def apply(self, event: types.StreamMessage) -> None:
         """Take an event of the stream."""
         match event["type"]:
             case "state":
@@ -75,21 +73,23 @@ class JobProgress:
             case "metric":
                 self._measured(event)
             case "checkpoint" if event["event"] == "committed":
-                self.job["checkpoints"] = {"newest_step": event["step"]}
+                self.job["checkpoints"]["newest_step"] = event["step"]
             case "resource":
-                self.job.update((name, event[name]) for name in _RESOURCES)
+                self.job["workers"] = event["workers"]
+                self.job["total_steps"], self.job["eta_s"] = event["total_steps"], event["eta_s"]
                 if self.status in WAITING and event.get("reason"):  # older nodes give no reason
                     self._change(self.status, event["reason"])
                 self._go_back()
 
-    def _measured(self, event: Json) -> None:
+    def _measured(self, event: types.MetricMessage) -> None:
         """Take the metrics of a step, unless they are a repeat from a rank that took over, or a
         node that was away."""
         if event["generation"] < self._reached_in or event["step"] < self.job["step"]:
             return
         self._reached_in = event["generation"]
         self.job["step"], self.job["epoch"] = event["step"], event["epoch"]
-        values = {n: value for n, value in event.items() if type(value) in _NUMBERS}
+        # Only the metrics of an event are floats or null.
+        values = {n: value for n, value in event.items() if isinstance(value, float | None)}
         self.metrics.update(numbers(values, event.get(NOT_FINITE)))
 
     def _go_back(self) -> None:
@@ -111,11 +111,11 @@ class JobProgress:
             facts["throughput"] = f"{rate(metrics['throughput'])}/s"
         if waits := data_wait(job, metrics):
             facts["data_wait"] = waits
-        if job.get("eta_s") is not None:
-            facts["eta"] = clock(job["eta_s"])
+        if (eta_s := job.get("eta_s")) is not None:
+            facts["eta"] = clock(eta_s)
         facts["epoch"] = str(job.get("epoch", 0))
         facts["generation"] = str(job.get("generation", 0))
-        newest = (job.get("checkpoints") or {}).get("newest_step")
+        newest = job.get("checkpoints", {}).get("newest_step")
         if job.get("spec", {}).get("script"):  # its epochs and checkpoints are its own matter
             del facts["epoch"]
             facts["standby"] = standby(job)
@@ -181,36 +181,40 @@ def render(progress: JobProgress) -> RenderableType:
     return Group(*parts)
 
 
-def standby(job: Json) -> str:
+def standby(job: types.JobView) -> str:
     """How many ranks of a script have a process ready to take over, and the memory that those hold."""
     if not job["spec"]["standby"]:
         return "off"
-    waiting = [worker["standby"] for worker in job["workers"] if worker.get("standby")]
+    waiting = [one for worker in job["workers"] if (one := worker.get("standby"))]
     if not waiting:
         return "none"
-    ready, memory_bytes = (sum(one[name] for one in waiting) for name in ("ready", "memory_bytes"))
+    ready = sum(one["ready"] for one in waiting)
+    memory_bytes = sum(one["memory_bytes"] for one in waiting)
     return f"{ready} of {len(job['workers'])} ready, {size(memory_bytes)}"
 
 
-def traffic(job: Json) -> str:
+def _timings(job: types.JobView) -> list[types.StepTiming]:
+    return [one for worker in job.get("workers") or () if (one := worker.get("timing"))]
+
+
+def traffic(job: types.JobView) -> str:
     """What all ranks together send in a step; empty if that is nothing, or not known."""
-    timings = [worker.get("timing") or {} for worker in job.get("workers") or ()]
-    sent, uncompressed = (
-        sum(one.get(name) or 0 for one in timings) for name in ("bytes_sent", "bytes_uncompressed")
-    )
+    timings = _timings(job)
+    sent = sum(one.get("bytes_sent") or 0 for one in timings)
+    uncompressed = sum(one.get("bytes_uncompressed") or 0 for one in timings)
     beside = "" if sent == uncompressed else f" ({size(uncompressed)} uncompressed)"
     return f"{size(sent)}/step{beside}" if sent else ""
 
 
-def data_wait(job: Json, metrics: dict[str, float]) -> str:
+def data_wait(job: types.JobView, metrics: dict[str, float]) -> str:
     """The wait for registered datasets that is going on, else that of a step; empty where none are read."""
     workers = job.get("workers") or ()
-    longest: Json = max(workers, key=lambda one: one.get("data_waiting_s") or 0, default={})
-    if (longest.get("data_waiting_s") or 0) >= LEAST_SHOWN_WAIT_S:
+    longest = max(workers, key=lambda one: one.get("data_waiting_s") or 0, default=None)
+    if longest and (longest.get("data_waiting_s") or 0) >= LEAST_SHOWN_WAIT_S:
         problems = [one["data_problem"] for one in (longest, *workers) if one.get("data_problem")]
         why = f": {printable(problems[0])}" if problems else ""
         return f"{clock(longest['data_waiting_s'])} so far (rank {longest['rank']}{why})"
-    means = [(one.get("timing") or {}).get("data_wait_s") for one in workers]
+    means = [one.get("data_wait_s") for one in _timings(job)]
     mean_s = max((one for one in means if one is not None), default=metrics.get("data_wait"))
     return "" if mean_s is None else f"{mean_s * 1000:.0f} ms/step"
 

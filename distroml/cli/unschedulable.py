@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from distroml.client import AsyncClient, Json
+from distroml.client import AsyncClient
 from distroml.errors import DistroMLError
 from distroml.model.nodes.inventory import Inventory
 from distroml.spec.node_labels import NAME_LABEL, selector_text, terms_of
@@ -21,7 +21,7 @@ SECRET_WAIT_S: Final = 3.0
 POLL_S: Final = 0.25
 
 
-async def warning_for(client: AsyncClient, job: Json) -> str:
+async def warning_for(client: AsyncClient, job: types.JobView) -> str:
     """Empty if a node suits the job, or if that cannot be told."""
     deadline_s = time.monotonic() + (SECRET_WAIT_S if job["spec"].get("secrets") else 0.0)
     try:
@@ -34,7 +34,7 @@ async def warning_for(client: AsyncClient, job: Json) -> str:
     return ""
 
 
-def _unmet(job: Json, nodes: list[types.NodeView]) -> str:
+def _unmet(job: types.JobView, nodes: list[types.NodeView]) -> str:
     has = {one["name"]: msgspec.convert(one, Inventory) for one in nodes if one["slots"]}
     selector = selector_text(job["spec"].get("node_selector") or "")
     suited: dict[tuple[str, str], set[str]] = {}

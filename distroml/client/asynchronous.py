@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import AsyncGenerator, Sequence
-from typing import Self
+from typing import TYPE_CHECKING, Self
 
 from distroml.client.calls.accounts import AccountCalls
 from distroml.client.calls.archive import ArchiveCalls
@@ -33,6 +33,9 @@ from distroml.client.calls.webhooks import WebhookCalls
 from distroml.client.calls.worker_groups import WorkerGroupCalls
 from distroml.client.transport.session import DEFAULT_TIMEOUT_S, Json, Transport
 from distroml.client.transport.target import find_target
+
+if TYPE_CHECKING:
+    from distroml.client.types import StreamMessage
 
 __all__ = ["AsyncClient", "Json"]
 
@@ -99,7 +102,7 @@ class AsyncClient(
 
     def stream(
         self, job_id: str, cursor: str | None = None, *, types: Sequence[str] = ()
-    ) -> AsyncGenerator[Json, None]:
+    ) -> AsyncGenerator[StreamMessage, None]:
         """Events of a job, through the end event; goes on at another node when one dies.
 
         Args:
@@ -112,6 +115,8 @@ class AsyncClient(
         """
         return self._transport.stream(job_path(job_id), cursor, types)
 
-    def stream_logs(self, job_id: str, cursor: str | None = None) -> AsyncGenerator[Json, None]:
+    def stream_logs(
+        self, job_id: str, cursor: str | None = None
+    ) -> AsyncGenerator[StreamMessage, None]:
         """As ``stream``, with only the events ``log`` and ``end``."""
         return self._transport.stream(job_path(job_id, "logs"), cursor, ())

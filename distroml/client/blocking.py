@@ -7,7 +7,7 @@ import os
 import threading
 from collections.abc import AsyncGenerator, Callable, Coroutine, Iterator, Sequence
 from concurrent.futures import Future
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from distroml.client.asynchronous import AsyncClient, Json
 from distroml.client.calls.accounts import BlockingAccountCalls
@@ -28,6 +28,9 @@ from distroml.client.calls.voters import BlockingVoterCalls
 from distroml.client.calls.webhooks import BlockingWebhookCalls
 from distroml.client.calls.worker_groups import BlockingWorkerGroupCalls
 from distroml.client.transport.session import DEFAULT_TIMEOUT_S
+
+if TYPE_CHECKING:
+    from distroml.client.types import StreamMessage
 
 __all__ = ["SAVE_TIMEOUT_S", "AsyncClient", "Client", "Json"]
 
@@ -101,15 +104,15 @@ class Client(
 
     def stream(
         self, job_id: str, cursor: str | None = None, *, types: Sequence[str] = ()
-    ) -> Iterator[Json]:
+    ) -> Iterator[StreamMessage]:
         """See ``AsyncClient.stream``."""
         return self._each(self._client.stream(job_id, cursor, types=types))
 
-    def stream_logs(self, job_id: str, cursor: str | None = None) -> Iterator[Json]:
+    def stream_logs(self, job_id: str, cursor: str | None = None) -> Iterator[StreamMessage]:
         """See ``AsyncClient.stream_logs``."""
         return self._each(self._client.stream_logs(job_id, cursor))
 
-    def _each(self, events: AsyncGenerator[Json, None]) -> Iterator[Json]:
+    def _each(self, events: AsyncGenerator[StreamMessage, None]) -> Iterator[StreamMessage]:
         try:
             while (event := self._run(_next(events))) is not None:
                 yield event
@@ -142,5 +145,5 @@ def run_on(client: Client, work: Callable[[AsyncClient], Coroutine[Any, Any, _T]
     return client._run(work(client._client))
 
 
-async def _next(events: AsyncGenerator[Json, None]) -> Json | None:
+async def _next(events: AsyncGenerator[StreamMessage, None]) -> StreamMessage | None:
     return await anext(events, None)

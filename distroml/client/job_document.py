@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from distroml.spec.tracking import TrackerStatus
+
+if TYPE_CHECKING:
+    from distroml.client import types
 
 NOT_FINITE = "not_finite"
 """Member of an answer that says which of its metrics are null since JSON has no NaN and no infinities."""
@@ -47,7 +50,7 @@ def figure(answer: Mapping[str, Any], name: str, form: str) -> str | None:
     return None if value is None else format(float(value), form)
 
 
-def shown_tags(job: Mapping[str, Any]) -> str:
+def shown_tags(job: types.JobView | types.RunView) -> str:
     """Such as ``baseline, data=v2``."""
     tags = job.get("tags", {})  # older nodes have none
     return ", ".join(f"{name}={value}" if value else name for name, value in tags.items())

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Sequence
 from enum import Enum, auto
 from typing import TYPE_CHECKING
 
-from distroml.client.asynchronous import AsyncClient, Json
+from distroml.client.asynchronous import AsyncClient
 from distroml.errors import InvalidRequest, NotFound
 from distroml.model import TERMINAL
 from distroml.model.jobs.lineage import Link, not_continued
@@ -134,17 +134,17 @@ def _listed(jobs: Sequence[types.JobView]) -> str:
 
 async def find_job(
     client: AsyncClient, reference: str, use: Use, project: str | None, tell: Tell
-) -> Json:
+) -> types.JobView:
     """The job that ``reference`` means, as it is now."""
     if not reference:
         raise InvalidRequest("The job id is empty; see 'distroml jobs'.")
     try:
-        return dict(await client.job(reference))
+        return await client.job(reference)
     except (NotFound, InvalidRequest):
         pass
     named = await _jobs(client, reference) if len(reference) <= MAX_NAME else []
     found = choose(reference, named or await _jobs(client), use, project, tell)
-    return dict(await client.job(found["job_id"]))
+    return await client.job(found["job_id"])
 
 
 async def _jobs(client: AsyncClient, name: str | None = None) -> list[types.JobView]:

@@ -6,7 +6,7 @@ import contextlib
 import shlex
 from collections.abc import Mapping
 from dataclasses import replace
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
@@ -19,11 +19,14 @@ from distroml.spec import JobSpec
 from distroml.spec.launchers import without_launcher
 from distroml.spec.scripts import command_of
 
+if TYPE_CHECKING:
+    from distroml.client import types
+
 _LAYOUT: Final = ("workers", "min_workers", "nodes", "one_node")
 """A launcher that is given a number of ranks decides all of these resources, also by the options that it lacks."""
 
 
-def inherited(job: Json, command: str | None, *, same_code: bool) -> Json:
+def inherited(job: types.JobView, command: str | None, *, same_code: bool) -> Json:
     """The description of a job that continues ``job``, before any option has changed it.
 
     Args:
@@ -80,7 +83,7 @@ def prepare_again(described: Mapping[str, Any], how_same_code: str) -> Submissio
     return replace(submission, notes=[runs, *submission.notes])
 
 
-def _check(job: Json) -> None:
+def _check(job: types.JobView) -> None:
     job_id, script = job["job_id"], job["spec"].get("script")
     named = f"Job {job_id} ({job['name']})"
     if script is None:
@@ -99,7 +102,7 @@ def _check(job: Json) -> None:
         )
 
 
-def _labels(job: Json) -> Json:
+def _labels(job: types.JobView) -> Json:
     """As they are now: the specification has those that it was submitted with."""
     return {name: job[name] for name in ("tags", "notes", "group")}
 

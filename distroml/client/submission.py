@@ -12,7 +12,7 @@ import shlex
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from distroml.client.asynchronous import AsyncClient, Json
 from distroml.client.code.ignoring import IGNORE_FILE
@@ -25,6 +25,9 @@ from distroml.spec import JobSpec, convert_spec
 from distroml.spec.labels import with_plain_tags
 from distroml.spec.launchers import is_accelerate, python_command, without_launcher
 from distroml.spec.scripts import MAY_SPREAD, asks_for_one_node, command_of
+
+if TYPE_CHECKING:
+    from distroml.client import types
 
 MAX_DERIVED_NAME_CHARACTERS: Final = 48
 _SHELLS: Final = frozenset({"bash", "sh", "zsh"})
@@ -39,7 +42,7 @@ class Submission:
     notes: Sequence[str] = ()
     """What its user should know."""
 
-    def notes_on(self, job: Json) -> list[str]:
+    def notes_on(self, job: types.JobView) -> list[str]:
         """What its user should know of the job that it has become."""
         spec = job.get("spec", {})
         granted = spec.get("resources", {})
@@ -55,24 +58,24 @@ class Submission:
             return [f"Job {old} has no files, so this one begins with its code alone."]
         return []
 
-    async def send(self, client: AsyncClient) -> Json:
+    async def send(self, client: AsyncClient) -> types.JobView:
         """Upload the code and submit. Returns the new job."""
         try:
             return await self._send_once(client)
         except CodeMissing:  # the nodes that had taken it were lost in between
             return await self._send_once(client)
 
-    async def _send_once(self, client: AsyncClient) -> Json:
+    async def _send_once(self, client: AsyncClient) -> types.JobView:
         code = {"code": await client.upload_code(self.package)} if self.package else {}
         try:
-            return dict(await client.submit(self.document | code))
+            return await client.submit(self.document | code)
         except InvalidSpec as error:
             if error.field != "resources.one_node" or not self._has_nodes_1:
                 raise
         # A cluster below level 8 has always taken ``nodes: 1``. ``notes_on`` tells what it cannot promise.
         resources = dict(self.document["resources"])
         resources.pop("one_node", None)
-        return dict(await client.submit(self.document | code | {"resources": resources}))
+        return await client.submit(self.document | code | {"resources": resources})
 
     @property
     def _has_nodes_1(self) -> bool:

@@ -1100,6 +1100,71 @@ class StacksView(TypedDict):
     left_out: int
 
 
+class MetricMessage(TypedDict):
+    type: Literal["metric"]
+    step: int
+    epoch: int
+    generation: int
+    rank: int
+    at: str
+    cursor: str
+    not_finite: NotRequired[dict[str, str]]
+
+
+class StateMessage(TypedDict):
+    type: Literal["state"]
+    status: str
+    outcome: NotRequired[str | None]
+    reason: str
+    generation: int
+    index: int
+    at: str
+    cursor: str
+
+
+class CheckpointMessage(TypedDict):
+    type: Literal["checkpoint"]
+    event: str
+    step: int
+    reason: str
+    index: int
+    at: str
+    cursor: str
+
+
+class LogMessage(TypedDict):
+    type: Literal["log"]
+    rank: int
+    generation: int
+    line: str
+    at: str
+    cursor: str
+
+
+class ResourceMessage(TypedDict):
+    type: Literal["resource"]
+    workers: list[WorkerView]
+    slots_total: int
+    slots_free: int
+    nodes: dict[str, str]
+    step: int
+    total_steps: int | None
+    epoch: int
+    eta_s: float | None
+    reason: NotRequired[str]
+
+
+class EndMessage(TypedDict):
+    type: Literal["end"]
+    status: str
+    outcome: NotRequired[str | None]
+    reason: str
+    cursor: str
+
+
+StreamMessage = MetricMessage | StateMessage | CheckpointMessage | LogMessage | ResourceMessage | EndMessage
+
+
 class TokenView(TypedDict):
     token_id: str
     name: str

@@ -15,11 +15,11 @@ import socket
 import warnings
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import msgspec
 
-from distroml.client import AsyncClient, Client, Json
+from distroml.client import AsyncClient, Client
 from distroml.client.blocking import run_on, start_on
 from distroml.client.calls.base import new_key
 from distroml.client.calls.worker_groups import WAIT_TIMEOUT_S
@@ -47,6 +47,9 @@ from distroml.runtime.datasets.order.shards import DataShard, Sharding
 from distroml.runtime.storage.stores.interface import Buffer, MissingFile
 from distroml.runtime.storage.stores.opening import open_place
 from distroml.sdk.placement import placement
+
+if TYPE_CHECKING:
+    from distroml.client import types
 
 HEARTBEATS_PER_TIMEOUT = 6
 MAX_HEARTBEAT_INTERVAL_S = 10.0
@@ -95,7 +98,7 @@ class TrainingOrchestrator:
         self._heartbeat_timeout_s = heartbeat_timeout_s
         self._client: Client | None = Client(coordinator_url, token=token)
         self._pid = os.getpid()
-        self._registration: Json | None = None
+        self._registration: types.RegistrationView | None = None
         self._next_session = new_key()
         """Kept until it is answered: a registration that failed may have taken effect."""
         self._ip, self._port = "", 0
@@ -112,16 +115,16 @@ class TrainingOrchestrator:
     async def __aexit__(self, *_: object) -> None:
         await self.close()
 
-    async def register_worker(self, ip: str = "", port: int = 0) -> Json:
+    async def register_worker(self, ip: str = "", port: int = 0) -> types.RegistrationView:
         """Take the rank and begin to send heartbeats; does not wait for other ranks, who find the address in ``workers``."""
         self._ip, self._port = ip, port
         return await self._register()
 
-    async def heartbeat(self) -> Json:
+    async def heartbeat(self) -> types.HeartbeatView:
         """Send one more heartbeat now, to learn whether this process still counts and which ranks are ``lost``."""
         return await self._run(lambda client: client.heartbeat(self._worker))
 
-    async def workers(self) -> list[Json]:
+    async def workers(self) -> list[types.ExternalWorkerView]:
         """The workers of the current generation with their addresses, by rank; all of them after a barrier."""
         return [one for one in (await self._describe())["workers"] if one["member"]]
 
@@ -245,7 +248,7 @@ class TrainingOrchestrator:
         await asyncio.to_thread(self._close)
 
     @property
-    def _worker(self) -> Json:
+    def _worker(self) -> types.RegistrationView:
         if self._registration is None:
             raise Conflict(f"'{self.worker_id}' is not registered; await register_worker() first.")
         return self._registration
@@ -257,8 +260,8 @@ class TrainingOrchestrator:
             )
         return await asyncio.wrap_future(start_on(self._client, work))
 
-    async def _register(self, damaged_step: int | None = None) -> Json:
-        async def register(client: AsyncClient) -> Json:
+    async def _register(self, damaged_step: int | None = None) -> types.RegistrationView:
+        async def register(client: AsyncClient) -> types.RegistrationView:
             async with self._in_round:
                 worker = await client.register_worker(
                     self.group,
@@ -277,11 +280,11 @@ class TrainingOrchestrator:
             if self._beating is not None:
                 self._beating.cancel()
             self._beating = asyncio.create_task(self._beat(client, worker))
-            return dict(worker)
+            return worker.copy()
 
         return await self._run(register)
 
-    async def _read(self, place: str | Path, committed: Json) -> LoadedBytes:
+    async def _read(self, place: str | Path, committed: types.GroupCheckpointView) -> LoadedBytes:
         step, (file,) = committed["step"], committed["files"]
         try:
             data = await asyncio.to_thread(
@@ -295,10 +298,12 @@ class TrainingOrchestrator:
         self._committed_path = file["path"]
         return LoadedBytes(step, data)
 
-    async def _go_back(self, place: str | Path, group: Json, damage: StoreError) -> LoadedBytes:
+    async def _go_back(
+        self, place: str | Path, group: types.WorkerGroupView, damage: StoreError
+    ) -> LoadedBytes:
         """Have the group give up its newest checkpoint. The one before is read first, so a wrong ``place`` costs nothing."""
         newest, previous = group["checkpoint"], group["previous_checkpoint"]
-        if previous is None or previous["world_size"] != newest["world_size"]:
+        if newest is None or previous is None or previous["world_size"] != newest["world_size"]:
             raise damage
         try:
             loaded = await self._read(place, previous)
@@ -312,13 +317,15 @@ class TrainingOrchestrator:
         warnings.warn(news, RuntimeWarning, stacklevel=3)
         return loaded
 
-    async def _describe(self, rank: int | None = None) -> Json:
+    async def _describe(self, rank: int | None = None) -> types.WorkerGroupView:
         project = self._worker["project"]
         return await self._run(
             lambda client: client.worker_group(self.group, project=project, rank=rank)
         )
 
-    async def _next_round(self, what: str, arrive: Callable[[AsyncClient], Awaitable[Json]]) -> Any:
+    async def _next_round(
+        self, what: str, arrive: Callable[[AsyncClient], Awaitable[types.WaitView]]
+    ) -> Any:
         async def in_turn(client: AsyncClient) -> Any:
             async with self._in_round:
                 value = self._value(what, await arrive(client))
@@ -327,14 +334,14 @@ class TrainingOrchestrator:
 
         return await self._run(in_turn)
 
-    def _value(self, what: str, answer: Json) -> Any:
+    def _value(self, what: str, answer: types.WaitView) -> Any:
         if not answer["done"]:
             raise BarrierTimeout(
                 f"Group '{self.group}': {name_ranks(answer['missing'])} did not reach {what} in time."
             )
         return answer["value"]
 
-    async def _beat(self, client: AsyncClient, worker: Json) -> None:
+    async def _beat(self, client: AsyncClient, worker: types.RegistrationView) -> None:
         interval_s = min(
             self._heartbeat_timeout_s / HEARTBEATS_PER_TIMEOUT, MAX_HEARTBEAT_INTERVAL_S
         )

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, cast
 import numpy as np
 from blake3 import blake3
 
-from distroml.client import Client, Json
+from distroml.client import Client
 from distroml.client.calls.datasets import DONE
 from distroml.client.code.preparing import Place
 from distroml.client.transport.target import default_project
@@ -57,7 +57,7 @@ class DatasetRegistry:
         *,
         timeout_s: float | None = None,
         **parsing: Any,
-    ) -> Json:
+    ) -> types.DatasetView:
         """Register the files at a path or URL, and return the version once it is there.
 
         Args:
@@ -85,7 +85,7 @@ class DatasetRegistry:
             task = client.wait_for_dataset(task["job_id"], timeout_s)
         if task["status"] != DONE:
             raise InvalidDataset(task["reason"])
-        return cast(Json, task["dataset"])
+        return cast("types.DatasetView", task["dataset"])
 
     def get_shard(
         self, name: str, worker_rank: int, epoch: int = 0, world_size: int | None = None

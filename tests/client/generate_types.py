@@ -37,7 +37,7 @@ def document() -> Schema:
 
 
 def source(described: Schema) -> str:
-    """The module with a type for each successful JSON response, and for all that is in one."""
+    """The module with a type for each successful JSON response and stream message, and for all that is in one."""
     types = _Types(described["components"]["schemas"])
     # Sorted, so that the order of the routes does not change the file.
     for schema in sorted(_responses(described), key=json.dumps):
@@ -52,6 +52,9 @@ def _responses(described: Schema) -> Iterator[Schema]:
                 body = response.get("content", {}).get("application/json", {})
                 if status.startswith("2") and "schema" in body:
                     yield body["schema"]
+                if "text/event-stream" in response.get("content", {}):
+                    event = response["content"]["text/event-stream"]["schema"]
+                    yield event["properties"]["data"]["contentSchema"]
 
 
 class _Types:

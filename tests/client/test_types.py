@@ -11,6 +11,8 @@ from typing import Any, get_type_hints, is_typeddict
 import pytest
 
 from distroml.client import AsyncClient, types
+from distroml.client.calls import backups
+from distroml.model import backup_file
 from distroml.security.tokens import ID_DIGITS
 from tests.client import generate_types
 from tests.client.generate_types import Schema
@@ -54,6 +56,12 @@ def test_keys_that_are_optional_null_or_keywords_keep_their_meaning() -> None:
     assert made["Row"].__optional_keys__ == {"tags"}
 
 
+def test_a_backup_is_described_by_the_fields_of_its_header() -> None:
+    more = {"files": int, "size_bytes": int, "missing": backups.MissingFiles}
+    assert get_type_hints(backups.BackupDescription) == get_type_hints(backup_file.Header) | more
+    assert get_type_hints(backups.MissingFiles) == get_type_hints(backup_file.Missing)
+
+
 class _Asked(Exception):
     """Ends a method at its first request; has the HTTP method and the path."""
 
@@ -63,7 +71,14 @@ class _Recorder:
         raise _Asked(method.lower(), path)
 
 
-_ARGUMENTS: dict[str, Any] = {"step": 1, "samples": 1, "shard_size": 1, "spec": {}}
+_WORKER = {"project": "p", "group": "g", "rank": 0, "session": "s"}
+_ARGUMENTS: dict[str, Any] = {
+    "step": 1,
+    "samples": 1,
+    "shard_size": 1,
+    "spec": {},
+    "worker": _WORKER,
+}
 _NOT_ITS_FIRST_REQUEST = {"checkpoint_now", "prepare_dataset"}
 _RETURNED = {
     name: returned.removeprefix("types.")
@@ -88,8 +103,13 @@ async def test_each_method_declares_the_response_of_the_route_that_it_calls() ->
             for one in inspect.signature(method).parameters.values()
             if one.default is one.empty and one.kind is one.POSITIONAL_OR_KEYWORD
         ]
+        keywords = {
+            one.name: 1
+            for one in inspect.signature(method).parameters.values()
+            if one.default is one.empty and one.kind is one.KEYWORD_ONLY
+        }
         with pytest.raises(_Asked) as asked:
-            await method(*arguments)
+            await method(*arguments, **keywords)
         assert _documented(paths, *asked.value.args) == {declared}, name
 
 

@@ -6,7 +6,7 @@ import math
 from collections.abc import Mapping
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Final, Literal
+from typing import TYPE_CHECKING, Annotated, Final, Literal
 
 from cyclopts import Parameter
 
@@ -230,7 +230,7 @@ def audit(
     return 0
 
 
-def _described(holder: Mapping[str, Any]) -> str:
+def _described(holder: types.TokenView | types.CallerView) -> str:
     """A token or a caller, as a part of a sentence."""
     token_id = f" (token {holder['token_id']})" if holder["token_id"] else ""
     until = f", until {local_time(holder['expires_at'])}" if holder["expires_at"] else ""

@@ -13,7 +13,7 @@ from distroml.cli.commands.jobs import MAX_LISTED, show_job, show_jobs
 from distroml.cli.context import Context, Ctx, local_time, print_json, print_table, with_subcommands
 from distroml.cli.selectors import Switch, check_limit, chosen_project
 from distroml.cli.terminal import note, say
-from distroml.client import AsyncClient, Json
+from distroml.client import AsyncClient
 
 if TYPE_CHECKING:
     from distroml.client import types
@@ -46,8 +46,8 @@ def ls(
     """
     check_limit(limit, MAX_LISTED)
 
-    async def work(client: AsyncClient) -> Json:
-        runs: list[Json] = []
+    async def work(client: AsyncClient) -> types.ArchivedRunList:
+        runs: list[types.ArchivedRunView] = []
         cursor = None
         while True:
             page = await client.archived_runs(
@@ -122,13 +122,13 @@ def _answer(
     return 0
 
 
-def _show_runs(page: Json) -> None:
+def _show_runs(page: types.ArchivedRunList) -> None:
     show_jobs(page["runs"])
     if page["next_cursor"] is not None:
         note(f"There are more than {len(page['runs'])} runs; see --limit.")
 
 
-def _show_run(run: Json) -> None:
+def _show_run(run: types.ArchivedRunView) -> None:
     show_job(run)
     say(f"{'forgotten':<12} {local_time(run['forgotten_at'])}")
 

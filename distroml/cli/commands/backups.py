@@ -6,8 +6,7 @@ from datetime import datetime
 from pathlib import Path
 
 from distroml.cli.context import Ctx
-from distroml.client import Json
-from distroml.client.calls.backups import verify_backup
+from distroml.client.calls.backups import BackupDescription, verify_backup
 from distroml.common.text.quantities import counted
 from distroml.common.text.sizes import size
 from distroml.errors import Conflict, InvalidRequest, NotFound, StoreError
@@ -48,7 +47,7 @@ def backup(
     return 0
 
 
-def _lines(file: Path, made: Json) -> list[str]:
+def _lines(file: Path, made: BackupDescription) -> list[str]:
     at = datetime.fromtimestamp(made["at"]).astimezone()
     with_files = f" and {counted(made['files'], 'file')}" if made["with_files"] else ""
     without = "" if made["with_files"] else "the files on the nodes' disks (--files), "

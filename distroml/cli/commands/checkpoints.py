@@ -433,12 +433,12 @@ def _with_step(
     return work
 
 
-def _status(row: Mapping[str, Any]) -> str:
+def _status(row: types.CheckpointView) -> str:
     return f"{row.get('status')}{', not finite' if row.get('finite') is False else ''}"
 
 
-def _metric(row: Mapping[str, Any]) -> str:
-    value = row.get("metric")
+def _metric(row: types.CheckpointView) -> str:
+    value: float | str | None = row.get("metric")
     if value is None:
         value = row.get("metric_not_finite")  # a text that float understands
     return "-" if value is None else f"{float(value):.6g}"

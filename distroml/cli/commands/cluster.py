@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from distroml.cli.context import Ctx, print_json, print_table
 from distroml.cli.durations import parse_duration
@@ -33,16 +32,16 @@ def cluster(*, ctx: Ctx) -> int:
     With --json: the API's responses under "leader", "nodes" and "resources".
     """
 
-    async def work(client: AsyncClient) -> dict[str, Any]:
-        answers = await asyncio.gather(client.leader(), client.nodes(), client.resources())
-        return dict(zip(("leader", "nodes", "resources"), answers, strict=True))
+    async def work(
+        client: AsyncClient,
+    ) -> tuple[types.LeaderView, types.NodeList, types.ResourcesView]:
+        return await asyncio.gather(client.leader(), client.nodes(), client.resources())
 
-    answer = ctx.run(work)
+    leader, page, resources = ctx.run(work)
     if ctx.json:
-        print_json(answer)
+        print_json({"leader": leader, "nodes": page, "resources": resources})
         return 0
-    leader, listed = answer["leader"], answer["nodes"]["nodes"]
-    slots, by_status = answer["resources"]["slots"], answer["resources"]["jobs"]
+    listed, slots, by_status = page["nodes"], resources["slots"], resources["jobs"]
     alive = sum(node["status"] == NodeStatus.ALIVE for node in listed)
     counts = ", ".join(f"{count} {status}" for status, count in by_status.items() if count)
     say(f"leader  {leader['leader'] or 'none (an election runs)'}, term {leader['term']}")
@@ -50,7 +49,7 @@ def cluster(*, ctx: Ctx) -> int:
     say(f"slots   {slots['used']} of {slots['total']} in use")
     say(f"jobs    {counts or 'none'}")
     say()
-    print_nodes(answer["nodes"])
+    print_nodes(page)
     return 0
 
 
@@ -147,7 +146,7 @@ def _memory(node: types.NodeView) -> str:
     return f"{used} of {size(limit)}" if limit else used
 
 
-def _reason(row: Mapping[str, Any]) -> str:
+def _reason(row: types.NodeView) -> str:
     age_s = row.get("heartbeat_age_s")
     if row["status"] == NodeStatus.ALIVE and age_s is not None and not row["connected"]:
         # Without a majority nobody can change its status.
@@ -158,7 +157,7 @@ def _reason(row: Mapping[str, Any]) -> str:
     left = f"{row['notice_s']:.0f} s left" if row.get("notice_s") else ""
     is_down = row["status"] in GONE
     drained = "drained, even after it comes back" if row.get("drained") and is_down else ""
-    aside = (row.get("set_aside") or {}).get("reason")
+    aside = set_aside["reason"] if (set_aside := row.get("set_aside")) else None
     return "; ".join(filter(None, (aside, row["reason"], drained, left, warning)))
 
 

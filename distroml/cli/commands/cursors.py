@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any
+from typing import TYPE_CHECKING
 
 from distroml.cli.context import print_table
 from distroml.cli.terminal import note, say
-from distroml.client import Json
+
+if TYPE_CHECKING:
+    from distroml.client import types
 
 SHOWN_DIGEST_CHARACTERS = 12
 
 
-def cursor_lines(checkpoint: Mapping[str, Any]) -> list[tuple[str, str]]:
+def cursor_lines(checkpoint: types.CheckpointDetail) -> list[tuple[str, str]]:
     """Names and values. Of data that is not registered, only epoch and batch are known."""
     cursor, data = checkpoint["cursor"], checkpoint.get("data")  # older nodes do not say
     place = f"epoch {cursor['epoch']}, next batch {cursor['batch']}"
@@ -22,7 +23,7 @@ def cursor_lines(checkpoint: Mapping[str, Any]) -> list[tuple[str, str]]:
     return [("data", place), *(("dataset", _dataset(one)) for one in data["datasets"])]
 
 
-def _dataset(one: Json) -> str:
+def _dataset(one: types.DatasetRead) -> str:
     consumed, samples = one["samples_consumed"], one["samples"]
     return (
         f"{one['dataset']} {one['digest'][:SHOWN_DIGEST_CHARACTERS]}: {consumed:,} consumed, "
@@ -30,7 +31,7 @@ def _dataset(one: Json) -> str:
     )
 
 
-def show_places(checkpoint: Mapping[str, Any]) -> None:
+def show_places(checkpoint: types.CheckpointDetail) -> None:
     """Print what each logical shard reads next, if that is known."""
     if not (data := checkpoint.get("data")):
         return
@@ -38,7 +39,7 @@ def show_places(checkpoint: Mapping[str, Any]) -> None:
     print_table(
         ("SHARD", "DATASET", "EPOCH", "NEXT FILE", "SAMPLE", "ID"),
         (
-            [one[name] for name in ("shard", "dataset", "epoch", "file", "sample", "id")]
+            (one["shard"], one["dataset"], one["epoch"], one["file"], one["sample"], one["id"])
             for one in places
         ),
         empty="No shard has a sample of the next batch.",

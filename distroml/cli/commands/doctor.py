@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from distroml.cli.context import Ctx
-from distroml.client import AsyncClient, Json
+from distroml.client import AsyncClient
+from distroml.client.calls.doctor import DoctorReport
 
 
 def doctor(*, strict: bool = False, ctx: Ctx) -> int:
@@ -16,13 +17,13 @@ def doctor(*, strict: bool = False, ctx: Ctx) -> int:
     Args:
         strict: exit with 1 for a warning too.
     """
-    answer = ctx.run(AsyncClient.doctor)
-    ctx.show(answer, *_lines(answer))
-    return int(bool(answer["errors"] or (strict and answer["warnings"])))
+    report = ctx.run(AsyncClient.doctor)
+    ctx.show(report, *_lines(report))
+    return int(bool(report["errors"] or (strict and report["warnings"])))
 
 
-def _lines(answer: Json) -> Iterator[str]:
-    for check, findings in answer["checks"].items():
+def _lines(report: DoctorReport) -> Iterator[str]:
+    for check, findings in report["checks"].items():
         if not findings:
             yield f"{'ok':8} {check}"
         for one in findings:
@@ -30,6 +31,6 @@ def _lines(answer: Json) -> Iterator[str]:
             yield f"{one['severity']:8} {check}: {where}{one['problem']}"
             if one["advice"]:
                 yield f"{'':8} {one['advice']}"
-    seen = f", as node {answer['seen_from']} sees the cluster" if answer["seen_from"] else ""
+    seen = f", as node {report['seen_from']} sees the cluster" if report["seen_from"] else ""
     yield ""
-    yield f"Errors: {answer['errors']}, warnings: {answer['warnings']}{seen}."
+    yield f"Errors: {report['errors']}, warnings: {report['warnings']}{seen}."

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Annotated, Any, Literal
+from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING, Annotated, Literal
 
 from cyclopts import Parameter
 
@@ -160,10 +160,10 @@ def _rows(compared: types.Comparison) -> Iterator[Sequence[object]]:
         yield f"  {metric['best_is']}", *_bests(metric)
 
 
-def _bests(metric: Mapping[str, Any]) -> Iterator[str | None]:
+def _bests(metric: types.ComparedMetric) -> Iterator[str | None]:
     values = [one["best"] if one else None for one in metric["runs"]]
     for one, value in zip(metric["runs"], values, strict=True):
-        if value is None:
+        if one is None or value is None:
             yield None
         else:
             wins = one["run_id"] == metric["best_run"] and values.count(value) == 1

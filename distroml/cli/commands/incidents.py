@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
-from typing import Any
+from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING
 
 from distroml.cli.commands.stacks import print_stacks
 from distroml.cli.context import Ctx, JobReference, print_json, print_table
 from distroml.cli.lookup import find_job
 from distroml.cli.terminal import log_line, say
-from distroml.client import AsyncClient, Json
+from distroml.client import AsyncClient
 from distroml.errors import NotFound
+
+if TYPE_CHECKING:
+    from distroml.client import types
 
 PHASES = ("detect", "decide", "abort", "rendezvous", "restore", "first_step", "total")
 _NUMBERS = ("STEPS LOST", *(f"{phase.upper().replace('_', ' ')} ms" for phase in PHASES))
@@ -24,7 +27,7 @@ def incidents(job_id: JobReference, /, *, stacks: int | None = None, ctx: Ctx) -
         stacks: show only the stacks of the incident with this number.
     """
 
-    async def work(client: AsyncClient) -> tuple[Json, Mapping[str, Any]]:
+    async def work(client: AsyncClient) -> tuple[types.JobView, types.IncidentList]:
         job = await find_job(client, job_id)
         return job, await client.incidents(job["job_id"])
 
@@ -32,7 +35,7 @@ def incidents(job_id: JobReference, /, *, stacks: int | None = None, ctx: Ctx) -
     hangs = {
         row["number"]: taken
         for row in page["incidents"]
-        if (taken := (row.get("cause") or {}).get("stacks"))
+        if (taken := row.get("cause", {}).get("stacks"))
     }
     if stacks is not None and stacks not in hangs:
         others = f"these have: {', '.join(map(str, hangs))}" if hangs else "only hangs have them"
@@ -50,9 +53,9 @@ def incidents(job_id: JobReference, /, *, stacks: int | None = None, ctx: Ctx) -
     return 0
 
 
-def print_incidents(rows: Iterable[Mapping[str, Any]], job: Json | None = None) -> None:
+def print_incidents(rows: Iterable[types.IncidentView], job: types.JobView | None = None) -> None:
     """The table of a job's incidents; a recovery that is not over shows ``-``."""
-    trouble = _not_finite_text(job or {})
+    trouble = _not_finite_text(job) if job else ""
     print_table(
         COLUMNS,
         (
@@ -73,7 +76,7 @@ def print_incidents(rows: Iterable[Mapping[str, Any]], job: Json | None = None) 
         say(trouble)
 
 
-def _not_finite_text(job: Json) -> str:
+def _not_finite_text(job: types.JobView) -> str:
     """What is wrong with a job's numbers; empty if nothing is known to be."""
     if step := job.get("not_finite_step"):
         return f"The loss was first not finite at step {step}."
@@ -83,20 +86,20 @@ def _not_finite_text(job: Json) -> str:
     return f"The newest loss is {loss}." if loss else ""
 
 
-def _print_hang(number: int, taken: Json) -> None:
+def _print_hang(number: int, taken: types.Stacks) -> None:
     say(f"Incident {number}, the stacks before the ranks were ended (most recent call last):")
     print_stacks(taken)
 
 
-def _print_first_error(rows: Sequence[Json]) -> None:
+def _print_first_error(rows: Sequence[types.IncidentView]) -> None:
     """Print the last failed worker's own output: its traceback, else its last lines."""
     for row in reversed(rows):
-        cause = row.get("cause") or {}
-        said = (cause.get("traceback") or "").splitlines() or cause.get("last_lines") or ()
-        if said:
+        cause = row.get("cause", {})
+        output = (cause.get("traceback") or "").splitlines() or cause.get("last_lines") or ()
+        if output:
             rank, node = cause.get("rank"), cause.get("node")
             say()
             say(f"Incident {row['number']}, rank {rank} on {node}:")
-            for line in said:
+            for line in output:
                 say(f"  {log_line(line, colours=False)}")
             return

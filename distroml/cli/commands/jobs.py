@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator, Mapping
-from typing import TYPE_CHECKING, Any
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING
+
+import msgspec
 
 from distroml.cli.commands.tracking import show_trackers, wait_for_trackers
 from distroml.cli.context import (
@@ -17,7 +19,7 @@ from distroml.cli.lookup import Use, find_job
 from distroml.cli.progress import standby, traffic
 from distroml.cli.selectors import EVERY_JOB, Choice, check_limit
 from distroml.cli.terminal import note, say
-from distroml.client import AsyncClient, Json
+from distroml.client import AsyncClient
 from distroml.client.job_document import NOT_FINITE, figures, shown_status, shown_tags, steps
 from distroml.common.text.sizes import size
 from distroml.model import STOPPED, Platform
@@ -47,7 +49,7 @@ def jobs(*, choice: Choice = EVERY_JOB, limit: int = 50, ctx: Ctx) -> int:
     return 0
 
 
-def show_jobs(listed: list[types.JobView]) -> None:
+def show_jobs(listed: Sequence[types.JobView]) -> None:
     """Project, group and tags have a column only where some job has one."""
     used = [
         name for name in ("project", "group", "tags") if any(name in _labels(job) for job in listed)
@@ -71,14 +73,14 @@ def show_jobs(listed: list[types.JobView]) -> None:
     print_table(columns, rows, empty="No jobs.", right=counts)
 
 
-def show_labels(job: Mapping[str, Any]) -> None:
+def show_labels(job: types.JobView | types.RunView) -> None:
     """Print whose a job is and what people have noted about it."""
     for name, value in _labels(job).items():
         for number, line in enumerate(value.splitlines()):
             say(f"{'' if number else name:<12} {line}")
 
 
-def _labels(job: Mapping[str, Any]) -> dict[str, str]:
+def _labels(job: types.JobView | types.RunView) -> dict[str, str]:
     found = {
         "project": None if job.get("project") == DEFAULT_PROJECT else job.get("project"),
         "submitted_by": job.get("submitted_by"),
@@ -99,7 +101,7 @@ def job(job_id: JobReference, /, *, ctx: Ctx) -> int:
     return 0
 
 
-def show_job(found: Json) -> None:
+def show_job(found: types.JobView) -> None:
     """Print a job for people."""
     shown = {**found, "status": shown_status(found)}
     for name in ("job_id", "run_id", "name", "status", "reason", "generation", "restarts"):
@@ -107,8 +109,8 @@ def show_job(found: Json) -> None:
     say(f"{'step':<12} {steps(found)}")
     if (step := found.get("not_finite_step")) and not found.get("result"):
         say(f"{'warning':<12} the loss was first not finite at step {step}")
-    layout = found.get("layout") or {}
-    for name, value in (*_program(found), *_strategy(layout)):
+    layout = found.get("layout")
+    for name, value in (*_program(found), *(_strategy(layout) if layout else ())):
         say(f"{name:<12} {value}")
     if sent := traffic(found):
         say(f"{'sent':<12} {sent}")
@@ -119,10 +121,10 @@ def show_job(found: Json) -> None:
         say(f"{'result':<12} {name}: {value}")
     if workers := found.get("workers"):
         say()
-        _show_workers(workers, layout.get("holders", []))
+        _show_workers(workers, layout["holders"] if layout else [])
 
 
-def _program(job: Json) -> Iterator[tuple[str, object]]:
+def _program(job: types.JobView) -> Iterator[tuple[str, object]]:
     """What differs between a script and other jobs, by name."""
     spec = job.get("spec", {})
     if spec.get("script"):
@@ -134,15 +136,15 @@ def _program(job: Json) -> Iterator[tuple[str, object]]:
     yield from ((name, spec[name]) for name in names if spec.get(name))
 
 
-def _strategy(layout: Json) -> Iterator[tuple[str, object]]:
+def _strategy(layout: types.LayoutView) -> Iterator[tuple[str, object]]:
     mesh = ", ".join(f"{axis} {length}" for axis, length in layout.get("mesh", {}).items())
-    shown = layout | {"mesh": mesh}
+    shown = {**layout, "mesh": mesh}
     for name in ("strategy", "mesh", "compression", "warning"):
         if shown.get(name):
             yield name, shown[name]
 
 
-def _show_workers(workers: list[Json], holders: list[list[int]]) -> None:
+def _show_workers(workers: list[types.WorkerView], holders: list[list[int]]) -> None:
     columns = ["RANK", "NODE", "PID", "PHASE", "STEP"]
     rows = [[worker.get(name.lower()) for name in columns] for worker in workers]
     if any(worker.get("standby") for worker in workers):
@@ -161,23 +163,25 @@ def _show_workers(workers: list[Json], holders: list[list[int]]) -> None:
     print_table(columns, rows, empty="", right=("RANK", "PID", "STEP"))
 
 
-def _result(job: Json) -> Iterator[tuple[str, object]]:
+def _result(job: types.JobView) -> Iterator[tuple[str, object]]:
     """What a finished job left behind, by name."""
-    result = job.get("result") or {}
-    if job.get("spec", {}).get("script"):  # it has neither digests nor checkpoints
-        result = {name: value for name, value in result.items() if value}
+    if not (result := job.get("result")):
+        return
+    is_script = job.get("spec", {}).get("script")
     for name, value in result.items():
+        if is_script and not value:  # it has neither digests nor checkpoints
+            continue
         if name == "metrics":
             shown = figures(result, ".6g").items()
             yield name, ", ".join(f"{metric}={number}" for metric, number in shown)
         elif name == "platforms":
-            yield from (("platform", _platform(one)) for one in value)
+            yield from (("platform", _platform(one)) for one in result["platforms"])
         elif name != NOT_FINITE:
             yield name, value
 
 
-def _platform(one: Json) -> str:
-    platform = Platform(**{name: one[name] for name in Platform.__struct_fields__})
+def _platform(one: types.PlatformView) -> str:
+    platform = msgspec.convert(one, Platform)
     return f"{platform}, steps {one['first_step']} to {one['last_step']}"
 
 
@@ -202,7 +206,7 @@ def rm(job_id: JobReference, /, *, ctx: Ctx) -> int:
 def _write(
     ctx: Ctx,
     reference: str,
-    action: Callable[[AsyncClient, str], Awaitable[Mapping[str, Any]]],
+    action: Callable[[AsyncClient, str], Awaitable[Mapping[str, object]]],
     done: str,
     *,
     use: Use = Use.STEER,
@@ -210,7 +214,7 @@ def _write(
 ) -> int:
     """Change a job and print ``done``, or the alternative wording for a job without checkpoints."""
 
-    async def work(client: AsyncClient) -> tuple[Json, Mapping[str, Any]]:
+    async def work(client: AsyncClient) -> tuple[types.JobView, Mapping[str, object]]:
         found = await find_job(client, reference, use)
         if use is Use.DELETE:
             await wait_for_trackers(client, found)

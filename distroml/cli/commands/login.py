@@ -8,7 +8,7 @@ import os
 import sys
 import threading
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 from cyclopts import Parameter
 from msgspec.structs import replace
@@ -16,11 +16,14 @@ from msgspec.structs import replace
 from distroml.cli.context import Context, Ctx, print_json
 from distroml.client.login import oidc as identity
 from distroml.client.login.credentials_file import CredentialsFile, Login
-from distroml.client.transport.session import Json, Transport
+from distroml.client.transport.session import Transport
 from distroml.client.transport.target import GivenToken, SavedToken, Target, find_target, token_in
 from distroml.common.text.printable import printable
 from distroml.errors import ConfigError, DistroMLError, NotBuilt, NotFound
 from distroml.security.tokens import PREFIX
+
+if TYPE_CHECKING:
+    from distroml.client import types
 
 MAX_TOKEN_BYTES = 64 * 1024
 MAX_PORT = 65_535
@@ -60,7 +63,7 @@ def login(
     browser = browser or bool(port)
     oidc = oidc or browser
     target = find_target(_named(urls, ctx), token="", ca_file=ca_file, allow_http=allow_http)
-    options = asyncio.run(_get(target, "/api/sign-in", ctx))
+    options: types.SignInView = asyncio.run(_get(target, "/api/sign-in", ctx))
     made = Login(urls=target.urls, authorities=target.authorities, allow_http=target.allow_http)
     if options["accounts"]:
         target.check_confidential()
@@ -74,7 +77,7 @@ def login(
         made = replace(made, token=token_in(_read_token(options), origin))
     if made.token:
         target = replace(target, token=GivenToken(made.token, origin))
-    caller = asyncio.run(_get(target, "/api/whoami", ctx))
+    caller: types.CallerView = asyncio.run(_get(target, "/api/whoami", ctx))
     file = CredentialsFile.of_user()
     asyncio.run(_save(file, made))
     if ctx.json:
@@ -122,7 +125,7 @@ def _named(urls: str | None, ctx: Context) -> str | None:
     return urls or ctx.url
 
 
-async def _get(target: Target, path: str, ctx: Context) -> Json:
+async def _get(target: Target, path: str, ctx: Context) -> Any:
     transport = Transport(target, ctx.timeout_s)
     try:
         return await transport.call("GET", path)
@@ -134,8 +137,8 @@ async def _get(target: Target, path: str, ctx: Context) -> Json:
         await transport.close()
 
 
-def _provider(options: Json) -> Json:
-    provider: Json | None = options["oidc"]
+def _provider(options: types.SignInView) -> types.OidcView:
+    provider = options["oidc"]
     if not (provider and provider["client_id"]):
         raise ConfigError(
             "This cluster has no identity provider to sign in at (its nodes need --oidc-issuer and "
@@ -160,7 +163,7 @@ def _show(url: str, code: str) -> None:
         ).start()  # it may wait for the browser's end
 
 
-def _read_token(options: Json) -> bytes:
+def _read_token(options: types.SignInView) -> bytes:
     if sys.stdin is None:
         return b""
     if not sys.stdin.isatty():
@@ -192,7 +195,7 @@ async def _forget(file: CredentialsFile, urls: tuple[str, ...] | None) -> list[L
     return gone
 
 
-def _welcome(caller: Json, made: Login) -> str:
+def _welcome(caller: types.CallerView, made: Login) -> str:
     where = ",".join(made.urls)
     if not caller["accounts"]:
         return f"{where} has no accounts and needs no token."

@@ -6,7 +6,7 @@ import asyncio
 import sys
 from collections.abc import Mapping
 from contextlib import aclosing
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 from cyclopts import Parameter
 
@@ -14,10 +14,13 @@ from distroml.cli.commands.watch import NOW, exit_code
 from distroml.cli.context import Ctx, JobReference, print_json, print_json_line
 from distroml.cli.lookup import find_job
 from distroml.cli.terminal import has_colours, log_line, note
-from distroml.client import AsyncClient, Json
+from distroml.client import AsyncClient
 from distroml.client.job_document import shown_status
 from distroml.errors import Unavailable
 from distroml.model import TERMINAL, WAITING, JobStatus
+
+if TYPE_CHECKING:
+    from distroml.client import types
 
 DEFAULT_TAIL = 200
 
@@ -51,7 +54,7 @@ def logs(
             print_json(page)
         else:
             for line in page["lines"]:
-                _show({"type": "log", **line}, rank, as_json=False)
+                _print_line(line, rank)
             if tail and not page["lines"] and not missing:
                 note(f"Job {job['job_id']} ({job['name']}) has no output.")
         return 0
@@ -59,7 +62,7 @@ def logs(
     return ctx.run(work)
 
 
-def unknown_rank(job: Json, rank: int | None) -> str:
+def unknown_rank(job: types.JobView, rank: int | None) -> str:
     """Why there is no output of ``rank`` and never will be; empty if there may be some."""
     workers = job["spec"]["resources"]["workers"]
     if rank is None or rank < workers:
@@ -81,7 +84,10 @@ async def follow_logs(
                 greeted = True
                 for line in (await client.logs(job_id, rank=rank, tail=tail))["lines"]:
                     shown.add(_identity(line))
-                    _show({"type": "log", **line}, rank, as_json)
+                    if as_json:
+                        print_json_line({"type": "log", **line})
+                    else:
+                        _print_line(line, rank)
             if event["type"] == "state":
                 continue  # says where the stream begins
             wanted = event["type"] != "log" or rank in (None, event["rank"])
@@ -90,17 +96,18 @@ async def follow_logs(
     return exit_code(await client.job(job_id))
 
 
-async def follow_script(client: AsyncClient, job: Mapping[str, Any], *, as_json: bool) -> int:
+async def follow_script(client: AsyncClient, job: types.JobView, *, as_json: bool) -> int:
     """All output of a job from its first line, and on standard error what happens to it; returns the exit code."""
-    job_id, status, told = job["job_id"], job["status"], ""
+    job_id, shown = job["job_id"], ""
+    status: str = job["status"]
     try:
         async with aclosing(client.stream(job_id, types=("log", "state", "resource"))) as events:
             async for event in events:
                 _show(event, None, as_json)
                 status = event["status"] if event["type"] == "state" else status
-                if not as_json and (reason := _news(event, status)) and reason != told:
-                    told = reason
-                    note(f"{status}: {told}")
+                if not as_json and (reason := _news(event, status)) and reason != shown:
+                    shown = reason
+                    note(f"{status}: {shown}")
     except (KeyboardInterrupt, asyncio.CancelledError, Unavailable):
         note(
             f"The job keeps running; see 'distroml logs -f {job_id}', or end it with 'distroml stop {job_id}'."
@@ -112,28 +119,28 @@ async def follow_script(client: AsyncClient, job: Mapping[str, Any], *, as_json:
     return exit_code(job)
 
 
-def _news(event: Json, status: str) -> str | None:
+def _news(event: types.StreamMessage, status: str) -> str | None:
     """Why a job has changed or what it waits for. Its submission and its end have lines of their
     own."""
-    has_changed = event["type"] == "state" and status not in (JobStatus.QUEUED, *TERMINAL)
-    waits = event["type"] == "resource" and status in WAITING
-    return event.get("reason") if has_changed or waits else None
+    if event["type"] == "state" and status not in (JobStatus.QUEUED, *TERMINAL):
+        return event["reason"]
+    return event.get("reason") if event["type"] == "resource" and status in WAITING else None
 
 
-def _identity(line: Mapping[str, Any]) -> tuple[object, ...]:
+def _identity(line: Mapping[str, object]) -> tuple[object, ...]:
     return tuple(line.get(name) for name in ("generation", "rank", "at", "line"))
 
 
-def _show(event: Json, rank: int | None, as_json: bool) -> None:
+def _show(event: types.StreamMessage, rank: int | None, as_json: bool) -> None:
     if as_json:
         print_json_line(event)
     elif event["type"] == "log":
-        prefix = "" if rank is not None else f"[{event['rank']}] "
-        _write(prefix, event["line"])
+        _print_line(event, rank)
 
 
-def _write(prefix: str, line: str) -> None:
+def _print_line(entry: types.LogLineView, rank: int | None) -> None:
     """Print a worker's line; on a terminal, without control sequences."""
+    prefix, line = "" if rank is not None else f"[{entry['rank']}] ", entry["line"]
     if sys.stdout.isatty():
         sys.stdout.write(f"{prefix}{log_line(line, colours=has_colours())}\n")
         sys.stdout.flush()

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from distroml.cli.context import Ctx, JobReference
 from distroml.cli.lookup import Use, find_job
-from distroml.client import AsyncClient, Json
+from distroml.client import AsyncClient
 from distroml.client.job_document import shown_status
 from distroml.errors import Conflict
 from distroml.model import ADMITTED, JobStatus
@@ -44,7 +44,7 @@ def pause(job_id: JobReference, /, *, wait: bool = False, ctx: Ctx) -> int:
 def resume(job_id: JobReference, /, *, ctx: Ctx) -> int:
     """Resume a paused job; it keeps its place in the queue."""
 
-    async def work(client: AsyncClient) -> tuple[Json, types.JobView]:
+    async def work(client: AsyncClient) -> tuple[types.JobView, types.JobView]:
         found = await find_job(client, job_id, Use.STEER)
         return found, await client.resume(found["job_id"])
 

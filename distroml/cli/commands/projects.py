@@ -194,8 +194,11 @@ def _lines(found: types.ProjectView) -> Iterator[tuple[str, object]]:
     yield "worker cpus", found["worker_cpus"]
 
 
-def _policy(policy: Mapping[str, Any]) -> str:
-    cases = {"by_priority": "for a higher priority", "over_share": "above its fair share"}
-    when = " and ".join(text for name, text in cases.items() if policy[name])
+def _policy(policy: types.PreemptionPolicy) -> str:
+    cases = {
+        "for a higher priority": policy["by_priority"],
+        "above its fair share": policy["over_share"],
+    }
+    when = " and ".join(text for text, applies in cases.items() if applies)
     unless = ", unless a job opts out" if policy["may_opt_out"] else ""
     return f"{when}, after {policy['min_run_s']} s{unless}" if when else "never"

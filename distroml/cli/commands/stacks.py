@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from itertools import groupby
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from distroml.cli.context import Ctx, JobReference, print_json
 from distroml.cli.lookup import find_job
 from distroml.cli.terminal import say
-from distroml.client import AsyncClient, Json
+from distroml.client import AsyncClient
 
 if TYPE_CHECKING:
     from distroml.client import types
@@ -32,11 +32,11 @@ def stacks(job_id: JobReference, /, *, ctx: Ctx) -> int:
     return 0
 
 
-def print_stacks(taken: Mapping[str, Any], nodes: Sequence[str] = ()) -> None:
+def print_stacks(taken: types.Stacks | types.StacksView, nodes: Sequence[str] = ()) -> None:
     """Each group after an empty line. ``nodes`` has the node of each rank, if that is known."""
-    for one in taken["unanswered"]:
+    for silent in taken["unanswered"]:
         say()
-        say(f"{_ranks(one['ranks'], nodes)}: no stack, {one['reason']}")
+        say(f"{_ranks(silent['ranks'], nodes)}: no stack, {silent['reason']}")
     for one in taken["stacks"]:
         say()
         say(f"{_ranks(one['ranks'], nodes)}: {_thread(one)}")
@@ -47,7 +47,7 @@ def print_stacks(taken: Mapping[str, Any], nodes: Sequence[str] = ()) -> None:
         say(f"{taken['left_out']} more did not fit.")
 
 
-def _thread(stack: Json) -> str:
+def _thread(stack: types.Stack) -> str:
     parts = [stack["thread"] or "a thread"]
     if stack["in_child"]:
         parts.append("of a child process")

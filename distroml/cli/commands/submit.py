@@ -6,7 +6,7 @@ import os
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 from cyclopts import Parameter
 
@@ -23,6 +23,9 @@ from distroml.client.submission import Submission, prepare
 from distroml.common.text.quantities import parse_size
 from distroml.errors import InvalidRequest
 from distroml.model.trees import is_name
+
+if TYPE_CHECKING:
+    from distroml.client import types
 
 
 @Parameter(name="*")
@@ -175,7 +178,7 @@ async def _send(client: AsyncClient, submission: Submission, *, stays: bool, as_
     return await show(client, job, as_json=as_json)
 
 
-async def _warn_if_unschedulable(client: AsyncClient, job: Json) -> None:
+async def _warn_if_unschedulable(client: AsyncClient, job: types.JobView) -> None:
     spec = job.get("spec", {})
     if job["status"] == "QUEUED" and (spec.get("node_selector") or spec.get("secrets")):
         from distroml.cli.unschedulable import warning_for  # most jobs have no need of it

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from datetime import timedelta
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 from cyclopts import Parameter
 
@@ -16,6 +15,9 @@ from distroml.cli.terminal import note
 from distroml.client import AsyncClient
 from distroml.client.job_document import figure, shown_status, steps
 from distroml.errors import InvalidRequest
+
+if TYPE_CHECKING:
+    from distroml.client import types
 
 _NUMBERS = ("STEP", "STEPS/S", "ELAPSED", "ETA", "LOSS")
 
@@ -38,26 +40,27 @@ def summary(
     if job_id is not None and choice != EVERY_JOB:
         raise InvalidRequest("Give either a job, or options that filter jobs.")
 
-    async def work(client: AsyncClient) -> Mapping[str, Any]:
+    async def work(client: AsyncClient) -> types.JobSummaryList:
         if job_id is None:
             return await client.summaries(**choice.keywords(), limit=limit)
-        return await client.summary((await find_job(client, job_id))["job_id"])
+        one = await client.summary((await find_job(client, job_id))["job_id"])
+        return {"summaries": [one], "next_cursor": None}
 
-    answer = ctx.run(work)
+    page = ctx.run(work)
     if ctx.json:
-        print_json(answer)
+        print_json(page if job_id is None else page["summaries"][0])
         return 0
-    rows = map(_row, answer.get("summaries", [answer]))
+    rows = map(_row, page["summaries"])
     print_table(("ID", "NAME", "STATUS", *_NUMBERS), rows, empty="No jobs.", right=_NUMBERS)
-    if answer.get("next_cursor"):
+    if page.get("next_cursor"):
         note(f"There are more than {limit} jobs; see --limit.")
     return 0
 
 
-def _row(job: Mapping[str, Any]) -> tuple[object, ...]:
+def _row(job: types.JobSummary) -> tuple[object, ...]:
     times = [
-        None if job[name] is None else timedelta(seconds=round(job[name]))
-        for name in ("elapsed_s", "eta_s")
+        None if seconds is None else timedelta(seconds=round(seconds))
+        for seconds in (job["elapsed_s"], job["eta_s"])
     ]
     rate, loss = figure(job, "steps_per_s", ".4g"), figure(job, "loss", ".6g")
     return (job["job_id"], job["name"], shown_status(job), steps(job), rate, *times, loss)

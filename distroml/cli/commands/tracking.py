@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import os
 import time
-from collections.abc import Mapping, Sequence
-from typing import Any
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
 
 from distroml.cli.context import local_time
 from distroml.cli.terminal import note, say
@@ -14,6 +14,9 @@ from distroml.client import AsyncClient, Json
 from distroml.client.job_document import unfinished_trackers
 from distroml.errors import InvalidRequest
 from distroml.model import TERMINAL
+
+if TYPE_CHECKING:
+    from distroml.client import types
 
 FINISH_WAIT_S = 15.0
 POLL_S = 0.25
@@ -45,13 +48,13 @@ def _fields(tracker: str, place: str) -> Json:
     )
 
 
-def show_trackers(job: Mapping[str, Any]) -> None:
+def show_trackers(job: types.JobView) -> None:
     """Print where each tracker has the run, how far it is, and what last went wrong."""
     for name, one in job.get("trackers", {}).items():
         facts = (
             one["status"],
             "" if one["step"] is None else f"step {one['step']}",
-            one["incomplete"] and "without metrics that the cluster no longer had",
+            "without metrics that the cluster no longer had" if one["incomplete"] else "",
             one["link"],
         )
         say(f"{name:<12} {', '.join(filter(None, facts))}")
@@ -59,7 +62,7 @@ def show_trackers(job: Mapping[str, Any]) -> None:
             say(f"{'':<12} last error, {local_time(one['last_error_at'])}: {one['last_error']}")
 
 
-async def wait_for_trackers(client: AsyncClient, job: Mapping[str, Any]) -> None:
+async def wait_for_trackers(client: AsyncClient, job: types.JobView) -> None:
     """Give the trackers of an ended job time to get its last steps, and name those that did not."""
     if not unfinished_trackers(job) or job["status"] not in TERMINAL:
         return

@@ -8,17 +8,20 @@ from __future__ import annotations
 import asyncio
 import sys
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from datetime import datetime
-from typing import Any
+from typing import TYPE_CHECKING
 
 from distroml.cli.context import Ctx, JobReference, console, print_json_line
 from distroml.cli.lookup import find_job
 from distroml.cli.progress import JobProgress, render
 from distroml.cli.terminal import note, say
-from distroml.client import AsyncClient, Json
+from distroml.client import AsyncClient
 from distroml.client.job_document import figures, shown_status
 from distroml.model import JobStatus
+
+if TYPE_CHECKING:
+    from distroml.client import types
 
 NOW = "now"
 TYPES = ("metric", "state", "checkpoint", "resource")
@@ -26,7 +29,7 @@ PICTURES_PER_S = 8
 PLAIN_LINE_S = 2.0
 """Least time between two plain lines about steps."""
 
-Show = Callable[[JobProgress, Json], None]
+Show = Callable[[JobProgress, "types.StreamMessage"], None]
 
 
 def watch(job_id: JobReference, /, *, ctx: Ctx) -> int:
@@ -38,7 +41,7 @@ def watch(job_id: JobReference, /, *, ctx: Ctx) -> int:
     return ctx.run(work)
 
 
-async def watch_job(client: AsyncClient, job: Json, *, as_json: bool) -> int:
+async def watch_job(client: AsyncClient, job: types.JobView, *, as_json: bool) -> int:
     """Show ``job`` until it is finished; returns the exit code."""
     progress = JobProgress(job)
     try:
@@ -62,7 +65,7 @@ async def follow(client: AsyncClient, progress: JobProgress, show: Show) -> None
     async for event in client.stream(job_id, NOW, types=TYPES):
         progress.apply(event)
         show(progress, event)
-    progress.refresh(dict(await client.job(job_id)))
+    progress.refresh(await client.job(job_id))
 
 
 def time_of_day(at: str | None) -> str:
@@ -84,14 +87,17 @@ class PlainLines:
         self._seen: tuple[str, str] | None = None
         self._next_line_at = 0.0
 
-    def show(self, progress: JobProgress, event: Json) -> None:
+    def show(self, progress: JobProgress, event: types.StreamMessage) -> None:
         """Print what is new."""
         newest = progress.changes[-1] if progress.changes else None
         now = time.monotonic()
         if newest is not None and newest != self._seen:
             self._seen = newest
             status, reason = newest
-            self.say(f"{status}: {reason}" if reason else status, event.get("at"))
+            at = event.get("at")
+            self.say(
+                f"{status}: {reason}" if reason else status, at if isinstance(at, str) else None
+            )
         elif now >= self._next_line_at:
             self._next_line_at = now + PLAIN_LINE_S
             self.say(progress.line(), progress.job.get("finished_at"))
@@ -112,7 +118,7 @@ async def _draw(client: AsyncClient, progress: JobProgress) -> None:
         await follow(client, progress, lambda _progress, _event: None)
 
 
-def ending(job: Mapping[str, Any]) -> str:
+def ending(job: types.JobView) -> str:
     """One line on how a job ended; the reason was among the changes of state."""
     metrics = figures(job.get("result") or {}, ".4g")
     shown = ", ".join(f"{name} {value}" for name, value in metrics.items())
@@ -120,6 +126,6 @@ def ending(job: Mapping[str, Any]) -> str:
     return f"{status}: {shown}" if shown else status
 
 
-def exit_code(job: Mapping[str, Any]) -> int:
+def exit_code(job: types.JobView) -> int:
     """The exit code of a command that followed ``job`` to its end."""
     return 0 if job["status"] == JobStatus.COMPLETED else 1

@@ -6,7 +6,7 @@ import hashlib
 import os
 import socket
 from pathlib import Path
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import msgspec
 from cyclopts import Parameter
@@ -26,6 +26,9 @@ from distroml.client.calls.worker_groups import WAIT_TIMEOUT_S
 from distroml.errors import UNDECODABLE, Conflict, InvalidRequest
 from distroml.model.worker_groups import Rule, name_ranks
 from distroml.sdk.placement import placement
+
+if TYPE_CHECKING:
+    from distroml.client import types
 
 SHELL_HEARTBEAT_TIMEOUT_S = 3600.0
 """A shell script has nothing that sends heartbeats by itself."""
@@ -253,7 +256,7 @@ def _parsed(worker: str) -> Json:
     )
 
 
-def _done(answer: Json, wait_s: float) -> Json:
+def _done(answer: types.WaitView, wait_s: float) -> types.WaitView:
     if not answer["done"]:
         raise Conflict(
             f"Waited {wait_s:g} s for {name_ranks(answer['missing'])}. Repeat the command to keep waiting."

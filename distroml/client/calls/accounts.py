@@ -10,12 +10,16 @@ from urllib.parse import quote
 import msgspec
 
 from distroml.client.calls.base import Calls, blocking, new_key
-from distroml.client.transport.session import Json
 from distroml.errors import InvalidRequest
 from distroml.security.tokens import ID_DIGITS, hash_of, new_token
 
 if TYPE_CHECKING:
     from distroml.client import types
+
+    class NewToken(types.TokenView):
+        """A ``CreatedToken`` that always has its secret, since the client made it."""
+
+        token: str
 
 
 class AccountCalls(Calls):
@@ -27,7 +31,7 @@ class AccountCalls(Calls):
 
     async def create_token(
         self, name: str, roles: Mapping[str, str], *, expires_in_s: int | None = None
-    ) -> Json:
+    ) -> NewToken:
         """Create a token; the result's ``token`` is the only copy.
 
         The secret is made here and only its hash is sent, so a retry after a lost answer ends with
@@ -43,7 +47,7 @@ class AccountCalls(Calls):
             "expires_in_s": expires_in_s,
             "secret_sha256": hash_of(token),
         }
-        created = await self._transport.call(
+        created: types.TokenView = await self._call(
             "POST", "/api/tokens", body=msgspec.json.encode(body), key=new_key()
         )
         return {**created, "token": token}

@@ -6,7 +6,6 @@ from typing import TYPE_CHECKING
 from urllib.parse import quote
 
 from distroml.client.calls.base import Calls, blocking, new_key
-from distroml.client.transport.session import Json
 from distroml.errors import InvalidRequest
 
 if TYPE_CHECKING:
@@ -26,13 +25,13 @@ class ArchiveCalls(Calls):
         forgotten: bool | None = None,
         limit: int | None = None,
         cursor: int | None = None,
-    ) -> Json:
+    ) -> types.ArchivedRunList:
         """A page of runs, newest first, including those that the cluster has forgotten."""
         params = {"project": project, "name": name, "limit": limit, "cursor": cursor}
         params["forgotten"] = None if forgotten is None else str(forgotten).lower()
         return await self._call("GET", _RUNS, params=params)
 
-    async def archived_run(self, run_id: str) -> Json:
+    async def archived_run(self, run_id: str) -> types.ArchivedRunView:
         """The document of ``job`` as the cluster last had it, with ``forgotten_at``."""
         return await self._call("GET", _path(run_id))
 

@@ -7,12 +7,11 @@ import contextlib
 import os
 import tempfile
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypedDict
 
 import msgspec
 
 from distroml.client.calls.base import Calls, blocking
-from distroml.client.transport.responses import Json
 from distroml.common.files import replace_durably
 from distroml.errors import InvalidRequest, NotBuilt, StoreError, Unavailable
 
@@ -24,7 +23,39 @@ BACKUP_TIMEOUT_S = 7 * 24 * 3600.0
 _PATH = "/api/cluster/backup"
 
 
-def verify_backup(path: str | os.PathLike[str]) -> Json:
+class MissingFiles(TypedDict):
+    """Files that the state names and that no node provided."""
+
+    count: int
+    reasons: list[str]
+
+
+class BackupDescription(TypedDict):
+    """The header of a backup, and what reading all of it has found."""
+
+    format: int
+    level: int
+    version: str
+    cluster_id: str
+    node: str
+    at: float
+    index: int
+    term: int
+    timeline: int
+    jobs: int
+    with_files: bool
+    files: int
+    size_bytes: int
+    missing: MissingFiles
+
+
+class WrittenBackup(BackupDescription):
+    """A new backup; ``noted`` is whether the cluster has recorded it."""
+
+    noted: bool
+
+
+def verify_backup(path: str | os.PathLike[str]) -> BackupDescription:
     """Read all of a backup, and describe it. Raises ``StoreError`` for one that is not whole."""
     from distroml.model import backup_file  # with tarfile, which no other command needs
 
@@ -36,7 +67,7 @@ class BackupCalls(Calls):
 
     async def backup(
         self, path: str | os.PathLike[str], *, files: bool = False, force: bool = False
-    ) -> Json:
+    ) -> WrittenBackup:
         """Write a backup that only its owner can read. It gets its name once it is verified and durable.
 
         Args:
@@ -55,13 +86,15 @@ class BackupCalls(Calls):
                 await asyncio.to_thread(_publish, fetched, target)
         except OSError as error:
             raise StoreError(f"{target} cannot be written: {error.strerror or error}.") from None
-        whole = files and not made["missing"]["count"]
-        note = msgspec.json.encode({"at": made["at"], "index": made["index"], "with_files": whole})
+        complete = files and not made["missing"]["count"]
+        note = msgspec.json.encode(
+            {"at": made["at"], "index": made["index"], "with_files": complete}
+        )
         noted = False
         with contextlib.suppress(NotBuilt, Unavailable):  # the file is good all the same
             await self._transport.call("PUT", _PATH, body=note)
             noted = True
-        return made | {"noted": noted}
+        return {**made, "noted": noted}
 
 
 class BlockingBackupCalls:
@@ -70,9 +103,9 @@ class BlockingBackupCalls:
     backup = blocking(BackupCalls.backup)
 
 
-def _described(backup: Backup) -> Json:
+def _described(backup: Backup) -> BackupDescription:
     more = {"files": backup.files, "size_bytes": backup.size_bytes, "missing": backup.missing}
-    described: Json = msgspec.to_builtins(msgspec.structs.asdict(backup.header) | more)
+    described: BackupDescription = msgspec.to_builtins(msgspec.structs.asdict(backup.header) | more)
     return described
 
 

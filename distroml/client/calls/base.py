@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import secrets
 from collections.abc import Callable, Coroutine, Mapping
-from typing import Any, Concatenate, ParamSpec, TypeVar, cast
+from typing import Any, Concatenate, ParamSpec, TypedDict, TypeVar, cast
 from urllib.parse import quote
 
 from distroml.client.transport.session import Params, Transport
@@ -16,6 +16,10 @@ LONG_TIMEOUT_S = 4 * 3600.0
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
 _Response = TypeVar("_Response", bound=Mapping[str, object])
+
+
+class NoContent(TypedDict):
+    """The empty dictionary that stands for a response without a body."""
 
 
 class Calls:

@@ -13,7 +13,7 @@ from urllib.parse import quote
 
 import msgspec
 
-from distroml.client.calls.base import LONG_TIMEOUT_S, Calls, blocking, new_key
+from distroml.client.calls.base import LONG_TIMEOUT_S, Calls, NoContent, blocking, new_key
 from distroml.client.calls.jobs import WAIT_POLL_S
 from distroml.client.code.preparing import Place, packed
 from distroml.client.code.upload import upload
@@ -98,12 +98,10 @@ class DatasetCalls(Calls):
         project: str | None = None,
         all_versions: bool = False,
         key: str | None = None,
-    ) -> Json:
+    ) -> NoContent:
         """Forget a version, or all of a name. The files stay."""
         params = {"project": project, "all": "true" if all_versions else None}
-        return await self._transport.call(
-            "DELETE", _path(reference), params=params, key=key or new_key()
-        )
+        return await self._call("DELETE", _path(reference), params=params, key=key or new_key())
 
     async def dataset_samples(
         self,

@@ -4,34 +4,49 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable, Iterator, Mapping
+from typing import TYPE_CHECKING, Literal, TypedDict, TypeVar, cast
 
 from msgspec.structs import replace
 
 from distroml.client.calls.base import Calls, blocking
-from distroml.client.transport.session import Json, Transport
+from distroml.client.transport.session import Transport
 from distroml.client.transport.target import Target
 from distroml.errors import ConfigError, DistroMLError, PermissionDenied, Unauthorized
 
 ASK_TIMEOUT_S = 5.0
 MAX_AT_ONCE = 64
 
-_Answers = Mapping[str, Json | DistroMLError]
+if TYPE_CHECKING:
+    from distroml.client import types
+
+    _Diagnoses = Mapping[str, types.Diagnosis | DistroMLError]
+    _Healths = Mapping[str, types.HealthView | DistroMLError]
+
+_Response = TypeVar("_Response")
+
+
+class DoctorReport(TypedDict):
+    """The findings by check; ``seen_from`` is None if no node gave a diagnosis."""
+
+    seen_from: str | None
+    checks: dict[str, list[types.Finding]]
+    errors: int
+    warnings: int
 
 
 class DoctorCalls(Calls):
     """A part of ``AsyncClient``."""
 
-    async def doctor(self) -> Json:
-        """Check the cluster. Nodes that do not answer are findings, not errors, even if none does.
-
-        Returns ``{"seen_from": node or None, "checks": {name: [findings]}, "errors": 0, "warnings": 0}``.
-        """
+    async def doctor(self) -> DoctorReport:
+        """Check the cluster. Nodes that do not answer are findings, not errors, even if none does."""
         target, timeout_s = self._transport.target, min(self._transport.timeout_s, ASK_TIMEOUT_S)
-        diagnoses = await _ask_each(target, target.urls, "/api/cluster/diagnosis", timeout_s)
+        diagnoses: _Diagnoses = await _ask_each(
+            target, target.urls, "/api/cluster/diagnosis", timeout_s
+        )
         diagnosis = _best(diagnoses)
         urls = dict.fromkeys([*target.urls, *(diagnosis["urls"].values() if diagnosis else ())])
         # The token goes only to the nodes that the user has named.
-        healths = await _ask_each(replace(target, token=None), urls, "/health", timeout_s)
+        healths: _Healths = await _ask_each(replace(target, token=None), urls, "/health", timeout_s)
         api = _api(diagnosis, healths) if diagnosis else _api_alone(diagnoses, healths)
         checks = {**(diagnosis["checks"] if diagnosis else {}), "api": list(api)}
         severities = [one["severity"] for found in checks.values() for one in found]
@@ -49,14 +64,16 @@ class BlockingDoctorCalls:
     doctor = blocking(DoctorCalls.doctor)
 
 
-async def _ask_each(target: Target, urls: Iterable[str], path: str, timeout_s: float) -> _Answers:
+async def _ask_each(
+    target: Target, urls: Iterable[str], path: str, timeout_s: float
+) -> Mapping[str, _Response | DistroMLError]:
     at_once = asyncio.Semaphore(MAX_AT_ONCE)
 
-    async def ask(url: str) -> tuple[str, Json | DistroMLError]:
+    async def ask(url: str) -> tuple[str, _Response | DistroMLError]:
         transport = Transport(replace(target, urls=(url,)), timeout_s)
         try:
             async with at_once:
-                return url, await transport.call("GET", path)
+                return url, cast(_Response, await transport.call("GET", path))
         except DistroMLError as error:
             return url, error
         finally:
@@ -65,7 +82,7 @@ async def _ask_each(target: Target, urls: Iterable[str], path: str, timeout_s: f
     return dict(await asyncio.gather(*map(ask, urls)))
 
 
-def _best(diagnoses: _Answers) -> Json | None:
+def _best(diagnoses: _Diagnoses) -> types.Diagnosis | None:
     """That of the node which knows most. Raises what is wrong with the caller if that is why there is none."""
     answered = [one for one in diagnoses.values() if not isinstance(one, DistroMLError)]
     for one in () if answered else diagnoses.values():
@@ -74,7 +91,7 @@ def _best(diagnoses: _Answers) -> Json | None:
     return max(answered, key=lambda one: (bool(one["leader"]), len(one["heard"])), default=None)
 
 
-def _api(diagnosis: Json, healths: _Answers) -> Iterator[Json]:
+def _api(diagnosis: types.Diagnosis, healths: _Healths) -> Iterator[types.Finding]:
     names = {url: name for name, url in diagnosis["urls"].items()}
     for url, health in healths.items():
         name = names.get(url)
@@ -94,7 +111,7 @@ def _api(diagnosis: Json, healths: _Answers) -> Iterator[Json]:
             yield _finding("error", health["node"], problem, advice)
 
 
-def _api_alone(diagnoses: _Answers, healths: _Answers) -> Iterator[Json]:
+def _api_alone(diagnoses: _Diagnoses, healths: _Healths) -> Iterator[types.Finding]:
     """What is known where no node gives a diagnosis, as older ones do not."""
     for url, health in healths.items():
         if isinstance(health, DistroMLError):
@@ -109,5 +126,7 @@ def _api_alone(diagnoses: _Answers, healths: _Answers) -> Iterator[Json]:
         yield _finding("error", health["node"], problem, advice)
 
 
-def _finding(severity: str, node: str | None, problem: str, advice: str) -> Json:
+def _finding(
+    severity: Literal["error", "note", "warning"], node: str | None, problem: str, advice: str
+) -> types.Finding:
     return {"severity": severity, "node": node, "problem": problem, "advice": advice}

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from distroml.client.calls.base import Calls, blocking, job_path, new_key
+from distroml.client.calls.base import Calls, NoContent, blocking, job_path, new_key
 from distroml.client.calls.experiments import TagsLike, choosing
 from distroml.client.code.package import Package, pack
 from distroml.client.code.upload import upload
@@ -80,15 +80,15 @@ class JobCalls(Calls):
         """One job with its workers and result."""
         return await self._call("GET", job_path(job_id))
 
-    async def cancel(self, job_id: str, *, key: str | None = None) -> Json:
-        """End an active job now.
+    async def cancel(self, job_id: str, *, key: str | None = None) -> NoContent | types.JobView:
+        """End an active job now, and return it; the response is empty if the job has been deleted since.
 
         Raises:
             Conflict: the job is already COMPLETED or FAILED (``remove`` forgets it).
         """
         return await self._delete(job_id, "cancel", key)
 
-    async def remove(self, job_id: str, *, key: str | None = None) -> Json:
+    async def remove(self, job_id: str, *, key: str | None = None) -> NoContent:
         """Forget a finished job.
 
         Raises:
@@ -122,10 +122,10 @@ class JobCalls(Calls):
             f"Job {job_id} was not finished after {timeout_s:g} s; its status was {status}{trouble}."
         )
 
-    async def _delete(self, job_id: str, only: str, key: str | None) -> Json:
+    async def _delete(self, job_id: str, only: str, key: str | None) -> NoContent | types.JobView:
         """Send DELETE with an explicit intent; a bare one cancels or removes depending on the job's
-        state. The response is empty where the job is gone, so it has no type."""
-        return await self._transport.call(
+        state."""
+        return await self._call(
             "DELETE", job_path(job_id), params={"only": only}, key=key or new_key()
         )
 

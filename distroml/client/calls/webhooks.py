@@ -8,8 +8,7 @@ from urllib.parse import quote
 
 import msgspec
 
-from distroml.client.calls.base import Calls, blocking, new_key
-from distroml.client.transport.session import Json
+from distroml.client.calls.base import Calls, NoContent, blocking, new_key
 
 if TYPE_CHECKING:
     from distroml.client import types
@@ -42,10 +41,10 @@ class WebhookCalls(Calls):
         """``{"webhooks": [...]}``."""
         return await self._call("GET", _PATH, params={"project": project})
 
-    async def remove_webhook(self, webhook_id: str, *, key: str | None = None) -> Json:
+    async def remove_webhook(self, webhook_id: str, *, key: str | None = None) -> NoContent:
         """Remove a webhook with what is pending for it."""
         path = f"{_PATH}/{quote(webhook_id, safe='')}"
-        return await self._transport.call("DELETE", path, key=key or new_key())
+        return await self._call("DELETE", path, key=key or new_key())
 
     async def test_webhook(self, webhook_id: str) -> types.QueuedPing:
         """Queue a test notification; ``deliveries`` tells what came of it."""

@@ -9,16 +9,19 @@ from __future__ import annotations
 import asyncio
 import json
 import time
-from typing import TYPE_CHECKING, Any
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any, TypeVar
 from urllib.parse import quote
 
-from distroml.client.calls.base import Calls, blocking, new_key
+from distroml.client.calls.base import Calls, NoContent, blocking, new_key
 from distroml.client.transport.session import Json
 from distroml.errors import InvalidRequest, TooManyRequests, Unavailable
 from distroml.model.worker_groups import HEARTBEAT_TIMEOUT_S, Rule
 
 if TYPE_CHECKING:
     from distroml.client import types
+
+_Response = TypeVar("_Response", bound=Mapping[str, object])
 
 WAIT_TIMEOUT_S = 600.0
 POLL_S = 3.0
@@ -29,16 +32,16 @@ RETRY_PAUSE_S = 0.5
 class WorkerGroupCalls(Calls):
     """The methods for external workers."""
 
-    async def worker_groups(self, *, project: str | None = None) -> Json:
+    async def worker_groups(self, *, project: str | None = None) -> types.WorkerGroupList:
         """The groups of a project."""
-        return await self._transport.call("GET", "/api/worker-groups", params={"project": project})
+        return await self._call("GET", "/api/worker-groups", params={"project": project})
 
     async def worker_group(
         self, group: str, *, project: str | None = None, rank: int | None = None
-    ) -> Json:
+    ) -> types.WorkerGroupView:
         """A group with its workers and newest checkpoint, never out of date; ``rank`` leaves the other ranks out."""
         params = {"project": project, "rank": rank, "consistency": "linearizable"}
-        return await self._transport.call("GET", _path(group), params=params)
+        return await self._call("GET", _path(group), params=params)
 
     async def remove_worker_group(
         self, group: str, *, project: str | None = None, key: str | None = None
@@ -61,7 +64,7 @@ class WorkerGroupCalls(Calls):
         session: str | None = None,
         previous_session: str | None = None,
         damaged_step: int | None = None,
-    ) -> Json:
+    ) -> types.RegistrationView:
         """Take a rank, and fence the process that held it. One that registers again names its previous session.
 
         Args:
@@ -79,30 +82,35 @@ class WorkerGroupCalls(Calls):
             damaged_step=damaged_step,
         )
 
-    async def heartbeat(self, worker: Json) -> Json:
+    async def heartbeat(self, worker: Json | types.RegistrationView) -> types.HeartbeatView:
         """Say once that a worker lives."""
         return await self._as_worker(worker, "heartbeat")
 
-    async def leave_worker_group(self, worker: Json) -> Json:
+    async def leave_worker_group(self, worker: Json | types.RegistrationView) -> NoContent:
         """Say that a worker ends."""
         return await self._as_worker(worker, "leave")
 
     async def barrier(
-        self, worker: Json, name: str, *, round: int, timeout_s: float = WAIT_TIMEOUT_S
-    ) -> Json:
+        self,
+        worker: Json | types.RegistrationView,
+        name: str,
+        *,
+        round: int,
+        timeout_s: float = WAIT_TIMEOUT_S,
+    ) -> types.WaitView:
         """Wait for all ranks. ``round`` counts the worker's barriers and agreements since it registered, from 0."""
         return await self._until_done(worker, "barrier", timeout_s, name=name, round=round)
 
     async def agree(
         self,
-        worker: Json,
+        worker: Json | types.RegistrationView,
         name: str,
         value: Any,
         *,
         round: int,
         rule: Rule = "first",
         timeout_s: float = WAIT_TIMEOUT_S,
-    ) -> Json:
+    ) -> types.WaitView:
         """A barrier at which each rank proposes a value, and all are answered with the same."""
         return await self._until_done(
             worker, "agree", timeout_s, name=name, round=round, value=value, rule=rule
@@ -110,14 +118,14 @@ class WorkerGroupCalls(Calls):
 
     async def report_checkpoint(
         self,
-        worker: Json,
+        worker: Json | types.RegistrationView,
         step: int,
         *,
         path: str,
         sha256: str,
         size_bytes: int,
         timeout_s: float = WAIT_TIMEOUT_S,
-    ) -> Json:
+    ) -> types.WaitView:
         """Report a durable file, and wait until all ranks have and the step is committed."""
         file = {"path": path, "sha256": sha256, "size_bytes": size_bytes}
         return await self._until_done(worker, "checkpoint", timeout_s, step=step, **file)
@@ -147,7 +155,9 @@ class WorkerGroupCalls(Calls):
                 return {**page, "shards": shards}
             params["offset"] = page["next_offset"]
 
-    async def _until_done(self, worker: Json, verb: str, timeout_s: float, **fields: Any) -> Json:
+    async def _until_done(
+        self, worker: Json | types.RegistrationView, verb: str, timeout_s: float, **fields: Any
+    ) -> types.WaitView:
         if not timeout_s >= 0:
             raise InvalidRequest(
                 f"timeout_s must be 0 or more, not {timeout_s}.", field="timeout_s"
@@ -156,16 +166,20 @@ class WorkerGroupCalls(Calls):
         while True:
             wait_s = min(POLL_S, max(0.0, deadline - time.monotonic()))
             try:
-                answer = await self._as_worker(worker, verb, wait_s=wait_s, **fields)
+                response: types.WaitView = await self._as_worker(
+                    worker, verb, wait_s=wait_s, **fields
+                )
             except (Unavailable, TooManyRequests):
                 if time.monotonic() >= deadline:
                     raise
                 await asyncio.sleep(RETRY_PAUSE_S)
                 continue
-            if answer["done"] or (answer["missing"] and time.monotonic() >= deadline):
-                return answer
+            if response["done"] or (response["missing"] and time.monotonic() >= deadline):
+                return response
 
-    async def _as_worker(self, worker: Json, verb: str, **fields: Any) -> Json:
+    async def _as_worker(
+        self, worker: Json | types.RegistrationView, verb: str, **fields: Any
+    ) -> _Response:
         request = {"rank": worker["rank"], "session": worker["session"], **fields}
         try:
             body = json.dumps(request, allow_nan=False).encode()  # msgspec would make null of NaN
@@ -174,7 +188,7 @@ class WorkerGroupCalls(Calls):
                 f"'{verb}' takes only what JSON can hold: {error}. Of a tensor, pass .tolist()."
             ) from None
         path, params = f"{_path(worker['group'])}/{verb}", {"project": worker["project"]}
-        return await self._transport.call("POST", path, params=params, body=body)
+        return await self._call("POST", path, params=params, body=body)
 
 
 class BlockingWorkerGroupCalls:

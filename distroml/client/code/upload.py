@@ -4,18 +4,21 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator, Sequence
-from typing import Final
+from typing import TYPE_CHECKING, Final, cast
 
 from distroml.client.code.package import CHUNK_BYTES, Package
 from distroml.client.transport.authorization import Throttled
-from distroml.client.transport.session import Json, Transport
+from distroml.client.transport.session import Transport
 from distroml.errors import CodeMissing, MethodNotAllowed, NotBuilt, NotFound, Unavailable
 from distroml.model import trees
+
+if TYPE_CHECKING:
+    from distroml.client import types
 
 ATTEMPTS_PER_NODE: Final = 3
 SHORTEST_WAIT_S: Final = 1.0
 SLOWEST_BYTES_PER_S: Final = 1024**2
-"""Nodes may copy the code among themselves before they answer; they get time for that at this pace."""
+"""Nodes may copy the code among themselves before they offered; they get time for that at this pace."""
 
 
 async def upload(transport: Transport, package: Package) -> str:
@@ -23,25 +26,25 @@ async def upload(transport: Transport, package: Package) -> str:
     lacks."""
     trouble = ""
     for _ in range(ATTEMPTS_PER_NODE * len(transport.urls)):
-        answer = await _announce(transport, package)
+        offered = await _announce(transport, package)
         try:
-            if answer["missing"]:
-                answer = await _send(transport, package, answer)
+            if offered["missing"]:
+                offered = await _send(transport, package, offered)
         except (CodeMissing, Unavailable) as error:
             trouble = error.detail
             continue
-        if not answer["missing"]:
-            return str(answer["name"])
+        if not offered["missing"]:
+            return offered["name"]
         trouble = "the node still lacked some files"
     raise Unavailable(
         f"The code could not be sent to any node; at last: {trouble.rstrip('.')}. Submit again."
     )
 
 
-async def _announce(transport: Transport, package: Package) -> Json:
+async def _announce(transport: Transport, package: Package) -> types.Upload:
     timeout_s = transport.timeout_s + package.tree.size_bytes / SLOWEST_BYTES_PER_S
     try:
-        return await transport.call(
+        response = await transport.call(
             "POST", "/api/code", body=trees.encode(package.tree), timeout_s=timeout_s
         )
     except (NotFound, MethodNotAllowed):
@@ -50,13 +53,16 @@ async def _announce(transport: Transport, package: Package) -> Json:
             "that is on the nodes' path, without code.",
             field="code",
         ) from None
+    return cast("types.Upload", response)
 
 
-async def _send(transport: Transport, package: Package, wanted: Json) -> Json:
+async def _send(transport: Transport, package: Package, wanted: types.Upload) -> types.Upload:
     path, left_s = f"/api/code/{wanted['name']}", transport.timeout_s
     while True:
         try:
-            return await transport.upload(path, _blobs(package, wanted["missing"]))
+            return cast(
+                "types.Upload", await transport.upload(path, _blobs(package, wanted["missing"]))
+            )
         except Throttled as throttled:
             wait_s = max(throttled.retry_after_s, SHORTEST_WAIT_S)
             left_s -= wait_s

@@ -14,7 +14,7 @@ import time
 from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Mapping, Sequence
 from contextlib import aclosing
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from distroml import __version__
 from distroml.client.transport import causes
@@ -44,6 +44,8 @@ from distroml.security.trust import trusting
 
 if TYPE_CHECKING:
     import aiohttp
+
+    from distroml.client.types import StreamMessage
 
 Params = Mapping[str, str | int | list[str] | None]
 _Query = dict[str, str | list[str]]
@@ -255,7 +257,7 @@ class Transport:
 
     async def stream(
         self, job_path: str, cursor: str | None, types: Sequence[str]
-    ) -> AsyncGenerator[Json, None]:
+    ) -> AsyncGenerator[StreamMessage, None]:
         """The events of a job after ``cursor``, through the end event, from one node or several in turn."""
         aiohttp = library()
         failover = self._failover(persist=True)
@@ -271,7 +273,7 @@ class Transport:
                         cursor = event.get("cursor", cursor)
                         delivered = True
                         self._preferred = failover.index
-                        yield event
+                        yield cast("StreamMessage", event)
                         if event.get("type") == END_EVENT:
                             return
             except Throttled as throttled:

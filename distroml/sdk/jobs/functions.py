@@ -17,7 +17,7 @@ import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from types import FunctionType, ModuleType
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import cloudpickle
 
@@ -28,12 +28,15 @@ from distroml.errors import InvalidSpec
 from distroml.model import trees
 from distroml.sdk.jobs import call
 
+if TYPE_CHECKING:
+    from distroml.client import types
+
 COMMAND: Final = f"python {call.SCRIPT_FILE}"
 _REGISTRY_LOCK: Final = threading.Lock()
 """Which modules cloudpickle takes by value is a setting of the whole process."""
 
 
-def is_function(job: Mapping[str, Any]) -> bool:
+def is_function(job: types.JobView) -> bool:
     """Whether the API's document is of a job that calls a function."""
     return bool(job["spec"].get("script") == COMMAND)
 

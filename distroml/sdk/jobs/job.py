@@ -8,7 +8,7 @@ import html
 import os
 import pickle
 import tempfile
-from collections.abc import Generator, Mapping, Sequence
+from collections.abc import Generator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast, overload
 
@@ -202,7 +202,7 @@ class Job(Generic[_Result]):
         )
         return f'<table>{cells}</table><a href="{html.escape(self._urls[0])}/" target="_blank">dashboard</a>'
 
-    def _ended(self, timeout_s: float | None) -> Mapping[str, Any]:
+    def _ended(self, timeout_s: float | None) -> types.JobView:
         if timeout_s is not None and timeout_s <= 0 and self.done():
             return self.describe()
         return self._client.wait(self.id, timeout_s)
@@ -226,7 +226,7 @@ class Job(Generic[_Result]):
             )
             raise
 
-    def _failure(self, job: Mapping[str, Any]) -> Exception:
+    def _failure(self, job: types.JobView) -> Exception:
         told = f"Job {self.id} ({job['name']}) is {shown_status(job)}: {job['reason']}"
         has_failed = job["status"] == JobStatus.FAILED
         incidents = self._client.incidents(self.id)["incidents"] if has_failed else []
@@ -256,7 +256,7 @@ def urls_of(job: Job[Any]) -> Sequence[str]:
     return job._urls
 
 
-def _summary(job: Mapping[str, Any]) -> list[tuple[str, str]]:
+def _summary(job: types.JobView) -> list[tuple[str, str]]:
     return [
         ("job", f"{job['name']} ({job['job_id']})"),
         ("status", f"{shown_status(job)}: {job['reason']}"),

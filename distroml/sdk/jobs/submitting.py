@@ -10,7 +10,7 @@ import secrets
 import shlex
 import sys
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, TypedDict, TypeVar, Unpack, cast, overload
+from typing import TYPE_CHECKING, Any, TypedDict, TypeVar, Unpack, cast, overload
 
 from distroml.client.asynchronous import Json
 from distroml.client.blocking import run_on
@@ -31,6 +31,9 @@ from distroml.sdk.jobs import call, functions
 from distroml.sdk.jobs.connections import client_for
 from distroml.sdk.jobs.job import Job
 from distroml.spec.labels import MAX_NAME_CHARACTERS, MAX_PARAMS, MAX_VALUE_CHARACTERS
+
+if TYPE_CHECKING:
+    from distroml.client import types
 
 _Result = TypeVar("_Result")
 
@@ -172,7 +175,7 @@ class Template:
                 self.tell(note)
         return Job(job["job_id"], url=self._client.urls)
 
-    def _send(self, document: Json, package: Package | None, implied: Json) -> Json:
+    def _send(self, document: Json, package: Package | None, implied: Json) -> types.JobView:
         """Submit with the ``implied`` fields, which nobody asked for, or without them where the cluster is too old for them."""
         try:
             return run_on(self._client, Submission(implied | document, package).send)

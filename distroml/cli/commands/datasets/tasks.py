@@ -7,8 +7,8 @@ import contextlib
 import shutil
 import sys
 import time
-from collections.abc import Awaitable, Callable, Mapping
-from typing import TYPE_CHECKING, Any
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING
 
 from distroml.cli.commands.datasets import text
 from distroml.cli.context import Context, print_json
@@ -53,12 +53,13 @@ def _title(task: types.TaskView) -> str:
     return f"{text.DOING[task['kind']]} {task['name']} in job {task['job_id']}"
 
 
-def _tell_success(task: Mapping[str, Any]) -> None:
+def _tell_success(task: types.TaskView) -> None:
     if task["kind"] == "verify":
         for line in task["notes"]:
             say(line)
         return
-    say(text.headline(task["dataset"]))
+    if dataset := task["dataset"]:
+        say(text.headline(dataset))
     for line in task["notes"]:
         note(line)
 

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 from urllib.parse import unquote
 
 from distroml.cli.context import local_time
@@ -61,13 +61,14 @@ def described(version: types.DatasetDetails) -> Iterator[str]:
     yield from (f"Warning: {one}" for one in version["warnings"])
 
 
-def open_tasks(tasks: Sequence[Mapping[str, Any]], now: datetime) -> list[Mapping[str, Any]]:
+def open_tasks(tasks: Sequence[types.TaskView], now: datetime) -> list[types.TaskView]:
     """Of tasks, the newest first: those under way, and recent failures that no later task of their kind has followed."""
     latest = {(one["project"], one["name"], one["kind"]): one for one in reversed(tasks)}
     failed = [
         one
         for one in latest.values()
         if one["status"] not in (RUNNING, DONE)
+        and one["finished_at"]
         and now - datetime.fromisoformat(one["finished_at"]) < RECENT
     ]
     return [*failed, *(one for one in tasks if one["status"] == RUNNING)]
