@@ -48,12 +48,26 @@ class Admission(NamedTuple):
     """It asks for one node, which the cluster's level cannot promise."""
 
 
+class _ReadBarrier:
+    """At most one for a request: after it, this node has all that was acknowledged before the request arrived."""
+
+    def __init__(self, call: Call) -> None:
+        self._call = call
+        self._is_passed = False
+
+    async def wait(self) -> None:
+        if not self._is_passed:
+            await self._call.services.read_barrier(self._call.settings.write_timeout_s)
+            self._is_passed = True
+
+
 async def admit(call: Call, body: bytes, document: Any) -> Admission:
     """Validate a specification, choose its project, check the caller's rights, resolve references and pin datasets.
 
     Args:
         document: the ``plain_document`` of ``body``. Only it tells a default from a value that was chosen.
     """
+    barrier = _ReadBarrier(call)
     spec = asked = parse_spec(body, document)
     if call.services.state().level < _ONE_NODE_LEVEL:
         spec = without_implied_one_node(asked, document)
@@ -61,11 +75,11 @@ async def admit(call: Call, body: bytes, document: Any) -> Admission:
     chosen = spec.project if is_chosen else None
     if chosen is not None and call.services.state().project(chosen) is None:
         # It may have been made at another node a moment ago.
-        await call.services.read_barrier(call.settings.write_timeout_s)
+        await barrier.wait()
     placed = replace(spec, project=project_of(call, Role.SUBMIT, chosen))
     if spec.after or spec.continues:
         # That job may have been submitted at another node a moment ago.
-        await call.services.read_barrier(call.settings.write_timeout_s)
+        await barrier.wait()
     state = call.services.state()
     check_store(call.caller, state, placed)
     named, unknown = with_origin(state, placed)
@@ -83,12 +97,15 @@ async def admit(call: Call, body: bytes, document: Any) -> Admission:
     if spec.webhook is not None and supported:
         await check_receiver(call, spec.webhook)
     if spec.tracking is not None and supported:
-        await _check_trackers(call, placed)
+        # They may have been allowed at another node a moment ago.
+        await barrier.wait()
+        for tracker, target in targets_of(spec.tracking).items():
+            check_target(call.services.state(), placed.project, tracker, target)
     if spec.code is not None and supported:
         sender = sender_of(call.caller, state)
         uploads, replicas = call.services.uploads, spec.checkpointing.replicas
         command = replace(command, code_bytes=await uploads.secure(spec.code, replicas, sender))
-    pins, unpinned = await _pins(call, named)
+    pins, unpinned = await _pins(call, named, barrier)
     no_origin = InvalidSpec(unknown, field="init_from.job") if unknown else None
     return Admission(
         command=replace(command, datasets=pins),
@@ -103,7 +120,9 @@ def bytes_of(spec: JobSpec) -> bytes:
     return msgspec.json.encode(levels.oldest_encoding(spec), order="deterministic")
 
 
-async def _pins(call: Call, spec: JobSpec) -> tuple[tuple[Pin, ...], InvalidSpec | None]:
+async def _pins(
+    call: Call, spec: JobSpec, barrier: _ReadBarrier
+) -> tuple[tuple[Pin, ...], InvalidSpec | None]:
     """The versions that ``dataset`` means, or why it means none.
 
     Without its pins the log refuses the job. Only then is the error reported, since for a retry the log has the first outcome.
@@ -116,7 +135,7 @@ async def _pins(call: Call, spec: JobSpec) -> tuple[tuple[Pin, ...], InvalidSpec
             pins_for(services.state(), spec)  # raises for a built-in name that is misspelt
         return (), None
     # The newest version may have been committed at another node a moment ago.
-    await services.read_barrier(call.settings.write_timeout_s)
+    await barrier.wait()
     try:
         pinned = pins_for(services.state(), spec)
         check_caches(services.state(), services.observed(), spec, pinned)
@@ -131,10 +150,3 @@ def _names_project(request: web.Request, document: dict[str, Any]) -> bool:
         return False
     is_earlier_client = " aiohttp/" in request.headers.get("User-Agent", "")
     return not (is_earlier_client and document.keys() >= _ALWAYS_SENT)
-
-
-async def _check_trackers(call: Call, spec: JobSpec) -> None:
-    # They may have been allowed at another node a moment ago.
-    await call.services.read_barrier(call.settings.write_timeout_s)
-    for tracker, target in targets_of(spec.tracking).items():
-        check_target(call.services.state(), spec.project, tracker, target)
