@@ -76,7 +76,7 @@ def with_subcommands(name: str) -> App:
 
 
 def print_json(document: Any) -> None:
-    """A whole answer of the API, indented."""
+    """A complete response of the API, indented."""
     text = msgspec.json.format(msgspec.json.encode(document), indent=2).decode()
     sys.stdout.write(f"{json_text(text)}\n")
 
@@ -104,7 +104,7 @@ def print_table(
 ) -> None:
     """Print a table, or ``empty`` if there are no rows. Columns in ``right`` are numbers.
 
-    Ids, times and numbers stay whole, so that they can be copied. Where they leave no room for longer texts, each row is
+    Ids, times and numbers stay integers, so that they can be copied. Where they leave no room for longer texts, each row is
     one long line, as in a pipe.
     """
     from rich.cells import cell_len

@@ -185,7 +185,7 @@ def run(tokens: Sequence[str]) -> int:
     """One call of the command line; returns its exit code."""
     code = 0
     try:
-        code = _answer(tokens)
+        code = _dispatch(tokens)
         sys.stdout.flush()
     except BrokenPipeError:  # whoever read our output has seen enough
         _discard(sys.stdout, sys.stderr)
@@ -196,7 +196,7 @@ def run(tokens: Sequence[str]) -> int:
     return code
 
 
-def _answer(tokens: Sequence[str]) -> int:
+def _dispatch(tokens: Sequence[str]) -> int:
     """Run what was asked for, and report errors; only failing to write the output is left to the
     caller."""
     try:

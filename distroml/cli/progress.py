@@ -46,7 +46,7 @@ class JobProgress:
     """A job as it was last heard of.
 
     Args:
-        job: its document, as ``GET /api/jobs/{id}`` answers.
+        job: its document, as ``GET /api/jobs/{id}`` returns it.
     """
 
     def __init__(self, job: types.JobView) -> None:
@@ -83,7 +83,7 @@ class JobProgress:
 
     def _measured(self, event: types.MetricMessage) -> None:
         """Take the metrics of a step, unless they are a repeat from a rank that took over, or a
-        node that was away."""
+        node that was unavailable."""
         if event["generation"] < self._reached_in or event["step"] < self.job["step"]:
             return
         self._reached_in = event["generation"]
@@ -207,7 +207,7 @@ def traffic(job: types.JobView) -> str:
 
 
 def data_wait(job: types.JobView, metrics: dict[str, float]) -> str:
-    """The wait for registered datasets that is going on, else that of a step; empty where none are read."""
+    """The wait for registered datasets that is in progress, else that of a step; empty where none are read."""
     workers = job.get("workers") or ()
     longest = max(workers, key=lambda one: one.get("data_waiting_s") or 0, default=None)
     if longest and (longest.get("data_waiting_s") or 0) >= LEAST_SHOWN_WAIT_S:

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from distroml.client import types
 
 SECRET_WAIT_S: Final = 3.0
-"""An idle node looks for new secrets only when a job comes, and then has to report them."""
+"""An idle node checks for new secrets only when a job comes, and then has to report them."""
 POLL_S: Final = 0.25
 
 

@@ -1,10 +1,10 @@
 """The client of the HTTP API on aiohttp. Its methods are in ``calls``.
 
-Any node answers for the cluster, so a call goes to one node and moves on to the next when that one
-cannot be reached, does not answer in time, or has no leader (``transport``, ``failover``). Every
+Any node serves requests for the cluster, so a call goes to one node and moves on to the next when that one
+cannot be reached, does not respond in time, or has no leader (``transport``, ``failover``). Every
 write carries an ``Idempotency-Key`` that stays the same over its retries, so it takes effect once.
 
-Answers are the API's JSON documents as ``dict``; refusals are the exceptions of ``distroml.errors``. No torch here.
+Responses are the API's JSON documents as ``dict``; refusals are the exceptions of ``distroml.errors``. No torch here.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ class AsyncClient(
     WebhookCalls,
     WorkerGroupCalls,
 ):
-    """Talks to a cluster through whichever of ``urls`` answers.
+    """Talks to a cluster through whichever of ``urls`` responds.
 
     Args:
         urls: base URLs, or one comma-separated string; default: ``DISTROML_URL``, the latest login, then http://127.0.0.1:8101.
@@ -69,8 +69,8 @@ class AsyncClient(
         allow_http: send the token without TLS to other machines too.
 
     Raises (all methods):
-        Unavailable: no node answered in time; names all URLs tried. OutcomeUnknown where a write may have happened.
-        DistroMLError: the subclass for the problem document that a node answered with.
+        Unavailable: no node responded in time; names all URLs tried. OutcomeUnknown where a write may have happened.
+        DistroMLError: the subclass for the problem document that a node responded with.
     """
 
     def __init__(
@@ -103,10 +103,10 @@ class AsyncClient(
     def stream(
         self, job_id: str, cursor: str | None = None, *, types: Sequence[str] = ()
     ) -> AsyncGenerator[StreamMessage, None]:
-        """Events of a job, through the end event; goes on at another node when one dies.
+        """Events of a job, through the end event; resumes at another node when one dies.
 
         Args:
-            cursor: of the last event seen, to go on after it; ``now``: the present state, then only what is new;
+            cursor: of the last event seen, to resume after it; ``now``: the present state, then only what is new;
                 None: all that is kept.
             types: of metric, state, log, checkpoint and resource; all by default. ``end`` always comes.
 

@@ -76,7 +76,7 @@ def _places(files: list[Json], path: str, to: str, *, force: bool) -> tuple[Path
             )
         if file["type"] != "directory" and os.path.lexists(place) and not force:
             raise InvalidRequest(
-                f"{place} exists; name another place, or replace it with --force (in Python, force=True)."
+                f"{place} exists; name another destination, or replace it with --force (in Python, force=True)."
             )
     return target, places
 

@@ -11,25 +11,25 @@ if TYPE_CHECKING:
     from distroml.client import types
 
 NOT_FINITE = "not_finite"
-"""Member of an answer that says which of its metrics are null since JSON has no NaN and no infinities."""
+"""Member of a response that says which of its metrics are null since JSON has no NaN and no infinities."""
 
 
 def numbers(values: Mapping[str, float | None], named: object) -> dict[str, float]:
-    """Metrics of an answer with NaN and infinities in place of JSON's null.
+    """Metrics of a response with NaN and infinities in place of JSON's null.
 
     Args:
-        named: ``not_finite`` of the same answer: which of them each null stands for.
+        named: ``not_finite`` of the same response: which of them each null stands for.
     """
-    known = named if isinstance(named, dict) else {}  # older nodes do not say
+    known = named if isinstance(named, dict) else {}  # older nodes do not report it
     return {
         name: float(known.get(name, "nan")) if value is None else value
         for name, value in values.items()
     }
 
 
-def figures(answer: Mapping[str, Any], form: str) -> dict[str, str]:
+def figures(response: Mapping[str, Any], form: str) -> dict[str, str]:
     """The metrics of a job, or of its result, for people."""
-    shown = numbers(answer.get("metrics") or {}, answer.get(NOT_FINITE))
+    shown = numbers(response.get("metrics") or {}, response.get(NOT_FINITE))
     return {name: format(value, form) for name, value in shown.items()}
 
 
@@ -44,9 +44,9 @@ def steps(job: Mapping[str, Any]) -> str:
     return f"{job.get('step', 0)}/{total}" if total else str(job.get("step", 0))
 
 
-def figure(answer: Mapping[str, Any], name: str, form: str) -> str | None:
-    """One number of an answer for people; None if it has no value."""
-    value = answer[NOT_FINITE].get(name, answer[name])
+def figure(response: Mapping[str, Any], name: str, form: str) -> str | None:
+    """One number of a response for people; None if it has no value."""
+    value = response[NOT_FINITE].get(name, response[name])
     return None if value is None else format(float(value), form)
 
 

@@ -44,12 +44,12 @@ Tell = Callable[[str], None]
 def choose(
     reference: str, jobs: Iterable[types.JobView], use: Use, project: str | None, tell: Tell
 ) -> types.JobView:
-    """The one job that ``reference`` means: whole ids and names first, then the beginning of an id.
+    """The one job that ``reference`` means: full ids and names first, then the beginning of an id.
 
     Args:
         jobs: newest first, as the API lists them.
         project: a name counts only in this one, since other teams use the same names.
-        tell: is told which of several jobs was taken.
+        tell: is notified which of several jobs was taken.
 
     Raises:
         InvalidRequest: several jobs fit, or the prefix is too short for a change.
@@ -108,19 +108,21 @@ def _link(job: types.JobView) -> Link:
 
 def _check_prefix(reference: str, found: types.JobView, known: Iterable[types.JobView]) -> None:
     """Refuse to change a job by an id prefix if a name may have been meant."""
-    whole = f"To change job {found['job_id']} ({found.get('name')}), give its whole id."
+    whole = f"To change job {found['job_id']} ({found.get('name')}), give its full id."
     others = [job for job in known if job is not found and reference in str(job.get("name"))]
     if others:
         raise InvalidRequest(
             f"{reference!r} begins an id, and is part of another job's name: {_listed(others)}. {whole}"
         )
     if len(reference) < LEAST_TO_CHANGE:
-        raise InvalidRequest(f"No job has the id or name {reference!r}; one id begins so. {whole}")
+        raise InvalidRequest(
+            f"No job has the id or name {reference!r}; one id has that prefix. {whole}"
+        )
 
 
 def _ambiguous(reference: str, fitting: Sequence[types.JobView]) -> InvalidRequest:
     return InvalidRequest(
-        f"{reference!r} is ambiguous; it fits {len(fitting)} jobs: {_listed(fitting)}. Give the id."
+        f"{reference!r} is ambiguous; it matches {len(fitting)} jobs: {_listed(fitting)}. Give the id."
     )
 
 

@@ -1,4 +1,4 @@
-"""A command that runs beside a rank: its input goes there and its output comes here, through whichever node answers."""
+"""A command that runs beside a rank: its input goes there and its output comes here, through whichever node responds."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ class RemoteCommand:
             asked = {"command": list(command), "rank": rank, "key": secrets.token_hex(16)}
             body = msgspec.json.encode(asked)
         except UnicodeEncodeError:
-            raise InvalidRequest("The command has bytes that are no UTF-8.") from None
+            raise InvalidRequest("The command has bytes that are not UTF-8.") from None
         started = await transport.call("POST", path, body=body)
         return cls(transport, f"{path}/{quote(started['exec_id'], safe='')}", started["lease_s"])
 
@@ -79,27 +79,27 @@ class RemoteCommand:
     async def _take_output(self, stdout: Sink, stderr: Sink) -> int:
         offsets = {"stdout_offset": 0, "stderr_offset": 0}
         while True:
-            answer = await self._post("output", offsets)
+            response = await self._post("output", offsets)
             for name, sink in (("stdout", stdout), ("stderr", stderr)):
-                if data := base64.b64decode(answer[name]):
+                if data := base64.b64decode(response[name]):
                     await _in_thread(partial(_write, sink, data))
                     offsets[f"{name}_offset"] += len(data)
-            if answer["exit_code"] is not None:
-                return int(answer["exit_code"])
+            if response["exit_code"] is not None:
+                return int(response["exit_code"])
 
     async def _feed(self, stdin: Source) -> None:
         offset, is_closed = 0, False
         while not is_closed:
             data = await _in_thread(partial(getattr(stdin, "read1", stdin.read), INPUT_BYTES))
             if data is None:
-                raise InvalidRequest("The input is a file that does not block.", field="stdin")
+                raise InvalidRequest("The input is a non-blocking file.", field="stdin")
             end = offset + len(data)
             while True:  # the node takes all of it, or nothing while the command is behind
-                answer = await self._post(
+                response = await self._post(
                     "input", {"offset": offset, "data": data, "eof": not data}
                 )
-                is_closed = answer["closed"]
-                if is_closed or answer["offset"] >= end:
+                is_closed = response["closed"]
+                if is_closed or response["offset"] >= end:
                     break
             offset = end
 

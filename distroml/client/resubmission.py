@@ -88,7 +88,7 @@ def _check(job: types.JobView) -> None:
     named = f"Job {job_id} ({job['name']})"
     if script is None:
         raise InvalidSpec(
-            f"{named} runs no script, so it has no files to continue with. Go on from its checkpoint: "
+            f"{named} runs no script, so it has no files to continue with. Resume from its checkpoint: "
             f"distroml submit SPEC --set init_from.job={job_id}"
         )
     if script.startswith(PROGRAM):
@@ -119,7 +119,9 @@ def _without(fields: Json, defaults: Json) -> Json:
 
 def _with_command(document: Json, command: str) -> Json:
     """Without the old fields that the new command sets, as ``torchrun --nproc-per-node 4`` does."""
-    said = _said_by(command, document["resources"].get("workers", JobSpec().resources.workers))
+    said = _fields_set_by(
+        command, document["resources"].get("workers", JobSpec().resources.workers)
+    )
     replaced = _LAYOUT if "workers" in said.get("resources", ()) else ()
     changed = document | {"script": command}
     for section, names in (("resources", replaced), ("env", said.get("env", ()))):
@@ -130,7 +132,7 @@ def _with_command(document: Json, command: str) -> Json:
     return changed
 
 
-def _said_by(command: str, workers: int) -> Json:
+def _fields_set_by(command: str, workers: int) -> Json:
     """The fields that a command sets. What is wrong with it is left for ``prepare`` to say."""
     command_of(command)
     with contextlib.suppress(InvalidSpec):

@@ -72,7 +72,7 @@ class Submission:
         except InvalidSpec as error:
             if error.field != "resources.one_node" or not self._has_nodes_1:
                 raise
-        # A cluster below level 8 has always taken ``nodes: 1``. ``notes_on`` tells what it cannot promise.
+        # A cluster below level 8 has always taken ``nodes: 1``. ``notes_on`` reports what it cannot promise.
         resources = dict(self.document["resources"])
         resources.pop("one_node", None)
         return await client.submit(self.document | code | {"resources": resources})

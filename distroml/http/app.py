@@ -1,7 +1,7 @@
 """The HTTP server of a node: route table in, listening socket out.
 
 A request is routed, passes ``admission`` and reaches its handler. Whatever is raised on the way becomes a problem
-document, and every answer is counted. A ``web.Application`` with middlewares would do the same, at a higher cost than
+document, and every response is counted. A ``web.Application`` with middlewares would do the same, at a higher cost than
 most handlers have.
 """
 
@@ -96,16 +96,16 @@ class HttpServer:
         status, duration_s = response.status, time.perf_counter() - began
         if route is None:
             known = method if method in METHODS else "other"
-            self._counts.answered(known, UNKNOWN_ROUTE, status, duration_s)
+            self._counts.count(known, UNKNOWN_ROUTE, status, duration_s)
         else:
             is_stream = not route.head and status < 300
-            self._counts.answered(method, route.name, status, None if is_stream else duration_s)
+            self._counts.count(method, route.name, status, None if is_stream else duration_s)
         if _log.isEnabledFor(logging.DEBUG):
             _log.debug("%s %s -> %d", method, request.rel_url.raw_path, status)
         return response
 
     def _without_route(self, request: Request) -> web.StreamResponse:
-        """Answer OPTIONS; refuse an unknown path, and a method that the path does not have."""
+        """Respond to OPTIONS; refuse an unknown path, and a method that the path does not have."""
         self._admission.check_source(request)
         methods = self._router.methods_of(request.rel_url.path_safe)
         if not methods:
@@ -120,6 +120,6 @@ async def _meet_expectation(request: Request) -> None:
     expected = request.headers[hdrs.EXPECT].lower()
     if expected == "100-continue":
         await request.writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")
-        request.writer.output_size = 0  # the answer itself has not begun
+        request.writer.output_size = 0  # the response itself has not begun
     elif expected:
         raise web.HTTPExpectationFailed(text="Only 'Expect: 100-continue' can be met.")

@@ -1,6 +1,6 @@
 """OpenAPI 3.1, made from the route table and the Structs that handlers really use.
 
-Nothing is written twice: parameters come from query Structs, bodies and answers from msgspec's JSON schemas, error
+Nothing is written twice: parameters come from query Structs, bodies and responses from msgspec's JSON schemas, error
 responses from the exceptions that a route names and from what it passes on the way (``refusals``).
 """
 
@@ -15,22 +15,22 @@ import msgspec
 from msgspec import Meta
 
 from distroml.http.handling.refusals import Refusal, refusals
-from distroml.http.handling.table import Access, Answer, Route
+from distroml.http.handling.table import Access, ResponseSpec, Route
 from distroml.http.server.limits import BYTES_TYPE, JOB_ID_PATTERN, JSON_TYPE, KEY_HEADER
 from distroml.http.server.problems import PROBLEM_TYPE, Problem
 from distroml.http.streams.messages import MESSAGES
 
 _REF = "#/components/schemas/{name}"
 _DESCRIPTION = """\
-Every node answers alike; a write sent to any of them goes through the replicated log.
+Every node gives the same responses; a write sent to any of them goes through the replicated log.
 
 - A cluster with accounts asks for `Authorization: Bearer`; `x-access` of an operation names the role that it needs.
-  What belongs to a project of which the caller is no member is answered as if it did not exist.
+  What belongs to a project of which the caller is no member is treated as if it did not exist.
 - Errors are RFC 9457 problem documents; `field` names the offending place.
-- Writes take `Idempotency-Key`: a retry with the same key has the effect of one request, and its answer carries
+- Writes take `Idempotency-Key`: a retry with the same key has the effect of one request, and its response carries
   `Idempotent-Replayed: true`.
 - Times are RFC 3339 strings in UTC with milliseconds.
-- Each response carries `X-DistroML-Node` (who answered), `X-DistroML-Index` (log index applied there) and
+- Each response carries `X-DistroML-Node` (the responding node), `X-DistroML-Index` (log index applied there) and
   `X-Request-Id`.
 - Streams end with a message of type `end`. Each message that could be missed has a `cursor`, with which the stream
   can be resumed at any node. A reader that does not keep up is closed with code 1013 and may resume.
@@ -97,7 +97,7 @@ def document(routes: Iterable[Route], version: str) -> bytes:
 def _bodies(routes: Sequence[Route]) -> list[Any]:
     kinds: list[Any] = [Problem, *MESSAGES]
     for route in routes:
-        kinds += [route.body, *(answer.body for answer in route.answers)]
+        kinds += [route.body, *(response.body for response in route.responses)]
     return list({_key(kind): kind for kind in kinds if kind is not None}.values())
 
 
@@ -163,7 +163,7 @@ def _without_null(schema: dict[str, Any]) -> dict[str, Any]:
 def _responses(
     route: Route, schema_of: dict[str, Any], refused: Iterable[Refusal]
 ) -> dict[str, Any]:
-    found = {str(answer.status): _answer(answer, schema_of) for answer in route.answers}
+    found = {str(response.status): _response(response, schema_of) for response in route.responses}
     by_status: dict[int, list[Refusal]] = {}
     for kind in refused:
         by_status.setdefault(kind.status, []).append(kind)
@@ -180,16 +180,16 @@ def _responses(
     return found
 
 
-def _answer(answer: Answer, schema_of: dict[str, Any]) -> dict[str, Any]:
-    shown: dict[str, Any] = {"description": answer.meaning or HTTPStatus(answer.status).phrase}
-    if answer.body is not None:
-        shown["content"] = {answer.content_type: {"schema": schema_of[_key(answer.body)]}}
-    elif answer.content_type == "text/event-stream":
-        shown["content"] = {answer.content_type: {"schema": _EVENT}}
-    elif answer.content_type == BYTES_TYPE:
+def _response(response: ResponseSpec, schema_of: dict[str, Any]) -> dict[str, Any]:
+    shown: dict[str, Any] = {"description": response.meaning or HTTPStatus(response.status).phrase}
+    if response.body is not None:
+        shown["content"] = {response.content_type: {"schema": schema_of[_key(response.body)]}}
+    elif response.content_type == "text/event-stream":
+        shown["content"] = {response.content_type: {"schema": _EVENT}}
+    elif response.content_type == BYTES_TYPE:
         shown["content"] = _BYTES
-    elif answer.content_type != JSON_TYPE:
-        shown["content"] = {answer.content_type: {"schema": {"type": "string"}}}
-    if answer.headers:
-        shown["headers"] = {name: {"schema": {"type": "string"}} for name in answer.headers}
+    elif response.content_type != JSON_TYPE:
+        shown["content"] = {response.content_type: {"schema": {"type": "string"}}}
+    if response.headers:
+        shown["headers"] = {name: {"schema": {"type": "string"}} for name in response.headers}
     return shown

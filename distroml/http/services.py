@@ -148,7 +148,7 @@ class History(Protocol):
     """Metrics and logs of jobs, as every voter keeps them."""
 
     async def caught_up(self, job_id: str) -> None:
-        """Return once this node has what others recorded of a job while it was away; bounded."""
+        """Return once this node has what others recorded of a job while it was unavailable; bounded."""
         ...
 
     async def latest_metrics(self, job_id: str) -> LatestMetrics:
@@ -303,7 +303,7 @@ class Services(Protocol):
         ...
 
     async def state_digest(self) -> tuple[int, str]:
-        """Log index and SHA-256 of a state not older than the call; other work goes on meanwhile."""
+        """Log index and SHA-256 of a state not older than the call; other work continues meanwhile."""
         ...
 
     def raft(self) -> RaftView: ...
@@ -357,7 +357,7 @@ class Services(Protocol):
         ...
 
     def doubt(self) -> str:
-        """Why ``state`` may not be the cluster's, so that nothing is answered from it; empty if nothing says so."""
+        """Why ``state`` may not be the cluster's, so that nothing is served from it; empty if nothing says so."""
         ...
 
     def caught_up(self) -> bool:

@@ -77,11 +77,11 @@ def dataset(
         members.append(replace(member, weight=weight))
     found = Dataset(members, transform=transform, seed=seed, classes=classes)
     if found.classes and classes is None:
-        _tell_of_classes(found)
+        _warn_of_classes(found)
     return found
 
 
-def _tell_of_classes(found: Dataset) -> None:
+def _warn_of_classes(found: Dataset) -> None:
     """Only the script knows which of its datasets meet in one model."""
     if any(one.renumbering for one in found.members):
         warnings.warn(labels.told(repr(found), found.classes), stacklevel=3)
@@ -152,7 +152,7 @@ def _is_place(reference: Place) -> bool:
 def _of_job() -> list[Member]:
     link = NodeLink.of_environment()
     if link is None or not link.pinned():
-        why = "this is no job" if link is None else "this job names no registered dataset"
+        why = "this is not a job" if link is None else "this job names no registered dataset"
         raise InvalidRequest(
             f"distroml.dataset() is the 'dataset' of the job, and {why}. Name one, as in distroml.dataset('wiki')."
         )

@@ -1,6 +1,6 @@
 """``TrainingOrchestrator``: one process's part in a group of workers that others start.
 
-All requests are made in the thread of a ``Client``. So heartbeats go on while training blocks the caller's event loop,
+All requests are made in the thread of a ``Client``. So heartbeats continue while training blocks the caller's event loop,
 and one orchestrator may be used from several loops in turn, as with ``asyncio.run`` for each call.
 """
 
@@ -76,7 +76,7 @@ class TrainingOrchestrator:
     Raises (all that wait for other ranks):
         WorkerLost: one died, left or was restarted; names it. Exit, or register again and resume.
         WorkerFenced: another process has taken this rank.
-        BarrierTimeout: names the missing ranks. Make the same call again to go on waiting.
+        BarrierTimeout: names the missing ranks. Make the same call again to keep waiting.
     """
 
     def __init__(
@@ -100,7 +100,7 @@ class TrainingOrchestrator:
         self._pid = os.getpid()
         self._registration: types.RegistrationView | None = None
         self._next_session = new_key()
-        """Kept until it is answered: a registration that failed may have taken effect."""
+        """Kept until a response arrives: a registration that failed may have taken effect."""
         self._ip, self._port = "", 0
         self._round = 0
         self._committed_path = ""
@@ -198,7 +198,7 @@ class TrainingOrchestrator:
         async def save(client: AsyncClient) -> None:
             async with self._saving:
                 saved = await asyncio.to_thread(files.write, content, step)
-                answer = await client.report_checkpoint(
+                response = await client.report_checkpoint(
                     worker,
                     step,
                     path=saved.path,
@@ -206,7 +206,7 @@ class TrainingOrchestrator:
                     size_bytes=len(content),
                     timeout_s=timeout_s,
                 )
-                committed = self._value(f"checkpoint {step}", answer)
+                committed = self._value(f"checkpoint {step}", response)
                 before, self._committed_path = self._committed_path, committed["path"]
                 spare = {committed["path"], before} if keep_last > 1 else {committed["path"]}
                 await asyncio.to_thread(files.prune, saved, spare)
@@ -235,7 +235,7 @@ class TrainingOrchestrator:
         if whose >= ranks or (rank is None and ranks != self.world_size):
             raise Conflict(
                 f"Step {step} of group '{self.group}' was saved with world size {ranks}; "
-                f"say whose file to load, with rank=0 to {ranks - 1}.",
+                f"specify whose file to load, with rank=0 to {ranks - 1}.",
                 field="rank",
             )
         try:
@@ -292,7 +292,7 @@ class TrainingOrchestrator:
             )
         except MissingFile:
             raise MissingFile(
-                f"Group '{self.group}' has committed step {step}, but '{file['path']}' is not in this place. "
+                f"Group '{self.group}' has committed step {step}, but '{file['path']}' is not in this location. "
                 f"Load it from where it was saved, or start afresh after 'distroml workers rm {self.group}'."
             ) from None
         self._committed_path = file["path"]
@@ -334,12 +334,12 @@ class TrainingOrchestrator:
 
         return await self._run(in_turn)
 
-    def _value(self, what: str, answer: types.WaitView) -> Any:
-        if not answer["done"]:
+    def _value(self, what: str, response: types.WaitView) -> Any:
+        if not response["done"]:
             raise BarrierTimeout(
-                f"Group '{self.group}': {name_ranks(answer['missing'])} did not reach {what} in time."
+                f"Group '{self.group}': {name_ranks(response['missing'])} did not reach {what} in time."
             )
-        return answer["value"]
+        return response["value"]
 
     async def _beat(self, client: AsyncClient, worker: types.RegistrationView) -> None:
         interval_s = min(

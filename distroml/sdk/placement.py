@@ -40,7 +40,7 @@ def placement(
     if world_size is None:
         world_size = _number(environ, WORLD_SIZE_VARIABLES)
     if world_size is None:
-        # Kubernetes does not tell it, and its rank 0 must not set off alone.
+        # Kubernetes does not provide it, and its rank 0 must not set off alone.
         if rank or "JOB_COMPLETION_INDEX" in environ:
             raise ConfigError("Pass world_size, or set WORLD_SIZE.", field="world_size")
         world_size = 1
@@ -67,7 +67,7 @@ def _number(environ: Mapping[str, str], names: tuple[str, ...]) -> int | None:
     for name in names:
         if text := environ.get(name, "").strip():
             if not text.isdecimal():
-                raise ConfigError(f"{name} must be a whole number, not {text!r}.", field=name)
+                raise ConfigError(f"{name} must be an integer, not {text!r}.", field=name)
             return int(text)
     return None
 

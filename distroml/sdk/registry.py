@@ -69,7 +69,7 @@ class DatasetRegistry:
 
         Raises:
             InvalidDataset: the files cannot be read, or have another number of samples.
-            TimeoutError: it took longer than ``timeout_s``; its job goes on.
+            TimeoutError: it took longer than ``timeout_s``; its job keeps running.
         """
         with Client(self._url, token=self._token) as client:
             task = client.add_dataset(
@@ -101,7 +101,7 @@ class DatasetRegistry:
         """
         world_size = _world_size(world_size)
         if not isinstance(epoch, int | np.integer) or epoch < 0:
-            raise InvalidRequest(f"epoch is a whole number from 0 on, not {epoch!r}.")
+            raise InvalidRequest(f"epoch must be an integer of at least 0, not {epoch!r}.")
         with Client(self._url, token=self._token) as client:
             version, index = fetched(client, name, self._project)
             groups = groups_of(index.samples_by_file().tolist(), version["shard_size"])
@@ -118,7 +118,7 @@ class DatasetRegistry:
                 stacklevel=2,
             )
         names = [index.names[file] for one in own for file in groups[one]]
-        return _whole(version["url"], names, is_alone=len(index.names) == 1)
+        return _full_paths(version["url"], names, is_alone=len(index.names) == 1)
 
 
 def groups_of(samples: Sequence[int], shard_size: int | None) -> list[range]:
@@ -136,7 +136,7 @@ def _world_size(given: int | None) -> int | None:
     text = os.environ.get("WORLD_SIZE", "").strip() if given is None else str(given)
     if text and not (text.isdecimal() and int(text) > 0):
         what = "WORLD_SIZE" if given is None else "world_size"
-        raise InvalidRequest(f"{what} is a whole number from 1 on, not {text!r}.")
+        raise InvalidRequest(f"{what} must be an integer of at least 1, not {text!r}.")
     return int(text) if text else None
 
 
@@ -161,7 +161,7 @@ def _of_host(client: Client, version: types.DatasetDetails, groups: int, rank: i
     return sorted(file["number"] for file in placed["files"])
 
 
-def _whole(url: str, names: list[str], *, is_alone: bool) -> list[str]:
+def _full_paths(url: str, names: list[str], *, is_alone: bool) -> list[str]:
     place = parse_data_url(url, "url")
     root = f"{place.place}/{place.prefix}".rstrip("/")
     is_the_file = is_alone and not (place.scheme == "file" and os.path.isdir(root))

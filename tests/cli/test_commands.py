@@ -115,7 +115,7 @@ OTHER = job("job-c0ffee00", "job-c-sweep")
         (["watch", "train"], "job-a1ffffff", "is the one that is active"),
         (["rm", "train"], None, "ambiguous"),
         (["checkpoint", "rm", "train", "5"], None, "ambiguous"),
-        (["cancel", "job-a1f"], None, "one id begins so"),
+        (["cancel", "job-a1f"], None, "one id has that prefix"),
         (["cancel", "job-a1ff"], "job-a1ffffff", ""),
         (["stop", "job-c-sweep"], "job-c0ffee00", ""),
         (["job", "job-c"], "job-c0ffee00", ""),
@@ -297,7 +297,7 @@ def test_a_request_that_nobody_answers_is_given_up(cli: Cli, serve: Serve) -> No
     url = serve(api).url
     result = cli("checkpoint", "now", "job-1", "--wait-s", "0.1", "--url", url)
     assert result.code == 5
-    assert "goes on trying" in result.err
+    assert "keeps trying" in result.err
     api.jobs["job-1"] = job("job-1", "alpha", "FAILED")
     result = cli("checkpoint", "now", "job-1", "--url", url)
     assert result.code == 4

@@ -408,14 +408,14 @@ def watch_answers(server: HttpServer) -> set[_Answered]:
     """Every answer that a server gives at one of its paths from now on: method, path as in the document, status."""
     seen: set[_Answered] = set()
     routes, counts = {route.name: route for route in ROUTES}, server.shared.telemetry.requests
-    count = counts.answered
+    count = counts.count
 
     def note(method: str, name: str, status: int, duration_s: float | None) -> None:
         if route := routes.get(name):
             seen.add((route.method, route.path, status))
         count(method, name, status, duration_s)
 
-    counts.answered = note  # type: ignore[assignment]
+    counts.count = note  # type: ignore[assignment]
     return seen
 
 

@@ -185,7 +185,10 @@ async def test_a_node_that_runs_unheard_is_asked_itself_and_gets_no_token() -> N
         async with AsyncClient(api.base, token="secret") as client:
             answer = await client.doctor()
     (finding,) = answer["checks"]["api"]
-    assert finding["problem"] == "it runs, but a does not hear it; it says: no leader is known"
+    assert (
+        finding["problem"]
+        == "it runs, but a gets no reports from it; its status: no leader is known"
+    )
     assert (answer["seen_from"], answer["errors"], tokens) == ("a", 2, [None])
 
 

@@ -37,7 +37,7 @@ def test_paths_are_indexed_on_the_spot_and_mixed() -> None:
 @pytest.mark.parametrize(
     ("reference", "options", "told"),
     [
-        (None, {}, "this is no job"),
+        (None, {}, "this is not a job"),
         ("tables", {"format": "csv"}, "write a relative one as './data'"),
         ("./tables", {"formt": "csv"}, "unknown field `formt`. Files are read by: format"),
         ("./tables", {"project": "speech"}, "no such name is given"),

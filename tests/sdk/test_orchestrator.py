@@ -196,7 +196,7 @@ async def test_all_go_back_to_the_checkpoint_before_a_damaged_one(
     damage(newest_of_last_rank(tmp_path))
 
     ranks = lucky, unlucky = await launch(0, 1)
-    with pytest.raises(StoreError, match=r"step 2, but .* is not in this place"):
+    with pytest.raises(StoreError, match=r"step 2, but .* is not in this location"):
         await lucky.load_checkpoint(tmp_path / "elsewhere")
     assert await lucky.load_checkpoint(tmp_path) == (2, b"\2")
     with pytest.raises(WorkerLost, match="goes back to step 1"):

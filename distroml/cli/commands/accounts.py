@@ -82,9 +82,9 @@ def ls(*, project: str | None = None, all: bool = False, ctx: Ctx) -> int:
         project: only tokens with access to this project.
         all: include revoked and expired tokens.
     """
-    answer = ctx.run(lambda client: client.tokens(project=project, ended=all))
+    response = ctx.run(lambda client: client.tokens(project=project, ended=all))
     if ctx.json:
-        print_json(answer)
+        print_json(response)
         return 0
     print_table(
         ("ID", "NAME", "ROLES", "STATUS", "CREATED BY", "EXPIRES", "LAST USED"),
@@ -98,7 +98,7 @@ def ls(*, project: str | None = None, all: bool = False, ctx: Ctx) -> int:
                 local_time(row["expires_at"]),
                 local_time(row["last_used_at"]),
             )
-            for row in answer["tokens"]
+            for row in response["tokens"]
         ),
         empty="No tokens.",
     )
@@ -120,12 +120,12 @@ def revoke(
         rows = (await client.tokens(ended=True))["tokens"]
         return await client.revoke_token(_id_of(reference, rows), force=force)
 
-    answer = ctx.run(work)
+    response = ctx.run(work)
     if ctx.json:
-        print_json(answer)
+        print_json(response)
         return 0
-    say(f"Revoked '{answer['name']}' ({answer['token_id']}).")
-    if nodes := answer["unconfirmed_nodes"]:
+    say(f"Revoked '{response['name']}' ({response['token_id']}).")
+    if nodes := response["unconfirmed_nodes"]:
         note(
             f"Not confirmed by: {', '.join(nodes)}. It can read there for up to their --stale-reads-ms."
         )

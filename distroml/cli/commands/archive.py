@@ -1,4 +1,4 @@
-"""``distroml archive``: runs in the database, including those that the cluster has forgotten."""
+"""``distroml archive``: runs in the database, including those whose jobs were deleted from the cluster."""
 
 from __future__ import annotations
 
@@ -61,13 +61,13 @@ def ls(
             if cursor is None or len(runs) >= limit:
                 return {**page, "runs": runs}
 
-    return _answer(ctx, work, _show_runs)
+    return _fetch_and_show(ctx, work, _show_runs)
 
 
 @archive.command(sort_key=1)
 def show(run_id: RunId, /, *, ctx: Ctx) -> int:
     """Show an archived run and its result."""
-    return _answer(ctx, lambda client: client.archived_run(run_id), _show_run)
+    return _fetch_and_show(ctx, lambda client: client.archived_run(run_id), _show_run)
 
 
 @archive.command(sort_key=2)
@@ -78,7 +78,7 @@ def metrics(run_id: RunId, /, *, name: str | None = None, max_points: int = 20, 
         name: only this metric.
         max_points: maximum points per metric, 1 to 10000; its lowest and highest values are kept.
     """
-    return _answer(
+    return _fetch_and_show(
         ctx,
         lambda client: client.archived_metrics(run_id, name=name, max_points=max_points),
         _show_metrics,
@@ -88,7 +88,7 @@ def metrics(run_id: RunId, /, *, name: str | None = None, max_points: int = 20, 
 @archive.command(sort_key=3)
 def incidents(run_id: RunId, /, *, ctx: Ctx) -> int:
     """List the failures and recoveries of an archived run."""
-    return _answer(
+    return _fetch_and_show(
         ctx,
         lambda client: client.archived_incidents(run_id),
         lambda page: print_incidents(
@@ -100,7 +100,9 @@ def incidents(run_id: RunId, /, *, ctx: Ctx) -> int:
 @archive.command(sort_key=4)
 def checkpoints(run_id: RunId, /, *, ctx: Ctx) -> int:
     """List the last known checkpoints of an archived run."""
-    return _answer(ctx, lambda client: client.archived_checkpoints(run_id), show_checkpoints)
+    return _fetch_and_show(
+        ctx, lambda client: client.archived_checkpoints(run_id), show_checkpoints
+    )
 
 
 @archive.command(sort_key=5)
@@ -111,7 +113,7 @@ def erase(run_id: RunId, /, *, ctx: Ctx) -> int:
     return 0
 
 
-def _answer(
+def _fetch_and_show(
     ctx: Context, work: Callable[[AsyncClient], Awaitable[_T]], for_people: Callable[[_T], None]
 ) -> int:
     document = ctx.run(work)

@@ -41,8 +41,8 @@ def backup(
     ctx.show(made, *_lines(file, made))
     if count := made["missing"]["count"]:
         raise StoreError(
-            f"{file} can be restored, but lacks files that no node provided ({counted(count, 'case')}). "
-            "Bring back the nodes that are unavailable, or remove what is lost, and make another one."
+            f"{file} can be restored, but is missing files that no node provided ({counted(count, 'case')}). "
+            "Restart the nodes that are unavailable, or remove what is lost, and make another one."
         )
     return 0
 

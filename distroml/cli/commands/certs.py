@@ -43,7 +43,9 @@ def init(
         force: replace an existing CA; all node certificates must then be reissued.
     """
     made = certificates.make_authority(dir, cluster=cluster, days=days, force=force)
-    _say_made(ctx.json, made, f"CA of cluster '{cluster}'", "Give ca.crt to every node as --tls-ca")
+    _print_created(
+        ctx.json, made, f"CA of cluster '{cluster}'", "Give ca.crt to every node as --tls-ca"
+    )
     return 0
 
 
@@ -70,7 +72,7 @@ def node(
     """
     made, said = certificates.make_node(dir, name, hosts=host or (), days=days, force=force)
     what = f"certificate of {node_uri(said.cluster or '', name)}, valid to {said.valid_to:%Y-%m-%d}"
-    _say_made(
+    _print_created(
         ctx.json,
         made,
         what,
@@ -170,7 +172,7 @@ def _certificate_rows(said: certificates.Description) -> list[tuple[str, str, st
     ]
 
 
-def _say_made(as_json: bool, made: certificates.Made, what: str, then: str) -> None:
+def _print_created(as_json: bool, made: certificates.Made, what: str, then: str) -> None:
     if as_json:
         print_json({"certificate": str(made.certificate), "private_key": str(made.private_key)})
         return

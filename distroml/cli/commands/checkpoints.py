@@ -171,7 +171,7 @@ def verify(job_id: JobReference, /, step: Step = None, *, ctx: Ctx) -> int:
         )
     bad = [str(one["step"]) for one in results if not one["ok"]]
     if bad:
-        raise StoreError(f"Not as committed: checkpoint of step {', '.join(bad)}.")
+        raise StoreError(f"Verification failed: checkpoint of step {', '.join(bad)}.")
     return 0
 
 
@@ -198,17 +198,17 @@ def now(
         return await client.checkpoint_now(found["job_id"], wait_s)
 
     try:
-        answer = ctx.run(work)
+        response = ctx.run(work)
     except TimeoutError as error:
         raise Unavailable(str(error)) from None
     if ctx.json:
-        print_json(answer)
+        print_json(response)
     elif wait:
         say(
-            f"Step {answer['step']} is committed: {size(answer['size_bytes'])} in {answer['directory']}."
+            f"Step {response['step']} is committed: {size(response['size_bytes'])} in {response['directory']}."
         )
     else:
-        say(f"Requested a checkpoint; the job had done {answer['step']} steps.")
+        say(f"Requested a checkpoint; the job had done {response['step']} steps.")
     return 0
 
 
@@ -295,13 +295,13 @@ def import_(
         project: only this project's jobs; jobs with no project recorded in the store are assigned to it.
         from_project: import only the jobs of this project, and assign them to --project.
     """
-    answer = ctx.run(
+    response = ctx.run(
         lambda client: client.import_checkpoints(
             store, job=job, verify=verify, project=project, from_project=from_project
         )
     )
     if ctx.json:
-        print_json(answer)
+        print_json(response)
         return 0
     rows = [
         (
@@ -309,10 +309,10 @@ def import_(
             one["run_id"],
             len(one["steps"]),
             max(one["steps"], default="-"),
-            answer.get("projects", {}).get(one["job_id"], "-"),
+            response.get("projects", {}).get(one["job_id"], "-"),
             one["problem"],
         )
-        for one in answer["jobs"]
+        for one in response["jobs"]
     ]
     print_table(
         ("JOB", "RUN", "CHECKPOINTS", "NEWEST", "PROJECT", "PROBLEM"),
@@ -320,11 +320,11 @@ def import_(
         empty=f"{store} has no checkpoints{f' of project {from_project!r}' if from_project else ''}.",
         right=("CHECKPOINTS", "NEWEST"),
     )
-    for one in answer["unusable"]:
+    for one in response["unusable"]:
         note(f"left out: {one['directory']}: {one['reason']}")
-    for job_id in answer.get("assumed", ()):
+    for job_id in response.get("assumed", ()):
         note(
-            f"{job_id}: its checkpoints name no project; '{answer['projects'][job_id]}' was assumed"
+            f"{job_id}: its checkpoints name no project; '{response['projects'][job_id]}' was assumed"
         )
     return 0
 
@@ -332,9 +332,9 @@ def import_(
 @checkpoint.command(sort_key=7)
 def leftovers(*, project: Project = None, ctx: Ctx) -> int:
     """List the files that deleted jobs left in stores. They count against their project's quota."""
-    answer = ctx.run(lambda client: client.leftovers(project=chosen_project(project)))
+    response = ctx.run(lambda client: client.leftovers(project=chosen_project(project)))
     if ctx.json:
-        print_json(answer)
+        print_json(response)
         return 0
     rows = [
         (
@@ -345,7 +345,7 @@ def leftovers(*, project: Project = None, ctx: Ctx) -> int:
             local_time(one["forgotten_at"]),
             one["store"],
         )
-        for one in answer["leftovers"]
+        for one in response["leftovers"]
     ]
     print_table(
         ("JOB", "NAME", "PROJECT", "SIZE", "REMOVED", "STORE"),
@@ -373,15 +373,17 @@ def free(
             "Name removed jobs, or pass --all; 'distroml checkpoint leftovers' lists them."
         )
     within = chosen_project(project)
-    answer = ctx.run(lambda client: client.free_leftovers(*job_ids, all=everything, project=within))
+    response = ctx.run(
+        lambda client: client.free_leftovers(*job_ids, all=everything, project=within)
+    )
     if ctx.json:
-        print_json(answer)
+        print_json(response)
         return 0
-    for job_id in answer["in_use"]:
+    for job_id in response["in_use"]:
         note(f"{job_id} is kept: an active job starts from its checkpoint")
-    count = len(answer["jobs"])
+    count = len(response["jobs"])
     say(
-        f"Freed {size(answer['size_bytes'])} of {count} job{'' if count == 1 else 's'}; the files will be deleted shortly."
+        f"Freed {size(response['size_bytes'])} of {count} job{'' if count == 1 else 's'}; the files will be deleted shortly."
     )
     return 0
 

@@ -44,7 +44,7 @@ def cluster(*, ctx: Ctx) -> int:
     listed, slots, by_status = page["nodes"], resources["slots"], resources["jobs"]
     alive = sum(node["status"] == NodeStatus.ALIVE for node in listed)
     counts = ", ".join(f"{count} {status}" for status, count in by_status.items() if count)
-    say(f"leader  {leader['leader'] or 'none (an election runs)'}, term {leader['term']}")
+    say(f"leader  {leader['leader'] or 'none (election in progress)'}, term {leader['term']}")
     say(f"nodes   {alive} of {len(listed)} alive")
     say(f"slots   {slots['used']} of {slots['total']} in use")
     say(f"jobs    {counts or 'none'}")
@@ -60,15 +60,15 @@ def leader(node: str | None = None, /, *, ctx: Ctx) -> int:
         node: voter to make the leader; training continues meanwhile.
     """
     if node is None:
-        answer = ctx.run(AsyncClient.leader)
+        response = ctx.run(AsyncClient.leader)
     else:
-        answer = ctx.run(lambda client: client.transfer_leadership(node))
+        response = ctx.run(lambda client: client.transfer_leadership(node))
     if ctx.json:
-        print_json(answer)
+        print_json(response)
         return 0
     say(
-        f"{answer['leader'] or 'none (an election runs)'}, term {answer['term']}"
-        + (f", {answer['url']}" if answer["url"] else "")
+        f"{response['leader'] or 'none (election in progress)'}, term {response['term']}"
+        + (f", {response['url']}" if response["url"] else "")
     )
     return 0
 

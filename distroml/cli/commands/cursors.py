@@ -15,7 +15,7 @@ SHOWN_DIGEST_CHARACTERS = 12
 
 def cursor_lines(checkpoint: types.CheckpointDetail) -> list[tuple[str, str]]:
     """Names and values. Of data that is not registered, only epoch and batch are known."""
-    cursor, data = checkpoint["cursor"], checkpoint.get("data")  # older nodes do not say
+    cursor, data = checkpoint["cursor"], checkpoint.get("data")  # older nodes do not report it
     place = f"epoch {cursor['epoch']}, next batch {cursor['batch']}"
     if not data:
         return [("data", place)]

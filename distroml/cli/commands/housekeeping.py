@@ -82,14 +82,14 @@ def purge(
         )
     age_s = None if older_than is None else parse_duration(older_than, "--older-than")
     chosen = choice.keywords()
-    answer = ctx.run(
+    response = ctx.run(
         lambda client: client.purge(**chosen, older_than_s=age_s, all=everything, dry_run=dry_run)
     )
     if ctx.json:
-        print_json(answer)
+        print_json(response)
         return 0
-    for job_id in answer["removed"]:
+    for job_id in response["removed"]:
         say(job_id)
-    count = answer["count"]
+    count = response["count"]
     say(f"{'Would remove' if dry_run else 'Removed'} {count} job{'' if count == 1 else 's'}.")
     return 0

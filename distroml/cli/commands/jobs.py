@@ -220,12 +220,12 @@ def _write(
             await wait_for_trackers(client, found)
         return found, await action(client, found["job_id"])
 
-    found, answer = ctx.run(work)
+    found, response = ctx.run(work)
     if without_checkpoints and not found["spec"]["checkpointing"]["enabled"]:
         done = without_checkpoints
     if action is AsyncClient.stop and found["spec"].get("script"):
         done = "stops once its script has had time to save"
-    if answer.get("outcome") == STOPPED:
+    if response.get("outcome") == STOPPED:
         done = "is stopped"  # it did not run, or was stopped before
-    ctx.show(answer, f"Job {found['job_id']} ({found['name']}) {done}.")
+    ctx.show(response, f"Job {found['job_id']} ({found['name']}) {done}.")
     return 0

@@ -67,10 +67,9 @@ def login(
     made = Login(urls=target.urls, authorities=target.authorities, allow_http=target.allow_http)
     if options["accounts"]:
         target.check_confidential()
-    if oidc:
-        made = asyncio.run(
-            identity.sign_in(made, _provider(options), _show, browser=browser, port=port)
-        )
+    provider = _provider(options) if oidc else None
+    if provider:
+        made = asyncio.run(identity.sign_in(made, provider, _show, browser=browser, port=port))
         origin = "the identity provider"
     elif options["accounts"]:
         origin = "your input"
@@ -86,9 +85,9 @@ def login(
         print(printable(_welcome(caller, made)))
         print(f"Saved in {file.path}.")
     if (
-        oidc
+        provider
         and not caller["roles"]
-        and (why := identity.lack_of_roles(made.token or "", options["oidc"]))
+        and (why := identity.missing_roles_hint(made.token or "", provider))
     ):
         note(why)
     warn_of_variables(made)
@@ -217,5 +216,5 @@ def warn_of_variables(made: Login) -> None:
 
 
 def note(text: str) -> None:
-    """Tell the user something that is not the command's result."""
+    """Show the user something that is not the command's result."""
     print(printable(text), file=sys.stderr, flush=True)

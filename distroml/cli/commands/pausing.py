@@ -34,11 +34,11 @@ def pause(job_id: JobReference, /, *, wait: bool = False, ctx: Ctx) -> int:
 
     job = ctx.run(work)
     if job["status"] == JobStatus.PAUSED:
-        return _tell(ctx, job, f"is {job['reason']}")
+        return _report(ctx, job, f"is {job['reason']}")
     if wait:
         raise Conflict(f"Job {job['job_id']} is {shown_status(job)}, not paused: {job['reason']}.")
     saved = "its script has had time to save" if job["spec"].get("script") else "its state is saved"
-    return _tell(ctx, job, f"pauses once {saved}")
+    return _report(ctx, job, f"pauses once {saved}")
 
 
 def resume(job_id: JobReference, /, *, ctx: Ctx) -> int:
@@ -50,10 +50,10 @@ def resume(job_id: JobReference, /, *, ctx: Ctx) -> int:
 
     found, job = ctx.run(work)
     if not found["pause_requested"]:
-        return _tell(ctx, job, f"was not paused; it is {job['status']}")
-    return _tell(ctx, job, "resumes as soon as it has slots")
+        return _report(ctx, job, f"was not paused; it is {job['status']}")
+    return _report(ctx, job, "resumes as soon as it has slots")
 
 
-def _tell(ctx: Ctx, job: types.JobView, what: str) -> int:
+def _report(ctx: Ctx, job: types.JobView, what: str) -> int:
     ctx.show(job, f"Job {job['job_id']} ({job['name']}) {what}.")
     return 0

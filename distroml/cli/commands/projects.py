@@ -28,7 +28,7 @@ _LIMITS: Final = {
 }
 """How each limit of a quota is labelled."""
 _EXAMPLES: Final[dict[Callable[[str], float], str]] = {
-    int: "a whole number from 0 up",
+    int: "an integer from 0 up",
     float: "a number such as 2 or 0.5",
     parse_size: "a size such as 500GB or 1.5TiB",
 }

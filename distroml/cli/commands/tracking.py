@@ -72,4 +72,4 @@ async def wait_for_trackers(client: AsyncClient, job: types.JobView) -> None:
         await asyncio.sleep(POLL_S)
         job = await client.job(job["job_id"])
     for name in unfinished_trackers(job):
-        note(f"The run in {name} stays unfinished, and may lack steps.")
+        note(f"The run in {name} stays unfinished, and may be missing steps.")

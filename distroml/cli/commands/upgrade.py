@@ -23,29 +23,29 @@ def upgrade(what: Literal["finish"] | None = None, /, *, ctx: Ctx) -> int:
         what: "finish" enables the new features. This cannot be undone.
     """
     try:
-        answer = ctx.run(AsyncClient.cluster if what is None else AsyncClient.finish_upgrade)
+        response = ctx.run(AsyncClient.cluster if what is None else AsyncClient.finish_upgrade)
     except NotFound:
         raise Conflict(
             "The node that responded has not been upgraded yet; ask one that has, with --url, or upgrade it."
         ) from None
     if ctx.json:
-        print_json(answer)
+        print_json(response)
         return 0
-    say(_summary(answer))
-    for one in answer["differing"]:
+    say(_summary(response))
+    for one in response["differing"]:
         say(
             f"The state of node {one['node']} differs (seen at entry {one['index']}): see the log of the nodes."
         )
     say()
-    _print_versions(answer["nodes"])
+    _print_versions(response["nodes"])
     return 0
 
 
-def _summary(answer: types.ClusterView) -> str:
-    level, newest = answer["level"], answer["newest_level"]
+def _summary(response: types.ClusterView) -> str:
+    level, newest = response["level"], response["newest_level"]
     if level == newest:
         return f"The cluster is at level {level}, the newest that its nodes support."
-    if answer["can_finish"]:
+    if response["can_finish"]:
         return f"The cluster is at level {level}; all nodes support level {newest}: distroml upgrade finish"
     return f"The cluster is at level {level}; these nodes hold level {newest} back:"
 

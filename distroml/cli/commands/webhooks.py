@@ -1,4 +1,4 @@
-"""``distroml webhook``: have other programs told when jobs end or recover."""
+"""``distroml webhook``: notify other programs when jobs end or recover."""
 
 from __future__ import annotations
 

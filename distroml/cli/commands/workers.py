@@ -44,9 +44,9 @@ FromLauncher = Annotated[int | None, Parameter(help="default: from the launcher'
 @workers.command(alias="list", sort_key=0)
 def ls(*, project: Project = None, ctx: Ctx) -> None:
     """List the groups of a project."""
-    answer = ctx.run(lambda client: client.worker_groups(project=chosen_project(project)))
+    response = ctx.run(lambda client: client.worker_groups(project=chosen_project(project)))
     if ctx.json:
-        print_json(answer)
+        print_json(response)
         return
     print_table(
         ("GROUP", "ALIVE", "GENERATION", "CHECKPOINT", "CHANGED"),
@@ -58,7 +58,7 @@ def ls(*, project: Project = None, ctx: Ctx) -> None:
                 one["checkpoint_step"],
                 local_time(one["changed_at"]),
             )
-            for one in answer["groups"]
+            for one in response["groups"]
         ),
         empty="No worker has registered.",
         right=("ALIVE", "GENERATION", "CHECKPOINT"),
@@ -68,21 +68,21 @@ def ls(*, project: Project = None, ctx: Ctx) -> None:
 @workers.command(sort_key=1)
 def show(group: str, /, *, project: Project = None, ctx: Ctx) -> None:
     """Show a group's workers, whom they wait for, and its newest checkpoint."""
-    answer = ctx.run(lambda client: client.worker_group(group, project=chosen_project(project)))
+    response = ctx.run(lambda client: client.worker_group(group, project=chosen_project(project)))
     if ctx.json:
-        print_json(answer)
+        print_json(response)
         return
-    say(f"Generation {answer['generation']}: {answer['reason']}.")
-    if answer["waiting_at"]:
-        say(f"Missing at '{answer['waiting_at']}': {name_ranks(answer['missing'])}.")
-    if answer["checkpoint"]:
-        say(f"The newest checkpoint is of step {answer['checkpoint_step']}.")
+    say(f"Generation {response['generation']}: {response['reason']}.")
+    if response["waiting_at"]:
+        say(f"Missing at '{response['waiting_at']}': {name_ranks(response['missing'])}.")
+    if response["checkpoint"]:
+        say(f"The newest checkpoint is of step {response['checkpoint_step']}.")
     say()
     print_table(
         ("RANK", "WORKER", "STATUS", "IP", "PORT"),
         (
             (one["rank"], one["worker_id"], one["status"], one["ip"], one["port"] or None)
-            for one in answer["workers"]
+            for one in response["workers"]
         ),
         empty="No worker has registered.",
         right=("RANK", "PORT"),
@@ -122,7 +122,7 @@ def register(
         damaged_step: step of the newest checkpoint, if it is unreadable; all ranks fall back to the previous one.
     """
     place = placement(os.environ, group, rank, world_size)
-    answer = ctx.run(
+    response = ctx.run(
         lambda client: client.register_worker(
             place.group,
             worker_id or f"{socket.gethostname()}-{place.rank}",
@@ -135,7 +135,7 @@ def register(
             damaged_step=damaged_step,
         )
     )
-    ctx.show(answer, "{project}/{group}/{rank}/{session}".format_map(answer))
+    ctx.show(response, "{project}/{group}/{rank}/{session}".format_map(response))
 
 
 @workers.command(sort_key=4)
@@ -149,10 +149,10 @@ def barrier(
     name: str, /, *, round: Round, worker: Worker, wait: Wait = WAIT_TIMEOUT_S, ctx: Ctx
 ) -> None:
     """Wait until all ranks reach the barrier."""
-    answer = ctx.run(
+    response = ctx.run(
         lambda client: client.barrier(_parsed(worker), name, round=round, timeout_s=wait)
     )
-    ctx.show(_done(answer, wait))
+    ctx.show(_done(response, wait))
 
 
 @workers.command(sort_key=6)
@@ -173,14 +173,14 @@ def agree(
         value: JSON; anything else is taken as text.
         rule: the first one proposed, a list of all by rank, or the minimum or maximum number.
     """
-    answer = ctx.run(
+    response = ctx.run(
         lambda client: client.agree(
             _parsed(worker), name, _json_or_text(value), round=round, rule=rule, timeout_s=wait
         )
     )
-    agreed = _done(answer, wait)["value"]
+    agreed = _done(response, wait)["value"]
     if ctx.json or isinstance(agreed, str):
-        ctx.show(answer, agreed)
+        ctx.show(response, agreed)
     else:
         print_json_line(agreed)
 
@@ -192,7 +192,7 @@ def checkpoint(
     """Report a file as this rank's part of a step, and wait until all ranks have."""
     path = file.absolute()
     sha256, size_bytes = _made_durable(path)
-    answer = ctx.run(
+    response = ctx.run(
         lambda client: client.report_checkpoint(
             _parsed(worker),
             step,
@@ -202,7 +202,7 @@ def checkpoint(
             timeout_s=wait,
         )
     )
-    ctx.show(_done(answer, wait), f"Step {step} is committed.")
+    ctx.show(_done(response, wait), f"Step {step} is committed.")
 
 
 @workers.command(sort_key=8)
@@ -226,7 +226,7 @@ def shards(
         dataset: dataset name; each name is shuffled differently.
     """
     place = placement(os.environ, None, rank, world_size)
-    answer = ctx.run(
+    response = ctx.run(
         lambda client: client.shards(
             samples,
             shard_size,
@@ -238,7 +238,7 @@ def shards(
             dataset=dataset,
         )
     )
-    ctx.show(answer, *("{index} {start} {end}".format_map(one) for one in answer["shards"]))
+    ctx.show(response, *("{index} {start} {end}".format_map(one) for one in response["shards"]))
 
 
 @workers.command(sort_key=9)
@@ -256,12 +256,12 @@ def _parsed(worker: str) -> Json:
     )
 
 
-def _done(answer: types.WaitView, wait_s: float) -> types.WaitView:
-    if not answer["done"]:
+def _done(response: types.WaitView, wait_s: float) -> types.WaitView:
+    if not response["done"]:
         raise Conflict(
-            f"Waited {wait_s:g} s for {name_ranks(answer['missing'])}. Repeat the command to keep waiting."
+            f"Waited {wait_s:g} s for {name_ranks(response['missing'])}. Repeat the command to keep waiting."
         )
-    return answer
+    return response
 
 
 def _json_or_text(text: str) -> Any:

@@ -34,7 +34,7 @@ class AccountCalls(Calls):
     ) -> NewToken:
         """Create a token; the result's ``token`` is the only copy.
 
-        The secret is made here and only its hash is sent, so a retry after a lost answer ends with
+        The secret is made here and only its hash is sent, so a retry after a lost response ends with
         the same token.
 
         Args:
@@ -63,7 +63,7 @@ class AccountCalls(Calls):
         Raises:
             Conflict: it is the cluster's last admin token, and ``force`` is not set.
         """
-        if len(token_id) != ID_DIGITS:  # above all a whole token, which must not get into a URL
+        if len(token_id) != ID_DIGITS:  # above all a full token, which must not get into a URL
             raise InvalidRequest(
                 f"Give the token's id: the {ID_DIGITS} characters between its underscores."
             )

@@ -26,7 +26,7 @@ class ArchiveCalls(Calls):
         limit: int | None = None,
         cursor: int | None = None,
     ) -> types.ArchivedRunList:
-        """A page of runs, newest first, including those that the cluster has forgotten."""
+        """A page of runs, newest first, including those whose jobs were deleted from the cluster."""
         params = {"project": project, "name": name, "limit": limit, "cursor": cursor}
         params["forgotten"] = None if forgotten is None else str(forgotten).lower()
         return await self._call("GET", _RUNS, params=params)
@@ -58,7 +58,7 @@ class ArchiveCalls(Calls):
         return await self._call("GET", f"{_path(run_id)}/checkpoints")
 
     async def erase_run(self, run_id: str) -> None:
-        """Delete a run from the database for good.
+        """Delete a run from the database permanently.
 
         Raises:
             Conflict: the cluster still has its job.

@@ -56,7 +56,7 @@ class WrittenBackup(BackupDescription):
 
 
 def verify_backup(path: str | os.PathLike[str]) -> BackupDescription:
-    """Read all of a backup, and describe it. Raises ``StoreError`` for one that is not whole."""
+    """Read all of a backup, and describe it. Raises ``StoreError`` for one that is incomplete."""
     from distroml.model import backup_file  # with tarfile, which no other command needs
 
     return _described(backup_file.read(Path(path).expanduser()))
@@ -71,7 +71,7 @@ class BackupCalls(Calls):
         """Write a backup that only its owner can read. It gets its name once it is verified and durable.
 
         Args:
-            files: with the files on the nodes' disks; ``missing`` of the answer names those that no node gave.
+            files: with the files on the nodes' disks; ``missing`` of the response names those that no node gave.
             force: replace a file of that name.
         """
         target = _target_of(path, force)

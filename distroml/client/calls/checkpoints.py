@@ -62,7 +62,7 @@ class CheckpointCalls(JobCalls):
                 trouble = f"; last error: {error.detail}"
             else:
                 ended = job["status"] in TERMINAL_NAMES
-                if (found := _answering(page, job, request, ended=ended)) is not None:
+                if (found := _satisfying(page, job, request, ended=ended)) is not None:
                     return found
                 if ended:
                     raise Conflict(
@@ -71,11 +71,11 @@ class CheckpointCalls(JobCalls):
                     )
             await asyncio.sleep(WAIT_POLL_S)
         raise TimeoutError(
-            f"Job {job_id} has not committed a checkpoint within {timeout_s:g} s{trouble}; it goes on trying."
+            f"Job {job_id} has not committed a checkpoint within {timeout_s:g} s{trouble}; it keeps trying."
         )
 
     async def remove_checkpoint(self, job_id: str, step: int, *, key: str | None = None) -> None:
-        """Forget a checkpoint; its files are deleted soon.
+        """Remove a checkpoint; its files are deleted soon.
 
         Raises:
             Conflict: it is the newest of an active job, or another checkpoint or job needs it.
@@ -145,7 +145,7 @@ class CheckpointCalls(JobCalls):
     async def free_leftovers(
         self, *job_ids: str, all: bool = False, project: str | None = None
     ) -> types.FreedView:
-        """Delete the files of these deleted jobs for good, or of ``all``.
+        """Delete the files of these deleted jobs permanently, or of ``all``.
 
         Raises:
             NotFound: no files of such a job are known.
@@ -170,7 +170,7 @@ class BlockingCheckpointCalls:
     free_leftovers = blocking(CheckpointCalls.free_leftovers)
 
 
-def _answering(
+def _satisfying(
     page: types.CheckpointList, job: types.JobView, request: int, *, ended: bool
 ) -> types.CheckpointView | None:
     """The first checkpoint that satisfies a checkpoint request; for an ended job, its final one."""

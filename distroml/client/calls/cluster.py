@@ -25,7 +25,7 @@ class ClusterCalls(Calls):
         return await self._call("GET", "/api/cluster/workers")
 
     async def resources(self) -> types.ResourcesView:
-        """Slots, memory and processor use of each node."""
+        """Slots, memory and CPU use of each node."""
         return await self._call("GET", "/api/cluster/resources")
 
     async def demand(
@@ -47,7 +47,7 @@ class ClusterCalls(Calls):
         return await self._call("GET", "/api/cluster/leader")
 
     async def transfer_leadership(self, node: str | None = None) -> types.LeaderView:
-        """Hand leadership to ``node``, by default to any other voter; answers like ``leader``.
+        """Hand leadership to ``node``, by default to any other voter; responds like ``leader``.
 
         Raises:
             NotFound: there is no such node.
@@ -79,7 +79,7 @@ class ClusterCalls(Calls):
         return await self._call("GET", "/api/cluster")
 
     async def finish_upgrade(self) -> types.ClusterView:
-        """Begin to use what is new in the version that all nodes run by now; answers like ``cluster``.
+        """Begin to use what is new in the version that all nodes run by now; responds like ``cluster``.
 
         Raises:
             Conflict: some node is not upgraded or not reachable; the message names each, and what
@@ -88,7 +88,7 @@ class ClusterCalls(Calls):
         return await self._call("POST", "/api/cluster/upgrade")
 
     async def health(self) -> types.HealthView:
-        """Health of the node that answers."""
+        """Health of the node that responds."""
         return await self._call("GET", "/health")
 
     async def ready(self) -> types.ReadyView:

@@ -35,13 +35,14 @@ def absolute(place: Place) -> str:
     text = os.fspath(place)
     if not text:
         raise InvalidRequest(
-            "The place is empty; name a directory or a URL such as s3://bucket/wiki/.", field="url"
+            "The location is empty; name a directory or a URL such as s3://bucket/wiki/.",
+            field="url",
         )
     return text if "://" in text else os.path.abspath(os.path.expanduser(text))
 
 
 class DatasetCalls(Calls):
-    """A ``reference`` is ``wiki@3``, or ``wiki`` for the newest version. What takes long is done by a job, and answered with
+    """A ``reference`` is ``wiki@3``, or ``wiki`` for the newest version. What takes long is done by a job, and the response is
     its **task**: see ``wait_for_dataset``."""
 
     async def add_dataset(
@@ -99,7 +100,7 @@ class DatasetCalls(Calls):
         all_versions: bool = False,
         key: str | None = None,
     ) -> NoContent:
-        """Forget a version, or all of a name. The files stay."""
+        """Remove a version, or all of a name. The files stay."""
         params = {"project": project, "all": "true" if all_versions else None}
         return await self._call("DELETE", _path(reference), params=params, key=key or new_key())
 
@@ -192,7 +193,7 @@ class DatasetCalls(Calls):
 
         Args:
             tokenizer: a ``tokenizer.json`` on this machine, or its directory.
-            chat: the samples are chats, of which the answers are learned.
+            chat: the samples are chats, of which the responses are learned.
             chat_template: a file, or the name of one of the tokenizer's templates; implies ``chat``.
             context, field, eos, chat_date, split_turns, isolate, too_long, lot_bytes: see ``distroml.model.datasets.task_jobs.Preparation``.
             transform: ``module:function``; it returns None, a sample, or several.
@@ -233,7 +234,7 @@ class DatasetCalls(Calls):
         """Wait, through any outages, until a task is ``done`` and has its ``dataset``, or has ``failed`` for a ``reason``.
 
         Raises:
-            TimeoutError: it was not over within ``timeout_s`` (None: no bound).
+            TimeoutError: it was not finished within ``timeout_s`` (None: no bound).
         """
         deadline = None if timeout_s is None else time.monotonic() + timeout_s
         trouble = ""
@@ -246,7 +247,9 @@ class DatasetCalls(Calls):
                 if task["status"] != RUNNING:
                     return task
             await asyncio.sleep(WAIT_POLL_S)
-        raise TimeoutError(f"The task of job {job_id} was not over after {timeout_s:g} s{trouble}.")
+        raise TimeoutError(
+            f"The task of job {job_id} was not finished after {timeout_s:g} s{trouble}."
+        )
 
     async def _begin(
         self, path: str, key: str | None, of_project: str | None = None, /, **wish: Any

@@ -1,4 +1,4 @@
-"""The clients' method that checks a cluster: one node's diagnosis, and whether each node's API answers from here."""
+"""The clients' method that checks a cluster: one node's diagnosis, and whether each node's API responds from here."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ class DoctorCalls(Calls):
     """A part of ``AsyncClient``."""
 
     async def doctor(self) -> DoctorReport:
-        """Check the cluster. Nodes that do not answer are findings, not errors, even if none does."""
+        """Check the cluster. Nodes that do not respond are findings, not errors, even if none does."""
         target, timeout_s = self._transport.target, min(self._transport.timeout_s, ASK_TIMEOUT_S)
         diagnoses: _Diagnoses = await _ask_each(
             target, target.urls, "/api/cluster/diagnosis", timeout_s
@@ -84,11 +84,11 @@ async def _ask_each(
 
 def _best(diagnoses: _Diagnoses) -> types.Diagnosis | None:
     """That of the node which knows most. Raises what is wrong with the caller if that is why there is none."""
-    answered = [one for one in diagnoses.values() if not isinstance(one, DistroMLError)]
-    for one in () if answered else diagnoses.values():
+    received = [one for one in diagnoses.values() if not isinstance(one, DistroMLError)]
+    for one in () if received else diagnoses.values():
         if isinstance(one, Unauthorized | PermissionDenied | ConfigError):
             raise one
-    return max(answered, key=lambda one: (bool(one["leader"]), len(one["heard"])), default=None)
+    return max(received, key=lambda one: (bool(one["leader"]), len(one["heard"])), default=None)
 
 
 def _api(diagnosis: types.Diagnosis, healths: _Healths) -> Iterator[types.Finding]:
@@ -103,7 +103,7 @@ def _api(diagnosis: types.Diagnosis, healths: _Healths) -> Iterator[types.Findin
             problem = f"its URL {url} leads to node {health['node']} from here"
             yield _finding("note", name, problem, "Give it an --http-url of its own.")
         elif health["node"] not in diagnosis["heard"]:
-            problem = f"it runs, but {diagnosis['self']} does not hear it; it says: {health['reason'] or 'all is well'}"
+            problem = f"it runs, but {diagnosis['self']} gets no reports from it; its status: {health['reason'] or 'no problem'}"
             advice = (
                 "Check the network between them, and their logs for refused links. After a restore it may be part of "
                 "the old cluster: then stop it, move its directory 'raft' away, and start it with --join."

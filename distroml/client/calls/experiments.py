@@ -109,11 +109,11 @@ class ExperimentCalls(Calls):
         dry_run: bool = False,
         key: str | None = None,
     ) -> types.PurgeView:
-        """Forget the ended jobs that meet all given conditions: ``{"removed": [ids], "count": ...}``.
+        """Delete the ended jobs that meet all given conditions: ``{"removed": [ids], "count": ...}``.
 
         Args:
             all: needed where no condition is given.
-            dry_run: only say what would be removed.
+            dry_run: only report what would be removed.
         """
         # JSON would make null of it, which means any age.
         if older_than_s is not None and not math.isfinite(older_than_s):

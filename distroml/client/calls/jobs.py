@@ -33,7 +33,7 @@ class JobCalls(Calls):
     async def submit(
         self, spec: JobSpec | Json | bytes, *, key: str | None = None
     ) -> types.JobView:
-        """Submit a job; the answer is the new job.
+        """Submit a job; the response is the new job.
 
         Args:
             spec: a JobSpec, its JSON document, or that as bytes. A JobSpec whose project is "default" names none.
@@ -48,7 +48,7 @@ class JobCalls(Calls):
         return await self._call("POST", "/api/jobs", body=body, key=key or new_key())
 
     async def upload_code(self, directory: str | os.PathLike[str] | Package) -> str:
-        """Send those files of a directory that the cluster lacks. Returns the name to give as a
+        """Send those files of a directory that the cluster is missing. Returns the name to give as a
         specification's ``code``.
 
         Raises:
@@ -84,12 +84,12 @@ class JobCalls(Calls):
         """End an active job now, and return it; the response is empty if the job has been deleted since.
 
         Raises:
-            Conflict: the job is already COMPLETED or FAILED (``remove`` forgets it).
+            Conflict: the job is already COMPLETED or FAILED (``remove`` deletes it).
         """
         return await self._delete(job_id, "cancel", key)
 
     async def remove(self, job_id: str, *, key: str | None = None) -> NoContent:
-        """Forget a finished job.
+        """Delete a finished job.
 
         Raises:
             Conflict: the job is still active (``cancel`` ends it).

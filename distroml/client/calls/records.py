@@ -55,7 +55,7 @@ class RecordCalls(Calls):
     async def download_file(
         self, job_id: str, path: str, target: str | Path, *, timeout_s: float = LONG_TIMEOUT_S
     ) -> int:
-        """Fetch one file that a script has written, whole or not at all. Returns its size
+        """Fetch one file that a script has written, atomically. Returns its size
         in bytes."""
         source = job_path(job_id, "files", quote(path))
         return await self._transport.download(source, Path(target), timeout_s=timeout_s)

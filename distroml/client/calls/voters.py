@@ -30,7 +30,7 @@ class VoterCalls(Calls):
         return await self._call("PUT", f"{_PATH}/{quote(node, safe='')}")
 
     async def remove_voter(self, node: str) -> types.VoterList:
-        """Take a node's vote, and forget the node if it is gone; returns like ``voters``.
+        """Take a node's vote, and remove the node if it is gone; returns like ``voters``.
 
         Raises:
             NotFound: there is no such node.

@@ -28,7 +28,7 @@ class WebhookCalls(Calls):
         events: Sequence[str] = (),
         key: str | None = None,
     ) -> types.WebhookView:
-        """Have ``url`` told about one job, or about all jobs of a project; of all events unless some are named."""
+        """Notify ``url`` about one job, or about all jobs of a project; of all events unless some are named."""
         wish = {
             "url": url,
             "project": project,
@@ -47,7 +47,7 @@ class WebhookCalls(Calls):
         return await self._call("DELETE", path, key=key or new_key())
 
     async def test_webhook(self, webhook_id: str) -> types.QueuedPing:
-        """Queue a test notification; ``deliveries`` tells what came of it."""
+        """Queue a test notification; ``deliveries`` shows the outcome of it."""
         path = f"{_PATH}/{quote(webhook_id, safe='')}/test"
         return await self._call("POST", path, key=new_key())
 

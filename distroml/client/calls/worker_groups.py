@@ -1,6 +1,6 @@
 """Groups of workers that others start. ``distroml.TrainingOrchestrator`` is the convenient way to use these.
 
-``worker`` is what ``register_worker`` returned. A call that waits for other ranks goes on through outages. After
+``worker`` is what ``register_worker`` returned. A call that waits for other ranks continues through outages. After
 ``timeout_s`` it returns ``{"done": false, "missing": [ranks]}``, and may be made again.
 """
 
@@ -25,7 +25,7 @@ _Response = TypeVar("_Response", bound=Mapping[str, object])
 
 WAIT_TIMEOUT_S = 600.0
 POLL_S = 3.0
-"""How long a node holds one answer back; well below ``transport.IDLE_TIMEOUT_S``."""
+"""How long a node holds one response back; well below ``transport.IDLE_TIMEOUT_S``."""
 RETRY_PAUSE_S = 0.5
 
 
@@ -46,7 +46,7 @@ class WorkerGroupCalls(Calls):
     async def remove_worker_group(
         self, group: str, *, project: str | None = None, key: str | None = None
     ) -> None:
-        """Forget a group in which no worker lives."""
+        """Delete a group that has no live worker."""
         params = {"project": project}
         await self._transport.call("DELETE", _path(group), params=params, key=key or new_key())
 
@@ -83,11 +83,11 @@ class WorkerGroupCalls(Calls):
         )
 
     async def heartbeat(self, worker: Json | types.RegistrationView) -> types.HeartbeatView:
-        """Say once that a worker lives."""
+        """Send one heartbeat for a worker."""
         return await self._as_worker(worker, "heartbeat")
 
     async def leave_worker_group(self, worker: Json | types.RegistrationView) -> NoContent:
-        """Say that a worker ends."""
+        """Report that a worker is leaving."""
         return await self._as_worker(worker, "leave")
 
     async def barrier(
@@ -111,7 +111,7 @@ class WorkerGroupCalls(Calls):
         rule: Rule = "first",
         timeout_s: float = WAIT_TIMEOUT_S,
     ) -> types.WaitView:
-        """A barrier at which each rank proposes a value, and all are answered with the same."""
+        """A barrier at which each rank proposes a value, and all receive the same one."""
         return await self._until_done(
             worker, "agree", timeout_s, name=name, round=round, value=value, rule=rule
         )

@@ -1,7 +1,7 @@
 """A directory as a package of code: what is ignored (``ignoring``), what is shipped
 (``selection``), and its hashes (``package``). ``git`` adds its commit and uncommitted changes.
 
-``paths`` and ``editable`` make a job use those files, not the ones that its user goes on editing.
+``paths`` and ``editable`` make a job use those files, not the ones that its user keeps editing.
 
-``upload`` brings it to a node. How nodes keep it belongs to ``storage.blobs``.
+``upload`` sends it to a node. How nodes keep it belongs to ``storage.blobs``.
 """

@@ -47,7 +47,7 @@ def shipped_import_roots(directories: Sequence[Path], package: Package) -> list[
             path = package.path_of(target)
             if path is None or name == "distroml" or not package.has_files(path):
                 continue
-            _check_whole(path, package)
+            _check_complete(path, package)
             roots[_import_root(name, path) if name else path] = None
     return list(roots)
 
@@ -108,14 +108,14 @@ def _import_root(name: str, path: str) -> str:
     wanted = name.replace(".", "/")
     if not f"/{module}".endswith(f"/{wanted}"):
         raise InvalidSpec(
-            f"code: an editable install imports '{name}' from {path}, so the job would run files that you go on editing. "
+            f"code: an editable install imports '{name}' from {path}, so the job would run files that you keep editing. "
             f"Move them to a directory named {wanted}, or install the package without -e.",
             field="code",
         )
     return module.removesuffix(wanted).rstrip("/") or "."
 
 
-def _check_whole(path: str, package: Package) -> None:
+def _check_complete(path: str, package: Package) -> None:
     """Builds leave modules in the source tree that git ignores, such as extensions and ``_version.py``."""
     for left_out in package.left_out_below(path):
         is_module = left_out.endswith(_MODULE_SUFFIXES)

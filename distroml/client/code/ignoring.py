@@ -46,7 +46,7 @@ class Patterns:
                 parsed = list(GitIgnoreSpec.from_lines([line]).patterns)
             except ValueError:
                 if file.name == IGNORE_FILE:  # git passes over such lines in its own files
-                    told = f"{file}, line {number}: {line!r} is no pattern; write it as in a .gitignore."
+                    told = f"{file}, line {number}: {line!r} is not a pattern; write it as in a .gitignore."
                     raise InvalidSpec(told, field="code") from None
                 continue
             patterns += parsed

@@ -120,7 +120,7 @@ def pack(directory: str | os.PathLike[str], *, with_git: bool = True) -> Package
     root = Path(os.path.realpath(os.path.expanduser(directory)))
     if not os.path.isdir(root):
         raise InvalidSpec(
-            f"code: {root} is no directory; name the one that has your code.", field="code"
+            f"code: {root} is not a directory; name the one that has your code.", field="code"
         )
     try:
         found = select(root, trees.MAX_ENTRIES)

@@ -62,7 +62,7 @@ def _editable_roots(
     if roots and any(re.match(r"-[bBdiOPqsSuvx]*[EI]", option) for option in options):
         raise InvalidSpec(
             f"script: an editable install leads into {package.root}, and with -E or -I Python would import the files that "
-            "you go on editing. Leave the option out.",
+            "you keep editing. Leave the option out.",
             field="script",
         )
     return roots

@@ -49,7 +49,7 @@ class Reason(StrEnum):
     NODE = "data of a node"
     LOGIN = "your saved tokens"
     CREDENTIAL = "token or key of a cluster"
-    BROKEN_LINK = "link that leads nowhere or in a circle"
+    BROKEN_LINK = "broken or circular link"
     SPECIAL = "socket, pipe or device"
 
 

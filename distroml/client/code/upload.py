@@ -1,4 +1,4 @@
-"""Brings a package to a cluster: a node is shown the list of files, and is sent those that it lacks."""
+"""Uploads a package to a cluster: a node is shown the list of files, and is sent those that it is missing."""
 
 from __future__ import annotations
 
@@ -35,9 +35,9 @@ async def upload(transport: Transport, package: Package) -> str:
             continue
         if not offered["missing"]:
             return offered["name"]
-        trouble = "the node still lacked some files"
+        trouble = "the node was still missing some files"
     raise Unavailable(
-        f"The code could not be sent to any node; at last: {trouble.rstrip('.')}. Submit again."
+        f"The code could not be sent to any node; last error: {trouble.rstrip('.')}. Submit again."
     )
 
 

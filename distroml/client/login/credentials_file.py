@@ -82,7 +82,7 @@ class _Document(Struct):
 
 
 class CredentialsFile(Struct, frozen=True):
-    """Readers need no lock, since it is replaced whole.
+    """Readers need no lock, since it is replaced atomically.
 
     Raises (all methods):
         ConfigError: it is damaged, open to other users, or cannot be read or written.
@@ -119,7 +119,7 @@ class CredentialsFile(Struct, frozen=True):
             lock = os.open(f"{self.path}.lock", os.O_RDWR | os.O_CREAT, 0o600)
         except OSError as error:
             raise ConfigError(
-                f"{self.path} cannot be written: {error.strerror}. {FILE_VARIABLE} names another place."
+                f"{self.path} cannot be written: {error.strerror}. {FILE_VARIABLE} sets another location."
             ) from None
         try:
             await self._acquire(lock)

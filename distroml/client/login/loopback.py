@@ -1,4 +1,4 @@
-"""Where a browser on this machine brings the identity provider's answer (RFC 8252)."""
+"""Where a browser on this machine brings the identity provider's response (RFC 8252)."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ async def listening(
     Args:
         port: 0 for any that is free.
     """
-    answer: asyncio.Future[Mapping[str, str]] = asyncio.get_running_loop().create_future()
+    response: asyncio.Future[Mapping[str, str]] = asyncio.get_running_loop().create_future()
 
     async def take(request: web.BaseRequest) -> web.Response:
-        if request.query.get("state") != state or answer.done():
+        if request.query.get("state") != state or response.done():
             return web.Response(status=400, text="This is not the sign-in that DistroML waits for.")
-        answer.set_result(dict(request.query))
+        response.set_result(dict(request.query))
         return web.Response(text="You can close this page; your terminal shows the result.")
 
     runner = web.ServerRunner(web.Server(take, access_log=None), shutdown_timeout=STOP_LIMIT_S)
@@ -41,6 +41,6 @@ async def listening(
             why = os.strerror(error.errno or 0)
             raise ConfigError(f"Port {port} cannot be used: {why}. Give --port another.") from None
         # By name: Entra ID's portal does not register an address without TLS.
-        yield f"http://localhost:{runner.addresses[0][1]}", answer
+        yield f"http://localhost:{runner.addresses[0][1]}", response
     finally:
         await runner.cleanup()

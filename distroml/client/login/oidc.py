@@ -93,7 +93,7 @@ async def sign_in(
     return _with_tokens(login, renewal, tokens)
 
 
-def lack_of_roles(token: str, provider: Mapping[str, Any]) -> str:
+def missing_roles_hint(token: str, provider: Mapping[str, Any]) -> str:
     """Why a token that nodes have accepted gives no role; empty where they are too old to name their claim."""
     path = provider.get("roles_claim")
     return why_no_roles(msgspec.json.decode(_payload(token)), path) if path else ""
@@ -121,7 +121,7 @@ async def renewed(login: Login) -> Login:
 
 
 async def revoke(renewal: Renewal) -> None:
-    """Have the provider forget the refresh token, if it offers that (RFC 7009)."""
+    """Have the provider revoke the refresh token, if it offers that (RFC 7009)."""
     if renewal.revocation_endpoint:
         form = {
             "token": renewal.refresh_token,
@@ -176,17 +176,17 @@ async def _by_browser(
         )
         show(f"{page}{'&' if '?' in page else '?'}{urlencode(query)}", "")
         try:
-            answer = await wait_for(coming, MAX_WAIT_S)
+            response = await wait_for(coming, MAX_WAIT_S)
         except TimeoutError:
             raise Unauthorized(
                 f"No browser came back to {redirect_uri} in time. Over SSH, give --port and forward that port."
             ) from None
-    if "code" not in answer:
-        raise ProviderRefused(answer.get("error", "no code"), answer.get("error_description"))
+    if "code" not in response:
+        raise ProviderRefused(response.get("error", "no code"), response.get("error_description"))
     return await _grant(
         renewal,
         grant_type="authorization_code",
-        code=answer["code"],
+        code=response["code"],
         redirect_uri=redirect_uri,
         **proof,
     )
@@ -269,7 +269,7 @@ def _lifetime_s(token: str, now: float) -> float:
         times = msgspec.json.decode(_payload(token), type=_Times)
     except UNDECODABLE:
         raise Unauthorized(
-            "The identity provider gave no JWT that nodes could check. An administrator has to look at "
-            "--oidc-audience, and at whether --oidc-scopes has 'openid'."
+            "The identity provider gave no JWT that nodes could check. An administrator has to check "
+            "--oidc-audience, and whether --oidc-scopes has 'openid'."
         ) from None
     return times.exp - (times.iat or now)

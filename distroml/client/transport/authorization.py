@@ -64,7 +64,7 @@ async def _refusal(response: ClientResponse) -> DistroMLError:
         raw += chunk
     try:
         return error_from_problem(response.status, document_of(raw, response, url))
-    except DistroMLError as error:  # a proxy answered
+    except DistroMLError as error:  # a proxy responded
         return error
 
 

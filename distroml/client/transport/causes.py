@@ -1,4 +1,4 @@
-"""Why an address did not answer as a node does, in words that say what to do about it."""
+"""Why an address did not respond as a node does, in words that say what to do about it."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ MAX_SAID_CHARS = 80
 _TITLE = re.compile(rb"<title>\s*([^<]{1,200}?)\s*</title>", re.IGNORECASE)
 _HINTS = {
     401: "it asks for a login of its own, which is not that of the nodes",
-    403: "it does not let this request pass",
-    404: "it passes nothing on from this path",
-    413: "it takes no body of this size (nginx: client_max_body_size)",
+    403: "it blocks this request",
+    404: "it does not forward this path",
+    413: "it does not accept a body of this size (nginx: client_max_body_size)",
     502: "it does not reach the node behind it",
-    503: "it has no node to pass this on to",
-    504: "the node behind it took longer than it waits (nginx: proxy_read_timeout)",
+    503: "it has no node to forward this to",
+    504: "the node behind it exceeded its timeout (nginx: proxy_read_timeout)",
 }
 """What the status of a proxy means for a node."""
 _UNKNOWN_AUTHORITY = "name the certificate of its authority (ca.crt) with 'distroml login --ca-file' or DISTROML_CA_FILE"
@@ -37,19 +37,19 @@ _CERTIFICATE_ADVICE = {
 def of_error(error: BaseException, url: str) -> str:
     """A few words on a connection that failed."""
     if isinstance(error, TimeoutError):
-        return "no answer in time"
+        return "no response in time"
     cause = getattr(error, "os_error", error)
     if isinstance(cause, ssl.SSLError):
         return _of_tls(cause, url)
     if isinstance(cause, ConnectionResetError) and url.startswith("https:") and cause is not error:
-        return f"it hung up on TLS; if it speaks plain HTTP, write {_other_scheme(url)}"
+        return f"it closed the connection during the TLS handshake; if it speaks plain HTTP, write {_other_scheme(url)}"
     if isinstance(cause, socket.gaierror):
-        return f"its host is not known here: {cause.strerror}"
+        return f"its host name cannot be resolved: {cause.strerror}"
     if "status line" in str(error.__cause__).lower():
         if "\\x15\\x03" in str(error.__cause__):  # a TLS alert
             return f"it speaks TLS: write {_other_scheme(url)}"
         return (
-            "what answers there does not speak HTTP; the port of the API is that of --http, not the one in "
+            "the service there does not speak HTTP; the port of the API is that of --http, not the one in "
             "--peers or --listen"
         )
     number = getattr(cause, "errno", None)
@@ -66,37 +66,37 @@ def _of_tls(error: ssl.SSLError, url: str) -> str:
 
 
 def of_redirect(url: str, target: str) -> str:
-    """Explain an address that answers with a redirect."""
+    """Explain an address that responds with a redirect."""
     where = f" to {target[:200]!r}" if target else ""
-    return f"{url} redirects{where}: name the address that answers itself, without a path."
+    return f"{url} redirects{where}: name the address that responds directly, without a path."
 
 
-def of_answer(url: str, status: int, headers: Mapping[str, str], body: bytes) -> str:
+def of_response(url: str, status: int, headers: Mapping[str, str], body: bytes) -> str:
     """Explain a response that did not come from a node."""
     if b"plain HTTP request was sent to HTTPS port" in body:
         return f"{url} speaks TLS: write {_other_scheme(url)}"
     return (
-        f"{url} answered HTTP {status} with something that is not a JSON object, "
+        f"{url} responded HTTP {status} with something that is not a JSON object, "
         f"{_who(headers, body)}: {_HINTS.get(status, 'is this the address of a DistroML node?')}"
     )
 
 
 def of_busy(
-    status: int, headers: Mapping[str, str], answer: Mapping[str, object], body: bytes
+    status: int, headers: Mapping[str, str], response: Mapping[str, object], body: bytes
 ) -> str:
     """Explain a status that makes the client try another node."""
-    said = answer.get("detail") or answer.get("title")
+    said = response.get("detail") or response.get("title")
     if said or NODE_HEADER in headers or not body:
         return f"HTTP {status}: {said or 'not now'}"
     return f"HTTP {status}, {_who(headers, body)}: {_HINTS.get(status, 'not now')}"
 
 
 def _who(headers: Mapping[str, str], body: bytes) -> str:
-    """Who seems to have answered instead of a node."""
+    """Who seems to have responded instead of a node."""
     server = headers.get("Server", "")[:MAX_SAID_CHARS]
     title = _TITLE.search(body[:4096])
     said = title.group(1).decode(errors="replace")[:MAX_SAID_CHARS] if title else ""
-    who = f"from {server!r}" if server else "from something in between"
+    who = f"from {server!r}" if server else "from a proxy or gateway"
     return f"{who} ({said!r})" if said else who
 
 

@@ -1,7 +1,7 @@
 """Which node to ask next, how long to wait before, and when to give up: the client's retry policy.
 
 Pure: the time and the random numbers come from the caller. ``client`` asks ``next`` for an attempt, makes it, and
-tells ``failed`` what came of it. Nodes are tried in turn, beginning with the one that answered last; only after a
+tells ``failed`` what came of it. Nodes are tried in turn, beginning with the one that responded last; only after a
 full round does the client wait (exponential back-off with jitter), so one dead node costs no delay.
 """
 
@@ -74,7 +74,7 @@ class Failover:
         start: index of the node to begin with.
         deadline: when the call must be over, on the caller's clock.
         random: uniform numbers in [0, 1).
-        persist: go on until the deadline even while no node can be reached (a cluster that restarts).
+        persist: retry until the deadline even while no node can be reached (a cluster that restarts).
     """
 
     def __init__(
@@ -170,7 +170,7 @@ class Failover:
                 urls=list(self._urls),
             )
         return self._refusal or Unavailable(
-            f"{what}: no node answered. Tried {tried}.{self._advice()}", urls=list(self._urls)
+            f"{what}: no node responded. Tried {tried}.{self._advice()}", urls=list(self._urls)
         )
 
     def _advice(self) -> str:

@@ -20,14 +20,14 @@ PROBLEM_PREFIX = "/problems/"
 TRY_ELSEWHERE = frozenset({502, 503, 504})
 
 
-def accepted(status: int, answer: Json) -> Json:
-    """The answer, unless it is a problem document."""
+def accepted(status: int, reply: Json) -> Json:
+    """The response, unless it is a problem document."""
     if status >= 400:
-        raise error_from_problem(status, answer)
-    if str(answer.get("type", "")).startswith(PROBLEM_PREFIX):
+        raise error_from_problem(status, reply)
+    if str(reply.get("type", "")).startswith(PROBLEM_PREFIX):
         # The node had to send its status before it knew how this ends.
-        raise error_from_problem(int(answer.get("status", 500)), answer)
-    return answer
+        raise error_from_problem(int(reply.get("status", 500)), reply)
+    return reply
 
 
 def error_from_problem(status: int, document: Json) -> DistroMLError:
@@ -48,26 +48,26 @@ _BY_STATUS: dict[int, type[DistroMLError]] = {
 
 
 def document_of(raw: bytes | bytearray, response: aiohttp.ClientResponse, url: str) -> Json:
-    """The JSON object that a node answered with; empty for an empty body.
+    """The JSON object that a node responded with; empty for an empty body.
 
     Raises:
-        aiohttp.ClientPayloadError: a node began to answer, and the rest is missing.
-        DistroMLError: no node answered.
+        aiohttp.ClientPayloadError: a node began to respond, and the rest is missing.
+        DistroMLError: no node responded.
     """
     if not raw:
         return {}
     try:
-        answer = msgspec.json.decode(raw)
+        reply = msgspec.json.decode(raw)
     except UNDECODABLE:
-        answer = None
-    if isinstance(answer, dict):
-        return answer
+        reply = None
+    if isinstance(reply, dict):
+        return reply
     if response.status in TRY_ELSEWHERE:
         return {}
     if causes.NODE_HEADER in response.headers:
-        # Through a proxy that speaks HTTP/1.0 with the node, nothing else tells a broken answer from a whole one.
-        raise library().ClientPayloadError("the answer broke off")
-    raise DistroMLError(causes.of_answer(url, response.status, response.headers, bytes(raw)))
+        # Through a proxy that speaks HTTP/1.0 with the node, nothing else tells a broken response from a complete one.
+        raise library().ClientPayloadError("the response was cut off")
+    raise DistroMLError(causes.of_response(url, response.status, response.headers, bytes(raw)))
 
 
 def retry_after_s_of(headers: Mapping[str, str]) -> float:

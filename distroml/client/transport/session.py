@@ -1,4 +1,4 @@
-"""One call to a cluster: an HTTP request or a stream that moves from node to node until one answers.
+"""One call to a cluster: an HTTP request or a stream that moves from node to node until one responds.
 
 ``client`` gives the calls their names; ``failover`` decides which node is next; here is the I/O between them, with
 bounded times and sizes. aiohttp is imported with the first call: it costs more than the rest of the command line.
@@ -52,7 +52,7 @@ _Query = dict[str, str | list[str]]
 
 DEFAULT_TIMEOUT_S = 30.0
 IDLE_TIMEOUT_S = 6.0
-"""A node that sends nothing for this long is passed over; the call goes on elsewhere."""
+"""A node that sends nothing for this long is passed over; the call continues elsewhere."""
 RESUME_PAUSE_S = 0.05
 """Minimum time between two connections of a stream, so that a node which drops it at once is not
 flooded."""
@@ -73,8 +73,8 @@ class Transport:
         timeout_s: bound of each call, all retries included.
 
     Raises (all calls):
-        Unavailable: no node answered in time; names all URLs tried. OutcomeUnknown where a write may have happened.
-        DistroMLError: the subclass for the problem document that a node answered with.
+        Unavailable: no node responded in time; names all URLs tried. OutcomeUnknown where a write may have happened.
+        DistroMLError: the subclass for the problem document that a node responded with.
     """
 
     def __init__(self, target: Target | Sequence[str], timeout_s: float) -> None:
@@ -86,7 +86,7 @@ class Transport:
         self._preferred = 0
         self._session: aiohttp.ClientSession | None = None
         self._without_websocket: set[str] = set()
-        """Nodes behind a proxy that does not pass WebSockets on."""
+        """Nodes behind a proxy that does not forward WebSockets."""
 
     async def close(self) -> None:
         """Close all connections."""
@@ -104,7 +104,7 @@ class Transport:
         key: str | None = None,
         timeout_s: float | None = None,
     ) -> Json:
-        """One request, answered by some node.
+        """One request, served by some node.
 
         Args:
             params: query parameters; those that are None are left out.
@@ -120,7 +120,7 @@ class Transport:
             await asyncio.sleep(attempt.wait_s)
             sent: set[str] = set()
             try:
-                status, retry_after_s, answer, busy = await self._ask(
+                status, retry_after_s, reply, busy = await self._ask(
                     attempt,
                     method,
                     path,
@@ -145,11 +145,11 @@ class Transport:
                 failover.failed(busy, reached=True, maybe_done=unknown, retry_after_s=retry_after_s)
                 continue
             self._preferred = failover.index
-            return accepted(status, answer)
+            return accepted(status, reply)
         raise failover.error(f"{method} {path}", key)
 
     async def upload(self, path: str, chunks: Iterator[bytes]) -> Json:
-        """PUT bytes to the node that answered last. If that one is Unavailable, the next call
+        """PUT bytes to the node that responded last. If that one is Unavailable, the next call
         begins with another. The chunks can be sent only once, so ``Throttled`` is left to the caller."""
         index = self._preferred
         attempt = Attempt(self.urls[index], 0.0, UPLOAD_TIMEOUT_S)
@@ -157,11 +157,11 @@ class Transport:
         try:
             async with asyncio.timeout(None) as stall:
                 data = _watched(chunks, stall, self.timeout_s)
-                status, _, answer, why = await self._ask(
+                status, _, reply, why = await self._ask(
                     attempt, "PUT", path, data=data, headers=headers
                 )
             if status not in TRY_ELSEWHERE:
-                return accepted(status, answer)
+                return accepted(status, reply)
         except Unavailable as error:
             why = error.detail
         except (library().ClientError, OSError) as error:
@@ -176,7 +176,7 @@ class Transport:
     ) -> int:
         """Fetch a file, restarting on another node if one fails midway. Returns its size in bytes.
 
-        ``target`` appears whole or not at all.
+        ``target`` appears atomically.
 
         Raises:
             OSError: it cannot be written.
@@ -222,10 +222,10 @@ class Transport:
         ) as response:
             if response.status != 200:
                 raw = await response.content.read(MAX_EVENT_BYTES)
-                answer = document_of(raw, response, attempt.url)
-                if response.status in TRY_ELSEWHERE and not answer:
+                reply = document_of(raw, response, attempt.url)
+                if response.status in TRY_ELSEWHERE and not reply:
                     raise Unavailable(causes.of_busy(response.status, response.headers, {}, raw))
-                raise error_from_problem(response.status, answer)
+                raise error_from_problem(response.status, reply)
             with part.open("wb") as file:
                 async for chunk in response.content.iter_any():
                     file.write(chunk)
@@ -247,13 +247,13 @@ class Transport:
                 raw += chunk
                 if len(raw) > MAX_RESPONSE_BYTES:
                     raise DistroMLError(
-                        f"{attempt.url}{path} answered with more than {MAX_RESPONSE_BYTES} bytes; "
+                        f"{attempt.url}{path} responded with more than {MAX_RESPONSE_BYTES} bytes; "
                         "ask for fewer lines, points or jobs."
                     )
-            answer, busy = document_of(raw, response, attempt.url), ""
+            reply, busy = document_of(raw, response, attempt.url), ""
             if response.status in TRY_ELSEWHERE:
-                busy = causes.of_busy(response.status, response.headers, answer, bytes(raw))
-            return response.status, retry_after_s_of(response.headers), answer, busy
+                busy = causes.of_busy(response.status, response.headers, reply, bytes(raw))
+            return response.status, retry_after_s_of(response.headers), reply, busy
 
     async def stream(
         self, job_path: str, cursor: str | None, types: Sequence[str]
@@ -281,7 +281,7 @@ class Transport:
                 continue
             except NoWebSocket:
                 self._without_websocket.add(attempt.url)
-                why = "a proxy does not pass WebSockets on"
+                why = "a proxy does not forward WebSockets"
             except aiohttp.ClientResponseError as error:
                 if error.status not in TRY_ELSEWHERE:
                     raise await self._explain_refusal(job_path, error.status) from None

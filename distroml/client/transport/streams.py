@@ -1,7 +1,7 @@
 """The events of a job's stream as one node sends them: over a WebSocket, or as Server-Sent Events.
 
 A WebSocket shows within seconds that a node is dead. But many proxies, nginx with its defaults
-among them, ask the node for a plain answer instead; the node then sends the same events as
+among them, ask the node for a plain response instead; the node then sends the same events as
 Server-Sent Events.
 """
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 CONNECT_TIMEOUT_S = 3.0
 PING_S = 5.0
-"""Ping interval of a WebSocket; a node that does not answer within half of it counts as dead."""
+"""Ping interval of a WebSocket; a node that does not respond within half of it counts as dead."""
 SILENCE_S = 50.0
 """Nodes send something every 20 s, and proxies give up after 60 s."""
 MAX_EVENT_BYTES = 4 * 1024 * 1024
@@ -87,7 +87,7 @@ async def plain_events(
 
 
 async def data_of_events(chunks: AsyncIterable[bytes]) -> AsyncIterator[bytes]:
-    """The data of each whole event; comments, names and what is cut off at the end are left out.
+    """The data of each complete event; comments, names and what is cut off at the end are left out.
 
     Raises:
         ValueError: an event is larger than ``MAX_EVENT_BYTES``.

@@ -10,7 +10,7 @@ from distroml.common.lru import trim
 MAX_FAILURES: Final = 10
 WINDOW_S: Final = 60.0
 MAX_ADDRESSES: Final = 10_000
-"""The address whose window began first is forgotten first."""
+"""The address whose window began first is evicted first."""
 
 
 class Attempts:

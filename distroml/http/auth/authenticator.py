@@ -35,7 +35,7 @@ IDLE_RENEWALS: Final = 20
 """How often a node without requests renews its lease within ``stale_reads_s``."""
 
 BELOW_LEVEL: Final = (
-    "This node was told to ask for tokens, but the cluster cannot have any until its upgrade is "
+    "This node is configured to require tokens, but the cluster cannot have any until its upgrade is "
     "finished. Run 'distroml upgrade finish' at a node that was started without --auth, "
     "--admin-token-file and OpenID Connect."
 )
@@ -53,7 +53,7 @@ class _Node(Protocol):
 
 
 class LastToken:
-    """The token that was last accepted on a connection. It is forgotten with the connection."""
+    """The token that was last accepted on a connection. It is dropped with the connection."""
 
     __slots__ = ("caller", "header", "token")
 
@@ -67,7 +67,7 @@ class Authenticator:
     """Checks credentials against one node's copy of the replicated state.
 
     Args:
-        stale_reads_s: how long reads and streams go on while this node is cut off.
+        stale_reads_s: how long reads and streams continue while this node is cut off.
         verify_jwt: checks bearer values that are not the cluster's own tokens.
     """
 
@@ -167,7 +167,7 @@ class Authenticator:
         if self._below_level():
             return Unavailable(BELOW_LEVEL)
         return Unauthorized(
-            "This cluster asks for a token. Run 'distroml login', set DISTROML_TOKEN, or send "
+            "This cluster requires a token. Run 'distroml login', set DISTROML_TOKEN, or send "
             "'Authorization: Bearer TOKEN'."
         )
 
@@ -245,7 +245,7 @@ class Authenticator:
         except ValueError:
             raise self._failed(
                 address,
-                f"That is not a whole token. Send 'Authorization: Bearer {tokens.PREFIX}...', and "
+                f"That is not a complete token. Send 'Authorization: Bearer {tokens.PREFIX}...', and "
                 "check that all of it was copied.",
             ) from None
         if not await self._lease.catch_up():  # it may have been made at another node just now
@@ -255,7 +255,7 @@ class Authenticator:
         return self._use(token)
 
     async def _of_cookie(self, cookie: str) -> Caller:
-        """A dead cookie is no failed try: a page goes on sending it, and has to learn to sign in."""
+        """A dead cookie is no failed try: a page keeps sending it, and has to learn to sign in."""
         key = tokens.digest(cookie)
         if key not in self._node.state().accounts.sessions and not await self._lease.catch_up():
             raise self._cut_off()
@@ -306,6 +306,6 @@ class Authenticator:
 
     def _cut_off(self) -> Unavailable:
         return Unavailable(
-            f"Node '{self._node.name}' reaches no leader with a majority, so it cannot tell which "
+            f"Node '{self._node.name}' reaches no leader with a majority, so it cannot determine which "
             "tokens are valid; try again shortly or at another node."
         )

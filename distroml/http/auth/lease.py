@@ -1,7 +1,7 @@
 """How long a node may trust its own copy of the tokens.
 
 A node that is cut off does not learn of revocations. So it accepts credentials only for ``LEASE_S``
-after it last knew that its state was up to date; some reads may go on for longer. Requests renew the
+after it last knew that its state was up to date; some reads may continue for longer. Requests renew the
 lease in the background.
 """
 

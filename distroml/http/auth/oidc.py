@@ -70,7 +70,7 @@ class SigningKeys:
         self._fetching: asyncio.Task[None] | None = None
 
     async def known(self) -> list[Jwk]:
-        """The keys that count now. Nobody waits for a provider that is known to be away."""
+        """The keys that count now. Nobody waits for a provider that is known to be unavailable."""
         if self._age_s() > KEYS_FRESH_S and (fetching := self._begin()) and not self._failure:
             await asyncio.shield(fetching)
         return self._keys if self._age_s() <= KEYS_USABLE_S else []
@@ -206,5 +206,5 @@ class OidcVerifier:
             case jwt.InvalidSignatureError():
                 return "This token is not signed by a valid key of the identity provider; sign in again."
             case jwt.MissingRequiredClaimError():
-                return f"This token lacks the claim '{error.claim}'."
+                return f"This token is missing the claim '{error.claim}'."
         return "That is neither a token of this cluster nor a well-formed JWT; check that all of it was copied."

@@ -44,7 +44,7 @@ def check_origin(request: web.Request, services: Services) -> None:
     if origin is not None and not _same(origin, host):
         raise web.HTTPForbidden(
             text=f"Origin '{origin[:200]}' is not '{host[:200]}'; only a node's own pages may do this. A proxy "
-            "has to pass the Host header on (nginx: proxy_set_header Host $http_host)."
+            "has to forward the Host header (nginx: proxy_set_header Host $http_host)."
         )
     if origin is None and site != "none":
         raise web.HTTPForbidden(text="Another site's page caused this request; it may not do this.")

@@ -93,7 +93,7 @@ def _meant(state: ClusterState, project: str, reference: str) -> list[Job]:
 
 def _why_none(state: ClusterState, spec: JobSpec, reference: str, found: list[Job]) -> str:
     if found:
-        return f"'{reference}' fits {len(found)} jobs; give the id of one. The newest: {_newest(found)}."
+        return f"'{reference}' matches {len(found)} jobs; give the id of one. The newest: {_newest(found)}."
     if (other := state.jobs.get(reference)) is not None:
         return (
             f"job '{reference}' is in project '{other.project}', not in '{spec.project}', and files stay in their "
@@ -137,7 +137,7 @@ def check_place(caller: Caller, state: ClusterState, project: str, url: str, fie
     if not any(is_within(wanted, one) for one in given):
         has = f"may have datasets in {', '.join(allowed)}" if allowed else "has no stores"
         raise PermissionDenied(
-            f"{field}: project '{project}' {has}, so {url} is out of its reach. An administrator of the cluster can "
+            f"{field}: project '{project}' {has}, so {url} is not accessible to it. An administrator of the cluster can "
             "give it other stores, or register the dataset for it.",
             field=field,
         )

@@ -105,7 +105,7 @@ class Page:
         except UNDECODABLE:
             pass
         raise InvalidRequest(
-            "The cursor is not a next_cursor that this API gave out for this sort.", field="cursor"
+            "The cursor is not a next_cursor that this API returned for this sort.", field="cursor"
         )
 
 

@@ -1,4 +1,4 @@
-"""Answers that are files to save. No browser shows one as a page, which could then use the API as the dashboard does."""
+"""Responses that are files to save. No browser shows one as a page, which could then use the API as the dashboard does."""
 
 from __future__ import annotations
 

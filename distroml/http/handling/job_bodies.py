@@ -16,7 +16,7 @@ from distroml.model.reports import NodeReport
 from distroml.runtime.history.newest import Newest
 
 MAX_BYTES = 64 * 1024 * 1024
-"""Room for about 15,000 ended jobs. Beyond it, the body that was made longest ago is dropped."""
+"""Capacity for about 15,000 ended jobs. Beyond it, the body that was made longest ago is dropped."""
 
 
 class _Kept(Struct, frozen=True, gc=False):

@@ -134,6 +134,6 @@ def _submit_index(cursor: str) -> int:
     place = decode_cursor(cursor)
     if place[:1] != b"j" or not place[1:].isdigit() or len(place) > 20:
         raise InvalidRequest(
-            "The cursor is not a next_cursor that this API gave out.", field="cursor"
+            "The cursor is not a next_cursor that this API returned.", field="cursor"
         )
     return int(place[1:])

@@ -2,7 +2,7 @@
 
 A route names only its own errors. What the guards, the limits, the reading of the body and the log
 may refuse is derived here from what the route is, so that the document cannot leave it out. The
-tests check every answer of their servers against the document.
+tests check every response of their servers against the document.
 """
 
 from __future__ import annotations

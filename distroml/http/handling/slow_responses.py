@@ -1,6 +1,6 @@
-"""Answers that take longer than a client waits for the first byte.
+"""Responses that take longer than a client waits for the first byte.
 
-JSON may begin with white space: while the work goes on, a space is sent now and then, so that the client knows that this
+JSON may begin with white space: while the work continues, a space is sent now and then, so that the client knows that this
 node lives. Once that has begun the status is 200; an error that comes later is a problem document in the body, and its
 ``status`` member is what counts.
 """
@@ -20,12 +20,12 @@ from distroml.http.handling.table import Call, json_response
 from distroml.http.server import limits, problems
 
 FIRST_WORD_S = 1.0
-"""An answer that is ready within this time is sent normally."""
+"""A response that is ready within this time is sent normally."""
 BEAT_S = 2.0
 MAX_WORK_S = 4 * 3600.0
 
 
-async def patient_answer(call: Call, work: Coroutine[Any, Any, Any]) -> web.StreamResponse:
+async def respond_with_keepalive(call: Call, work: Coroutine[Any, Any, Any]) -> web.StreamResponse:
     """The JSON of what ``work`` returns, however long that takes within ``MAX_WORK_S``."""
     doing = asyncio.create_task(work)
     try:

@@ -90,7 +90,7 @@ class Call(Struct, frozen=True):
 
     @property
     def closing_without_expiry(self) -> Closing:
-        """``closing`` for an answer that cannot be resumed: a provider's token may live shorter than it takes."""
+        """``closing`` for a response that cannot be resumed: a provider's token may live shorter than it takes."""
         return self.shared.lasting.closing(self.request, replace(self.caller, expires_at=None))
 
     @property
@@ -108,7 +108,7 @@ class Call(Struct, frozen=True):
         return time.time()
 
 
-class Answer(Struct, frozen=True):
+class ResponseSpec(Struct, frozen=True):
     """One documented response: a status and the Struct of its body."""
 
     status: int
@@ -128,7 +128,7 @@ class Route(Struct, frozen=True, kw_only=True):
     summary: str
     handler: Callable[[Call, Any], Awaitable[web.StreamResponse]]
     """Called with the query Struct as its second argument."""
-    answers: tuple[Answer, ...]
+    responses: tuple[ResponseSpec, ...]
     tag: str
     access: Access
     parameters: dict[str, Any] = {}
@@ -149,13 +149,13 @@ class Route(Struct, frozen=True, kw_only=True):
     gated: bool = True
     """Counts against ``requests_max``; probes and streams do not."""
     probe: bool = False
-    """For monitoring: answered while the node catches up after its start."""
+    """For monitoring: served while the node catches up after its start."""
     stale_ok: bool = False
     """Needed during an outage: goes by the tokens last known, however long the node is cut off."""
     rate_limited: bool = True
     """False where a refusal would pass for a death: probes and heartbeats."""
     head: bool = True
-    """A GET also answers HEAD."""
+    """A GET also serves HEAD."""
 
 
 def json_response(body: Any, *, status: int = 200, **headers: str) -> web.Response:

@@ -1,1 +1,1 @@
-"""What a node tells Prometheus."""
+"""What a node reports to Prometheus."""

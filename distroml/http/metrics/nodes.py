@@ -51,7 +51,7 @@ def _nodes(services: Services) -> Iterator[Metric]:
         "distroml_node_heartbeat_age_seconds", "Age of the last heartbeat here.", labels=("node",)
     )
     slots = GaugeMetricFamily(
-        "distroml_slots", "Places for workers of living nodes.", labels=("node", "state")
+        "distroml_slots", "Worker slots of live nodes.", labels=("node", "state")
     )
     used = state.slots_used()
     observed = services.observed()
@@ -83,7 +83,7 @@ def _load(reports: Mapping[str, NodeReport]) -> Iterator[Metric]:
         GaugeMetricFamily(f"distroml_node_{name}", help_, labels=("node",))
         for name, help_ in (
             ("cpu_usage_ratio", "Used share of the CPU time that the node may have."),
-            ("cpus", "Processors' worth of time that the node may have."),
+            ("cpus", "CPUs that the node may use."),
             ("memory_bytes", "Memory in use, by any process."),
             ("memory_limit_bytes", "Memory of the node's control group or machine."),
         )

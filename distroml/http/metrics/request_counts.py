@@ -1,4 +1,4 @@
-"""Answers and their durations, for ``/metrics``.
+"""Responses and their durations, for ``/metrics``.
 
 They are counted in plain dictionaries, since all happens in the event loop: the locks and label checks of
 prometheus_client cost more than a small handler does.
@@ -28,31 +28,31 @@ class RequestCounts(Collector):
     """Of one server."""
 
     def __init__(self) -> None:
-        self._answers: defaultdict[tuple[str, str, int], int] = defaultdict(int)
+        self._requests: defaultdict[tuple[str, str, int], int] = defaultdict(int)
         self._durations: defaultdict[tuple[str, str], _Durations] = defaultdict(_Durations)
 
-    def answered(self, method: str, route: str, code: int, duration_s: float | None) -> None:
-        """Count one answer; ``duration_s`` is None for streams."""
-        self._answers[method, route, code] += 1
+    def count(self, method: str, route: str, code: int, duration_s: float | None) -> None:
+        """Count one response; ``duration_s`` is None for streams."""
+        self._requests[method, route, code] += 1
         if duration_s is not None:
             durations = self._durations[method, route]
             durations.counts[bisect_left(_BUCKETS_S, duration_s)] += 1
             durations.sum_s += duration_s
 
     def collect(self) -> Iterator[Metric]:
-        answers = CounterMetricFamily(
+        requests = CounterMetricFamily(
             "distroml_http_requests_total",
-            "HTTP requests answered.",
+            "HTTP requests served.",
             labels=("method", "route", "code"),
         )
-        for (method, route, code), count in self._answers.items():
-            answers.add_metric((method, route, str(code)), count)
+        for (method, route, code), count in self._requests.items():
+            requests.add_metric((method, route, str(code)), count)
         histogram = HistogramMetricFamily(
             "distroml_http_request_duration_seconds",
-            "Time to answer an HTTP request; streams are left out.",
+            "Time to serve an HTTP request; streams are left out.",
             labels=("method", "route"),
         )
         for labels, durations in self._durations.items():
             buckets = list(zip(_BOUNDS, accumulate(durations.counts), strict=True))
             histogram.add_metric(labels, buckets, durations.sum_s)
-        yield from (answers, histogram)
+        yield from (requests, histogram)

@@ -1,4 +1,4 @@
-"""Runs in the database, including those that the cluster has forgotten."""
+"""Runs in the database, including those whose jobs were deleted from the cluster."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from msgspec.structs import asdict
 
 from distroml.errors import Conflict, InvalidRequest, NotFound, PermissionDenied
 from distroml.http.handling.job_pages import NamePattern, ProjectName
-from distroml.http.handling.table import Access, Answer, Call, Route, json_response
+from distroml.http.handling.table import Access, Call, ResponseSpec, Route, json_response
 from distroml.http.handling.writes import proposed
 from distroml.http.routes.checkpoints import checkpoints_response
 from distroml.http.routes.job_records import MetricsQuery, MetricsView, metrics_response
@@ -32,9 +32,9 @@ class ArchiveQuery(Query, frozen=True, kw_only=True):
 
     project: ProjectName | None = None
     name: NamePattern | None = None
-    forgotten: Annotated[bool, Meta(description="whether the cluster has forgotten it")] | None = (
-        None
-    )
+    forgotten: (
+        Annotated[bool, Meta(description="whether its job was deleted from the cluster")] | None
+    ) = None
     limit: Annotated[int, Meta(ge=1, le=200, description="runs per page")] = 100
     cursor: Annotated[int, Meta(ge=0, le=2**53, description="next_cursor of the last page")] | (
         None
@@ -102,7 +102,7 @@ async def get_checkpoints(call: Call, query: Query) -> web.StreamResponse:
 
 
 async def erase_run(call: Call, query: Query) -> web.StreamResponse:
-    """Delete a forgotten run, after the audit trail has recorded who asked for it."""
+    """Erase the run of a deleted job, after the audit trail has recorded who asked for it."""
     await limits.read_nothing(call.request, call.settings)
     job = (await _run_of(call)).job
     await call.services.read_barrier(call.settings.write_timeout_s)
@@ -173,7 +173,7 @@ def _read(path: str, name: str, summary: str, body: type, **more: Any) -> Route:
         summary=summary,
         tag="archive",
         access=Access.READ,
-        answers=(Answer(200, summary, body),),
+        responses=(ResponseSpec(200, summary, body),),
         errors=(NotFound,),
         **more,
     )
@@ -215,11 +215,11 @@ ROUTES = (
         method="DELETE",
         path="/api/archive/runs/{run_id}",
         name="eraseArchivedRun",
-        summary="Erase a forgotten run from the database for good",
+        summary="Permanently erase the run of a deleted job from the database",
         tag="archive",
         access=Access.ADMIN,
         handler=erase_run,
         proposes=True,
-        answers=(Answer(204, "The run is erased"),),
+        responses=(ResponseSpec(204, "The run is erased"),),
     ),
 )

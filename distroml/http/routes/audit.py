@@ -11,7 +11,7 @@ from msgspec import Meta, Struct
 from msgspec.structs import asdict
 
 from distroml.consensus.audit import OK, AuditRecord
-from distroml.http.handling.table import Access, Answer, Call, Route, json_response
+from distroml.http.handling.table import Access, Call, ResponseSpec, Route, json_response
 from distroml.http.server.limits import Read
 from distroml.http.views.jobs import Timestamp, timestamp
 from distroml.model.accounts import ALL_PROJECTS, Role
@@ -100,6 +100,6 @@ ROUTES = (
         access=Access.ADMIN,
         handler=list_records,
         query=AuditQuery,
-        answers=(Answer(200, "A page of records", AuditPage),),
+        responses=(ResponseSpec(200, "A page of records", AuditPage),),
     ),
 )

@@ -10,7 +10,7 @@ from msgspec import Meta, Struct
 
 from distroml.errors import Conflict, NotBuilt
 from distroml.http.handling.attachments import attachment, send
-from distroml.http.handling.table import Access, Answer, Call, Route
+from distroml.http.handling.table import Access, Call, ResponseSpec, Route
 from distroml.http.handling.writes import body_as, proposed
 from distroml.http.server.limits import BYTES_TYPE, Query, Read
 from distroml.model import levels
@@ -68,7 +68,7 @@ ROUTES = (
         access=Access.CLUSTER_ADMIN,
         handler=get_backup,
         query=BackupQuery,
-        answers=(Answer(200, "A tar archive", content_type=BYTES_TYPE),),
+        responses=(ResponseSpec(200, "A tar archive", content_type=BYTES_TYPE),),
         proposes=True,
         head=False,
     ),
@@ -76,12 +76,12 @@ ROUTES = (
         method="PUT",
         path="/api/cluster/backup",
         name="noteBackup",
-        summary="Note that a backup was written and verified",
+        summary="Record that a backup was written and verified",
         tag="cluster",
         access=Access.CLUSTER_ADMIN,
         handler=note_backup,
         body=BackupNote,
-        answers=(Answer(204, "It is noted, unless a newer one is"),),
+        responses=(ResponseSpec(204, "It is recorded, unless a newer one is"),),
         errors=(Conflict, NotBuilt),
         proposes=True,
     ),

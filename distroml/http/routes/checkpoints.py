@@ -1,4 +1,4 @@
-"""Checkpoints: list, look at, ask for, verify, export, remove; and import those of a cluster that is lost.
+"""Checkpoints: list, show, ask for, verify, export, remove; and import those of a cluster that is lost.
 
 What is listed is in the log. Files are read by the node that is asked, through the store that the checkpoint names.
 """
@@ -28,11 +28,11 @@ from distroml.errors import (
     Unavailable,
 )
 from distroml.http.handling.attachments import attachment, send
-from distroml.http.handling.slow_responses import patient_answer
+from distroml.http.handling.slow_responses import respond_with_keepalive
 from distroml.http.handling.table import (
     Access,
-    Answer,
     Call,
+    ResponseSpec,
     Route,
     job_of,
     json_response,
@@ -70,7 +70,7 @@ class ExportQuery(Read, frozen=True, kw_only=True):
 
 
 class ImportRequest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """Which store to look through."""
+    """Which store to scan."""
 
     store: Annotated[
         str,
@@ -189,7 +189,7 @@ async def verify(call: Call, query: Query) -> web.StreamResponse:
             ],
         )
 
-    return await patient_answer(call, work())
+    return await respond_with_keepalive(call, work())
 
 
 @asynccontextmanager
@@ -225,20 +225,20 @@ async def request_checkpoint(call: Call, query: Query) -> web.StreamResponse:
     outcome = await proposed(call, command)
     job = job_of(call)
     facts = job_views.facts_of(call.services.observed())
-    answer = views.SaveRequestView(
+    reply = views.SaveRequestView(
         job_id=job.job_id,
         save_request=job.save_request,
         saved_request=job.saved_request,
         step=job_views.step_of(job, facts),
         status=job.status,
     )
-    response = json_response(answer, status=202)
+    response = json_response(reply, status=202)
     response.headers.update(replayed(outcome))
     return response
 
 
 async def remove_checkpoint(call: Call, query: Query) -> web.StreamResponse:
-    """Forget a checkpoint and delete its files soon; not the newest of a job that goes on, nor one that is needed."""
+    """Remove a checkpoint and delete its files soon; not the newest of a job that keeps running, nor one that is needed."""
     await limits.read_nothing(call.request, call.settings)
     step = _step(call)
     command = RemoveCheckpoint(**write_of(call, "DELETE", f"/checkpoints/{step}"), step=step)
@@ -257,7 +257,7 @@ async def import_checkpoints(call: Call, query: Query) -> web.StreamResponse:
     if wanted.from_project is not None and wanted.project is None:
         raise InvalidRequest("from_project needs the project that gets its jobs.", field="project")
     project_of(call, Role.ADMIN, wanted.project)
-    return await patient_answer(call, _import(call, wanted))
+    return await respond_with_keepalive(call, _import(call, wanted))
 
 
 async def _import(call: Call, wanted: ImportRequest) -> views.ImportView:
@@ -362,7 +362,7 @@ ROUTES = (
         access=Access.READ,
         handler=get_checkpoints,
         query=Read,
-        answers=(Answer(200, "Checkpoints", views.CheckpointList),),
+        responses=(ResponseSpec(200, "Checkpoints", views.CheckpointList),),
     ),
     Route(
         method="GET",
@@ -373,7 +373,7 @@ ROUTES = (
         access=Access.READ,
         handler=get_checkpoint,
         query=Read,
-        answers=(Answer(200, "The checkpoint", views.CheckpointDetail),),
+        responses=(ResponseSpec(200, "The checkpoint", views.CheckpointDetail),),
         errors=_STORE_ERRORS,
     ),
     Route(
@@ -385,7 +385,7 @@ ROUTES = (
         access=Access.SUBMIT,
         handler=remove_checkpoint,
         write=True,
-        answers=(Answer(204, "It is forgotten; its files go soon"),),
+        responses=(ResponseSpec(204, "It is removed; its files are deleted soon"),),
     ),
     Route(
         method="GET",
@@ -396,7 +396,7 @@ ROUTES = (
         access=Access.READ,
         handler=export,
         query=ExportQuery,
-        answers=(Answer(200, "The file", content_type=limits.BYTES_TYPE),),
+        responses=(ResponseSpec(200, "The file", content_type=limits.BYTES_TYPE),),
         errors=(Conflict, *_STORE_ERRORS),
         head=False,
     ),
@@ -408,7 +408,7 @@ ROUTES = (
         tag="checkpoints",
         access=Access.SUBMIT,
         handler=verify,
-        answers=(Answer(200, "What became of each file", views.VerificationView),),
+        responses=(ResponseSpec(200, "The result for each file", views.VerificationView),),
         errors=_STORE_ERRORS,
     ),
     Route(
@@ -420,7 +420,7 @@ ROUTES = (
         access=Access.SUBMIT,
         handler=request_checkpoint,
         write=True,
-        answers=(Answer(202, "The request's number", views.SaveRequestView),),
+        responses=(ResponseSpec(202, "The request's number", views.SaveRequestView),),
     ),
     Route(
         method="POST",
@@ -431,7 +431,7 @@ ROUTES = (
         access=Access.CLUSTER_ADMIN,
         handler=import_checkpoints,
         body=ImportRequest,
-        answers=(Answer(200, "What was found", views.ImportView),),
+        responses=(ResponseSpec(200, "What was found", views.ImportView),),
         proposes=True,
         errors=(NotFound, StoreError),
     ),

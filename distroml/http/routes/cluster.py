@@ -1,4 +1,4 @@
-"""The cluster: workers, resources, nodes and the leader, as the answering node knows them."""
+"""The cluster: workers, resources, nodes and the leader, as the responding node knows them."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from distroml.errors import (
     NotFound,
 )
 from distroml.http.deadlines import MAX_DEADLINE_S, deadline_of
-from distroml.http.handling.table import Access, Answer, Call, Route, json_response
+from distroml.http.handling.table import Access, Call, ResponseSpec, Route, json_response
 from distroml.http.server import limits
 from distroml.http.server.limits import Query, Read
 from distroml.http.views import cluster as views
@@ -29,7 +29,7 @@ from distroml.model.nodes.inventory import Inventory
 from distroml.runtime.coordinator.scheduling.demand import demand_of, pool_demand_of
 
 TRANSFER_TIMEOUT_S = 5.0
-"""Time within which another leader must be seen; shorter than clients wait for an answer."""
+"""Time within which another leader must be seen; shorter than clients wait for a response."""
 RECORD_GRACE_S = 0.5
 """How much longer than that its audit record may take."""
 _log = logging.getLogger(__name__)
@@ -86,7 +86,7 @@ class DemandView(Struct, frozen=True, omit_defaults=True):
 
 
 async def get_demand(call: Call, query: DemandQuery) -> web.StreamResponse:
-    """The slots that jobs want. It looks at every job, so it runs in a thread."""
+    """The slots that jobs want. It examines every job, so it runs in a thread."""
     state = call.services.state()
     bounds = (state, query.max_slots, query.node_slots)
     if query.node_prefix is None:
@@ -158,7 +158,7 @@ async def _record_transfer(call: Call, leader: str, timeout_s: float) -> None:
         await call.services.propose(TransferLeadership(name=leader), timeout_s)
     except DistroMLError as error:
         _log.warning(
-            "the audit trail may lack that %s handed leadership to %s: %s",
+            "the audit trail may not record that %s handed leadership to %s: %s",
             call.caller.name,
             leader,
             error.detail,
@@ -175,7 +175,7 @@ class DrainRequest(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 async def post_drain(call: Call, query: Query) -> web.StreamResponse:
-    """Have a node's ranks moved elsewhere after a whole step, or let it have some again if it is drained or set aside.
+    """Have a node's ranks moved elsewhere at a step boundary, or let it have some again if it is drained or set aside.
 
     Both hold for a node that is down, when it comes back.
     """
@@ -212,7 +212,7 @@ _READS = tuple(
         access=Access.READ,
         handler=handler,
         query=Read,
-        answers=(Answer(200, summary, body),),
+        responses=(ResponseSpec(200, summary, body),),
         stale_ok=handler is not get_workers,  # which names jobs
     )
     for noun, summary, handler, body in (
@@ -220,7 +220,12 @@ _READS = tuple(
         ("resources", "Slots in total and by node", get_resources, views.ResourcesView),
         ("nodes", "All nodes, their status and last heartbeat", get_nodes, views.NodeList),
         ("leader", "The leader, its term and address", get_leader, views.LeaderView),
-        ("digest", "Digest of the answering node's replicated state", get_digest, views.DigestView),
+        (
+            "digest",
+            "Digest of the responding node's replicated state",
+            get_digest,
+            views.DigestView,
+        ),
     )
 )
 
@@ -235,18 +240,18 @@ ROUTES = (
         access=Access.CLUSTER_ADMIN,
         handler=get_demand,
         query=DemandQuery,
-        answers=(Answer(200, "The slots", DemandView),),
+        responses=(ResponseSpec(200, "The slots", DemandView),),
     ),
     Route(
         method="POST",
         path="/api/cluster/leader",
         name="transferLeadership",
-        summary="Hand leadership to another voter, at any node",
+        summary="Transfer leadership to another voter, at any node",
         tag="cluster",
         access=Access.CLUSTER_ADMIN,
         handler=post_leader,
         body=LeaderRequest,
-        answers=(Answer(200, "The leader, its term and address", views.LeaderView),),
+        responses=(ResponseSpec(200, "The leader, its term and address", views.LeaderView),),
         body_required=False,
         errors=(NotFound, Conflict),
     ),
@@ -254,12 +259,14 @@ ROUTES = (
         method="POST",
         path="/api/cluster/nodes/{name}/drain",
         name="drainNode",
-        summary="Move a node's ranks elsewhere after a whole step, or let it have some again",
+        summary="Move a node's ranks elsewhere at a step boundary, or let it have some again",
         tag="cluster",
         access=Access.CLUSTER_ADMIN,
         handler=post_drain,
         body=DrainRequest,
-        answers=(Answer(200, "All nodes, their status and last heartbeat", views.NodeList),),
+        responses=(
+            ResponseSpec(200, "All nodes, their status and last heartbeat", views.NodeList),
+        ),
         body_required=False,
         proposes=True,
     ),

@@ -1,4 +1,4 @@
-"""Code for jobs: a client offers a list of files, and sends those that the cluster lacks."""
+"""Code for jobs: a client offers a list of files, and sends those that the cluster is missing."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ from aiohttp import web
 
 from distroml.errors import CodeMissing, InvalidRequest, InvalidTree, NotBuilt, StoreError
 from distroml.http.auth.references import sender_of
-from distroml.http.handling.slow_responses import patient_answer
-from distroml.http.handling.table import Access, Answer, Call, Route
+from distroml.http.handling.slow_responses import respond_with_keepalive
+from distroml.http.handling.table import Access, Call, ResponseSpec, Route
 from distroml.http.server import limits
 from distroml.http.server.limits import Query
 from distroml.model import levels, trees
@@ -23,7 +23,7 @@ async def offer(call: Call, query: Query) -> web.StreamResponse:
         raise InvalidRequest("The body is empty; send a list of files as a JSON object.")
     _refuse_while_upgrading(call)
     sender = sender_of(call.caller, call.services.state())
-    return await patient_answer(call, call.services.uploads.offer(body, sender))
+    return await respond_with_keepalive(call, call.services.uploads.offer(body, sender))
 
 
 async def upload(call: Call, query: Query) -> web.StreamResponse:
@@ -42,7 +42,7 @@ async def upload(call: Call, query: Query) -> web.StreamResponse:
             await uploads.secure(name, sender=sender)
         return received
 
-    return await patient_answer(call, secured())
+    return await respond_with_keepalive(call, secured())
 
 
 def _refuse_while_upgrading(call: Call) -> None:
@@ -52,7 +52,9 @@ def _refuse_while_upgrading(call: Call) -> None:
         raise refusal
 
 
-_UPLOAD = Answer(200, "The name for a job's 'code', and the blobs that are still missing", Upload)
+_UPLOAD = ResponseSpec(
+    200, "The name for a job's 'code', and the blobs that are still missing", Upload
+)
 
 ROUTES = (
     Route(
@@ -64,7 +66,7 @@ ROUTES = (
         access=Access.SUBMIT,
         handler=offer,
         body=trees.Tree,
-        answers=(_UPLOAD,),
+        responses=(_UPLOAD,),
         errors=(InvalidTree, NotBuilt, StoreError),
     ),
     Route(
@@ -76,7 +78,7 @@ ROUTES = (
         access=Access.SUBMIT,
         handler=upload,
         takes_bytes=True,
-        answers=(_UPLOAD,),
+        responses=(_UPLOAD,),
         errors=(CodeMissing, InvalidTree, StoreError),
     ),
 )

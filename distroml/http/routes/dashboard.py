@@ -11,7 +11,7 @@ from aiohttp import web
 from msgspec import Struct
 
 from distroml.errors import NotFound
-from distroml.http.handling.table import Access, Answer, Call, Route
+from distroml.http.handling.table import Access, Call, ResponseSpec, Route
 from distroml.http.server.limits import Query
 
 PAGE = "index.html"
@@ -78,7 +78,7 @@ def _files() -> dict[str, _File]:
     return found
 
 
-_UNCHANGED = Answer(304, "The same as If-None-Match names")
+_UNCHANGED = ResponseSpec(304, "The same as If-None-Match names")
 
 ROUTES = (
     Route(
@@ -89,7 +89,7 @@ ROUTES = (
         tag="operations",
         access=Access.PUBLIC,
         handler=get_dashboard,
-        answers=(Answer(200, "HTML page", content_type="text/html"), _UNCHANGED),
+        responses=(ResponseSpec(200, "HTML page", content_type="text/html"), _UNCHANGED),
     ),
     Route(
         method="GET",
@@ -99,6 +99,6 @@ ROUTES = (
         tag="operations",
         access=Access.PUBLIC,
         handler=get_dashboard_file,
-        answers=(Answer(200, "The file", content_type="*/*"), _UNCHANGED),
+        responses=(ResponseSpec(200, "The file", content_type="*/*"), _UNCHANGED),
     ),
 )

@@ -10,7 +10,14 @@ from aiohttp import web
 from msgspec import Meta
 
 from distroml.errors import Conflict, NotFound
-from distroml.http.handling.table import Access, Answer, Call, Route, json_response, project_of
+from distroml.http.handling.table import (
+    Access,
+    Call,
+    ResponseSpec,
+    Route,
+    json_response,
+    project_of,
+)
 from distroml.http.routes.datasets import DATASET_PARAMETERS, READ_ERRORS, DatasetQuery, version_of
 from distroml.http.views import dataset_placement as views
 from distroml.model import Generation, Job
@@ -30,12 +37,12 @@ class PlacementQuery(DatasetQuery, frozen=True, kw_only=True):
         Annotated[str, Meta(max_length=128, description="what the ranks of this job read")] | None
     ) = None
     host: Annotated[str, Meta(max_length=255, description="list this node's files")] | None = None
-    at: Annotated[int, Meta(ge=0, le=2**31, description="of its files, to pass over")] = 0
+    at: Annotated[int, Meta(ge=0, le=2**31, description="number of its files to skip")] = 0
     n: Annotated[int, Meta(ge=1, le=MAX_FILES_PER_PAGE, description="files per page")] = 100
 
 
 async def get_placement(call: Call, query: PlacementQuery) -> web.StreamResponse:
-    """It follows from the log and the index, so all nodes give the same answer."""
+    """It follows from the log and the index, so all nodes give the same response."""
     job, generation = (None, None) if query.job is None else _ranks_of(call, query.job)
     pinned = None if job is None else _pinned(call, job, query.project)
     version = await version_of(call) if pinned is None else pinned.dataset
@@ -120,7 +127,7 @@ ROUTES = (
         handler=get_placement,
         parameters=DATASET_PARAMETERS,
         query=PlacementQuery,
-        answers=(Answer(200, "The hosts, and a page of files", views.DatasetPlacement),),
+        responses=(ResponseSpec(200, "The hosts, and a page of files", views.DatasetPlacement),),
         errors=(*READ_ERRORS, Conflict),
     ),
 )

@@ -14,7 +14,7 @@ from distroml.errors import (
     InvalidRequest,
     TooManyRequests,
 )
-from distroml.http.handling.table import Access, Answer, Call, Route, json_response
+from distroml.http.handling.table import Access, Call, ResponseSpec, Route, json_response
 from distroml.http.routes.datasets import DATASET_PARAMETERS, READ_ERRORS, DatasetQuery, version_of
 from distroml.runtime.datasets.previews.documents import MAX_SAMPLES, Preview, Wanted, Which
 
@@ -45,13 +45,13 @@ ROUTES = (
         method="GET",
         path="/api/datasets/{name}/samples",
         name="getDatasetSamples",
-        summary="Look at some samples of a dataset",
+        summary="Preview samples of a dataset",
         tag="datasets",
         access=Access.READ,
         handler=get_samples,
         parameters=DATASET_PARAMETERS,
         query=SamplesQuery,
-        answers=(Answer(200, "Fields and samples, 1 MiB at most", Preview),),
+        responses=(ResponseSpec(200, "Fields and samples, 1 MiB at most", Preview),),
         errors=(*READ_ERRORS, DataAway, DatasetChanged, InvalidDataset, TooManyRequests),
     ),
 )

@@ -22,7 +22,7 @@ from distroml.errors import (
     StoreError,
 )
 from distroml.http.auth.references import check_place, sender_of
-from distroml.http.handling.table import Access, Answer, Call, Route, json_response
+from distroml.http.handling.table import Access, Call, ResponseSpec, Route, json_response
 from distroml.http.handling.writes import body_as, proposed, replayed, write_fields
 from distroml.http.routes.datasets import (
     DATASET_PARAMETERS,
@@ -70,8 +70,7 @@ class Registration(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True
         Annotated[_Count, Meta(description="the task fails unless the files have so many")] | None
     ) = None
     shard_size: (
-        Annotated[_Count, Meta(description="fewest samples that get_shard deals out together")]
-        | None
+        Annotated[_Count, Meta(description="fewest samples that get_shard assigns together")] | None
     ) = None
     shuffle: Annotated[bool, Meta(description="false: jobs read it in the order of its files")] = (
         True
@@ -125,8 +124,8 @@ async def register(call: Call, query: Query) -> web.StreamResponse:
 async def verify(call: Call, query: WriteQuery) -> web.StreamResponse:
     """Begin to compare every byte of a version's files with its index."""
     wish = await body_as(call, Verification)
-    if (answer := await _answered_before(call, wish)) is not None:
-        return answer
+    if (reply := await _replayed_response(call, wish)) is not None:
+        return reply
     return await _started(call, verification(named_version(call, Role.SUBMIT)), wish)
 
 
@@ -136,8 +135,8 @@ async def prepare(call: Call, query: WriteQuery) -> web.StreamResponse:
     name = _checked_name(wish.name, "as")
     to = None if wish.to is None else data_url(parse_data_url(wish.to, "to"))
     hashed = levels.sparing_preparation(wish)  # as a node of an older version would
-    if (answer := await _answered_before(call, hashed)) is not None:
-        return answer
+    if (reply := await _replayed_response(call, hashed)) is not None:
+        return reply
     order = preparing(named_version(call, Role.SUBMIT), name, wish.preparation, to)
     check_place(call.caller, call.services.state(), order.project, order.url, "to")
     return await _started(call, order, hashed)
@@ -184,8 +183,8 @@ def _is_same_place(url: str, other: str) -> bool:
     return url == other or all(one.startswith("hf://") for one in (url, other))
 
 
-async def _answered_before(call: Call, wish: object) -> web.Response | None:
-    """Catch up with the log, and answer a retry: its source may be gone by now, or its name may mean another."""
+async def _replayed_response(call: Call, wish: object) -> web.Response | None:
+    """Catch up with the log, and respond to a retry: its source may be gone by now, or its name may mean another."""
     # The first attempt, and the newest version of a name, may have been committed at another node a moment ago.
     await call.services.read_barrier(call.settings.write_timeout_s)
     first = call.scope.first_outcome(**write_fields(call, wish))
@@ -197,8 +196,8 @@ async def _started(
 ) -> web.Response:
     if order.kind == "index" and order.url.startswith(f"{HUB}://"):
         # All ranks, and whoever reads the version, need one commit. A retry must not depend on the hub.
-        if (answer := await _answered_before(call, wish)) is not None:
-            return answer
+        if (reply := await _replayed_response(call, wish)) is not None:
+            return reply
         order = replace(order, url=await asyncio.to_thread(at_commit, order.url))
     state = call.services.state()
     alive = (one for one in state.nodes.values() if one.status is NodeStatus.ALIVE)
@@ -230,7 +229,9 @@ def _task_response(call: Call, outcome: Outcome) -> web.Response:
     return response
 
 
-_STARTED: Final = (Answer(202, "The task, with its job queued", TaskView, headers=("Location",)),)
+_STARTED: Final = (
+    ResponseSpec(202, "The task, with its job queued", TaskView, headers=("Location",)),
+)
 _ERRORS: Final = (InvalidSpec, NotBuilt, NotFound, QuotaExceeded)
 
 ROUTES = (
@@ -244,7 +245,7 @@ ROUTES = (
         handler=register,
         body=Registration,
         write=True,
-        answers=_STARTED,
+        responses=_STARTED,
         errors=(*_ERRORS, InvalidDataset, DataAway),
     ),
     Route(
@@ -260,7 +261,7 @@ ROUTES = (
         body=Verification,
         body_required=False,
         write=True,
-        answers=_STARTED,
+        responses=_STARTED,
         errors=_ERRORS,
     ),
     Route(
@@ -275,19 +276,19 @@ ROUTES = (
         query=WriteQuery,
         body=PrepareRequest,
         write=True,
-        answers=_STARTED,
+        responses=_STARTED,
         errors=(*_ERRORS, CodeMissing, InvalidTree, StoreError),
     ),
     Route(
         method="GET",
         path="/api/dataset-tasks/{job_id}",
         name="getDatasetTask",
-        summary="Look at a task that indexes, verifies or prepares a dataset",
+        summary="Get a task that indexes, verifies or prepares a dataset",
         tag="datasets",
         access=Access.READ,
         handler=get_task,
         query=Read,
-        answers=(Answer(200, "The task", TaskView),),
+        responses=(ResponseSpec(200, "The task", TaskView),),
         errors=(NotFound,),
     ),
 )

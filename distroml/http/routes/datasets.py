@@ -1,4 +1,4 @@
-"""Registered datasets: list, look at, remove. ``dataset_tasks`` makes them."""
+"""Registered datasets: list, show, remove. ``dataset_tasks`` makes them."""
 
 from __future__ import annotations
 
@@ -10,7 +10,14 @@ from aiohttp import web
 from msgspec import Meta
 
 from distroml.errors import FilesAway, FilesLost, NotBuilt, NotFound, Unavailable
-from distroml.http.handling.table import Access, Answer, Call, Route, json_response, project_of
+from distroml.http.handling.table import (
+    Access,
+    Call,
+    ResponseSpec,
+    Route,
+    json_response,
+    project_of,
+)
 from distroml.http.handling.writes import proposed, replayed, write_fields
 from distroml.http.server import limits
 from distroml.http.server.limits import Query, Read
@@ -120,7 +127,7 @@ async def get_index(call: Call, query: DatasetQuery) -> web.StreamResponse:
 
 
 async def remove_dataset(call: Call, query: RemoveQuery) -> web.StreamResponse:
-    """Forget a version that no active job uses. Its files stay where they are."""
+    """Remove a version that no active job uses. Its files stay where they are."""
     await limits.read_nothing(call.request, call.settings)
     command = RemoveDataset(
         **write_fields(call),
@@ -148,20 +155,20 @@ ROUTES = (
         access=Access.READ,
         handler=list_datasets,
         query=ListQuery,
-        answers=(Answer(200, "Versions and tasks", views.DatasetList),),
+        responses=(ResponseSpec(200, "Versions and tasks", views.DatasetList),),
         errors=(NotFound,),
     ),
     Route(
         method="GET",
         path="/api/datasets/{name}",
         name="getDataset",
-        summary="Look at a version of a dataset",
+        summary="Get a version of a dataset",
         tag="datasets",
         access=Access.READ,
         handler=get_dataset,
         parameters=DATASET_PARAMETERS,
         query=DatasetQuery,
-        answers=(Answer(200, "The version", views.DatasetDetails),),
+        responses=(ResponseSpec(200, "The version", views.DatasetDetails),),
         errors=READ_ERRORS,
     ),
     Route(
@@ -174,21 +181,21 @@ ROUTES = (
         handler=get_index,
         parameters=DATASET_PARAMETERS,
         query=DatasetQuery,
-        answers=(Answer(200, "The encoded index", content_type=INDEX_TYPE),),
+        responses=(ResponseSpec(200, "The encoded index", content_type=INDEX_TYPE),),
         errors=READ_ERRORS,
     ),
     Route(
         method="DELETE",
         path="/api/datasets/{name}",
         name="removeDataset",
-        summary="Forget a version of a dataset; its files stay",
+        summary="Remove a version of a dataset; its files stay",
         tag="datasets",
         access=Access.SUBMIT,
         handler=remove_dataset,
         parameters=DATASET_PARAMETERS,
         query=RemoveQuery,
         write=True,
-        answers=(Answer(204, "It is removed"),),
+        responses=(ResponseSpec(204, "It is removed"),),
         errors=(NotBuilt, NotFound),
     ),
 )

@@ -20,7 +20,7 @@ from distroml.http.experiments.filters import parse_filter
 from distroml.http.experiments.ordering import Page, parse_sort
 from distroml.http.experiments.views import RunDetail, RunList, RunView, run_detail, run_view
 from distroml.http.handling.job_pages import JobsQuery, in_turns, selected, with_views
-from distroml.http.handling.table import Access, Answer, Call, Route, json_response, newest_of
+from distroml.http.handling.table import Access, Call, ResponseSpec, Route, json_response, newest_of
 from distroml.http.handling.writes import body_as
 from distroml.http.server.admission import UNKNOWN_JOB_WAIT_S
 from distroml.http.server.limits import Read
@@ -108,7 +108,7 @@ async def search(call: Call, query: SearchQuery) -> web.StreamResponse:
 async def get_run(call: Call, query: Read) -> web.StreamResponse:
     """One run, by its id or that of its job, with its checkpoints and files."""
     [job] = await _jobs_of(call, [call.request.match_info["run_id"]], "run_id")
-    [run] = await _whole_runs(call, [job])
+    [run] = await _runs_with_all_metrics(call, [job])
     try:
         tree = await call.services.job_files.tree(job)
     except (FilesAway, FilesLost, StoreError) as error:
@@ -120,7 +120,7 @@ async def compare(call: Call, query: Read) -> web.StreamResponse:
     """Parameters that differ, final and best values of metrics, and their curves. It changes nothing."""
     wish = await body_as(call, CompareRequest)
     jobs = await _jobs_of(call, wish.run_ids, "run_ids")
-    runs = await _whole_runs(call, jobs)
+    runs = await _runs_with_all_metrics(call, jobs)
     names = _chosen_metrics(wish, runs)
     specs = [job.spec for job in jobs]
     directions = {
@@ -163,7 +163,7 @@ async def _metrics_of(
     return found
 
 
-async def _whole_runs(call: Call, jobs: Sequence[Job]) -> list[RunView]:
+async def _runs_with_all_metrics(call: Call, jobs: Sequence[Job]) -> list[RunView]:
     """Runs with all of their metrics, also those that were last reported long before their end."""
     history = call.services.history
     await asyncio.gather(*(history.caught_up(job.job_id) for job in jobs))
@@ -205,7 +205,7 @@ ROUTES = (
         access=Access.READ,
         handler=search,
         query=SearchQuery,
-        answers=(Answer(200, "A page of runs", RunList),),
+        responses=(ResponseSpec(200, "A page of runs", RunList),),
     ),
     Route(
         method="POST",
@@ -217,7 +217,7 @@ ROUTES = (
         handler=compare,
         query=Read,
         body=CompareRequest,
-        answers=(Answer(200, "The runs side by side", Comparison),),
+        responses=(ResponseSpec(200, "The runs side by side", Comparison),),
         errors=(NotFound,),
     ),
     Route(
@@ -229,6 +229,6 @@ ROUTES = (
         access=Access.READ,
         handler=get_run,
         query=Read,
-        answers=(Answer(200, "The run", RunDetail),),
+        responses=(ResponseSpec(200, "The run", RunDetail),),
     ),
 )

@@ -19,7 +19,14 @@ from distroml.consensus.handlers import group_rounds
 from distroml.consensus.handlers.change import Refused
 from distroml.consensus.handlers.worker_groups import find_group
 from distroml.errors import QuotaExceeded, TooManyRequests, Unavailable, WorkerFenced, WorkerLost
-from distroml.http.handling.table import Access, Answer, Call, Route, json_response, project_of
+from distroml.http.handling.table import (
+    Access,
+    Call,
+    ResponseSpec,
+    Route,
+    json_response,
+    project_of,
+)
 from distroml.http.handling.writes import body_as, proposed
 from distroml.http.routes.worker_groups import (
     GROUP_PATH,
@@ -85,7 +92,7 @@ async def heartbeat(call: Call, project: str, body: views.WorkerRequest) -> view
 
 
 async def leave(call: Call, project: str, body: views.WorkerRequest) -> views.WorkerGroupRow:
-    """Ranks that wait for this one are told at once."""
+    """Ranks that wait for this one are notified at once."""
     await _propose(call, c.LeaveGroup(**_sender(call, project, body)))
     return views.group_row(_group(call, project))
 
@@ -186,7 +193,7 @@ def _route(
     summary: str,
     serve: Callable[[Call, str, Any], Awaitable[msgspec.Struct]],
     body: type[msgspec.Struct],
-    answer: type[msgspec.Struct],
+    response: type[msgspec.Struct],
 ) -> Route:
     async def handler(call: Call, query: InProject) -> web.StreamResponse:
         project = project_of(call, Role.SUBMIT, query.project)
@@ -206,7 +213,7 @@ def _route(
         handler=handler,
         query=InProject,
         body=body,
-        answers=(Answer(200, "", answer),),
+        responses=(ResponseSpec(200, "", response),),
         errors=(WorkerFenced, WorkerLost, QuotaExceeded, TooManyRequests),
         proposes=True,
         gated=False,
@@ -226,7 +233,7 @@ ROUTES = (
     _route(
         "heartbeat",
         "sendHeartbeat",
-        "Say that a worker lives",
+        "Send a worker's heartbeat",
         heartbeat,
         views.WorkerRequest,
         views.HeartbeatView,
@@ -253,7 +260,7 @@ ROUTES = (
     _route(
         "leave",
         "leaveWorkerGroup",
-        "Say that a worker ends",
+        "Report that a worker is leaving",
         leave,
         views.WorkerRequest,
         views.WorkerGroupRow,

@@ -11,7 +11,7 @@ from msgspec import Meta
 
 from distroml.errors import FilesAway, FilesLost, InvalidRequest, StoreError
 from distroml.http.handling.attachments import attachment, send
-from distroml.http.handling.table import Access, Answer, Call, Route, job_of, json_response
+from distroml.http.handling.table import Access, Call, ResponseSpec, Route, job_of, json_response
 from distroml.http.server.limits import BYTES_TYPE, Read
 from distroml.http.views import files as file_views
 from distroml.model.trees import MAX_PATH_BYTES
@@ -75,7 +75,7 @@ ROUTES = (
         access=Access.READ,
         handler=list_files,
         query=FilesQuery,
-        answers=(Answer(200, "A page of files", file_views.JobFileList),),
+        responses=(ResponseSpec(200, "A page of files", file_views.JobFileList),),
         errors=(FilesAway, FilesLost, StoreError),
     ),
     Route(
@@ -87,8 +87,8 @@ ROUTES = (
         access=Access.READ,
         handler=get_file,
         query=Read,
-        answers=(
-            Answer(
+        responses=(
+            ResponseSpec(
                 200,
                 "Its contents; the ETag is their BLAKE3",
                 content_type=BYTES_TYPE,

@@ -29,8 +29,8 @@ from distroml.http.handling.job_pages import (
 )
 from distroml.http.handling.table import (
     Access,
-    Answer,
     Call,
+    ResponseSpec,
     Route,
     job_of,
     json_response,
@@ -78,7 +78,7 @@ class PurgeRequest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True
     group: Annotated[str, Meta(min_length=1, max_length=63)] | None = None
     tags: TagFilters = ()
     all: Annotated[bool, Meta(description="needed where no condition is given")] = False
-    dry_run: Annotated[bool, Meta(description="only say what would be removed")] = False
+    dry_run: Annotated[bool, Meta(description="only report what would be removed")] = False
 
 
 class PurgeView(Struct, frozen=True):
@@ -103,11 +103,11 @@ async def label(call: Call, query: Query) -> web.StreamResponse:
 
 
 async def purge(call: Call, query: Query) -> web.StreamResponse:
-    """Forget ended jobs, as DELETE does for one, in the projects where the caller may submit. Active jobs stay."""
+    """Delete ended jobs, as DELETE does for one, in the projects where the caller may submit. Active jobs stay."""
     wish = await body_as(call, PurgeRequest)
     if replace(wish, dry_run=False) == PurgeRequest():
         raise InvalidRequest(
-            'Say which ended jobs to remove, by status, older_than_s, name, project, group or tags; {"all": true} means all of them.'
+            'Specify which ended jobs to remove, by status, older_than_s, name, project, group or tags; {"all": true} means all of them.'
         )
     command = PurgeJobs(
         **write_fields(call, wish),
@@ -181,7 +181,7 @@ ROUTES = (
         handler=purge,
         body=PurgeRequest,
         write=True,
-        answers=(Answer(200, "What was removed", PurgeView),),
+        responses=(ResponseSpec(200, "What was removed", PurgeView),),
         errors=(NotBuilt, NotFound, PermissionDenied),
     ),
     Route(
@@ -194,7 +194,7 @@ ROUTES = (
         handler=label,
         body=LabelRequest,
         write=True,
-        answers=(Answer(200, "The job", JobView),),
+        responses=(ResponseSpec(200, "The job", JobView),),
         errors=(NotBuilt,),
     ),
 )

@@ -16,7 +16,7 @@ from msgspec import Meta, Struct
 
 from distroml.consensus.handlers.inspection import without_ranks
 from distroml.errors import Conflict, InvalidRequest, NotBuilt, NotFound
-from distroml.http.handling.table import Access, Answer, Call, Route, job_of, json_response
+from distroml.http.handling.table import Access, Call, ResponseSpec, Route, job_of, json_response
 from distroml.http.handling.writes import body_as, proposed
 from distroml.http.server import limits
 from distroml.http.server.limits import Query, Read
@@ -91,7 +91,7 @@ class InputView(Struct, frozen=True, kw_only=True):
 
 
 async def get_stacks(call: Call, query: Read) -> web.StreamResponse:
-    """Ask every rank now. One that cannot answer is named with the reason."""
+    """Ask every rank now. One that cannot respond is named with the reason."""
     job, now = job_of(call), call.now
     if why := without_ranks(job):
         raise Conflict(why)
@@ -160,7 +160,7 @@ async def write_input(call: Call, query: Query) -> web.StreamResponse:
 
 
 async def end_exec(call: Call, query: Query) -> web.StreamResponse:
-    """End a command with all that it has started, and forget its output."""
+    """End a command with all that it has started, and discard its output."""
     await limits.read_nothing(call.request, call.settings)
     node, name = _exec_of(call)
     await call.services.inspection.end_exec(node, wire.EndExec(name))
@@ -185,7 +185,7 @@ ROUTES = (
         access=Access.READ,
         handler=get_stacks,
         query=Read,
-        answers=(Answer(200, "Equal stacks in groups", StacksView),),
+        responses=(ResponseSpec(200, "Equal stacks in groups", StacksView),),
         errors=(Conflict,),
     ),
     Route(
@@ -198,20 +198,20 @@ ROUTES = (
         handler=start_exec,
         body=ExecRequest,
         proposes=True,
-        answers=(Answer(201, "The command runs", ExecView),),
+        responses=(ResponseSpec(201, "The command runs", ExecView),),
         errors=(NotBuilt,),
     ),
     Route(
         method="POST",
         path="/api/jobs/{job_id}/exec/{exec_id}/output",
         name="readExecOutput",
-        summary="Take the output and the exit code of a command",
+        summary="Read the output and the exit code of a command",
         tag="jobs",
         access=Access.SUBMIT,
         handler=read_output,
         body=OutputRequest,
         body_required=False,
-        answers=(Answer(200, "The next bytes, perhaps none", OutputView),),
+        responses=(ResponseSpec(200, "The next bytes, perhaps none", OutputView),),
         errors=(Conflict,),
     ),
     Route(
@@ -224,7 +224,7 @@ ROUTES = (
         handler=write_input,
         body=InputRequest,
         body_required=False,
-        answers=(Answer(200, "How far the input has come", InputView),),
+        responses=(ResponseSpec(200, "How far the input has come", InputView),),
         errors=(Conflict,),
     ),
     Route(
@@ -235,7 +235,7 @@ ROUTES = (
         tag="jobs",
         access=Access.SUBMIT,
         handler=end_exec,
-        answers=(Answer(204, "It is being ended, or had ended"),),
+        responses=(ResponseSpec(204, "It is being ended, or had ended"),),
         errors=(Conflict,),
     ),
 )

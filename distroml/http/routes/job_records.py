@@ -9,7 +9,7 @@ from aiohttp import web
 from msgspec import Meta, Struct
 
 from distroml.errors import InvalidRequest
-from distroml.http.handling.table import Access, Answer, Call, Route, job_of, json_response
+from distroml.http.handling.table import Access, Call, ResponseSpec, Route, job_of, json_response
 from distroml.http.server.limits import Read
 from distroml.http.services import LatestMetrics, ReadSeries
 from distroml.http.streams.sending import LogStreamQuery, StreamQuery, events, log_stream, stream
@@ -120,8 +120,8 @@ async def get_incidents(call: Call, query: Read) -> web.StreamResponse:
     return json_response(IncidentList(job.job_id, shown))
 
 
-_SWITCH = Answer(101, "WebSocket: one JSON message per text frame")
-_SSE = Answer(200, "Server-Sent Events", content_type="text/event-stream")
+_SWITCH = ResponseSpec(101, "WebSocket: one JSON message per text frame")
+_SSE = ResponseSpec(200, "Server-Sent Events", content_type="text/event-stream")
 
 ROUTES = (
     Route(
@@ -133,7 +133,7 @@ ROUTES = (
         access=Access.READ,
         handler=get_metrics,
         query=MetricsQuery,
-        answers=(Answer(200, "Series by metric", MetricsView),),
+        responses=(ResponseSpec(200, "Series by metric", MetricsView),),
     ),
     Route(
         method="GET",
@@ -144,7 +144,7 @@ ROUTES = (
         access=Access.READ,
         handler=get_logs,
         query=LogsQuery,
-        answers=(Answer(200, "Lines", LogsView),),
+        responses=(ResponseSpec(200, "Lines", LogsView),),
     ),
     Route(
         method="GET",
@@ -155,7 +155,7 @@ ROUTES = (
         access=Access.READ,
         handler=log_stream,
         query=LogStreamQuery,
-        answers=(_SWITCH, _SSE),
+        responses=(_SWITCH, _SSE),
         gated=False,
         head=False,
     ),
@@ -168,7 +168,7 @@ ROUTES = (
         access=Access.READ,
         handler=get_incidents,
         query=Read,
-        answers=(Answer(200, "Incidents", IncidentList),),
+        responses=(ResponseSpec(200, "Incidents", IncidentList),),
     ),
     Route(
         method="GET",
@@ -179,7 +179,7 @@ ROUTES = (
         access=Access.READ,
         handler=stream,
         query=StreamQuery,
-        answers=(_SWITCH, _SSE),
+        responses=(_SWITCH, _SSE),
         gated=False,
         head=False,
     ),
@@ -192,7 +192,7 @@ ROUTES = (
         access=Access.READ,
         handler=events,
         query=StreamQuery,
-        answers=(_SSE,),
+        responses=(_SSE,),
         gated=False,
         head=False,
     ),

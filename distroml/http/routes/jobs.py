@@ -1,4 +1,4 @@
-"""Jobs: submit, list, look at, cancel, stop, remove.
+"""Jobs: submit, list, show, cancel, stop, remove.
 
 Writes are judged by the state machine, not by this node's possibly older view: the route only chooses which
 command to propose. A retry under the same ``Idempotency-Key`` gets the first outcome, whatever happened since.
@@ -26,7 +26,7 @@ from distroml.errors import (
     StoreError,
 )
 from distroml.http.handling.job_pages import ListQuery, page_of
-from distroml.http.handling.table import Access, Answer, Call, Route, job_of, newest_of
+from distroml.http.handling.table import Access, Call, ResponseSpec, Route, job_of, newest_of
 from distroml.http.handling.writes import accepted, proposed, replayed, write_of
 from distroml.http.routes.job_admission import admit
 from distroml.http.server import limits
@@ -51,7 +51,7 @@ class DeleteQuery(Query, frozen=True, kw_only=True):
             Literal["cancel", "remove"],
             Meta(
                 description="what is meant; a job in no state for it is left as it is (409). Without it the job's "
-                "state decides, as the answering node knows it"
+                "state decides, as the responding node knows it"
             ),
         ]
         | None
@@ -62,7 +62,7 @@ class DeleteQuery(Query, frozen=True, kw_only=True):
 
 
 async def submit(call: Call, query: Query) -> web.StreamResponse:
-    """Queue a job; the same key and specification answer with the job made the first time."""
+    """Queue a job; the same key and specification respond with the job made the first time."""
     body = await limits.read_body(call.request, call.settings)
     if not body.strip():
         raise InvalidRequest("The body is empty; send a job specification as a JSON object.")
@@ -88,7 +88,7 @@ async def submit_spec(call: Call, body: bytes, document: Any) -> web.Response:
 
 
 async def cancel_or_remove(call: Call, query: DeleteQuery) -> web.StreamResponse:
-    """Cancel an active job (202) or forget a finished one (204); with ``only`` never the other of the two."""
+    """Cancel an active job (202) or delete a finished one (204); with ``only`` never the other of the two."""
     await limits.read_nothing(call.request, call.settings)
     command = _deletion(call, query.only)
     outcome = await proposed(call, command)
@@ -158,7 +158,7 @@ async def get_job(call: Call, query: Read) -> web.StreamResponse:
 async def job_response(
     call: Call, job: Job, *, status: int = 200, outcome: Outcome | None = None
 ) -> web.Response:
-    """A job as it stands, also as the answer to a write."""
+    """A job as it stands, also as the response to a write."""
     body = call.shared.job_bodies.of(job, await newest_of(call, job), keep=outcome is None)
     response = JsonResponse(body, status)
     if outcome is not None:
@@ -166,7 +166,7 @@ async def job_response(
     return response
 
 
-_JOB = Answer(200, "The job", views.JobView)
+_JOB = ResponseSpec(200, "The job", views.JobView)
 
 ROUTES = (
     Route(
@@ -179,7 +179,7 @@ ROUTES = (
         handler=submit,
         body=JobSpec,
         write=True,
-        answers=(Answer(201, "The job as queued", views.JobView, headers=("Location",)),),
+        responses=(ResponseSpec(201, "The job as queued", views.JobView, headers=("Location",)),),
         errors=(
             InvalidSpec,
             CodeMissing,
@@ -200,18 +200,18 @@ ROUTES = (
         access=Access.READ,
         handler=list_jobs,
         query=ListQuery,
-        answers=(Answer(200, "A page of jobs", views.JobList),),
+        responses=(ResponseSpec(200, "A page of jobs", views.JobList),),
     ),
     Route(
         method="GET",
         path="/api/jobs/{job_id}",
         name="getJob",
-        summary="Look at a job",
+        summary="Get a job",
         tag="jobs",
         access=Access.READ,
         handler=get_job,
         query=Read,
-        answers=(_JOB,),
+        responses=(_JOB,),
     ),
     Route(
         method="DELETE",
@@ -223,9 +223,9 @@ ROUTES = (
         handler=cancel_or_remove,
         query=DeleteQuery,
         write=True,
-        answers=(
-            Answer(202, "The job, cancelled", views.JobView),
-            Answer(204, "The finished job is removed"),
+        responses=(
+            ResponseSpec(202, "The job, cancelled", views.JobView),
+            ResponseSpec(204, "The finished job is removed"),
         ),
     ),
     Route(
@@ -237,6 +237,6 @@ ROUTES = (
         access=Access.SUBMIT,
         handler=stop,
         write=True,
-        answers=(Answer(202, "The job, stopping", views.JobView),),
+        responses=(ResponseSpec(202, "The job, stopping", views.JobView),),
     ),
 )

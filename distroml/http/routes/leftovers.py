@@ -12,7 +12,14 @@ from distroml.consensus.handlers.leftovers import MAX_LEFTOVERS, is_going
 from distroml.consensus.protected_checkpoints import begun_with_jobs
 from distroml.errors import InvalidRequest, NotFound, PermissionDenied
 from distroml.http.handling.job_pages import ProjectName
-from distroml.http.handling.table import Access, Answer, Call, Route, json_response, project_of
+from distroml.http.handling.table import (
+    Access,
+    Call,
+    ResponseSpec,
+    Route,
+    json_response,
+    project_of,
+)
 from distroml.http.handling.writes import body_as, proposed
 from distroml.http.server.limits import Query, Read
 from distroml.http.views.jobs import Timestamp, timestamp
@@ -51,7 +58,7 @@ class LeftoverView(Struct, frozen=True, kw_only=True):
 
 
 class LeftoverList(Struct, frozen=True):
-    """In the order in which their jobs were forgotten."""
+    """In the order in which their jobs were deleted."""
 
     leftovers: list[LeftoverView]
 
@@ -83,10 +90,10 @@ async def list_leftovers(call: Call, query: LeftoverQuery) -> web.StreamResponse
 
 
 async def free(call: Call, query: Query) -> web.StreamResponse:
-    """Delete the files of deleted jobs for good, in the projects where the caller may submit."""
+    """Delete the files of deleted jobs permanently, in the projects where the caller may submit."""
     wish = await body_as(call, FreeRequest)
     if bool(wish.jobs) == wish.all:
-        raise InvalidRequest('Name deleted jobs in "jobs", or say {"all": true}; not both.')
+        raise InvalidRequest('Name deleted jobs in "jobs", or send {"all": true}; not both.')
     # They may have been removed at another node a moment ago.
     await call.services.read_barrier(call.settings.write_timeout_s)
     own = _leftovers(call, Role.SUBMIT, wish.project)
@@ -132,7 +139,7 @@ ROUTES = (
         access=Access.READ,
         handler=list_leftovers,
         query=LeftoverQuery,
-        answers=(Answer(200, "The leftovers", LeftoverList),),
+        responses=(ResponseSpec(200, "The leftovers", LeftoverList),),
         errors=(NotFound,),
     ),
     Route(
@@ -144,7 +151,7 @@ ROUTES = (
         access=Access.SUBMIT,
         handler=free,
         body=FreeRequest,
-        answers=(Answer(200, "What is deleted soon", FreedView),),
+        responses=(ResponseSpec(200, "What is deleted soon", FreedView),),
         proposes=True,
         errors=(NotFound, PermissionDenied),
     ),

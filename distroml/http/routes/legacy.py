@@ -45,7 +45,7 @@ def _with_workers(document: dict[str, Any]) -> dict[str, Any]:
         workers = msgspec.convert(given, WorldSize, strict=False)
     except msgspec.ValidationError:
         raise InvalidSpec(
-            f"world_size must be a whole number from 1 to {MAX_WORKERS}, not {given!r:.100}.",
+            f"world_size must be an integer from 1 to {MAX_WORKERS}, not {given!r:.100}.",
             field="world_size",
         ) from None
     # These clients know nothing of slots, and a built-in model ends with the same bits on fewer workers.

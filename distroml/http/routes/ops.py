@@ -8,7 +8,7 @@ from aiohttp import web
 from msgspec import Meta
 
 from distroml.errors import NotFound, Unavailable
-from distroml.http.handling.table import Access, Answer, Call, Route, json_response
+from distroml.http.handling.table import Access, Call, ResponseSpec, Route, json_response
 from distroml.http.server import problems
 from distroml.http.server.limits import Query
 from distroml.http.services import Services
@@ -52,7 +52,7 @@ class ReadyQuery(Query, frozen=True, kw_only=True):
     leader: Annotated[
         Literal["required", "optional"],
         Meta(
-            description="optional: a node that has caught up stays ready without a leader, for as long as it answers reads"
+            description="optional: a node that has caught up stays ready without a leader, for as long as it serves reads"
         ),
     ] = "required"
 
@@ -107,7 +107,7 @@ ROUTES = (
         tag="operations",
         access=Access.PUBLIC,
         handler=get_health,
-        answers=(Answer(200, "Health", HealthView),),
+        responses=(ResponseSpec(200, "Health", HealthView),),
         gated=False,
         rate_limited=False,
     ),
@@ -120,7 +120,7 @@ ROUTES = (
         access=Access.PUBLIC,
         handler=get_ready,
         query=ReadyQuery,
-        answers=(Answer(200, "Ready", ReadyView),),
+        responses=(ResponseSpec(200, "Ready", ReadyView),),
         errors=(Unavailable,),
         gated=False,
         rate_limited=False,
@@ -133,7 +133,7 @@ ROUTES = (
         tag="operations",
         access=Access.CLUSTER_ADMIN,
         handler=get_diagnosis,
-        answers=(Answer(200, "Findings by check", Diagnosis),),
+        responses=(ResponseSpec(200, "Findings by check", Diagnosis),),
         probe=True,
         stale_ok=True,
     ),
@@ -145,7 +145,7 @@ ROUTES = (
         tag="operations",
         access=Access.READ,
         handler=get_metrics,
-        answers=(Answer(200, "Metrics", content_type="text/plain"),),
+        responses=(ResponseSpec(200, "Metrics", content_type="text/plain"),),
         gated=False,
         probe=True,
         stale_ok=True,
@@ -158,7 +158,7 @@ ROUTES = (
         tag="operations",
         access=Access.PUBLIC,
         handler=get_openapi,
-        answers=(Answer(200, "OpenAPI 3.1"),),
+        responses=(ResponseSpec(200, "OpenAPI 3.1"),),
     ),
     Route(
         method="GET",
@@ -168,6 +168,6 @@ ROUTES = (
         tag="operations",
         access=Access.PUBLIC,
         handler=get_problem,
-        answers=(Answer(200, "Explanation", problems.Explanation),),
+        responses=(ResponseSpec(200, "Explanation", problems.Explanation),),
     ),
 )

@@ -5,7 +5,7 @@ from __future__ import annotations
 from aiohttp import web
 
 from distroml.errors import NotBuilt
-from distroml.http.handling.table import Access, Answer, Call, Route, job_of
+from distroml.http.handling.table import Access, Call, ResponseSpec, Route, job_of
 from distroml.http.handling.writes import proposed, write_fields
 from distroml.http.routes.jobs import job_response
 from distroml.http.server import limits
@@ -40,19 +40,19 @@ ROUTES = (
         access=Access.SUBMIT,
         handler=pause,
         write=True,
-        answers=(Answer(202, "The job, paused or about to be", views.JobView),),
+        responses=(ResponseSpec(202, "The job, paused or about to be", views.JobView),),
         errors=(NotBuilt,),
     ),
     Route(
         method="POST",
         path="/api/jobs/{job_id}/resume",
         name="resumeJob",
-        summary="Let a paused job go on",
+        summary="Resume a paused job",
         tag="jobs",
         access=Access.SUBMIT,
         handler=resume,
         write=True,
-        answers=(Answer(202, "The job, no longer paused", views.JobView),),
+        responses=(ResponseSpec(202, "The job, no longer paused", views.JobView),),
         errors=(NotBuilt,),
     ),
 )

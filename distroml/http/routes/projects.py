@@ -1,4 +1,4 @@
-"""Projects: members look at theirs; administrators of the cluster make, change and remove them."""
+"""Projects: members see theirs; administrators of the cluster make, change and remove them."""
 
 from __future__ import annotations
 
@@ -11,7 +11,14 @@ from aiohttp import web
 from distroml.consensus.accounting.usage import stored_bytes
 from distroml.consensus.state import ClusterState
 from distroml.errors import InvalidSpec, NotBuilt, NotFound
-from distroml.http.handling.table import Access, Answer, Call, Route, json_response, project_of
+from distroml.http.handling.table import (
+    Access,
+    Call,
+    ResponseSpec,
+    Route,
+    json_response,
+    project_of,
+)
 from distroml.http.handling.writes import body_as, proposed, replayed, write_fields
 from distroml.http.server import limits
 from distroml.http.server.limits import Query, Read
@@ -94,7 +101,7 @@ async def _views(state: ClusterState, names: Iterable[str]) -> list[ProjectView]
     return views
 
 
-_PROJECT = Answer(200, "The project", ProjectView)
+_PROJECT = ResponseSpec(200, "The project", ProjectView)
 
 ROUTES = (
     Route(
@@ -106,31 +113,31 @@ ROUTES = (
         access=Access.READ,
         handler=list_projects,
         query=Read,
-        answers=(Answer(200, "The projects", ProjectList),),
+        responses=(ResponseSpec(200, "The projects", ProjectList),),
     ),
     Route(
         method="POST",
         path="/api/projects",
         name="createProject",
-        summary="Make a project",
+        summary="Create a project",
         tag="projects",
         access=Access.CLUSTER_ADMIN,
         handler=create_project,
         body=NewProject,
         write=True,
-        answers=(Answer(201, "The new project", ProjectView, headers=("Location",)),),
+        responses=(ResponseSpec(201, "The new project", ProjectView, headers=("Location",)),),
         errors=(InvalidSpec, NotBuilt, NotFound),
     ),
     Route(
         method="GET",
         path="/api/projects/{project}",
         name="getProject",
-        summary="Look at a project",
+        summary="Get a project",
         tag="projects",
         access=Access.READ,
         handler=get_project,
         query=Read,
-        answers=(_PROJECT,),
+        responses=(_PROJECT,),
         errors=(NotFound,),
     ),
     Route(
@@ -143,7 +150,7 @@ ROUTES = (
         handler=change_project,
         body=ProjectPatch,
         write=True,
-        answers=(_PROJECT,),
+        responses=(_PROJECT,),
         errors=(InvalidSpec, NotBuilt, NotFound),
     ),
     Route(
@@ -155,7 +162,7 @@ ROUTES = (
         access=Access.CLUSTER_ADMIN,
         handler=remove_project,
         write=True,
-        answers=(Answer(204, "The project is removed"),),
+        responses=(ResponseSpec(204, "The project is removed"),),
         errors=(NotBuilt, NotFound),
     ),
 )

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from distroml.consensus.handlers.accounts import ACCOUNTS_OFF
 from distroml.errors import Conflict, PermissionDenied, TooManyRequests, Unauthorized, Unavailable
-from distroml.http.handling.table import Access, Answer, Call, Route, json_response
+from distroml.http.handling.table import Access, Call, ResponseSpec, Route, json_response
 from distroml.http.handling.writes import proposed
 from distroml.http.server import limits
 from distroml.http.server.addresses import network_of
@@ -97,13 +97,13 @@ ROUTES = (
         method="GET",
         path="/api/whoami",
         name="whoami",
-        summary="Who the credentials say you are",
+        summary="The identity and roles of your credentials",
         tag="accounts",
         access=Access.AUTHENTICATED,
         handler=whoami,
         stale_ok=True,
         query=Read,
-        answers=(Answer(200, "The caller", CallerView),),
+        responses=(ResponseSpec(200, "The caller", CallerView),),
     ),
     Route(
         method="GET",
@@ -113,7 +113,7 @@ ROUTES = (
         tag="accounts",
         access=Access.PUBLIC,
         handler=get_session,
-        answers=(Answer(200, "The session", SessionView),),
+        responses=(ResponseSpec(200, "The session", SessionView),),
         errors=(TooManyRequests, Unavailable),
     ),
     Route(
@@ -125,7 +125,7 @@ ROUTES = (
         access=Access.AUTHENTICATED,
         handler=sign_in,
         proposes=True,
-        answers=(Answer(200, "The caller", CallerView, headers=("Set-Cookie",)),),
+        responses=(ResponseSpec(200, "The caller", CallerView, headers=("Set-Cookie",)),),
         errors=(PermissionDenied,),
     ),
     Route(
@@ -137,6 +137,6 @@ ROUTES = (
         access=Access.PUBLIC,
         handler=sign_out,
         proposes=True,
-        answers=(Answer(204, "The session has ended", headers=("Set-Cookie",)),),
+        responses=(ResponseSpec(204, "The session has ended", headers=("Set-Cookie",)),),
     ),
 )

@@ -5,7 +5,7 @@ from __future__ import annotations
 from aiohttp import web
 from msgspec import Struct
 
-from distroml.http.handling.table import Access, Answer, Call, Route, json_response
+from distroml.http.handling.table import Access, Call, ResponseSpec, Route, json_response
 from distroml.http.server.limits import Read
 
 
@@ -52,6 +52,6 @@ ROUTES = (
         access=Access.PUBLIC,
         handler=get_sign_in,
         query=Read,
-        answers=(Answer(200, "The ways to sign in", SignInView),),
+        responses=(ResponseSpec(200, "The ways to sign in", SignInView),),
     ),
 )

@@ -5,7 +5,7 @@ from __future__ import annotations
 from aiohttp import web
 
 from distroml.http.handling.job_pages import ListQuery, page_of, with_views
-from distroml.http.handling.table import Access, Answer, Call, Route, job_of, json_response
+from distroml.http.handling.table import Access, Call, ResponseSpec, Route, job_of, json_response
 from distroml.http.server.limits import Read
 from distroml.http.views.summaries import JobSummary, JobSummaryList, summary_of
 
@@ -33,7 +33,7 @@ ROUTES = (
         access=Access.READ,
         handler=list_summaries,
         query=ListQuery,
-        answers=(Answer(200, "A page of summaries", JobSummaryList),),
+        responses=(ResponseSpec(200, "A page of summaries", JobSummaryList),),
     ),
     Route(
         method="GET",
@@ -44,6 +44,6 @@ ROUTES = (
         access=Access.READ,
         handler=get_summary,
         query=Read,
-        answers=(Answer(200, "The summary", JobSummary),),
+        responses=(ResponseSpec(200, "The summary", JobSummary),),
     ),
 )

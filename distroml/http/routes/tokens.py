@@ -11,7 +11,14 @@ from msgspec import Meta
 
 from distroml.consensus.handlers.accounts import ACCOUNTS_OFF
 from distroml.errors import Conflict, NotFound, PermissionDenied
-from distroml.http.handling.table import Access, Answer, Call, Route, json_response, project_of
+from distroml.http.handling.table import (
+    Access,
+    Call,
+    ResponseSpec,
+    Route,
+    json_response,
+    project_of,
+)
 from distroml.http.handling.writes import body_as, proposed, replayed, write_fields
 from distroml.http.server import limits
 from distroml.http.server.limits import Query, Read
@@ -68,7 +75,7 @@ async def create(call: Call, query: Query) -> web.StreamResponse:
     if token.sha256 != sha256:
         raise Conflict(
             f"This request has created token {token.token_id} before, and its secret cannot be shown "
-            "again. If that answer was lost, revoke the token and create one with a new key.",
+            "again. If that response was lost, revoke the token and create one with a new key.",
             token_id=token.token_id,
         )
     shown = None if asked.secret_sha256 else text
@@ -119,7 +126,7 @@ async def list_tokens(call: Call, query: TokenQuery) -> web.StreamResponse:
 
 
 async def revoke(call: Call, query: RevokeQuery) -> web.StreamResponse:
-    """Revoke a token. The answer comes when the nodes that can be reached refuse it."""
+    """Revoke a token. The response comes when the nodes that can be reached refuse it."""
     await limits.read_nothing(call.request, call.settings)
     services, token_id = call.services, call.request.match_info["token_id"]
     if token_id not in services.state().accounts.tokens:
@@ -163,7 +170,7 @@ ROUTES = (
         handler=create,
         body=views.TokenRequest,
         write=True,
-        answers=(Answer(201, "The token, with its secret", views.CreatedToken),),
+        responses=(ResponseSpec(201, "The token, with its secret", views.CreatedToken),),
         errors=(NotFound, PermissionDenied),
     ),
     Route(
@@ -175,7 +182,7 @@ ROUTES = (
         access=Access.ADMIN,
         handler=list_tokens,
         query=TokenQuery,
-        answers=(Answer(200, "The tokens", views.TokenList),),
+        responses=(ResponseSpec(200, "The tokens", views.TokenList),),
         errors=(NotFound,),
     ),
     Route(
@@ -188,6 +195,6 @@ ROUTES = (
         handler=revoke,
         query=RevokeQuery,
         proposes=True,
-        answers=(Answer(200, "The token, revoked", views.RevokedToken),),
+        responses=(ResponseSpec(200, "The token, revoked", views.RevokedToken),),
     ),
 )

@@ -5,7 +5,7 @@ from __future__ import annotations
 from aiohttp import web
 
 from distroml.errors import Conflict
-from distroml.http.handling.table import Access, Answer, Call, Route, json_response
+from distroml.http.handling.table import Access, Call, ResponseSpec, Route, json_response
 from distroml.http.handling.writes import proposed
 from distroml.http.server import limits
 from distroml.http.server.limits import Query, Read
@@ -38,7 +38,7 @@ async def finish(call: Call, query: Query) -> web.StreamResponse:
     return json_response(_view(call))
 
 
-_ANSWERS = (Answer(200, "The level of the cluster and of each node", ClusterView),)
+_ANSWERS = (ResponseSpec(200, "The level of the cluster and of each node", ClusterView),)
 
 ROUTES = (
     Route(
@@ -51,7 +51,7 @@ ROUTES = (
         handler=get_cluster,
         stale_ok=True,
         query=Read,
-        answers=_ANSWERS,
+        responses=_ANSWERS,
     ),
     Route(
         method="POST",
@@ -61,7 +61,7 @@ ROUTES = (
         tag="cluster",
         access=Access.CLUSTER_ADMIN,
         handler=finish,
-        answers=_ANSWERS,
+        responses=_ANSWERS,
         errors=(Conflict,),
         proposes=True,
     ),

@@ -8,7 +8,7 @@ from aiohttp import web
 from msgspec import Meta, Struct
 
 from distroml.errors import Conflict, NotBuilt, NotFound
-from distroml.http.handling.table import Access, Answer, Call, Route, json_response
+from distroml.http.handling.table import Access, Call, ResponseSpec, Route, json_response
 from distroml.http.handling.writes import proposed
 from distroml.http.server import limits
 from distroml.http.server.limits import Query, Read
@@ -29,7 +29,7 @@ class VoterView(Struct, frozen=True, kw_only=True):
 
 
 class VoterList(Struct, frozen=True, kw_only=True):
-    """The voters, as the answering node knows them."""
+    """The voters, as the responding node knows them."""
 
     voters: list[VoterView]
     majority: Annotated[int, Meta(description="how many of them the cluster needs")]
@@ -61,7 +61,7 @@ async def put_voter(call: Call, query: Query) -> web.StreamResponse:
 
 
 async def delete_voter(call: Call, query: Query) -> web.StreamResponse:
-    """Take a node's vote. One that runs goes on as a learner; one that is gone is forgotten."""
+    """Take a node's vote. One that runs continues as a learner; one that is gone is removed."""
     return await _change(call, RemoveVoter(name=call.request.match_info["name"]))
 
 
@@ -82,7 +82,7 @@ async def _change(call: Call, command: AddVoter | RemoveVoter) -> web.StreamResp
     return await get_voters(call, Read())
 
 
-_ANSWERS = (Answer(200, "The voters", VoterList),)
+_ANSWERS = (ResponseSpec(200, "The voters", VoterList),)
 
 ROUTES = (
     Route(
@@ -95,7 +95,7 @@ ROUTES = (
         handler=get_voters,
         stale_ok=True,
         query=Read,
-        answers=_ANSWERS,
+        responses=_ANSWERS,
     ),
     *(
         Route(
@@ -106,7 +106,7 @@ ROUTES = (
             tag="cluster",
             access=Access.CLUSTER_ADMIN,
             handler=handler,
-            answers=_ANSWERS,
+            responses=_ANSWERS,
             errors=(NotFound, Conflict, NotBuilt),
             proposes=True,
         )
@@ -115,7 +115,7 @@ ROUTES = (
             (
                 "DELETE",
                 "removeVoter",
-                "Take a node's vote, and forget it if it is gone",
+                "Take a node's vote, and remove it if it is gone",
                 delete_voter,
             ),
         )

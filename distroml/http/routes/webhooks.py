@@ -9,7 +9,14 @@ from aiohttp import web
 from msgspec import Meta, Struct
 
 from distroml.errors import InvalidSpec, NotFound
-from distroml.http.handling.table import Access, Answer, Call, Route, json_response, project_of
+from distroml.http.handling.table import (
+    Access,
+    Call,
+    ResponseSpec,
+    Route,
+    json_response,
+    project_of,
+)
 from distroml.http.handling.writes import body_as, proposed, replayed, write_fields
 from distroml.http.server import limits
 from distroml.http.server.limits import Query, Read
@@ -201,7 +208,7 @@ ROUTES = (
         handler=list_webhooks,
         query=WebhookQuery,
         errors=(NotFound,),
-        answers=(Answer(200, "The webhooks", views.WebhookList),),
+        responses=(ResponseSpec(200, "The webhooks", views.WebhookList),),
     ),
     Route(
         method="POST",
@@ -214,19 +221,19 @@ ROUTES = (
         body=NewWebhook,
         write=True,
         errors=(NotFound,),
-        answers=(Answer(201, "The webhook", views.WebhookView),),
+        responses=(ResponseSpec(201, "The webhook", views.WebhookView),),
     ),
     Route(
         method="GET",
         path="/api/webhooks/deliveries",
         name="listDeliveries",
-        summary="List notifications and what came of them",
+        summary="List notifications and their outcomes",
         tag="webhooks",
         access=Access.READ,
         handler=list_deliveries,
         query=DeliveryQuery,
         errors=(NotFound,),
-        answers=(Answer(200, "The newest notifications", views.DeliveryList),),
+        responses=(ResponseSpec(200, "The newest notifications", views.DeliveryList),),
     ),
     Route(
         method="POST",
@@ -240,7 +247,7 @@ ROUTES = (
         body_required=False,
         write=True,
         errors=(NotFound,),
-        answers=(Answer(200, "The secret", views.WebhookSecret),),
+        responses=(ResponseSpec(200, "The secret", views.WebhookSecret),),
     ),
     Route(
         method="GET",
@@ -251,7 +258,7 @@ ROUTES = (
         access=Access.CLUSTER_ADMIN,
         handler=get_allowed,
         query=Read,
-        answers=(Answer(200, "The destinations", views.AllowedDestinations),),
+        responses=(ResponseSpec(200, "The destinations", views.AllowedDestinations),),
     ),
     Route(
         method="PATCH",
@@ -263,7 +270,7 @@ ROUTES = (
         handler=allow,
         body=DestinationChanges,
         write=True,
-        answers=(Answer(200, "The destinations", views.AllowedDestinations),),
+        responses=(ResponseSpec(200, "The destinations", views.AllowedDestinations),),
     ),
     Route(
         method="DELETE",
@@ -274,7 +281,7 @@ ROUTES = (
         access=Access.SUBMIT,
         handler=remove,
         write=True,
-        answers=(Answer(204, "It is removed"),),
+        responses=(ResponseSpec(204, "It is removed"),),
     ),
     Route(
         method="POST",
@@ -285,6 +292,6 @@ ROUTES = (
         access=Access.SUBMIT,
         handler=ping,
         write=True,
-        answers=(Answer(202, "It is queued", views.QueuedPing),),
+        responses=(ResponseSpec(202, "It is queued", views.QueuedPing),),
     ),
 )

@@ -13,7 +13,14 @@ from msgspec import Meta
 from distroml.consensus.handlers.change import Refused
 from distroml.consensus.handlers.worker_groups import find_group
 from distroml.errors import InvalidRequest, NotFound
-from distroml.http.handling.table import Access, Answer, Call, Route, json_response, project_of
+from distroml.http.handling.table import (
+    Access,
+    Call,
+    ResponseSpec,
+    Route,
+    json_response,
+    project_of,
+)
 from distroml.http.handling.writes import proposed, replayed, write_fields
 from distroml.http.server import limits
 from distroml.http.server.limits import Query, Read
@@ -74,7 +81,7 @@ def group_name(call: Call) -> str:
 
 @contextmanager
 def refusals_as_errors() -> Iterator[None]:
-    """Answer what a rule of the state machine refuses here as if the log had refused it."""
+    """Report what a rule of the state machine refuses here as if the log had refused it."""
     try:
         yield
     except Refused as refusal:
@@ -97,7 +104,7 @@ async def get_group(call: Call, query: GroupQuery) -> web.StreamResponse:
 
 
 async def remove_group(call: Call, query: InProject) -> web.StreamResponse:
-    """Forget a group in which no worker lives, and which checkpoint it has committed. Its files stay."""
+    """Delete a group that has no live worker, and which checkpoint it has committed. Its files stay."""
     await limits.read_nothing(call.request, call.settings)
     project, name = project_of(call, Role.SUBMIT, query.project), group_name(call)
     command = RemoveWorkerGroup(**write_fields(call), project=project, group=name)
@@ -106,7 +113,7 @@ async def remove_group(call: Call, query: InProject) -> web.StreamResponse:
 
 
 async def get_shards(call: Call, query: ShardsQuery) -> web.StreamResponse:
-    """The answer depends on the query alone. Over all ranks, each sample is in exactly one shard."""
+    """The response depends on the query alone. Over all ranks, each sample is in exactly one shard."""
     if query.rank >= query.world_size:
         raise InvalidRequest(
             f"rank must be below world_size ({query.world_size}), not {query.rank}.", field="rank"
@@ -132,7 +139,7 @@ ROUTES = (
         access=Access.READ,
         handler=list_groups,
         query=GroupsQuery,
-        answers=(Answer(200, "The groups", views.WorkerGroupList),),
+        responses=(ResponseSpec(200, "The groups", views.WorkerGroupList),),
         errors=(NotFound,),
     ),
     Route(
@@ -145,19 +152,19 @@ ROUTES = (
         access=Access.READ,
         handler=get_group,
         query=GroupQuery,
-        answers=(Answer(200, "The group", views.WorkerGroupView),),
+        responses=(ResponseSpec(200, "The group", views.WorkerGroupView),),
     ),
     Route(
         method="DELETE",
         path=GROUP_PATH,
         parameters=PARAMETERS,
         name="removeWorkerGroup",
-        summary="Forget a group of workers",
+        summary="Delete a group of workers",
         tag=TAG,
         access=Access.SUBMIT,
         handler=remove_group,
         query=InProject,
-        answers=(Answer(204, "It is forgotten"),),
+        responses=(ResponseSpec(204, "It is deleted"),),
         write=True,
     ),
     Route(
@@ -169,6 +176,6 @@ ROUTES = (
         access=Access.READ,
         handler=get_shards,
         query=ShardsQuery,
-        answers=(Answer(200, "A page of shards", views.DataShardPage),),
+        responses=(ResponseSpec(200, "A page of shards", views.DataShardPage),),
     ),
 )

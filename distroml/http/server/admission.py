@@ -113,7 +113,7 @@ class Admission:
                 "try again shortly or at another node."
             )
         if not route.probe and (doubt := services.doubt()):
-            raise Unavailable(f"{doubt} It does not answer; ask another node.")
+            raise Unavailable(f"{doubt} It does not respond; ask another node.")
         caller = await authenticator.authenticate(
             request, network_of(address), max_age_s=max_age_s, last=request.last_token
         )

@@ -37,7 +37,7 @@ class Request(web.Request):
         """aiohttp calls this before it sends the headers of any response."""
         services, headers = self._protocol.services, response.headers
         if not isinstance(response, web.Response):
-            # It is streamed, and its handler goes on. nginx would buffer some KiB first, unless it is told otherwise.
+            # It is streamed, and its handler continues. nginx would buffer some KiB first, unless it is told otherwise.
             self[problems.RESPONSE_BEGUN] = True
             if response.content_length is None:
                 headers.setdefault("X-Accel-Buffering", "no")
@@ -74,10 +74,10 @@ def _shared_headers(node: str, at: int) -> str:
 
 
 class JsonResponse(web.Response):
-    """Encoded JSON. The commonest answers, a plain 200 to a GET and 201 to a POST, are sent without aiohttp working out
+    """Encoded JSON. The commonest responses, a plain 200 to a GET and 201 to a POST, are sent without aiohttp working out
     their headers.
 
-    That saves an eighth of a small request. Every other answer takes the usual way.
+    That saves an eighth of a small request. Every other response takes the usual way.
     """
 
     def __init__(self, encoded: bytes, status: int = 200) -> None:
@@ -127,7 +127,7 @@ class Server(web.Server):
 
 
 class _Protocol(RequestHandler):
-    """One connection; answers what cannot be parsed with a problem document."""
+    """One connection; responds to what cannot be parsed with a problem document."""
 
     __slots__ = ("last_token", "services")
 
@@ -157,7 +157,7 @@ class _Protocol(RequestHandler):
     ) -> web.StreamResponse:
         """As the base class says: called for parse errors and for what escaped a handler."""
         if request.writer.output_size > 0:
-            raise ConnectionError("an answer is on its way already")
+            raise ConnectionError("a response has already begun")
         if status >= 500:
             response = problems.respond_defect(request, exc or RuntimeError("no exception"))
         else:

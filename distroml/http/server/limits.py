@@ -42,12 +42,12 @@ MAX_HEADER_BYTES = 32 * 1024
 MAX_HEADERS = 100
 MAX_QUERY_PAIRS = 64
 TOKEN_RATE_PER_S = 2000.0
-"""Far more than dashboards and sweeps send, and well below what a node can answer."""
+"""Far more than dashboards and sweeps send, and well below what a node can respond."""
 ADDRESS_RATE_PER_S = 4000.0
 """More than a token's, since several people may share a host."""
 KEY_HEADER = "Idempotency-Key"
 INDEX_HEADER = "X-DistroML-Index"
-"""Log index applied when the answer was made; a handler that awaits after it took the state sets it itself."""
+"""Log index applied when the response was made; a handler that awaits after it took the state sets it itself."""
 JOB_ID_PATTERN = r"^[A-Za-z0-9][A-Za-z0-9_-]{0,62}\Z"
 
 _KEY = re.compile(r"[\x21-\x7e]{1,255}\Z")
@@ -66,7 +66,7 @@ class HttpSettings(Struct, frozen=True, kw_only=True):
     upload_pause_s: float = 30.0
     """An upload of code takes as long as it needs, but must not stand still for this long."""
     write_timeout_s: float = 10.0
-    """How long a write waits for the log before the answer is 503 or 504."""
+    """How long a write waits for the log before the response is 503 or 504."""
     requests_max: int = 256
     """Limit on concurrent requests, excluding streams and probes."""
     streams_max: int = 256
@@ -105,7 +105,7 @@ class Read(Query, frozen=True, kw_only=True):
     consistency: Annotated[
         Literal["local", "linearizable"],
         Meta(
-            description="local: what the answering node has applied (X-DistroML-Index tells how far); "
+            description="local: what the responding node has applied (X-DistroML-Index shows how far); "
             "linearizable: at least everything that any node had acknowledged before this request"
         ),
     ] = "local"
@@ -134,7 +134,7 @@ def step_of(request: web.Request) -> int:
     text = request.match_info["step"]
     if not _STEP.match(text):
         raise InvalidRequest(
-            f"The step in the path must be a whole number, not {text[:40]!r}.", field="step"
+            f"The step in the path must be an integer, not {text[:40]!r}.", field="step"
         )
     return int(text)
 

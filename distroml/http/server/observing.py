@@ -31,7 +31,7 @@ class RequestSpan(Protocol):
     @property
     def context(self) -> SpanContext | None: ...
     def end(self, status: int | None) -> None:
-        """``status`` is None if the connection ended without an answer."""
+        """``status`` is None if the connection ended without a response."""
 
 
 BeginSpan = Callable[[str, dict[str, str], dict[str, str]], RequestSpan]

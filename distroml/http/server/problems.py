@@ -1,7 +1,7 @@
 """Every error as an RFC 9457 problem document: our own, aiohttp's, and defects.
 
 ``type`` is ``/problems/<slug>``, which each node serves with an explanation. No traceback ever leaves the node:
-an unexpected exception is logged under the ``request_id`` that its answer carries.
+an unexpected exception is logged under the ``request_id`` that its response carries.
 """
 
 from __future__ import annotations
@@ -88,7 +88,7 @@ _HTTP_SLUGS: dict[int, type[DistroMLError]] = {
 
 
 def explanations() -> dict[str, Explanation]:
-    """Every problem type that a node may answer with, by slug."""
+    """Every problem type that a node may respond with, by slug."""
     ours = {
         slug: Explanation(slug, kind.title, kind.status, inspect.getdoc(kind) or "")
         for slug, kind in ERRORS.items()
@@ -103,7 +103,7 @@ def from_outcome(slug: str, detail: str) -> DistroMLError:
 
 
 def new_request_id() -> str:
-    """16 hex digits that join an answer to the node's log."""
+    """16 hex digits that join a response to the node's log."""
     return _ids.getrandbits(64).to_bytes(8).hex()
 
 
@@ -153,7 +153,7 @@ def respond_defect(request: web.BaseRequest, error: BaseException) -> web.Respon
         kind.slug,
         kind.title,
         kind.status,
-        f"A defect of this node; its log has the details under request {request_id_of(request)}.",
+        f"An internal error of this node; its log has the details under request {request_id_of(request)}.",
     )
 
 
@@ -189,9 +189,7 @@ def _respond_any(request: web.Request, error: Exception) -> web.StreamResponse:
         case RecursionError():
             return respond(request, InvalidRequest("The request is nested too deeply."))
         case OSError(errno=errno.EMFILE | errno.ENFILE):
-            full = (
-                "This node has as many files open as it may; try again shortly or at another node."
-            )
+            full = "This node has reached its limit of open files; try again shortly or at another node."
             return _respond_any(request, Unavailable(full))
         case _:
             return respond_defect(request, error)

@@ -13,7 +13,7 @@ from distroml.errors import TooManyRequests
 BURST_S = 10.0
 """A caller that has been quiet may use the requests of this many seconds at once."""
 MAX_BUCKETS = 16_384
-"""Beyond these, the caller that has been quiet longest is forgotten."""
+"""Beyond these, the caller that has been quiet longest is evicted."""
 
 
 class _Bucket(Struct, gc=False):

@@ -88,7 +88,7 @@ class TlsListener:
             self._handshakes[task] = connection
             task.add_done_callback(lambda done: self._handshakes.pop(done).close())
             if len(self._handshakes) > self._handshakes_max:
-                # The oldest makes room: if the newest were refused, silent connections would lock everybody out.
+                # The oldest is evicted: if the newest were refused, silent connections would lock everybody out.
                 oldest = next(iter(self._handshakes))
                 oldest.cancel()
                 await asyncio.wait([oldest])
@@ -124,6 +124,6 @@ async def _refuse_plain_http(connection: socket.socket) -> None:
     error = InvalidRequest("This port speaks TLS: write https:// in front of its address.")
     connection.send(raw_response(error))
     connection.shutdown(socket.SHUT_WR)
-    # Closing with the request unread would reset the connection, and the answer would be lost.
+    # Closing with the request unread would reset the connection, and the response would be lost.
     while connection.recv(65_536):
         await _readable(connection)

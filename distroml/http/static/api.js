@@ -7,10 +7,10 @@ import { problem } from "./widgets.js";
 const TIMEOUT_MS = 20_000;
 const POLL_MS = 2000;
 export const RETRY_MAX_MS = 15_000;
-/** Asking again would get the same answer. */
+/** A retry would get the same response. */
 const FINAL_STATUSES = [400, 403, 404, 422];
 
-/** A refusal, or with status 0 no answer. Its message is for people. */
+/** A refusal, or with status 0 no response. Its message is for people. */
 export class ApiError extends Error {
   constructor(message, status = 0, retryAfterMs = 0) {
     super(message);
@@ -19,13 +19,13 @@ export class ApiError extends Error {
   }
 }
 
-/** The message of an ApiError. Anything else is a defect, and goes on to the console. */
+/** The message of an ApiError. Anything else is a defect, and is logged to the console. */
 export function messageOf(error) {
   if (error instanceof ApiError) return error.message;
   throw error;
 }
 
-/** Returns the answer's document. A 401 is also announced as the event "unauthorized" of the window. */
+/** Returns the response's document. A 401 is also announced as the event "unauthorized" of the window. */
 export async function request(method, path, { body, headers } = {}) {
   const response = await fetch(path, {
     method,
@@ -33,15 +33,15 @@ export async function request(method, path, { body, headers } = {}) {
     body: JSON.stringify(body),
     signal: AbortSignal.timeout(TIMEOUT_MS),
   }).catch(() => {
-    throw new ApiError("The node does not answer.");
+    throw new ApiError("The node does not respond.");
   });
   const { ok, status } = response;
   setClock(response.headers.get("Date"));
-  const answer = await response.json().catch(() => null); // a proxy's error page is not JSON
-  if (ok && (answer || status === 204)) return answer;
+  const parsed = await response.json().catch(() => null); // a proxy's error page is not JSON
+  if (ok && (parsed || status === 204)) return parsed;
   if (status === 401) dispatchEvent(new Event("unauthorized"));
   const retryAfterMs = 1000 * (Number(response.headers.get("Retry-After")) || 0);
-  throw new ApiError(answer?.detail ?? `The node's answer cannot be read (HTTP ${status}).`, status, retryAfterMs);
+  throw new ApiError(parsed?.detail ?? `The node's response cannot be read (HTTP ${status}).`, status, retryAfterMs);
 }
 
 export const get = (path) => request("GET", path);

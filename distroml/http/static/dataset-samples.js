@@ -15,7 +15,7 @@ export function samplesCard(dataset, ask, signal) {
   const [controls, problemBox, list] = [el("div", { class: "row" }), el("div"), el("div", { class: "samples" })];
   let wanted = { which: "first", at: 0 },
     shown = null,
-    /** Where the earlier pages began: an answer may have fewer samples than were asked for. */
+    /** Where the earlier pages began: a response may have fewer samples than were asked for. */
     earlier = [];
 
   function choose(which, more = {}) {
@@ -71,7 +71,7 @@ export function samplesCard(dataset, ask, signal) {
 
 function samples(page) {
   if (!page.samples.length) return empty("There are none to show.");
-  return [page.samples.map(sample), page.truncated && empty("Further samples would make the answer too large.")];
+  return [page.samples.map(sample), page.truncated && empty("Further samples would make the response too large.")];
 }
 
 function sample({ id, file, number, size_bytes: size, values }) {

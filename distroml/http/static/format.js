@@ -40,7 +40,7 @@ export const joined = (...parts) => parts.filter(Boolean).join(" · ");
 
 let nodeAheadMs = 0;
 
-/** Times are compared with the clock of the node that answers, not with this machine's. */
+/** Times are compared with the clock of the node that responds, not with this machine's. */
 export function setClock(httpDate) {
   nodeAheadMs = (Date.parse(httpDate) || Date.now()) - Date.now();
 }

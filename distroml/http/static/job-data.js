@@ -1,4 +1,4 @@
-// What is known of one job: the answers to requests, merged with what its stream tells meanwhile.
+// What is known of one job: the responses to requests, merged with what its stream reports meanwhile.
 
 import { get } from "./api.js";
 import { metricsOf, numbersOf, pointsOf } from "./model.js";
@@ -20,10 +20,10 @@ export class JobData {
   lines = [];
   /** Whose lines these are; null: of all ranks. */
   rank = null;
-  /** Whether the stream is open. The step then moves with it, since answers lag behind. */
+  /** Whether the stream is open. The step then moves with it, since responses lag behind. */
   live = false;
   #stepGeneration = 0;
-  /** Keys of lines that the stream may still bring a second time. */
+  /** Keys of lines that the stream may still deliver a second time. */
   #fetchedLines = new Set();
 
   constructor(jobId) {
@@ -84,7 +84,7 @@ export class JobData {
   }
 
   takeMetric({ step, epoch, generation, not_finite: notFinite, ...rest }) {
-    if (generation < this.#stepGeneration) return; // of a node that was away
+    if (generation < this.#stepGeneration) return; // of a node that was unavailable
     for (const name of ["type", "rank", "at", "cursor"]) delete rest[name];
     if (typeof notFinite === "number") rest.not_finite = notFinite; // a metric of the user's own
     const values = numbersOf(rest, notFinite);

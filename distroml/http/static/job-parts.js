@@ -55,7 +55,7 @@ function strategy(layout) {
 
 const isEndless = (job) => Boolean(job.spec.script) && !job.total_steps;
 
-/** A script tells neither epochs nor samples, saves by itself, and need not say how many steps it has. */
+/** A script reports neither epochs nor samples, saves by itself, and need not say how many steps it has. */
 export function tiles(job) {
   const { script } = job.spec;
   const { loss, throughput, accuracy, data_wait: dataWait } = job.metrics;

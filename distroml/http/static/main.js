@@ -21,7 +21,7 @@ const SESSION_ENDED = "Your session has ended: it has expired, or its token was 
 
 const root = byId("main");
 const startProblem = root.appendChild(el("div")); // goes when the first page comes
-/** Undefined until the node has answered; null if it asks for a token. */
+/** Undefined until the node has responded; null if it asks for a token. */
 let caller;
 let page = new AbortController();
 

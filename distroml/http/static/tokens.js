@@ -145,7 +145,7 @@ function revoke(token, isOwn, reload) {
     content: el(
       "p",
       {},
-      "It stops working at once, and for good. Its jobs go on.",
+      "It stops working immediately and permanently. Its jobs keep running.",
       isOwn && " You are signed in with it, and will be signed out.",
     ),
     confirm: "Revoke token",

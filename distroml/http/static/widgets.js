@@ -78,7 +78,7 @@ export function setTitle(...parts) {
   document.title = clean([...parts, "DistroML"].join(" · "));
 }
 
-/** Says in the header how the page gets on with its node. */
+/** Shows the state of the connection to the node in the header. */
 export function setConnection(tone, text) {
   show(byId("connection"), text && el("span", { class: `pill ${tone}` }, text));
 }

@@ -42,7 +42,7 @@ def decode_cursor(text: str, job_id: str) -> Cursor:
             raise ValueError("not a place")
     except UNDECODABLE:
         raise InvalidRequest(
-            "The cursor is not one that a stream of this API gave out.", field="cursor"
+            "The cursor is not one that a stream of this API returned.", field="cursor"
         ) from None
     if of_job != job_id:
         raise InvalidRequest("The cursor belongs to the stream of another job.", field="cursor")

@@ -37,7 +37,7 @@ class JobEvents:
         self._wakes = Wakes()
 
     def applied(self, entry: Entry | None, outcome: Outcome, events: tuple[Event, ...]) -> None:
-        """Replica listener. Without an entry a snapshot replaced the state: everybody looks again."""
+        """Replica listener. Without an entry a snapshot replaced the state: everybody checks again."""
         jobs = {event.job_id for event in events} if entry is not None else self._wakes.jobs
         for job_id in jobs:
             self._wakes.wake(job_id or "")

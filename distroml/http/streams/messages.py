@@ -236,7 +236,7 @@ class Reader:
                 for message in self._changes():
                     yield message
                 if self._job.terminal and job_id in self._services.state().jobs:
-                    # A node that was away must not end the stream before it has the last lines.
+                    # A node that was unavailable must not end the stream before it has the last lines.
                     await self._history.caught_up(job_id)
                 batch = await self._history.read_after(job_id, self._at, BATCH_RECORDS)
                 for number, (record, position) in enumerate(batch.records, 1):

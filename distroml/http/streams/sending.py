@@ -151,7 +151,7 @@ async def _until_over(
         return WSCloseCode.ABNORMAL_CLOSURE, ""
     except Exception:
         _log.exception("stream of job %s failed", call.request.match_info["job_id"])
-        return WSCloseCode.INTERNAL_ERROR, "a defect of this node"
+        return WSCloseCode.INTERNAL_ERROR, "an internal error of this node"
     finally:
         await cancel_all(tasks)
     return WSCloseCode.OK, "end of stream"

@@ -21,7 +21,7 @@ ProjectOrAll = Annotated[str, Meta(min_length=1, max_length=63)]
 class CallerView(Struct, frozen=True, kw_only=True):
     """Who sent the request."""
 
-    accounts: Annotated[bool, Meta(description="false: the cluster asks for no credentials")]
+    accounts: Annotated[bool, Meta(description="false: the cluster requires no credentials")]
     name: str
     roles: Roles
     token_id: Annotated[str | None, Meta(description="null: not one of the cluster's own tokens")]
@@ -31,7 +31,7 @@ class CallerView(Struct, frozen=True, kw_only=True):
 class SessionView(Struct, frozen=True, kw_only=True):
     """Whether a browser is signed in."""
 
-    accounts: Annotated[bool, Meta(description="false: the cluster asks for no credentials")]
+    accounts: Annotated[bool, Meta(description="false: the cluster requires no credentials")]
     caller: Annotated[CallerView | None, Meta(description="null: sign in first")]
 
 
@@ -55,7 +55,7 @@ class TokenRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
             Meta(
                 pattern=r"^[0-9a-f]{64}\Z",
                 description="SHA-256 of a secret of 48 random hexadecimal digits that you keep, so that a lost "
-                "answer loses nothing; the token is dml_<token_id>_<secret>. Default: the node makes the secret",
+                "response loses nothing; the token is dml_<token_id>_<secret>. Default: the node makes the secret",
             ),
         ]
         | None

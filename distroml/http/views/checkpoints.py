@@ -44,7 +44,7 @@ class CheckpointView(Struct, frozen=True, kw_only=True):
         Meta(description="NaN, Infinity or -Infinity, where metric is null because it was that"),
     ] = None
     save_request: Annotated[
-        int, Meta(description="the newest request for a checkpoint that this one answers")
+        int, Meta(description="the newest request for a checkpoint that this one satisfies")
     ] = 0
     finite: Annotated[
         bool | None,
@@ -57,7 +57,7 @@ class CheckpointList(Struct, frozen=True, kw_only=True):
     checkpoints: list[CheckpointView]
     save_request: Annotated[int, Meta(description="how often a checkpoint was asked for")] = 0
     saved_request: Annotated[
-        int, Meta(description="the newest of these requests that a committed checkpoint answered")
+        int, Meta(description="the newest of these requests that a committed checkpoint satisfied")
     ] = 0
 
 
@@ -179,7 +179,7 @@ def diverged_metrics(job: Job, series: Series) -> dict[int, str]:
 
 
 def checkpoint_view(one: Checkpoint, diverged: Mapping[int, str]) -> CheckpointView:
-    """One committed checkpoint; ``diverged`` as ``diverged_metrics`` answers."""
+    """One committed checkpoint; ``diverged`` as ``diverged_metrics`` returns it."""
     return CheckpointView(
         step=one.step,
         epoch=one.epoch,

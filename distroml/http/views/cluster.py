@@ -21,21 +21,21 @@ MemoryLimit = Annotated[
     int | None, Meta(description="what the node may use: of its control group, or machine")
 ]
 CpuUse = Annotated[float | None, Meta(description="use of the CPU time that the node may have")]
-Cpus = Annotated[float | None, Meta(description="processors' worth of time that the node may have")]
+Cpus = Annotated[float | None, Meta(description="CPUs that the node may use")]
 
 
 class SetAsideView(Struct, frozen=True, kw_only=True):
     """Why a node gets no new ranks, until its drain is undone."""
 
     reason: str
-    projects: Annotated[list[str], Meta(description="whose jobs stay away; '*': all")]
+    projects: Annotated[list[str], Meta(description="whose jobs are not placed there; '*': all")]
     jobs: Annotated[
         list[str], Meta(description="those that failed there, as far as the caller may see them")
     ]
 
 
 class NodeView(Struct, frozen=True, kw_only=True):
-    """One node: what the cluster agreed, and what the answering node last heard of it."""
+    """One node: what the cluster agreed, and what the responding node last heard of it."""
 
     name: str
     status: NodeStatus
@@ -46,7 +46,7 @@ class NodeView(Struct, frozen=True, kw_only=True):
     slots_used: int
     role: Annotated[str, Meta(description="voter, or learner: it follows the log without a vote")]
     leader: bool
-    self: Annotated[bool, Meta(description="true for the node that answers")]
+    self: Annotated[bool, Meta(description="true for the node that responds")]
     connected: bool
     heartbeat_age_s: float | None
     ready: bool
@@ -155,9 +155,9 @@ class ResourcesView(Struct, frozen=True, kw_only=True):
 
 
 class LeaderView(Struct, frozen=True, kw_only=True):
-    """Who leads, as the answering node knows it."""
+    """Who leads, as the responding node knows it."""
 
-    leader: Annotated[str | None, Meta(description="null while an election runs")]
+    leader: Annotated[str | None, Meta(description="null during an election")]
     term: int
     url: str | None
     self: str
@@ -167,7 +167,7 @@ class LeaderView(Struct, frozen=True, kw_only=True):
 
 
 class DigestView(Struct, frozen=True, kw_only=True):
-    """The answering node's copy of the replicated state in short; equal at the same index on every node."""
+    """The responding node's copy of the replicated state in short; equal at the same index on every node."""
 
     self: str
     index: Annotated[int, Meta(description="log index up to which it is applied")]
@@ -175,7 +175,7 @@ class DigestView(Struct, frozen=True, kw_only=True):
 
 
 class HealthView(Struct, frozen=True, kw_only=True):
-    """The answering node, in detail; a 200 says only that its process serves."""
+    """The responding node, in detail; a 200 says only that its process serves."""
 
     status: Annotated[str, Meta(description="ok, or degraded with a reason")]
     reason: str

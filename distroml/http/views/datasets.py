@@ -65,7 +65,7 @@ class DatasetDetails(DatasetView, frozen=True, kw_only=True):
         Meta(description="of image folders, or of the first ClassLabel: the name of each label"),
     ]
     findings: Annotated[list[FindingView], Meta(description="the first of what was left out")]
-    warnings: Annotated[tuple[str, ...], Meta(description="what its registration had to tell")]
+    warnings: Annotated[tuple[str, ...], Meta(description="notes from its registration")]
     lanes: Annotated[Lanes, Meta(description="the order in which a job of one worker reads it")]
 
 
@@ -82,7 +82,7 @@ class TaskView(Struct, frozen=True, kw_only=True):
     status: TaskStatus
     dataset: Annotated[DatasetView | None, Meta(description="the version; null until it is done")]
     reason: Annotated[str, Meta(description="how it ended, for people; empty while it runs")]
-    notes: Annotated[tuple[str, ...], Meta(description="warnings, and what else its job tells")]
+    notes: Annotated[tuple[str, ...], Meta(description="warnings, and other notes of its job")]
     created_at: Timestamp
     finished_at: Timestamp | None
 

@@ -39,7 +39,7 @@ class Finding(Struct, frozen=True):
 
 
 class Diagnosis(Struct, frozen=True, kw_only=True):
-    """The cluster as the answering node knows it, also without a leader."""
+    """The cluster as the responding node knows it, also without a leader."""
 
     self: str
     leader: str | None
@@ -48,7 +48,7 @@ class Diagnosis(Struct, frozen=True, kw_only=True):
     ]
     heard: Annotated[list[str], Meta(description="the nodes whose reports were checked")]
     checks: Annotated[
-        dict[str, list[Finding]], Meta(description="by check; empty where all is well")
+        dict[str, list[Finding]], Meta(description="by check; empty if there is no problem")
     ]
 
 

@@ -70,7 +70,7 @@ def file_at(job_id: str, tree: Tree, path: str) -> Entry:
     entries = {entry.path: entry for entry in tree.entries}
     resolved = _resolved(entries, path)
     if resolved is None:
-        problem = "leads out of the job's folder, or in a circle"
+        problem = "leads out of the job's folder, or is circular"
     elif resolved in entries and entries[resolved].blob:
         return entries[resolved]
     else:

@@ -95,7 +95,7 @@ class GenerationView(Struct, frozen=True, kw_only=True):
     ]
     world_size: Annotated[int, Meta(description="number of ranks")] = 0
     planned: Annotated[
-        bool, Meta(description="not because of a failure: its ranks change over after a whole step")
+        bool, Meta(description="not because of a failure: its ranks change over at a step boundary")
     ] = False
     joining: Annotated[
         list[int], Meta(description="ranks that had no part in the generation before")
@@ -146,7 +146,8 @@ class ResultView(Struct, frozen=True, omit_defaults=True, kw_only=True):
     checkpoint_step: int | None
     duration_s: float
     platforms: Annotated[
-        list[PlatformView], Meta(description="what its bits depend on; absent of a script")
+        list[PlatformView],
+        Meta(description="what its bitwise result depends on; absent of a script"),
     ] = []
     not_finite_step: NotFiniteStep = None
 

@@ -40,7 +40,7 @@ def at_end(job: Job, newest: Newest, level: int) -> tuple[int, int]:
     """(steps completed, epoch) of a job that has ended; without a result, the furthest that it came."""
     if job.result is not None:
         return job.result.step, job.result.epoch
-    if level == levels.FIRST:  # nodes of the first version answer too, and tell what it saved
+    if level == levels.FIRST:  # nodes of the first version respond too, and report what it saved
         return _saved_position(job)
     step, epoch = max(_saved_position(job), (newest.step, newest.epoch))
     failed_at = [incident.highest_step for incident in job.incidents]

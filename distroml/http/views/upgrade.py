@@ -19,7 +19,7 @@ class NodeVersion(Struct, frozen=True, kw_only=True):
     role: Annotated[str, Meta(description="voter, or learner: it follows the log without a vote")]
     version: Annotated[str | None, Meta(description="null: not known")]
     newest_level: Annotated[
-        int | None, Meta(description="the newest level that it knows; null: it is not heard")
+        int | None, Meta(description="the newest level that it knows; null: it does not report")
     ]
     holds_back: Annotated[
         str,
@@ -28,7 +28,7 @@ class NodeVersion(Struct, frozen=True, kw_only=True):
 
 
 class Difference(Struct, frozen=True, kw_only=True):
-    """A node whose copy of the replicated state is another one than the answering node's: a defect."""
+    """A node whose copy of the replicated state is another one than the responding node's: a defect."""
 
     node: str
     index: Annotated[int, Meta(description="index of the log where that was seen last")]
@@ -45,7 +45,7 @@ class ClusterView(Struct, frozen=True, kw_only=True):
     nodes: list[NodeVersion]
     differing: Annotated[
         list[Difference],
-        Meta(description="nodes whose state is not the same; empty where all is well"),
+        Meta(description="nodes whose state is not the same; empty if there is no problem"),
     ]
 
 
@@ -55,9 +55,9 @@ def cluster_view(
     raft: RaftView,
     differing: Mapping[str, int],
 ) -> ClusterView:
-    """The cluster as the answering node knows it."""
+    """The cluster as the responding node knows it."""
     names = sorted({*raft.voters, *state.nodes})
-    heard = {name: _heard(state.nodes.get(name), observed.get(name)) for name in names}
+    heard = {name: _last_report(state.nodes.get(name), observed.get(name)) for name in names}
     known = [one.report.level for one in heard.values() if one is not None]
     newest = max(state.level, levels.NEWEST, *known)
     nodes = [
@@ -72,7 +72,7 @@ def cluster_view(
     )
 
 
-def _heard(node: Node | None, seen: ObservedNode | None) -> ObservedNode | None:
+def _last_report(node: Node | None, seen: ObservedNode | None) -> ObservedNode | None:
     """The last report of a live node's current incarnation."""
     if node is None or seen is None or node.status in GONE:
         return None
@@ -88,7 +88,7 @@ def _node_version(
     elif seen is not None and seen.report.level < newest:
         why = f"it knows level {seen.report.level}: install the new version there and restart it"
     elif seen is None and (votes or (node is not None and node.status not in GONE)):
-        why = "it is not heard: start it, with the new version"
+        why = "it does not report: start it, with the new version"
     return NodeVersion(
         name=name,
         role="voter" if votes else "learner",

@@ -1,4 +1,4 @@
-"""What external workers send, and the documents that they and their owners get. Only its worker is told a session."""
+"""What external workers send, and the documents that they and their owners get. Only its worker is given a session."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ class RegistrationRequest(Struct, frozen=True, forbid_unknown_fields=True, kw_on
 
 
 class WorkerRequest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """Who asks, as its registration was answered."""
+    """The caller, as the response to its registration named it."""
 
     rank: Rank
     session: Session
@@ -56,7 +56,7 @@ class WaitingRequest(WorkerRequest, frozen=True, kw_only=True):
     """One that is repeated until all ranks have made it."""
 
     wait_s: Annotated[
-        float, Meta(ge=0, le=30, description="the longest time that the answer is held back")
+        float, Meta(ge=0, le=30, description="the longest time that the response is held back")
     ] = 5.0
 
 

@@ -70,8 +70,8 @@ def _load(folder: Path, submitted_with: str) -> Any:
         return pickle.loads((folder / CALL_FILE).read_bytes())
     except (ImportError, AttributeError) as error:
         raise CannotCall(
-            f"The function needs something that this node lacks: {error}. Put your own modules in the directory that goes "
-            "along, and name packages with their versions in a requirements file (environment=...)."
+            f"The function needs something that is missing on this node: {error}. Put your own modules in the "
+            "uploaded directory, and name packages with their versions in a requirements file (environment=...)."
         ) from error
 
 

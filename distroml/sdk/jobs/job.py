@@ -47,7 +47,7 @@ class _Lines(str):
 
 
 class Job(Generic[_Result]):
-    """A job of a cluster. It goes on when this process ends, and ``Job(id)`` finds it again.
+    """A job of a cluster. It keeps running when this process ends, and ``Job(id)`` finds it again.
 
     Args:
         url: the nodes to ask; default: ``DISTROML_URL``.
@@ -86,7 +86,7 @@ class Job(Generic[_Result]):
         Raises:
             Exception: what the function raised, with the traceback on the node as its cause.
             JobFailed: it ended otherwise without completing.
-            TimeoutError: it has not ended within ``timeout`` seconds, and goes on.
+            TimeoutError: it has not ended within ``timeout`` seconds, and continues.
         """
         job = self._ended(timeout)
         if job["status"] != JobStatus.COMPLETED:

@@ -56,7 +56,7 @@ def resubmit(
     """
     if same_code and ("code" in options or callable(target)):
         raise InvalidSpec(
-            "same_code=True goes neither with code= nor with a function, which is part of the code; leave one out."
+            "same_code=True cannot be combined with code= or with a function, which is part of the code; leave one out."
         )
 
     def tell(text: str) -> None:

@@ -90,7 +90,7 @@ def direction(study: Study | None, best_is: str | None) -> str:
         )
     if own and best_is not in (None, *own):
         raise InvalidSpec(
-            f"best_is is {best_is!r}, but the study looks for the {own[0]}; leave it out.",
+            f"best_is is {best_is!r}, but the study optimizes for the {own[0]}; leave it out.",
             field="best_is",
         )
     return own[0] if own else best_is or "min"

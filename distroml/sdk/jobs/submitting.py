@@ -104,7 +104,7 @@ def submit(target: Script | Callable[..., Any], /, *args: Any, **options: Any) -
 
     Raises:
         InvalidSpec: something is wrong with the job; it was not submitted.
-        Unavailable: no node answered.
+        Unavailable: no node responded.
     """
     return Template(target, args, options).submit({})
 

@@ -17,7 +17,7 @@ from distroml.sdk.jobs.submitting import Script, Template
 
 POLL_S: Final = 0.25
 MAX_OUTAGE_S: Final = 600.0
-"""How long a sweep sits out a cluster that does not answer."""
+"""How long a sweep sits out a cluster that does not respond."""
 DEFAULT_METRIC: Final = "loss"
 
 
@@ -79,11 +79,11 @@ def sweep(
     for name, count in (("at_once", at_once), ("trials", 1 if trials is None else trials)):
         if not isinstance(count, int) or count < 1:
             raise InvalidSpec(
-                f"{name} must be a whole number of at least 1, not {count!r}.", field=name
+                f"{name} must be an integer of at least 1, not {count!r}.", field=name
             )
     if study is not None and trials is None:
         raise InvalidSpec(
-            "A study never runs out of parameters; say how many to try with trials=.",
+            "A study never runs out of parameters; specify how many to try with trials=.",
             field="trials",
         )
     choose = max if direction(study, best_is) == "max" else min

@@ -57,7 +57,7 @@ async def test_the_life_of_a_project(run: Run) -> None:
         ("create default", 4, "exists already"),
         ("create vision --storage 1,5GB", 2, "--storage must be a size"),
         ("create vision --storage 1.5", 2, "--storage must be a size"),
-        ("create vision --slots=-1", 2, "--slots must be a whole number"),
+        ("create vision --slots=-1", 2, "--slots must be an integer"),
         ("create vision --worker-cpus nan", 2, "--worker-cpus must be a number"),
         ("create vision --weight 0", 2, "weight"),
         ("create vision --store bucket", 2, "stores[0]"),

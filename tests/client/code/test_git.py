@@ -236,15 +236,15 @@ def test_removed_contents_stay_behind(repo: Path, tmp_path: Path, script: str) -
         assert ask(job, question)[0] == 0, question
 
 
-def test_the_note_names_committed_versions_that_go_along(repo: Path) -> None:
+def test_the_note_names_committed_versions_that_are_uploaded(repo: Path) -> None:
     shell(repo, "rm notes; echo >new; git add new")
     assert pack(repo).notes()[-1].endswith("2 changed files")
     shell(repo, "echo >train.py")
     assert pack(repo).notes()[-1].partition("3 changed files. ")[2] == (
-        "The committed version of train.py goes along too; to send nothing of git, add the line .git to .distromlignore."
+        "The committed version of train.py is uploaded too; to send nothing of git, add the line .git to .distromlignore."
     )
     shell(repo, f"for f in a b c d; do echo $f >$f; done; {COMMIT}; echo | tee a b c d")
-    assert "versions of a, b, c and 1 more go along" in pack(repo).notes()[-1]
+    assert "versions of a, b, c and 1 more are uploaded" in pack(repo).notes()[-1]
 
 
 @pytest.mark.parametrize(

@@ -148,7 +148,7 @@ def test_limits_name_the_largest_folders(tmp_path: Path, monkeypatch: pytest.Mon
 
 
 def test_what_cannot_be_packed_is_named(tmp_path: Path) -> None:
-    with pytest.raises(InvalidSpec, match="nowhere is no directory"):
+    with pytest.raises(InvalidSpec, match="nowhere is not a directory"):
         pack(tmp_path / "nowhere")
     (tmp_path / os.fsdecode(b"caf\xe9")).touch()
     with pytest.raises(InvalidSpec, match=r"caf.*not UTF-8"):

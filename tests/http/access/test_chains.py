@@ -62,7 +62,7 @@ async def test_a_name_passes_over_a_job_that_had_no_files_to_continue(
     api.node.submit("other", name="train", **SCRIPT, **{field: "prep"})
     ran(api, "other")
     assert (
-        "fits 2 jobs"
+        "matches 2 jobs"
         in (await api.call("POST", "/api/jobs", json={"after": "train"})).json["detail"]
     )
     with pytest.raises(InvalidRequest, match="ambiguous"):

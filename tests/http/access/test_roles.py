@@ -63,7 +63,7 @@ async def test_the_role_counts_for_a_job_that_this_node_has_yet_to_hear_of(
 async def test_answers_fit_their_own_schemas(tenants: Tenants) -> None:
     for route in ROUTES:
         reply = await tenants.ask(route, "root")
-        for answer in route.answers:
+        for answer in route.responses:
             if (answer.status, answer.content_type) == (reply.status, JSON_TYPE) and answer.body:
                 msgspec.json.decode(reply.body, type=answer.body)
 

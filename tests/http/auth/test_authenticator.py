@@ -45,7 +45,7 @@ async def test_a_token_that_was_copied_wrongly_is_not_echoed(
 ) -> None:
     token = found(node)
     for wrong in ("", token[:-1], token[:-8] + "0" * 8, token + "é"):
-        with pytest.raises(Unauthorized, match="not a whole token") as refused:
+        with pytest.raises(Unauthorized, match="not a complete token") as refused:
             await auth.ask(wrong)
         assert token[-30:-10] not in refused.value.detail
 

@@ -73,7 +73,7 @@ async def test_what_is_no_file_says_what_it_is(api: Api) -> None:
         "other": "is not among",
         "data/x": "leads out",
         "..%2Fx": "leads out",
-        "loop": "in a circle",
+        "loop": "is circular",
     }.items():
         reply = await api.get(f"{URL}/{path}")
         assert reply.status == 404

@@ -58,7 +58,7 @@ async def test_voters_must_be_heard_and_learners_that_are_gone_need_not(api: Api
         gone = SetNodeStatus(name=name, incarnation=1, status=NodeStatus.LEFT, reason="stopped")
         api.node.apply(gone)
     refused = (await api.call("POST", "/api/cluster/upgrade")).json["detail"]
-    assert "b: it is not heard" in refused
+    assert "b: it does not report" in refused
     assert "learner" not in refused
 
 

@@ -41,7 +41,7 @@ def test_a_study_draws_from_lists_and_distributions_until_it_stops() -> None:
 
 def test_the_study_says_what_is_best() -> None:
     assert direction(StudyOfOneTrial(), None) == "max"
-    with pytest.raises(InvalidSpec, match="the study looks for the max"):
+    with pytest.raises(InvalidSpec, match="the study optimizes for the max"):
         direction(StudyOfOneTrial(), "min")
 
 

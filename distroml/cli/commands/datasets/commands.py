@@ -1,4 +1,4 @@
-"""``distroml dataset``: register files as a dataset, look at it, check it, and make another of it."""
+"""``distroml dataset``: register files as a dataset, inspect it, check it, and make another of it."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ class Reading:
         escape: which CSV values use backslash escapes: quoted (Spark), all (MySQL, PostgreSQL) or none.
         orient: layout of a JSON file: one sample per line, or an orient of pandas' to_json.
         records_key: the key under which a JSON file has its samples, such as data.
-        partitions: the fields that directories such as year=2024 add; typed: whole numbers are integers.
+        partitions: the fields that directories such as year=2024 add; typed: digits become integers.
         missing_shards: what to do if the file names show that shards are missing; default: warn.
         dtype: data type of tokens in .bin files, such as uint16.
         context: tokens that a sample predicts.
@@ -401,12 +401,12 @@ def rm(
     Args:
         every: all versions of this name.
     """
-    answer = ctx.run(
+    response = ctx.run(
         lambda client: client.remove_dataset(
             reference, project=chosen_project(project), all_versions=every
         )
     )
-    ctx.show(answer, f"{reference} is removed; its files stay where they are.")
+    ctx.show(response, f"{reference} is removed; its files stay where they are.")
 
 
 def _bytes(typed: str | None, option: str) -> int | None:

@@ -21,7 +21,7 @@ _UPPER_HALF = "\u2580"
 
 
 def print_samples(page: types.Preview) -> None:
-    """Print the answer of ``GET /api/datasets/{name}/samples``."""
+    """Print the response of ``GET /api/datasets/{name}/samples``."""
     draws = has_colours() and (sys.stdout.encoding or "").lower().startswith("utf")
     for place, sample in enumerate(page["samples"]):
         if place:

@@ -1,4 +1,4 @@
-"""Follows the job that indexes, verifies or prepares a dataset, and tells what came of it."""
+"""Follows the job that indexes, verifies or prepares a dataset, and reports the outcome of it."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def run_task(
     if ctx.json:
         print_json(task)
     elif task["status"] == DONE:
-        _tell_success(task)
+        _print_success(task)
     if task["status"] != DONE:
         note(f"distroml: {task['reason']}")
     return 0 if task["status"] == DONE else EXIT_FAILED
@@ -53,7 +53,7 @@ def _title(task: types.TaskView) -> str:
     return f"{text.DOING[task['kind']]} {task['name']} in job {task['job_id']}"
 
 
-def _tell_success(task: types.TaskView) -> None:
+def _print_success(task: types.TaskView) -> None:
     if task["kind"] == "verify":
         for line in task["notes"]:
             say(line)

@@ -25,7 +25,7 @@ class Tracked(NamedTuple):
     """Those of them that the user may have meant to keep back: the contents of files that are left out or deleted, and
     staged versions that are not on disk."""
     earlier: dict[str, str]
-    """The committed versions of shipped files that have changed, by path. No others go along that are not on disk."""
+    """The committed versions of shipped files that have changed, by path. No others are uploaded that are not on disk."""
 
 
 def tracked(

@@ -115,7 +115,7 @@ def read_objects(directory: Path, oids: Collection[str]) -> dict[str, Object]:
     for oid in oids:
         _, kind, *size = output.readline().decode().split()
         if not size:
-            raise GitFailed(f"the repository of {directory} lacks the object {oid}")
+            raise GitFailed(f"the repository of {directory} is missing the object {oid}")
         objects[oid] = Object(kind, output.read(int(size[0]) + 1)[:-1])
     return objects
 

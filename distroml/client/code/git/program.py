@@ -19,7 +19,7 @@ _ONLY_READING: Final = {
 
 
 class GitFailed(Exception):
-    """Git gave no answer. The text says why."""
+    """Git gave no result. The text says why."""
 
 
 class GitTooSlow(GitFailed):
@@ -30,7 +30,7 @@ def run(directory: Path, *words: str, given: bytes = b"", may_find_nothing: bool
     """The output of a git command.
 
     Args:
-        may_find_nothing: exit status 1 is an answer too.
+        may_find_nothing: exit status 1 is a result too.
     """
     environ = {
         name: value for name, value in os.environ.items() if name not in _REPOSITORY_VARIABLES

@@ -136,7 +136,7 @@ class _Maker:
             for path in absent & found.status.keys()
             if not os.path.lexists(directory / path) and not self._is_ruled_out(base + path)
         }
-        # Git answers nothing about what is beyond a link.
+        # Git reports nothing about what is beyond a link.
         plain = [
             path
             for path in deleted
@@ -163,7 +163,7 @@ def _new_files_and_rules(
 def _blobs(
     directory: Path, tracked: changes.Tracked, algorithm: str
 ) -> tuple[dict[str, Object], dict[str, str]]:
-    """The objects for ``tracked.blobs``, and the ids of those that stand in for one that cannot go along."""
+    """The objects for ``tracked.blobs``, and the ids of those that stand in for one that cannot be uploaded."""
     sizes = checkout.sizes_of(directory, tracked.blobs - tracked.withheld)
     chosen = changes.within_budget(sizes, MAX_BLOB_BYTES, MAX_BLOBS_BYTES)
     read = checkout.read_objects(directory, chosen)
@@ -258,8 +258,8 @@ def _earlier_note(paths: Sequence[str]) -> str:
     named = ", ".join(paths[:MAX_NAMED])
     if len(paths) > MAX_NAMED:
         named += f" and {len(paths) - MAX_NAMED:,} more"
-    what = f"versions of {named} go" if len(paths) > 1 else f"version of {named} goes"
-    return f". The committed {what} along too; to send nothing of git, add the line .git to {IGNORE_FILE}."
+    what = f"versions of {named} are" if len(paths) > 1 else f"version of {named} is"
+    return f". The committed {what} uploaded too; to send nothing of git, add the line .git to {IGNORE_FILE}."
 
 
 def _file_of(lines: Sequence[str]) -> bytes:
