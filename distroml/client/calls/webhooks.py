@@ -8,8 +8,7 @@ from urllib.parse import quote
 
 import msgspec
 
-from distroml.client.calls.base import Calls, blocking, new_key
-from distroml.client.transport.session import Json
+from distroml.client.calls.base import Calls, NoContent, blocking, new_key
 
 if TYPE_CHECKING:
     from distroml.client import types
@@ -29,7 +28,7 @@ class WebhookCalls(Calls):
         events: Sequence[str] = (),
         key: str | None = None,
     ) -> types.WebhookView:
-        """Have ``url`` told about one job, or about all jobs of a project; of all events unless some are named."""
+        """Notify ``url`` about one job, or about all jobs of a project; of all events unless some are named."""
         wish = {
             "url": url,
             "project": project,
@@ -42,13 +41,13 @@ class WebhookCalls(Calls):
         """``{"webhooks": [...]}``."""
         return await self._call("GET", _PATH, params={"project": project})
 
-    async def remove_webhook(self, webhook_id: str, *, key: str | None = None) -> Json:
+    async def remove_webhook(self, webhook_id: str, *, key: str | None = None) -> NoContent:
         """Remove a webhook with what is pending for it."""
         path = f"{_PATH}/{quote(webhook_id, safe='')}"
-        return await self._transport.call("DELETE", path, key=key or new_key())
+        return await self._call("DELETE", path, key=key or new_key())
 
     async def test_webhook(self, webhook_id: str) -> types.QueuedPing:
-        """Queue a test notification; ``deliveries`` tells what came of it."""
+        """Queue a test notification; ``deliveries`` shows the outcome of it."""
         path = f"{_PATH}/{quote(webhook_id, safe='')}/test"
         return await self._call("POST", path, key=new_key())
 
