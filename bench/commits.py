@@ -90,7 +90,7 @@ async def _watched(cluster: LocalCluster, job: LiveJob) -> AsyncIterator[list[Se
 async def _watch(client: AsyncClient, job_id: str, seen: Seen) -> None:
     async with aclosing(client.stream(job_id, "now", types=["checkpoint"])) as messages:
         async for message in messages:
-            if message.get("event") == "committed":
+            if message["type"] == "checkpoint" and message["event"] == "committed":
                 seen[message["step"]] = time.time()
 
 

@@ -70,7 +70,7 @@ async def steps(
     async with aclosing(client.stream(job_id, cursor, types=["metric"])) as events:
         async for event in events:
             if "step_time" in event:
-                yield event
+                yield dict(event)
 
 
 async def cancel(cluster: LocalCluster, client: AsyncClient, job_id: str) -> None:

@@ -91,7 +91,7 @@ class Follower:
                 ) as events,
             ):
                 async for event in events:
-                    self._take(event, node)
+                    self._take(dict(event), node)
         except TimeoutError:
             pass
         except InvalidRequest as error:  # a cursor that a node gave out is refused by another

@@ -19,7 +19,6 @@ from distroml.cli.commands.watch import PlainLines
 from distroml.cli.context import console
 from distroml.cli.progress import JobProgress, render
 from distroml.cli.terminal import prepare
-from distroml.client import Json
 from distroml.common.text.printable import printable
 from distroml.demo import report
 from distroml.demo.leftovers import Mark
@@ -30,6 +29,8 @@ from distroml.local_cluster import LocalCluster
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
+
+    from distroml.client import types
 
 NODES = 3
 SLOTS = 2
@@ -70,7 +71,7 @@ class Screen:
     def _stamp(self, _at: str | None = None) -> str:
         return f"{time.monotonic() - self._begun:6.1f} s "
 
-    def watch(self, progress: JobProgress, event: Json) -> None:
+    def watch(self, progress: JobProgress, event: types.StreamMessage) -> None:
         """Something happened to the job."""
         self._progress = progress
         if not self._live:

@@ -72,7 +72,7 @@ class Story:
         mark: Mark,
         facts: Facts,
         say: Say,
-        watch: Callable[[JobProgress, Json], None],
+        watch: Callable[[JobProgress, types.StreamMessage], None],
         timeout: ProgressTimeout,
     ) -> None:
         self._cluster = cluster
@@ -115,7 +115,7 @@ class Story:
         self._took("nodes_ready", begun)
         self._say(f"Three nodes serve at {', '.join(self._cluster.urls)}; {leader} leads")
 
-    async def _submit(self) -> Json:
+    async def _submit(self) -> types.JobView:
         begun = time.monotonic()
         job = await self._client.submit(spec(self._facts.steps, self._facts.seed))
         self._facts.job = job
@@ -128,7 +128,7 @@ class Story:
 
         running: types.JobView = await self._until("the first step", training)
         self._took("submit_to_first_step", begun)
-        return dict(running)
+        return running
 
     async def _kill_worker(self, progress: JobProgress) -> None:
         await self._reach(WORKER_FAULT_AT, progress, saved_after=0)

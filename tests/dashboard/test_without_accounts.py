@@ -180,7 +180,7 @@ async def test_an_outage_is_shown_for_as_long_as_it_lasts(api: Api, tab: Tab) ->
     await expect(tab.alert).to_contain_text("HTTP 502")
     await tab.page.route(JOB_LIST, lambda route: route.abort())
     await tab.come_back()
-    await expect(tab.alert).to_contain_text("The node does not answer")
+    await expect(tab.alert).to_contain_text("The node does not respond")
     await expect(tab.rows("Jobs")).to_have_count(1)
     await tab.screenshot("outage")
     await tab.page.unroute_all(behavior="wait")

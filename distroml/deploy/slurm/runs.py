@@ -82,7 +82,8 @@ async def show_output(client: AsyncClient, job: Json, say: Callable[[str], None]
         with contextlib.suppress(Unavailable):
             async with contextlib.aclosing(client.stream_logs(job["job_id"], cursor)) as events:
                 async for event in events:
-                    cursor = event.get("cursor", cursor)
+                    if event["type"] != "resource":
+                        cursor = event["cursor"]
                     if event["type"] == "log" and event["generation"] >= first_generation:
                         say(f"[{event['rank']}] {event['line']}")
             return
