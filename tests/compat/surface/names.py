@@ -6,6 +6,7 @@ import ast
 import dataclasses
 import importlib
 import inspect
+import re
 import textwrap
 from collections.abc import Iterator
 from functools import cached_property
@@ -26,6 +27,8 @@ MODULES = (
     "distroml.spec",
     "distroml.local_cluster",
 )
+_OTHER_RESPONSES = {"DoctorReport", "NewToken", "NoContent", "StreamMessage", "WrittenBackup"}
+"""Each is a ``TypedDict`` of the client's own, or a union of generated ones."""
 CATCHABLE = ("builtins", "distroml.errors")
 """Where classes of errors are from that people name in ``except``."""
 CALLED = frozenset({"__enter__", "__aenter__"})
@@ -195,15 +198,22 @@ def _signature(function: Any, *, bound: bool = False) -> str:
     parameters = [_plain(one) for one in signature.parameters.values() if one.name not in hidden]
     returns = signature.return_annotation
     if isinstance(returns, str):
-        returns = _AsIs("Json" if _is_response(returns) else returns)
+        returns = _AsIs(_with_plain_responses(returns))
     text = str(signature.replace(parameters=parameters[bound:], return_annotation=returns))
     return f"async {text}" if inspect.iscoroutinefunction(function) else text
+
+
+def _with_plain_responses(annotation: str) -> str:
+    """With ``Json`` for each typed response, also inside a list, a stream or a union."""
+    plain = re.sub(r"[\w.]+", lambda name: "Json" if _is_response(name[0]) else name[0], annotation)
+    return plain.replace("Json | Json", "Json")
 
 
 def _is_response(annotation: str) -> bool:
     """Such a ``TypedDict`` is a ``dict`` to its callers; the record of the API has its keys, and its name may change."""
     module, _, name = annotation.partition(".")
-    return module == "types" and is_typeddict(getattr(types, name, None))
+    is_generated = module == "types" and is_typeddict(getattr(types, name, None))
+    return is_generated or annotation in _OTHER_RESPONSES
 
 
 def _plain(one: inspect.Parameter) -> inspect.Parameter:
