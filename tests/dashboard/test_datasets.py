@@ -15,8 +15,8 @@ from playwright.async_api import Browser, Locator, Route, expect
 from distroml.local_cluster import LocalCluster
 from tests.dashboard.tab import MARKUP, WAIT_S, Tab
 from tests.http.node import MemoryNode, metric, served
+from tests.http.streams.test_streams import running
 from tests.http.test_recovery_metrics import TIMING
-from tests.http.test_streams import running
 from tests.runtime.datasets.samples import write_dataset
 from tests.warm.client import warm
 

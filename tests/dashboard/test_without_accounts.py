@@ -22,8 +22,8 @@ from tests.dashboard.tab import MARKUP, Tab
 from tests.http import test_proxy
 from tests.http.node import Api, MemoryNode, Observed, log_line, metric, served
 from tests.http.routes.test_jobs import finish
+from tests.http.streams.test_streams import running
 from tests.http.test_recovery_metrics import TIMING
-from tests.http.test_streams import running
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="module")]
 

@@ -20,7 +20,7 @@ from distroml.http.handling import slow_responses
 from distroml.http.streams import messages
 from tests.http.node import WAIT_S, Api, metric
 from tests.http.routes.test_jobs import SPEC, finish
-from tests.http.test_streams import running
+from tests.http.streams.test_streams import running
 
 NGINX = shutil.which("nginx", path="/usr/sbin:/usr/local/sbin:/usr/bin:/bin")
 CONFIGURATION = """

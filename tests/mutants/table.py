@@ -1109,7 +1109,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "consensus.raft.storage.directory:Storage.perform",
         "self._disk.stamp(self._directory / STAMP)",
         "pass",
-        "tests/consensus/test_copies.py::test_a_copy_of_a_running_node_is_noticed_once[True]",
+        "tests/consensus/raft/storage/test_copies.py::test_a_copy_of_a_running_node_is_noticed_once[True]",
     ),
     Mutant(
         "drill-stops-cluster",

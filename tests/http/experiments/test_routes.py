@@ -16,7 +16,7 @@ from distroml.runtime.history.storage.store import HistoryStore
 from tests.http.callers import add_project, headers_of
 from tests.http.node import Api, MemoryNode, Reply
 from tests.http.runs import add, ended
-from tests.http.test_real_history import at_once
+from tests.http.streams.test_real_history import at_once
 from tests.runtime.history.histories import key, metric
 
 

@@ -21,7 +21,7 @@ from distroml.runtime.history.records import StreamKey, encode_log, encode_metri
 from distroml.runtime.history.storage.store import HistoryStore
 from tests.http.node import WAIT_S, Api, MemoryNode, served
 from tests.http.routes.test_jobs import finish
-from tests.http.test_streams import read, read_all, running
+from tests.http.streams.test_streams import read, read_all, running
 
 MOST_IN_A_ROW = 64
 """Records that may be handled before others have their turn."""
