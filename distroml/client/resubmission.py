@@ -6,7 +6,7 @@ import contextlib
 import shlex
 from collections.abc import Mapping
 from dataclasses import replace
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
@@ -19,11 +19,14 @@ from distroml.spec import JobSpec
 from distroml.spec.launchers import without_launcher
 from distroml.spec.scripts import command_of
 
+if TYPE_CHECKING:
+    from distroml.client import types
+
 _LAYOUT: Final = ("workers", "min_workers", "nodes", "one_node")
 """A launcher that is given a number of ranks decides all of these resources, also by the options that it lacks."""
 
 
-def inherited(job: Json, command: str | None, *, same_code: bool) -> Json:
+def inherited(job: types.JobView, command: str | None, *, same_code: bool) -> Json:
     """The description of a job that continues ``job``, before any option has changed it.
 
     Args:
@@ -80,12 +83,12 @@ def prepare_again(described: Mapping[str, Any], how_same_code: str) -> Submissio
     return replace(submission, notes=[runs, *submission.notes])
 
 
-def _check(job: Json) -> None:
+def _check(job: types.JobView) -> None:
     job_id, script = job["job_id"], job["spec"].get("script")
     named = f"Job {job_id} ({job['name']})"
     if script is None:
         raise InvalidSpec(
-            f"{named} runs no script, so it has no files to continue with. Go on from its checkpoint: "
+            f"{named} runs no script, so it has no files to continue with. Resume from its checkpoint: "
             f"distroml submit SPEC --set init_from.job={job_id}"
         )
     if script.startswith(PROGRAM):
@@ -99,7 +102,7 @@ def _check(job: Json) -> None:
         )
 
 
-def _labels(job: Json) -> Json:
+def _labels(job: types.JobView) -> Json:
     """As they are now: the specification has those that it was submitted with."""
     return {name: job[name] for name in ("tags", "notes", "group")}
 
@@ -116,7 +119,9 @@ def _without(fields: Json, defaults: Json) -> Json:
 
 def _with_command(document: Json, command: str) -> Json:
     """Without the old fields that the new command sets, as ``torchrun --nproc-per-node 4`` does."""
-    said = _said_by(command, document["resources"].get("workers", JobSpec().resources.workers))
+    said = _fields_set_by(
+        command, document["resources"].get("workers", JobSpec().resources.workers)
+    )
     replaced = _LAYOUT if "workers" in said.get("resources", ()) else ()
     changed = document | {"script": command}
     for section, names in (("resources", replaced), ("env", said.get("env", ()))):
@@ -127,7 +132,7 @@ def _with_command(document: Json, command: str) -> Json:
     return changed
 
 
-def _said_by(command: str, workers: int) -> Json:
+def _fields_set_by(command: str, workers: int) -> Json:
     """The fields that a command sets. What is wrong with it is left for ``prepare`` to say."""
     command_of(command)
     with contextlib.suppress(InvalidSpec):

@@ -22,8 +22,8 @@ from tests.dashboard.tab import MARKUP, Tab
 from tests.http import test_proxy
 from tests.http.node import Api, MemoryNode, Observed, log_line, metric, served
 from tests.http.routes.test_jobs import finish
+from tests.http.streams.test_streams import running
 from tests.http.test_recovery_metrics import TIMING
-from tests.http.test_streams import running
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="module")]
 
@@ -180,7 +180,7 @@ async def test_an_outage_is_shown_for_as_long_as_it_lasts(api: Api, tab: Tab) ->
     await expect(tab.alert).to_contain_text("HTTP 502")
     await tab.page.route(JOB_LIST, lambda route: route.abort())
     await tab.come_back()
-    await expect(tab.alert).to_contain_text("The node does not answer")
+    await expect(tab.alert).to_contain_text("The node does not respond")
     await expect(tab.rows("Jobs")).to_have_count(1)
     await tab.screenshot("outage")
     await tab.page.unroute_all(behavior="wait")

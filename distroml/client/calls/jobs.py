@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from distroml.client.calls.base import Calls, blocking, job_path, new_key
+from distroml.client.calls.base import Calls, NoContent, blocking, job_path, new_key
 from distroml.client.calls.experiments import TagsLike, choosing
 from distroml.client.code.package import Package, pack
 from distroml.client.code.upload import upload
@@ -33,7 +33,7 @@ class JobCalls(Calls):
     async def submit(
         self, spec: JobSpec | Json | bytes, *, key: str | None = None
     ) -> types.JobView:
-        """Submit a job; the answer is the new job.
+        """Submit a job; the response is the new job.
 
         Args:
             spec: a JobSpec, its JSON document, or that as bytes. A JobSpec whose project is "default" names none.
@@ -48,7 +48,7 @@ class JobCalls(Calls):
         return await self._call("POST", "/api/jobs", body=body, key=key or new_key())
 
     async def upload_code(self, directory: str | os.PathLike[str] | Package) -> str:
-        """Send those files of a directory that the cluster lacks. Returns the name to give as a
+        """Send those files of a directory that the cluster is missing. Returns the name to give as a
         specification's ``code``.
 
         Raises:
@@ -80,16 +80,16 @@ class JobCalls(Calls):
         """One job with its workers and result."""
         return await self._call("GET", job_path(job_id))
 
-    async def cancel(self, job_id: str, *, key: str | None = None) -> Json:
-        """End an active job now.
+    async def cancel(self, job_id: str, *, key: str | None = None) -> NoContent | types.JobView:
+        """End an active job now, and return it; the response is empty if the job has been deleted since.
 
         Raises:
-            Conflict: the job is already COMPLETED or FAILED (``remove`` forgets it).
+            Conflict: the job is already COMPLETED or FAILED (``remove`` deletes it).
         """
         return await self._delete(job_id, "cancel", key)
 
-    async def remove(self, job_id: str, *, key: str | None = None) -> Json:
-        """Forget a finished job.
+    async def remove(self, job_id: str, *, key: str | None = None) -> NoContent:
+        """Delete a finished job.
 
         Raises:
             Conflict: the job is still active (``cancel`` ends it).
@@ -122,10 +122,10 @@ class JobCalls(Calls):
             f"Job {job_id} was not finished after {timeout_s:g} s; its status was {status}{trouble}."
         )
 
-    async def _delete(self, job_id: str, only: str, key: str | None) -> Json:
+    async def _delete(self, job_id: str, only: str, key: str | None) -> NoContent | types.JobView:
         """Send DELETE with an explicit intent; a bare one cancels or removes depending on the job's
-        state. The response is empty where the job is gone, so it has no type."""
-        return await self._transport.call(
+        state."""
+        return await self._call(
             "DELETE", job_path(job_id), params={"only": only}, key=key or new_key()
         )
 
