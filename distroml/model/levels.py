@@ -193,6 +193,8 @@ FIELDS: Final[dict[str, int]] = {
     "Order.previous": 10,
     "Node.gpus": 11,
     "Generation.gpus": 11,
+    "PlaceSpares.gpus": 11,
+    "Job.gpu_model": 11,
 }
 """Fields of commands, of the state and of all that is in them that are newer than the first level.
 
@@ -263,6 +265,7 @@ _METADATA: Final = 10
 """The level from which images have the fields of a metadata.csv beside them."""
 _PREPARED_FORMATS: Final[dict[object, int]] = {"samples": 10}
 """Formats that only ``prepare`` writes, and that no order names."""
+_SCRIPTS_WITH_GPUS: Final = 11
 _LONG_MAP: Final = 16
 """A struct that declares so many fields gets a longer header in MessagePack, however few are written. A dictionary does not."""
 
@@ -381,7 +384,9 @@ def _first_unmet(level: int, spec: JobSpec) -> _Need | None:
 
 def _needs(spec: JobSpec) -> list[_Need]:
     """What a specification sets, in the order of its fields."""
-    needs = _needs_in(spec, "")
+    needs = list(_needs_in(spec, ""))
+    if spec.script is not None and spec.resources.gpus_per_worker:
+        needs.append(_Need("resources.gpus_per_worker", _SCRIPTS_WITH_GPUS))
     return [need for need in needs if need.field != "dataset" or not is_free_text(spec)]
 
 

@@ -24,6 +24,7 @@ from distroml.spec.checks import option_value as option_value
 from distroml.spec.checks import value_types
 from distroml.spec.datasets import DatasetChoice
 from distroml.spec.fields import Scope, Since
+from distroml.spec.gpus import VISIBLE_GPUS
 from distroml.spec.labels import Group, Notes, Params, Tags, with_plain_tags
 from distroml.spec.messages import (
     MAX_OPTION_CHARACTERS,
@@ -111,6 +112,7 @@ class Resources(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
             le=16,
             description="0 or 1. Each worker has a GPU of its own if this is 1 or distributed.backend is nccl",
         ),
+        Scope.BOTH,
     ] = 0
     nodes: Annotated[
         int,
@@ -154,6 +156,22 @@ class Resources(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
         Since(8),
         Scope.BOTH,
     ] = False
+    gpu_model: Annotated[
+        str,
+        Meta(
+            max_length=63,
+            description="words that the model of its GPUs must have, such as 'A100' or 'A100 80GB'; empty: any model",
+        ),
+        Since(11),
+        Scope.BOTH,
+    ] = ""
+    deterministic_kernels: Annotated[
+        bool,
+        Meta(
+            description="false lets a GPU use kernels that are not deterministic; a failure may then change the result's bits"
+        ),
+        Since(11),
+    ] = True
 
     @property
     def fewest(self) -> int:
@@ -549,6 +567,16 @@ class JobSpec(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only
     def backend(self) -> str:
         """What connects an adapter's workers. A GPU per worker and ``nccl`` are two ways to say the same."""
         return "nccl" if self.resources.gpus_per_worker else self.distributed.backend
+
+    @property
+    def names_gpus(self) -> bool:
+        """Whether it sets the variable that chooses GPUs, so that the cluster leaves the choice to it."""
+        return VISIBLE_GPUS in self.env or VISIBLE_GPUS in self.secrets
+
+    @property
+    def is_given_gpus(self) -> bool:
+        """Whether the scheduler chooses a GPU for each worker."""
+        return self.backend == "nccl" and not self.names_gpus
 
     @property
     def saves(self) -> bool:

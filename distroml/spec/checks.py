@@ -13,6 +13,7 @@ from distroml.common.text.lookalikes import lookalike
 from distroml.common.text.suggestions import MAX_SHOWN, field_types, meant
 from distroml.errors import InvalidSpec, NotBuilt
 from distroml.spec.datasets import check_dataset, check_transform, dataset_text, is_built_in
+from distroml.spec.gpus import check_gpus
 from distroml.spec.node_labels import check_selector
 from distroml.spec.scripts import check_script
 from distroml.spec.store_urls import parse_store
@@ -125,6 +126,7 @@ def check(spec: JobSpec) -> None:
     check_tracking(spec.tracking)
     check_selector(spec.node_selector)
     _check_backend(spec)
+    check_gpus(spec)
     _check_choices(spec)
     check_dataset(spec)
     check_strategy(spec)
@@ -254,12 +256,6 @@ def _check_backend(spec: JobSpec) -> None:
             "distributed.backend 'mpi' is not available for jobs: MPI cannot replace a worker that is lost. Use gloo or "
             "nccl. A program that mpirun starts gets the calls of dist on MPI from distroml.communicator().",
             field="distributed.backend",
-        )
-    if (gpus := spec.resources.gpus_per_worker) > 1:
-        raise NotBuilt(
-            f"resources.gpus_per_worker must be 0 or 1. For {gpus * spec.resources.workers} GPUs, ask for as many "
-            "resources.workers; distributed.strategy spreads a model over them.",
-            field="resources.gpus_per_worker",
         )
 
 

@@ -39,6 +39,8 @@ class Options:
         min_workers: minimum number of ranks to run with when slots are scarce.
         nodes: number of nodes to spread a script's ranks over; 1: never more than one; default: as few as possible.
         node_selector: labels that its nodes must have, such as gpu=a100 or 'zone in (a,b)'; may be repeated.
+        gpus_per_worker: 1: each worker gets a GPU of its own.
+        gpu_model: words that the model of those GPUs must have, such as A100; 'distroml gpus' lists them.
         memory: memory limit per worker, such as 8GiB.
         cpus: CPU time limit per worker, in CPUs.
         name: job name; default: the script's name.
@@ -70,6 +72,8 @@ class Options:
     min_workers: int | None = None
     nodes: int | None = None
     node_selector: Annotated[Repeated, Parameter(name=("--node-selector", "--selector"))] = None
+    gpus_per_worker: int | None = None
+    gpu_model: str | None = None
     memory: str | None = None
     cpus: float | None = None
     name: str | None = None
@@ -103,6 +107,8 @@ class Options:
             "resources.workers": self.workers,
             "resources.min_workers": self.min_workers,
             "resources.memory_bytes": _memory_bytes(self.memory),
+            "resources.gpus_per_worker": self.gpus_per_worker,
+            "resources.gpu_model": self.gpu_model,
             "resources.cpus": self.cpus,
             "node_selector": ",".join(self.node_selector) if self.node_selector else None,
             "name": self.name,

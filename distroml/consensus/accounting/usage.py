@@ -16,8 +16,8 @@ from distroml.model import ADMITTED, Job
 from distroml.model.jobs.leftovers import Leftover
 from distroml.model.projects import Quota
 from distroml.spec import JobSpec
+from distroml.spec.gpus import VISIBLE_GPUS
 
-VISIBLE_GPUS: Final = "CUDA_VISIBLE_DEVICES"
 _NOUNS: Final = {"slots": "slot", "gpus": "GPU", "running_jobs": "running job"}
 
 
@@ -41,8 +41,8 @@ _NOTHING: Final = Usage()
 
 
 def takes_gpus(spec: JobSpec) -> bool:
-    """Whether each of its workers counts as a GPU. Those of a script do if it names GPUs."""
-    if spec.script is None:
+    """Whether each of its workers counts as a GPU. Those of a script also do if it names GPUs."""
+    if spec.script is None or spec.resources.gpus_per_worker:
         return spec.backend == "nccl"
     return VISIBLE_GPUS in spec.secrets or str(spec.env.get(VISIBLE_GPUS, "")) not in ("", "-1")
 

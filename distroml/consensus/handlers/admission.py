@@ -8,8 +8,10 @@ from distroml.consensus.accounting import usage
 from distroml.consensus.handlers.change import Refused
 from distroml.consensus.state import ClusterState
 from distroml.model import ADMITTED, Job, JobStatus, levels
+from distroml.model.nodes.gpus import GPU_LEVEL
 from distroml.model.projects import Project, Quota
 from distroml.spec import MAX_VARIABLES, JobSpec
+from distroml.spec.gpus import VISIBLE_GPUS
 
 _RAISE = "ask an administrator to raise the quota"
 
@@ -57,8 +59,8 @@ def _has_code(state: ClusterState, spec: JobSpec) -> bool:
 
 def without_unnamed_gpus(state: ClusterState, job: Job) -> Job:
     """Under a quota of GPUs a new script that names none sees none: it would use them without being counted."""
-    spec, name = job.spec, usage.VISIBLE_GPUS
-    if spec.script is None or name in spec.env or name in spec.secrets:
+    spec, name = job.spec, VISIBLE_GPUS
+    if spec.script is None or spec.names_gpus or spec.resources.gpus_per_worker:
         return job
     if find_project(state, job.project).quota.gpus is None:
         return job
@@ -67,6 +69,8 @@ def without_unnamed_gpus(state: ClusterState, job: Job) -> Job:
             "invalid-spec", f"env: a quota of GPUs needs room for {name}; leave out one variable."
         )
     reason = f"{job.reason}; it will see no GPU, since its project has a quota of them and env.{name} names none"
+    if state.level >= GPU_LEVEL:
+        reason += "; ask for them with --gpus-per-worker 1"
     return replace(job, spec=replace(spec, env=spec.env | {name: ""}), reason=reason)
 
 

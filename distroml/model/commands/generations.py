@@ -53,6 +53,8 @@ class PlaceSpares(Command, frozen=True, gc=False, kw_only=True):
     generation: int
     spares: tuple[Member, ...]
     reason: str
+    gpus: tuple[str, ...] = ()
+    """Those of the spares, as in ``Generation``."""
 
 
 class Failure(Command, frozen=True, gc=False, kw_only=True):

@@ -151,6 +151,8 @@ class Job(Struct, frozen=True, gc=False, kw_only=True):
     """The datasets that its code, or that of the job from which it resumes, has asked for: ``wiki@3`` by ``wiki`` or ``wiki@3``."""
     lineage: tuple[tuple[DatasetVersion, ...], ...] = ()
     """What the jobs trained on from which it has its weights, the first one first. They say what its labels mean."""
+    gpu_model: str = ""
+    """That of the GPUs which it was given first, if they had one. It gets no other, which would compute other bits."""
 
     @property
     def needs(self) -> str | None:

@@ -13,12 +13,12 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from distroml.consensus.accounting.usage import VISIBLE_GPUS
 from distroml.consensus.state import ClusterState
 from distroml.model import WAITING
 from distroml.model.nodes.inventory import EXTRAS, UV, Inventory
 from distroml.runtime.workspace.environments.installing import find_uv
 from distroml.runtime.workspace.secrets import names_by_project
+from distroml.spec.gpus import VISIBLE_GPUS
 
 REFRESH_S: Final = 2.0
 """The shortest time between two checks."""
