@@ -130,6 +130,17 @@ class ClusterState(Struct, frozen=True, kw_only=True):
                     used[node] = used.get(node, 0) + 1
         return used
 
+    def gpus_used(self) -> dict[tuple[str, str], str]:
+        """The job whose rank has a GPU, by node and UUID. As with slots, spares and survivors have none."""
+        return {
+            (member.node, uuid): job.job_id
+            for job in self.jobs.values()
+            if job.status in ASSIGNED
+            for generation in filter(None, (job.generation, job.outgoing))
+            for member, uuid in zip(generation.members, generation.gpus, strict=False)
+            if uuid
+        }
+
     def counts(self) -> dict[JobStatus, int]:
         """Number of jobs in each status, zeros included."""
         counts = dict.fromkeys(JobStatus, 0)

@@ -55,6 +55,7 @@ def _form_generation(state: ClusterState, context: Context, command: c.FormGener
     job = current_job(state, command.job_id, before, S.QUEUED, S.RECOVERING)
     _check_members(state, job, generation.members)
     _check_owners(job, generation)
+    job = _with_gpus(state, job, generation)
     newest = job.steps_in(job.origin())
     if generation.resume_step < newest:
         raise Refused("conflict", f"step {newest} was committed since this was decided")
@@ -96,6 +97,7 @@ def _plan_generation(state: ClusterState, context: Context, command: c.FormGener
         raise Refused("wrong-status", f"job '{job.job_id}' is saving a checkpoint")
     _check_members(state, job, generation.members)
     _check_owners(job, generation)
+    job = _with_gpus(state, job, generation)
     return told(state, job, context, generation.reason, generation=generation, outgoing=job.at_work)
 
 
@@ -124,6 +126,36 @@ def _check_members(state: ClusterState, job: Job, members: Sequence[Member]) -> 
             raise Refused("no-slot", f"node '{member.node}' has no free slot left")
 
 
+def _with_gpus(state: ClusterState, job: Job, generation: Generation) -> Job:
+    """The job with the model of its first GPUs. A GPU is never given twice, nor one that is out of use to a newcomer."""
+    if not generation.gpus:
+        return job
+    _check_distinct(generation)
+    used, models = state.gpus_used(), set()
+    own = job.at_work.gpus_of_ranks if generation.planned and job.at_work else ()
+    for member in generation.members:
+        if not (uuid := generation.gpu_of(member)):
+            continue
+        gpu = state.nodes[member.node].gpu(uuid)
+        is_new = job.status is S.QUEUED or member.rank in generation.joining
+        if is_new and (gpu is None or not gpu.is_usable):
+            raise Refused("stale-node", f"GPU {uuid} of node '{member.node}' is out of use")
+        if used.get((member.node, uuid), job.job_id) != job.job_id or (is_new and uuid in own):
+            raise Refused("no-slot", f"GPU {uuid} of node '{member.node}' is not free")
+        models |= {gpu.device.model} if gpu else set()
+    is_first = not job.gpu_model and not (job.generation and job.generation.gpus)
+    return replace(job, gpu_model=models.pop()) if is_first and len(models) == 1 else job
+
+
+def _check_distinct(generation: Generation) -> None:
+    if len(generation.gpus) != len(generation.places):
+        raise Refused("conflict", "each rank and spare needs an entry for its GPU")
+    pairs = zip(generation.places, generation.gpus, strict=True)
+    given = [(place.node, uuid) for place, uuid in pairs if uuid]
+    if len(set(given)) < len(given):
+        raise Refused("conflict", "a GPU is given twice")
+
+
 def _check_owners(job: Job, generation: Generation) -> None:
     """Ranks would leave samples out, or wait for a shard that nobody computes."""
     count = job.spec.resources.workers
@@ -141,6 +173,11 @@ def _place_spares(state: ClusterState, context: Context, command: c.PlaceSpares)
         if node is None or not node.holds(spare) or node.status is not NodeStatus.ALIVE:
             raise Refused("stale-node", f"node '{spare.node}' has changed since it was chosen")
     generation = replace(job.generation, spares=command.spares)
+    if generation.gpus or command.gpus:
+        of_ranks = generation.gpus_of_ranks or ("",) * len(generation.members)
+        of_spares = command.gpus or ("",) * len(command.spares)
+        generation = replace(generation, gpus=of_ranks + of_spares)
+        _check_distinct(generation)
     return Change(updated(state, job, context, generation=generation), job_id=job.job_id)
 
 

@@ -51,6 +51,11 @@ class Generation(Struct, frozen=True, gc=False, kw_only=True):
         """The UUID of the GPU of a rank or spare; empty if none is assigned."""
         return self.gpus[member.rank] if member.rank < len(self.gpus) else ""
 
+    @property
+    def gpus_of_ranks(self) -> tuple[str, ...]:
+        """Without those of its spares."""
+        return self.gpus[: len(self.members)]
+
     def owners_of(self, count: int) -> tuple[int, ...]:
         """The rank of each of the job's ``count`` logical shards, also where the table is empty."""
         return self.owners or owners_in_order(count, len(self.members))

@@ -47,6 +47,9 @@ class Node(Struct, frozen=True, gc=False, kw_only=True):
     gpus: tuple[Gpu, ...] | None = None
     """None: its agent has not found out, so its workers claim whichever GPU is free."""
 
+    def gpu(self, uuid: str) -> Gpu | None:
+        return next((one for one in self.gpus or () if one.uuid == uuid), None)
+
     def holds(self, member: Member) -> bool:
         """Whether a worker that was given to the node in ``member.incarnation`` may still run there."""
         return (self.workers_since or self.incarnation) <= member.incarnation <= self.incarnation

@@ -7,11 +7,14 @@ newest checkpoint, for whose commit a recovery waits a moment.
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from distroml.consensus.accounting.usage import takes_gpus, usage_of
 from distroml.model import Generation, Job, JobStatus, Member
 from distroml.model.commands import FormGeneration, PlaceSpares
 from distroml.model.datasets.task_jobs import runs_the_program
 from distroml.model.layout.placement import has_pieces, layout_of
+from distroml.model.nodes.gpus import GpuState
 from distroml.model.reports import WorkerFact, WorkerPhase
 from distroml.runtime.coordinator.checkpoints.progress import progress, write_decisions
 from distroml.runtime.coordinator.decisions import (
@@ -22,8 +25,10 @@ from distroml.runtime.coordinator.decisions import (
     at_work,
     running,
 )
+from distroml.runtime.coordinator.gpu_allocation.pools import GpuNeed, need_of
 from distroml.runtime.coordinator.lifecycle.completion import finish
 from distroml.runtime.coordinator.lifecycle.failure_cause import MAX_REASON_BYTES, clip
+from distroml.runtime.coordinator.lifecycle.resizing import unusable_gpus
 from distroml.runtime.coordinator.lifecycle.retries import avoided_by, should_leave
 from distroml.runtime.coordinator.monitoring.facts import (
     Facts,
@@ -33,7 +38,7 @@ from distroml.runtime.coordinator.monitoring.facts import (
     workers_of,
 )
 from distroml.runtime.coordinator.scheduling.eligibility import barred_for
-from distroml.runtime.coordinator.scheduling.holders import affinity_of, hold_all_pieces
+from distroml.runtime.coordinator.scheduling.holders import affinity_of, copies_of, hold_all_pieces
 from distroml.runtime.coordinator.scheduling.node_survey import Survey
 from distroml.runtime.coordinator.scheduling.occupancy import may_go_on
 from distroml.runtime.coordinator.scheduling.owners import OWNERS_LEVEL, Ownership, ownership
@@ -59,7 +64,7 @@ def request_of(
     waited_s = now.monotonic_s - sighting_of(job, facts).since_s if job.ruled_out else 0.0
     barred = barred_for(job, seen, patient=waited_s < settings.other_host_wait_s)
     avoided = avoided_by(job) if job.incidents else ()
-    return Request(
+    request = Request(
         job_id=job.job_id,
         workers=resources.workers,
         fewest=resources.fewest,
@@ -83,6 +88,20 @@ def request_of(
         avoided=avoided,
         leaves=recovering and should_leave(job) and not _has_state_on(job, left, avoided[0]),
     )
+    need = need_of(job)
+    return request if need is None else _with_gpus(request, need, job, left, seen)
+
+
+def _with_gpus(request: Request, need: GpuNeed, job: Job, left: _Left, seen: Survey) -> Request:
+    survivors = [(one.node, fact.gpu) for one, fact in left if _keeps_its_place(job, fact)]
+    kept = frozenset(uuid for node, uuid in survivors if seen.is_out_of_use(node, uuid))
+    return replace(
+        request,
+        need=replace(need, kept=kept),
+        survivor_gpus=tuple(uuid for _, uuid in survivors),
+        prepared_gpus=tuple(fact.gpu for _, fact in left if not _keeps_its_place(job, fact)),
+        copies=copies_of(job.spec),
+    )
 
 
 def _keeps_its_place(job: Job, fact: WorkerFact) -> bool:
@@ -101,8 +120,19 @@ def _left_of(job: Job, facts: Facts, seen: Survey) -> _Left:
     return tuple(
         (Member(fact.rank, 0, name, incarnations[name]), fact)
         for name, fact in workers_of(job, facts)
-        if name in incarnations and may_go_on(fact, name, job)
+        if name in incarnations
+        and may_go_on(fact, name, job)
+        and _may_keep_gpu(job, seen, name, fact)
     )
+
+
+def _may_keep_gpu(job: Job, seen: Survey, node: str, fact: WorkerFact) -> bool:
+    """One that is out of use only for the sake of the state on it, and not if it is known to be broken."""
+    if not job.spec.is_given_gpus or not seen.is_out_of_use(node, fact.gpu):
+        return True
+    gpu = seen.views[node].node.gpu(fact.gpu)
+    is_sound = gpu is not None and gpu.state is not GpuState.QUARANTINED
+    return is_sound and job.spec.script is None and _has_state(fact)
 
 
 def _has_state_on(job: Job, left: _Left, node: str) -> bool:
@@ -255,8 +285,14 @@ def _form(turn: Turn, job: Job, placement: Placement, done: int | None) -> Decis
         from_initial=newest is not None and newest is job.initial,
         owners=owned.owners,
         homes=owned.homes,
+        gpus=_assigned(placement.gpus),
     )
     return Decision(action=FormGeneration(job_id=job.job_id, generation=generation), reason=reason)
+
+
+def _assigned(gpus: tuple[str, ...]) -> tuple[str, ...]:
+    """No entries where no node's GPUs are known, as below the level that has them."""
+    return gpus if any(gpus) else ()
 
 
 def _source_text(job: Job, placement: Placement, done: int | None) -> str:
@@ -307,19 +343,28 @@ def change(turn: Turn, run: Running) -> list[Decision]:
     job, placement = run.job, turn.changes.get(run.job.job_id)
     if placement is None:
         return []
-    if placement.members == run.generation.members:
+    if placement.keeps_ranks_of(run.generation):
         reason = f"{describe(placement.spares)} as spares" if placement.spares else "no spares"
         command = PlaceSpares(
             job_id=job.job_id,
             generation=run.generation.number,
             spares=placement.spares,
             reason=reason,
+            gpus=_assigned(placement.gpus[len(placement.members) :]),
         )
         return [Decision(action=command, reason=reason)]
     before, after = len(run.generation.members), len(placement.members)
     verb = "moves to" if after == before else "grows to" if after > before else "shrinks to"
     owned = _ownership(turn, job, placement, planned=True)
-    return [_plan(turn, run, owned, f"{verb} {describe(placement.members)}{_remarks(job, owned)}")]
+    remarks = _remarks(job, owned) + _gpus_left(turn, run.generation, placement)
+    return [_plan(turn, run, owned, f"{verb} {describe(placement.members)}{remarks}")]
+
+
+def _gpus_left(turn: Turn, generation: Generation, placement: Placement) -> str:
+    pairs = zip(generation.members, generation.gpus, strict=False)
+    left = (one for one, uuid in pairs if uuid not in placement.gpus)
+    names = unusable_gpus(turn.survey, generation, left)
+    return f"; it leaves {names}" if names else ""
 
 
 def undo(turn: Turn, run: Running, why: str) -> list[Decision]:
@@ -327,7 +372,7 @@ def undo(turn: Turn, run: Running, why: str) -> list[Decision]:
     outgoing = run.job.outgoing
     if outgoing is None:
         return []
-    placement = Placement(outgoing.members, spares=outgoing.spares)
+    placement = Placement(outgoing.members, spares=outgoing.spares, gpus=outgoing.gpus)
     owned = Ownership(placement, outgoing.owners, outgoing.homes)
     return [_plan(turn, run, owned, clip(f"stays as it was: {why}", MAX_REASON_BYTES))]
 
@@ -349,6 +394,7 @@ def _plan(turn: Turn, run: Running, owned: Ownership, what: str) -> Decision:
         from_initial=newest is not None and newest is run.job.initial,
         owners=owned.owners,
         homes=owned.homes,
+        gpus=_assigned(placement.gpus),
     )
     command = FormGeneration(job_id=run.job.job_id, generation=generation)
     return Decision(action=command, reason=reason)

@@ -13,38 +13,46 @@ dies meanwhile, the log knows which checkpoint is complete.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections import Counter
+from collections.abc import Mapping, Sequence
 
-from distroml.model import FailureKind
+from msgspec.structs import replace
+
+from distroml.model import FailureKind, Member
 from distroml.model.commands import VacateGeneration
 from distroml.model.reports import WorkerOutcome
 from distroml.runtime.coordinator.checkpoints.progress import Progress
 from distroml.runtime.coordinator.decisions import Decision, Running, Turn
+from distroml.runtime.coordinator.gpu_allocation.pools import need_of
 from distroml.runtime.coordinator.lifecycle.completion import final_checkpoint_problem
 from distroml.runtime.coordinator.lifecycle.failing import fail_generation, made_up
 from distroml.runtime.coordinator.lifecycle.failure_cause import ranks_text
+from distroml.runtime.coordinator.lifecycle.resizing import unusable_gpus
 from distroml.runtime.coordinator.monitoring.worker_versions import free_slots
 from distroml.runtime.coordinator.scheduling.eligibility import barred_for, closed_to
 from distroml.runtime.coordinator.scheduling.holders import hold_all_pieces
+from distroml.runtime.coordinator.scheduling.placement import Host
 
 
 def has_no_successor(turn: Turn, run: Running) -> bool:
     """Whether the ranks have to leave their nodes and no other process could take over their state."""
     spec, members = run.job.spec, run.generation.members
     planned = turn.changes.get(run.job.job_id)
-    if run.job.outgoing is not None or (planned is not None and planned.members != members):
+    if run.job.outgoing is not None or (planned and not planned.keeps_ranks_of(run.generation)):
         return False
     views = [turn.survey.views.get(member.node) for member in members]
     lasting = [one for one, view in zip(members, views, strict=True) if not (view and view.leaving)]
     stops = len(lasting) < len(members)
     if stops and not (lasting and hold_all_pieces(spec, run.generation, lasting)):
         return True  # what is not saved now is lost, whether there is capacity elsewhere or not
-    staying = [member for member in members if not turn.survey.to_move(member)]
+    staying = [member for member in members if not turn.survey.to_move(run.generation, member)]
     if len(staying) == len(members):
         return False
-    hosts = closed_to(barred_for(run.job, turn.survey).nodes, turn.schedule.left).values()
+    hosts = _open_to(turn, run, staying)
     if spec.resources.one_node:
-        return any(not host.closed and host.free >= spec.resources.fewest for host in hosts)
+        held = Counter(member.node for member in staying)
+        room = (host.free + held[host.node] for host in hosts if not host.closed)
+        return max(room, default=0) >= spec.resources.fewest
     free = free_slots(hosts)
     if spec.script is not None:
         return stops or max(free.values(), default=0) + len(staying) >= spec.resources.fewest
@@ -64,6 +72,15 @@ def has_no_successor(turn: Turn, run: Running) -> bool:
     return max(free.values(), default=0) >= spec.resources.fewest
 
 
+def _open_to(turn: Turn, run: Running, staying: Sequence[Member]) -> list[Host]:
+    """What is free for the next generation. A rank that leaves only its GPU frees its slot for that."""
+    hosts = closed_to(barred_for(run.job, turn.survey).nodes, turn.schedule.left).values()
+    if (need := need_of(run.job)) is None:
+        return list(hosts)
+    freed = Counter(one.node for one in run.generation.members if one not in staying)
+    return [replace(one, free=one.free + freed[one.node]).with_gpus(need) for one in hosts]
+
+
 def ask_to_vacate(turn: Turn, run: Running) -> list[Decision]:
     """Have the ranks save a checkpoint and end, unless they are asked already or need not leave."""
     if run.generation.vacated or not has_no_successor(turn, run):
@@ -75,7 +92,7 @@ def ask_to_vacate(turn: Turn, run: Running) -> list[Decision]:
     then = "a checkpoint is saved, and the run resumes elsewhere"
     if run.job.spec.script is not None:
         then = "its script is asked to end, and starts again elsewhere"
-    reason = f"generation {number}: {_left(run)}; {then}"
+    reason = f"generation {number}: {_left(turn, run)}; {then}"
     command = VacateGeneration(job_id=run.job.job_id, generation=number, reason=reason)
     return [Decision(action=command, reason=reason)]
 
@@ -86,20 +103,22 @@ def end_when_vacated(
     """The end of a generation whose ranks have ended as asked; nothing while their checkpoint is being committed."""
     outcome = outcomes[min(outcomes)]
     if run.job.spec.script is not None:
-        reason = f"{_left(run)}; its script starts again elsewhere"
+        reason = f"{_left(turn, run)}; its script starts again elsewhere"
         verdict = made_up(turn, run, FailureKind.NODE_LEFT, reason, run.generation.members)
         return fail_generation(turn, run, verdict, [])
     problem = final_checkpoint_problem(turn, run, outcome, at)
     if problem is None:
         return []
     saved = "saved" if not problem else f"not saved because {problem}"
-    reason = f"{_left(run)}; step {outcome.step} is {saved}"
+    reason = f"{_left(turn, run)}; step {outcome.step} is {saved}"
     verdict = made_up(turn, run, FailureKind.NODE_LEFT, reason, run.generation.members)
     return fail_generation(turn, run, verdict, [])
 
 
-def _left(run: Running) -> str:
+def _left(turn: Turn, run: Running) -> str:
     members = run.generation.members
+    if gpus := unusable_gpus(turn.survey, run.generation, members):
+        return f"it leaves {gpus}"
     nodes = sorted({member.node for member in members})
     ranks = ranks_text([member.rank for member in members])
     return (

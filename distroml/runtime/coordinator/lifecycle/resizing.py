@@ -1,4 +1,4 @@
-"""Where ranks and spares of running jobs should be, given what is free: growth, drained nodes, spares.
+"""Where ranks and spares of running jobs should be, given what is free: growth, drained nodes and GPUs, spares.
 
 Pure; used by ``reconciler``, once the queue was served. A change is made by a planned generation: nobody
 loses a step, and it counts as no restart. The state comes from the ranks that stay, so at least one does, and a holder of
@@ -13,19 +13,23 @@ from collections.abc import Iterable, Mapping, Sequence
 from msgspec.structs import replace
 
 from distroml.consensus.accounting.usage import of_workers, spares_of, takes_gpus, workers_allowed
-from distroml.model import Job, JobStatus, Member
-from distroml.runtime.coordinator.decisions import Turn
+from distroml.model import Generation, Job, JobStatus, Member
+from distroml.runtime.coordinator.decisions import Turn, running
+from distroml.runtime.coordinator.gpu_allocation.pools import GpuPool, need_of
+from distroml.runtime.coordinator.gpu_allocation.ranks import gpus_for
 from distroml.runtime.coordinator.monitoring.facts import sighting_of
 from distroml.runtime.coordinator.monitoring.worker_versions import free_slots, of_version
 from distroml.runtime.coordinator.scheduling.connectivity import reachable_from
 from distroml.runtime.coordinator.scheduling.eligibility import barred_for, closed_to
 from distroml.runtime.coordinator.scheduling.fair_share import Tenant
-from distroml.runtime.coordinator.scheduling.holders import affinity_of, hold_all_pieces
+from distroml.runtime.coordinator.scheduling.holders import affinity_of, copies_of, hold_all_pieces
 from distroml.runtime.coordinator.scheduling.node_survey import Survey
+from distroml.runtime.coordinator.scheduling.pending_reason import named
 from distroml.runtime.coordinator.scheduling.placement import (
     Host,
     Placement,
-    place_spares,
+    are_gpus_known,
+    place_gpu_spares,
     resize,
     without,
 )
@@ -43,12 +47,16 @@ class _FreeSlots:
         self._free = free_slots(hosts.values())
         self._all_connect = not any(host.apart for host in hosts.values())
 
-    def open_to(self, job: Job, survey: Survey) -> _FreeSlots:
-        """The part that a running job may use; a view that is not to be taken from."""
+    def open_to(self, job: Job, survey: Survey, lent: Sequence[Member] = ()) -> _FreeSlots:
+        """The part that a running job may use, with the slots of ``lent``; a view that is not to be taken from."""
         slots = self
+        if (need := need_of(job)) is not None:
+            more = Counter(one.node for one in lent)
+            hosts = (replace(one, free=one.free + more[one.node]) for one in self.hosts.values())
+            slots = _FreeSlots({host.node: host.with_gpus(need) for host in hosts})
         if job.spec.resources.one_node and job.generation is not None:
             node = job.generation.members[0].node
-            slots = _FreeSlots({node: self.hosts[node]} if node in self.hosts else {})
+            slots = _FreeSlots({node: slots.hosts[node]} if node in slots.hosts else {})
         barred = barred_for(job, survey).nodes
         return _FreeSlots(closed_to(barred, slots.hosts)) if barred else slots
 
@@ -71,12 +79,11 @@ class _FreeSlots:
             return self._free.get(version, 0)
         return free_slots(self.beside(members, version).values()).get(version, 0)
 
-    def take(self, members: Iterable[Member]) -> None:
-        """Mark these members' slots, which must be free, as taken."""
-        for member in members:
-            host = self.hosts[member.node]
-            self.hosts[member.node] = replace(host, free=host.free - 1)
-            self._free[host.worker_protocol] -= 1
+    def take(self, member: Member, gpu: str) -> None:
+        """Mark a member's slot and GPU as taken."""
+        host = self.hosts[member.node]
+        self.hosts[member.node] = host.without(gpu)
+        self._free[host.worker_protocol] -= host.free > 0
 
 
 def changes(turn: Turn) -> dict[str, Placement]:
@@ -97,10 +104,10 @@ def changes(turn: Turn) -> dict[str, Placement]:
         tenant = tenants[job.project]
         if not _may_change(turn, job):
             continue
-        own = slots.open_to(job, turn.survey)
-        placement = _moved(turn, job, own) or _grown(turn, job, own, tenant)
+        placement = _moved(turn, job, slots) or _grown(turn, job, slots, tenant)
         if placement is not None and job.generation is not None:
-            slots.take(m for m in placement.members if m.rank in placement.joining)
+            for rank in placement.joining:
+                slots.take(placement.members[rank], placement.gpus[rank] if placement.gpus else "")
             more = max(0, len(placement.members) - len(job.generation.members))
             tenants[job.project] = tenant.using(of_workers(more, gpus=takes_gpus(job.spec)))
             found[job.job_id] = placement
@@ -120,11 +127,14 @@ def _spare_changes(
         assert job.generation is not None  # only settled jobs are considered
         tenant, gpus = tenants[job.project], takes_gpus(job.spec)
         wanted = tenant.spares_allowed(job.spec.resources.spares, gpus=gpus)
-        spares = _spares(turn, job, slots.open_to(job, turn.survey), wanted)
-        slots.take(spares)
+        spares, uuids = _spares(turn, job, slots.open_to(job, turn.survey), wanted)
+        for at, spare in enumerate(spares):
+            slots.take(spare, uuids[at] if uuids else "")
         tenants[job.project] = tenant.with_spares(len(spares), gpus=gpus)
-        if _places(spares) != _places(job.generation.spares):
-            found[job.job_id] = Placement(job.generation.members, spares=spares)
+        members, had = job.generation.members, job.generation.spares
+        if _places(spares, uuids) != _places(had, job.generation.gpus[len(members) :]):
+            of_ranks = tuple(map(job.generation.gpu_of, members)) if uuids else ()
+            found[job.job_id] = Placement(members, spares=spares, gpus=of_ranks + uuids)
     return found
 
 
@@ -143,21 +153,36 @@ def _is_settled(turn: Turn, job: Job) -> bool:
 
 
 def _may_change(turn: Turn, job: Job) -> bool:
-    members = job.generation.members if job.generation else ()
-    return len(members) < job.spec.resources.workers or any(map(turn.survey.to_move, members))
+    generation = job.generation
+    assert generation is not None  # only settled jobs are considered
+    if len(generation.members) < job.spec.resources.workers:
+        return True
+    return any(turn.survey.to_move(generation, one) for one in generation.members)
+
+
+def unusable_gpus(survey: Survey, generation: Generation, members: Iterable[Member]) -> str:
+    """Those of their GPUs that are out of use, such as ``GPU 1 of a``; empty if there is none."""
+    names = []
+    for member in members:
+        if survey.is_out_of_use(member.node, uuid := generation.gpu_of(member)):
+            gpu = survey.views[member.node].node.gpu(uuid)
+            names.append(f"GPU {gpu.device.index if gpu else uuid} of {member.node}")
+    return named(names)
 
 
 def _moved(turn: Turn, job: Job, slots: _FreeSlots) -> Placement | None:
-    """Places for a job that has to leave drained nodes, as far as there is capacity; with fewer ranks if that is allowed."""
+    """Places for a job that has to leave drained nodes or GPUs, as far as there is capacity; with fewer ranks if that is allowed."""
     assert job.generation is not None  # only settled jobs are considered
     members = job.generation.members
-    going = [member for member in members if turn.survey.to_move(member)]
+    going = [member for member in members if turn.survey.to_move(job.generation, member)]
     if not going:
         return None
     staying = [member for member in members if member not in going]
     if not hold_all_pieces(job.spec, job.generation, staying):
         return None  # it moves by way of a checkpoint (``migration``)
     version = turn.survey.worker_protocol(members)
+    # A newcomer with the node and the number of a rank that leaves has its slot too (``ClusterState.slots_used``).
+    slots = slots.open_to(job, turn.survey, going if len(set(_nodes(going))) == 1 else ())
     free = slots.free(members, version)
     if not staying and free == 0:
         return None
@@ -169,10 +194,7 @@ def _moved(turn: Turn, job: Job, slots: _FreeSlots) -> Placement | None:
     if not going or not staying:
         return None
     size = len(staying) + min(len(going), free)
-    alike = slots.beside(members, version)
-    return resize(
-        staying, size, alike.values(), _nodes(job.generation.spares), affinity_of(job.spec)
-    )
+    return _resized(turn, job, staying, size, slots.beside(members, version))
 
 
 def _grown(turn: Turn, job: Job, slots: _FreeSlots, tenant: Tenant) -> Placement | None:
@@ -181,6 +203,7 @@ def _grown(turn: Turn, job: Job, slots: _FreeSlots, tenant: Tenant) -> Placement
     missing = job.spec.resources.workers - len(generation.members)
     if missing <= 0 or not turn.schedule.may_grow(job.project):
         return None
+    slots = slots.open_to(job, turn.survey)
     if turn.schedule.blocked:
         slots = _FreeSlots(closed_to(turn.schedule.blocked, slots.hosts))
     version = turn.survey.worker_protocol(generation.members)
@@ -194,20 +217,49 @@ def _grown(turn: Turn, job: Job, slots: _FreeSlots, tenant: Tenant) -> Placement
     if turn.now.monotonic_s - sighting_of(job, turn.facts).generation_since_s < pause_s:
         return None
     size = len(generation.members) + min(missing, free)
-    alike = slots.beside(generation.members, version)
-    return resize(
-        generation.members, size, alike.values(), _nodes(generation.spares), affinity_of(job.spec)
+    return _resized(turn, job, generation.members, size, slots.beside(generation.members, version))
+
+
+def _resized(
+    turn: Turn, job: Job, staying: Sequence[Member], size: int, hosts: Mapping[str, Host]
+) -> Placement:
+    generation, need = job.generation, need_of(job)
+    assert generation is not None  # only settled jobs are considered
+    packed_on = copies_of(job.spec) if need and are_gpus_known(hosts.values()) else None
+    prepared, affinity = _nodes(generation.spares), affinity_of(job.spec)
+    placement = resize(staying, size, hosts.values(), prepared, affinity, packed_on)
+    if need is None:
+        return placement
+    # A rank without an assignment gets the GPU that it has claimed.
+    claimed = {rank: fact.gpu for rank, fact in running(job, turn.facts).ranks.items()}
+    former = {one.rank: one.rank for one in placement.members} | dict(placement.renumbered)
+    kept = {
+        rank: generation.gpu_of(generation.members[was]) or claimed.get(was, "")
+        for rank, was in former.items()
+        if rank not in placement.joining
+    }
+    pools = {name: host.gpus for name, host in hosts.items()}
+    # Ranks may stay on a node that is not among the hosts.
+    pools |= {
+        one.node: GpuPool() for one in staying if one.node not in pools and generation.gpu_of(one)
+    }
+    gpus = gpus_for(
+        placement.members, need, pools, kept, generation.gpus[len(generation.members) :]
     )
+    return replace(placement, gpus=gpus)
 
 
-def _spares(turn: Turn, job: Job, slots: _FreeSlots, wanted: int) -> tuple[Member, ...]:
-    """Places of spares: as many as are wanted and fit. Present ones stay unless their node has restarted without
-    them.
+def _spares(
+    turn: Turn, job: Job, slots: _FreeSlots, wanted: int
+) -> tuple[tuple[Member, ...], tuple[str, ...]]:
+    """Places and GPUs of spares: as many as are wanted and fit. Present ones stay unless their node has restarted
+    without them, or their GPU is not free for them any more.
     """
     assert job.generation is not None  # only settled jobs are considered
     first_rank = len(job.generation.members)
     if wanted == 0:
-        return ()
+        return (), ()
+    need, gpus = need_of(job), []
     members = job.generation.members
     version = turn.survey.worker_protocol(members)
     kept: list[Member] = []
@@ -216,18 +268,25 @@ def _spares(turn: Turn, job: Job, slots: _FreeSlots, wanted: int) -> tuple[Membe
         host = slots.hosts.get(spare.node)
         if host is None or host.closed or not slots.is_beside(spare.node, members, version):
             continue
+        gpu = job.generation.gpu_of(spare)
+        if need and host.gpus and gpu not in (one.uuid for one in host.gpus.free(need)):
+            continue
         if len(kept) < wanted and taken[spare.node] < host.free and not turn.survey.gone(spare):
             taken[spare.node] += 1
-            kept.append(spare)
+            # Its number is its place in the generation's list of GPUs.
+            kept.append(replace(spare, rank=first_rank + len(kept)) if need else spare)
+            gpus += [gpu] if need else []
     if len(kept) == wanted or len(kept) >= slots.free(members, version):
-        return tuple(kept)
-    alike = without(slots.beside(members, version), kept)
-    return (*kept, *place_spares(wanted - len(kept), first_rank + len(kept), alike))
+        return tuple(kept), tuple(gpus)
+    alike = without(slots.beside(members, version), kept, gpus)
+    more, theirs = place_gpu_spares(wanted - len(kept), first_rank + len(kept), alike, need)
+    return (*kept, *more), (*gpus, *theirs)
 
 
-def _nodes(members: tuple[Member, ...]) -> list[str]:
+def _nodes(members: Iterable[Member]) -> list[str]:
     return sorted(member.node for member in members)
 
 
-def _places(members: tuple[Member, ...]) -> list[tuple[str, int]]:
-    return sorted((member.node, member.incarnation) for member in members)
+def _places(members: Iterable[Member], gpus: Iterable[str]) -> list[tuple[str, int, str]]:
+    uuids = iter(gpus)
+    return sorted((member.node, member.incarnation, next(uuids, "")) for member in members)

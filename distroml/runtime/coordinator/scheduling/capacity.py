@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from msgspec import Struct
+from msgspec.structs import replace
 
+from distroml.runtime.coordinator.gpu_allocation.pools import GpuNeed
 from distroml.runtime.coordinator.scheduling.connectivity import largest, reachable_groups
 from distroml.runtime.coordinator.scheduling.placement import Host, Request
 
@@ -30,20 +32,36 @@ class Capacities:
 
     def __init__(self, hosts: Collection[Host], returning_slots: int = 0) -> None:
         self._hosts, self._returning_slots = hosts, returning_slots
-        self._found: dict[tuple[frozenset[str], int], Capacity] = {}
-        self.whole = self._find(frozenset(), 0)
+        self._found: dict[tuple[frozenset[str], int, GpuNeed | None], Capacity] = {}
+        self.whole = self._find(frozenset(), 0, None)
 
     def of(self, request: Request) -> Capacity:
-        if not request.barred and not request.one_node:
+        if not request.barred and not request.one_node and request.need is None:
             return self.whole
-        needs = (request.barred, request.least if request.one_node else 0)
+        needs = (request.barred, request.least if request.one_node else 0, request.need)
         if needs not in self._found:
             self._found[needs] = self._find(*needs)
         return self._found[needs]
 
-    def _find(self, barred: frozenset[str], on_one_node: int) -> Capacity:
-        allowed = [host for host in self._hosts if host.node not in barred]
-        usable = [host for host in allowed if host.slots >= on_one_node]
+    def by_model(self, request: Request) -> list[GpuNeed]:
+        """Its need, narrowed to each model that could hold it alone; a job mixes models only if none could, or if it has."""
+        need = request.need
+        assert need is not None
+        if need.model:
+            return [need]
+        pools = (host.gpus for host in self._hosts if host.gpus and host.node not in request.barred)
+        devices = [one.device for pool in pools for one in pool.suitable(need)]
+        has = {one.model for one in devices if one.uuid in request.survivor_gpus}
+        models = sorted({one.model for one in devices})
+        if len(has) > 1:
+            return [need]
+        narrowed = (replace(request, need=replace(need, model=model)) for model in models)
+        holding = [one.need for one in narrowed if one.need and one.least <= self.of(one).most]
+        return holding or [need]
+
+    def _find(self, barred: frozenset[str], on_one_node: int, need: GpuNeed | None) -> Capacity:
+        allowed = [host.with_gpus(need) for host in self._hosts if host.node not in barred]
+        usable = [host for host in allowed if host.slots >= max(on_one_node, need is not None)]
         nodes, groups = frozenset(host.node for host in usable), reachable_groups(usable)
         largest_node = max((host.slots for host in allowed if not host.closed), default=0)
         returning = self._returning_slots

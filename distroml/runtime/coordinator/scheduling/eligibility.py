@@ -10,6 +10,8 @@ from msgspec.structs import replace
 
 from distroml.model import GONE, Job, JobStatus
 from distroml.model.nodes.inventory import EXTRAS, Inventory
+from distroml.runtime.coordinator.gpu_allocation.pools import need_of
+from distroml.runtime.coordinator.gpu_allocation.reasons import why_none_suits
 from distroml.runtime.coordinator.scheduling.needs import Needs, needs_of
 from distroml.runtime.coordinator.scheduling.pending_reason import MAX_NAMED, named
 from distroml.spec.names import DEFAULT_PROJECT
@@ -51,7 +53,9 @@ def barred_for(job: Job, survey: Survey, *, patient: bool = True) -> Barred:
 
 def fits_without(job: Job, survey: Survey, nodes: Set[str]) -> bool:
     """Whether the other nodes could hold a job once their slots are free."""
-    slots = {host.node: host.slots for host in survey.hosts if not host.closed} | survey.returning
+    need = need_of(job)
+    hosts = (host.with_gpus(need) for host in survey.hosts if not host.closed)
+    slots = {host.node: host.slots for host in hosts} | survey.returning
     others = [count for name, count in slots.items() if name not in nodes]
     resources = job.spec.resources
     return (max(others, default=0) if resources.one_node else sum(others)) >= resources.fewest
@@ -71,11 +75,13 @@ def closed_to(barred: Set[str], hosts: Mapping[str, Host]) -> dict[str, Host]:
 
 def _barred(needs: Needs, own: Set[str], views: Mapping[str, NodeView]) -> Barred:
     views = {name: view for name, view in views.items() if view.node.slots}
-    if needs.gpu_if_any and any(view.inventory.gpus for view in views.values()):
+    if needs.gpu_if_any and any(_inventory(view).gpus for view in views.values()):
         needs = needs._replace(gpu=True)
     by_cause: defaultdict[str, list[str]] = defaultdict(list)
     for name, view in views.items():
-        causes = _mismatch(needs.selector, view) or list(_missing(needs, view.inventory))
+        causes = _mismatch(needs.selector, view) or list(_missing(needs, _inventory(view)))
+        if not causes and needs.gpus and (why := why_none_suits(needs.gpus, view.node.gpus)):
+            causes = [why]
         if not causes and name not in own and view.node.failures.is_aside_for(needs.project):
             causes = ["set aside: {} ('distroml nodes' shows why)"]
         for cause in causes:
@@ -89,6 +95,12 @@ def _barred(needs: Needs, own: Set[str], views: Mapping[str, NodeView]) -> Barre
     if down := [name for name, view in views.items() if name not in nodes and view.status in GONE]:
         description.append(f"down: {named(down)}")
     return Barred(nodes, "; ".join(description))
+
+
+def _inventory(view: NodeView) -> Inventory:
+    """The GPUs in the log count before the driver's files."""
+    known = view.node.gpus
+    return view.inventory if known is None else replace(view.inventory, gpus=len(known))
 
 
 def _mismatch(selector: str, view: NodeView) -> list[str]:

@@ -22,6 +22,11 @@ def hold_all_pieces(spec: JobSpec, generation: Generation, some: Iterable[Member
     return not layout.missing_from({one.rank for one in some})
 
 
+def copies_of(spec: JobSpec) -> int:
+    """How many nodes a job that is packed takes at least, so that its pieces survive the loss of one."""
+    return spec.distributed.copies if has_pieces(spec) else 1
+
+
 class Affinity(Struct, frozen=True):
     """Consecutive ranks that exchange something in each layer, and are faster on one node."""
 

@@ -17,6 +17,7 @@ from distroml.errors import UNDECODABLE
 from distroml.model import Job
 from distroml.model.datasets.task_jobs import ORDER_VARIABLE, Order, runs_the_program
 from distroml.model.nodes.inventory import UV
+from distroml.runtime.coordinator.gpu_allocation.pools import GpuNeed, need_of
 from distroml.spec.node_labels import selector_text
 
 _MODULES: Final = {
@@ -43,14 +44,22 @@ class Needs(NamedTuple):
     gpu: bool
     gpu_if_any: bool
     """A script that names GPUs. Where no node has one, it may well do without."""
+    gpus: GpuNeed | None
+    """Which ones, if the scheduler chooses them."""
 
 
 def needs_of(job: Job) -> Needs:
     spec, gpu = job.spec, takes_gpus(job.spec)
-    is_script = spec.script is not None
+    may_lack = spec.script is not None and not spec.resources.gpus_per_worker
     selector, packages = selector_text(spec.node_selector), frozenset(_packages(job))
     return Needs(
-        spec.project, selector, spec.secrets, packages, gpu and not is_script, gpu and is_script
+        spec.project,
+        selector,
+        spec.secrets,
+        packages,
+        gpu and not may_lack,
+        gpu and may_lack,
+        need_of(job),
     )
 
 

@@ -11,10 +11,11 @@ from collections.abc import Iterable, Mapping
 from msgspec import Struct
 
 from distroml.consensus.state import ClusterState
-from distroml.model import ADMITTED, FailureKind, Member, Node, NodeStatus
+from distroml.model import ADMITTED, FailureKind, Generation, Member, Node, NodeStatus
 from distroml.model.commands import SetNodeStatus
 from distroml.model.nodes.inventory import Inventory
 from distroml.model.reports import NodeReport
+from distroml.runtime.coordinator.gpu_allocation.occupancy import ranks_by_node
 from distroml.runtime.coordinator.monitoring.facts import (
     Facts,
     NodeFacts,
@@ -29,6 +30,7 @@ from distroml.runtime.coordinator.scheduling.eligibility import Barred
 from distroml.runtime.coordinator.scheduling.needs import Needs
 from distroml.runtime.coordinator.scheduling.occupancy import (
     assigned_places,
+    gpu_pool,
     leftover_workers,
     possible_workers,
 )
@@ -174,10 +176,20 @@ class Survey(Struct, frozen=True, kw_only=True):
             return GoneNode(FailureKind.NODE_LEFT, f"cannot start workers ({view.unfit})")
         return None
 
-    def to_move(self, member: Member) -> bool:
-        """Whether the rank is to go to another node as soon as there is capacity."""
+    def to_move(self, generation: Generation, member: Member) -> bool:
+        """Whether the rank is to go to another node or GPU as soon as there is capacity."""
         view = self.views.get(member.node)
-        return view is not None and view.status is NodeStatus.DRAINING
+        if view is not None and view.status is NodeStatus.DRAINING:
+            return True
+        return self.is_out_of_use(member.node, generation.gpu_of(member))
+
+    def is_out_of_use(self, node: str, uuid: str) -> bool:
+        """Whether a GPU is drained, broken or gone; False for none, and where the node's are not known."""
+        view = self.views.get(node)
+        if not uuid or view is None or view.node.gpus is None:
+            return False
+        gpu = view.node.gpu(uuid)
+        return gpu is None or not gpu.is_usable
 
     def worker_protocol(self, members: Iterable[Member]) -> int | None:
         """The worker version of a generation with these members; None if none of their nodes has a
@@ -227,6 +239,8 @@ def _hosts(
         if job.change_index > oldest and job.generation and job.status not in ADMITTED
     }
     places = assigned_places(state.jobs.values())
+    has_gpus = any(node.gpus for node in state.nodes.values())
+    gpu_ranks = ranks_by_node(state.jobs.values()) if has_gpus else {}
     hosts = []
     for name, report in reports.items():
         node = views[name].node
@@ -242,6 +256,7 @@ def _hosts(
                 closed=views[name].status is NodeStatus.DRAINING,
                 worker_protocol=report.worker_protocol,
                 apart=report.reach.apart,
+                gpus=gpu_pool(node.gpus, gpu_ranks.get(name, ()), report, state.jobs, places),
             )
         )
     return tuple(hosts)

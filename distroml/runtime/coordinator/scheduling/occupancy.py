@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Set
+from collections.abc import Iterable, Mapping, Sequence, Set
 
 from distroml.model import ASSIGNED, Job, JobStatus
+from distroml.model.nodes.gpus import Gpu
 from distroml.model.reports import NodeReport, WorkerFact, WorkerPhase
+from distroml.runtime.coordinator.gpu_allocation.occupancy import Rank, gives_way, pool_of
+from distroml.runtime.coordinator.gpu_allocation.pools import GpuPool
 
 
 def assigned_places(jobs: Iterable[Job]) -> dict[str, frozenset[tuple[str, int]]]:
@@ -38,6 +41,24 @@ def leftover_workers(
         for fact in report.workers
         if is_alive(fact) and not _belongs(fact, report, jobs.get(fact.job_id), places)
     )
+
+
+def gpu_pool(
+    gpus: tuple[Gpu, ...] | None,
+    ranks: Sequence[Rank],
+    report: NodeReport,
+    jobs: Mapping[str, Job],
+    places: Mapping[str, Set[tuple[str, int]]],
+) -> GpuPool | None:
+    """A node's GPUs; like a slot, one is not free while a process that had it is still ending."""
+    if not gpus:
+        return None if gpus is None else GpuPool()
+    holding: list[WorkerFact] = []
+    waiting: list[WorkerFact] = []
+    for fact in filter(is_alive, report.workers):
+        stays = _belongs(fact, report, jobs.get(fact.job_id), places)
+        (waiting if stays and gives_way(fact, jobs) else holding).append(fact)
+    return pool_of(gpus, ranks, holding, waiting)
 
 
 def possible_workers(

@@ -13,14 +13,13 @@ from itertools import groupby
 from typing import Final, TypeVar
 
 from msgspec import Struct
-from msgspec.structs import replace
 
 from distroml.model import Generation
 from distroml.model.jobs.owners import owners_in_order
 from distroml.model.layout.mesh import mesh_of
 from distroml.runtime.coordinator.scheduling.holders import affinity_of
 from distroml.runtime.coordinator.scheduling.pending_reason import counted
-from distroml.runtime.coordinator.scheduling.placement import Placement, locally_ranked
+from distroml.runtime.coordinator.scheduling.placement import Placement
 from distroml.spec import JobSpec
 
 OWNERS_LEVEL: Final = 7
@@ -176,17 +175,15 @@ def _renumbered(spec: JobSpec, placement: Placement, owners: Sequence[int]) -> P
     numbers = {rank: shard for shard, rank in enumerate(owners) if {rank, shard} <= joining}
     others, free = joining - numbers.keys(), joining - set(numbers.values())
     numbers |= zip(sorted(others), sorted(free), strict=True)
-    members = locally_ranked(
-        replace(one, rank=numbers.get(one.rank, one.rank)) for one in placement.members
-    )
+    renumbered = placement.numbered(numbers)
     scatters = zip(
-        _scatter(spec, [one.node for one in members]),
+        _scatter(spec, [one.node for one in renumbered.members]),
         _scatter(spec, [one.node for one in placement.members]),
         strict=True,
     )
     if any(new > old for new, old in scatters):
         return placement
-    return replace(placement, members=members)
+    return renumbered
 
 
 def _scatter(spec: JobSpec, nodes: Sequence[str]) -> list[int]:

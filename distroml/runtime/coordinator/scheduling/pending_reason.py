@@ -35,10 +35,10 @@ def offer(hosts: Iterable[Host]) -> str:
     )
 
 
-def need(least: int, workers: int, *, one_node: bool = False) -> str:
+def need(least: int, workers: int, *, one_node: bool = False, noun: str = "slot") -> str:
     """Such as ``needs 4 slots``."""
     where = " on one node" if one_node and least > 1 else ""
-    return f"needs {'at least ' if least < workers else ''}{counted(least, 'slot')}{where}"
+    return f"needs {'at least ' if least < workers else ''}{counted(least, noun)}{where}"
 
 
 def counted(number: int, noun: str) -> str:

@@ -7,19 +7,24 @@ An elastic job (``fewest`` below ``workers``) fits as soon as its fewest ranks d
 free. Survivors of a failed generation keep their nodes, and their ranks if these still exist: they
 have the state. Their slots, like those of spares, count as free: the order of the queue protects
 them, and agents evict them if the slot goes to another job.
+
+A job with GPUs sees only the slots that come with a GPU (``with_gpus``), and is packed instead of spread.
 """
 
 from __future__ import annotations
 
 import heapq
+import math
 from collections.abc import Iterable, Mapping, Sequence, Set
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from distroml.consensus.accounting.usage import Usage, of_workers
-from distroml.model import Member
+from distroml.model import Generation, Member
 from distroml.runtime.control.protocol import FIRST_PROTOCOL
+from distroml.runtime.coordinator.gpu_allocation.pools import GpuNeed, GpuPool
+from distroml.runtime.coordinator.gpu_allocation.ranks import gpus_for
 from distroml.runtime.coordinator.monitoring.worker_versions import by_version
 from distroml.runtime.coordinator.scheduling.holders import Affinity, grouped
 from distroml.runtime.coordinator.scheduling.pending_reason import counted
@@ -41,6 +46,20 @@ class Host(Struct, frozen=True, kw_only=True):
     """Version of its workers."""
     apart: tuple[str, ...] = ()
     """Nodes that this one's ranks cannot connect with (``reports.Reach``)."""
+    gpus: GpuPool | None = None
+    """None: they are not known, and each slot is taken to have one."""
+
+    def with_gpus(self, need: GpuNeed | None) -> Host:
+        """With only those slots that come with a GPU for such a job."""
+        if need is None or self.gpus is None:
+            return self
+        slots, free = len(self.gpus.suitable(need)), len(self.gpus.free(need))
+        return replace(self, slots=min(self.slots, slots), free=min(self.free, free))
+
+    def without(self, gpu: str) -> Host:
+        """Without a slot, and without ``gpu`` unless that is empty."""
+        gpus = self.gpus.without([gpu]) if gpu and self.gpus else self.gpus
+        return replace(self, free=self.free - 1, gpus=gpus)
 
 
 class Request(Struct, frozen=True, kw_only=True):
@@ -81,6 +100,15 @@ class Request(Struct, frozen=True, kw_only=True):
     """Nodes on which it failed, the latest first (``retries``)."""
     leaves: bool = False
     """It may give up its survivors on the first of these."""
+    need: GpuNeed | None = None
+    """Set if each of its workers is to be given a GPU."""
+    survivor_gpus: tuple[str, ...] = ()
+    """What each of ``survivors`` has, if there is a ``need``."""
+    prepared_gpus: tuple[str, ...] = ()
+    copies: int = 1
+    """On how many nodes it wants the pieces of its state."""
+    packed: bool = False
+    """It takes the fullest ``nodes`` that hold it, which leaves whole nodes for large jobs."""
 
     @property
     def least(self) -> int:
@@ -102,6 +130,70 @@ class Placement(Struct, frozen=True):
     spares: tuple[Member, ...] = ()
     renumbered: tuple[tuple[int, int], ...] = ()
     """Survivors that could not keep their ranks: the new one and the former."""
+    gpus: tuple[str, ...] = ()
+    """Those of the members, then those of the spares, as in ``Generation``."""
+
+    def keeps_ranks_of(self, generation: Generation) -> bool:
+        """Whether only spares differ. A rank that moves to another GPU of its node is the same member, but joins."""
+        return self.members == generation.members and not self.joining
+
+    def with_spares(self, spares: tuple[Member, ...], gpus: Sequence[str]) -> Placement:
+        """``gpus`` has an entry for each spare, or none for a job without GPUs."""
+        return replace(self, spares=spares, gpus=(*self.gpus[: len(self.members)], *gpus))
+
+    def numbered(self, numbers: Mapping[int, int]) -> Placement:
+        """With the ranks in ``numbers`` changed to their values."""
+        ranks = [numbers.get(one.rank, one.rank) for one in self.members]
+        pairs = zip(self.members, ranks, strict=True)
+        gpus = [uuid for _, uuid in sorted(zip(ranks, self.gpus, strict=False))]
+        return replace(
+            self,
+            members=locally_ranked(replace(one, rank=rank) for one, rank in pairs),
+            joining=tuple(sorted(numbers.get(rank, rank) for rank in self.joining)),
+            gpus=(*gpus, *self.gpus[len(ranks) :]),
+        )
+
+
+def place_with_gpus(
+    request: Request, hosts: Sequence[Host], groups: Sequence[Set[str]], needs: Iterable[GpuNeed]
+) -> Placement | None:
+    """Like ``place_alike``, with GPUs for the one of ``needs`` that keeps most survivors, and then gives most ranks."""
+    found = (_with_gpus(replace(request, need=need), hosts, groups) for need in needs)
+    return max(filter(None, found), key=_worth, default=None)
+
+
+def _with_gpus(
+    request: Request, hosts: Sequence[Host], groups: Sequence[Set[str]]
+) -> Placement | None:
+    need, pools = request.need, {host.node: host.gpus for host in hosts}
+    assert need is not None
+    free = {(node, one.uuid) for node, pool in pools.items() if pool for one in pool.free(need)}
+    own = [
+        (one, uuid)
+        for one, uuid in zip(request.survivors, request.survivor_gpus, strict=True)
+        if pools.get(one.node) is None or (one.node, uuid) in free
+    ]
+    request = replace(request, survivors=tuple(one for one, _ in own))
+    if are_gpus_known(hosts):
+        request = replace(request, packed=True, nodes=request.nodes or request.copies)
+    placed = place_alike(request, [host.with_gpus(need) for host in hosts], groups)
+    if placed is None:
+        return None
+    former, kept = dict(placed.renumbered), {}
+    for member in sorted(placed.members, key=lambda one: one.rank in former):
+        if member.rank not in placed.joining:
+            was = (member.node, former.get(member.rank, member.rank))
+            survivor = next(pair for pair in own if (pair[0].node, pair[0].rank) == was)
+            own.remove(survivor)
+            kept[member.rank] = survivor[1]
+    usable = replace(need, kept=frozenset())
+    gpus = gpus_for(placed.members, usable, pools, kept, request.prepared_gpus)
+    return replace(placed, gpus=gpus)
+
+
+def are_gpus_known(hosts: Iterable[Host]) -> bool:
+    """Only then may a job be packed: another node may have fewer GPUs than slots."""
+    return all(host.gpus is not None for host in hosts if host.slots and not host.closed)
 
 
 def place_alike(
@@ -139,18 +231,19 @@ def _is_as_good(request: Request, placed: Placement, usual: Placement) -> bool:
 def _best(request: Request, hosts: Sequence[Host], groups: Sequence[Set[str]]) -> Placement | None:
     """The placement that keeps the most survivors, then the one with the most ranks, then the newest version."""
     found = (place(request, pool) for pool in _pools(request, hosts, groups))
-    return max(
-        (placement for placement in found if placement is not None),
-        key=lambda one: (len(one.members) - len(one.joining), len(one.members)),
-        default=None,
-    )
+    return max(filter(None, found), key=_worth, default=None)
+
+
+def _worth(placement: Placement) -> tuple[int, int]:
+    return len(placement.members) - len(placement.joining), len(placement.members)
 
 
 def _pools(request: Request, hosts: Iterable[Host], groups: Sequence[Set[str]]) -> list[list[Host]]:
     """The sets of nodes that a job could run on, the preferred first."""
     if request.one_node:
         roomy = [host for host in hosts if host.free >= request.least]
-        roomy.sort(key=lambda one: (-one.worker_protocol, not one.ready, -one.free, one.node))
+        fit = request.workers if request.packed else None
+        roomy.sort(key=lambda one: (-one.worker_protocol, not one.ready, *_by_room(one, fit)))
         return [[host] for host in roomy]
     return [
         [host for host in alike if host.node in group]
@@ -179,7 +272,8 @@ def place(request: Request, hosts: Iterable[Host]) -> Placement | None:
         return None
     kept = kept[:size]
     if request.nodes is not None:
-        open_hosts = _fewest_hosts(size - len(kept), request.nodes, open_hosts, kept)
+        prepared = request.prepared if request.packed else None
+        open_hosts = _fewest_hosts(size - len(kept), request.nodes, open_hosts, kept, prepared)
     counts = _deal(size, open_hosts, kept, request.prepared)
     placement = _numbered(kept, counts, usable, size)
     return placement if request.prepared else _grouped(placement, request.affinity, open_hosts)
@@ -191,14 +285,17 @@ def resize(
     hosts: Iterable[Host],
     prepared: Sequence[str] = (),
     affinity: Affinity | None = None,
+    packed_on: int | None = None,
 ) -> Placement:
     """Place ``size`` ranks: ``kept``, whose slots are not counted as free, plus newcomers.
 
-    There must be enough slots.
+    There must be enough slots. With ``packed_on`` it takes as few nodes as hold it, but so many at least.
     """
     own = [one.node for one in kept]
     with_own = {host.node: replace(host, free=host.free + own.count(host.node)) for host in hosts}
     open_hosts = [host for host in with_own.values() if not host.closed]
+    if packed_on is not None:
+        open_hosts = _fewest_hosts(size - len(kept), packed_on, open_hosts, kept, prepared)
     placement = _numbered(kept, _deal(size, open_hosts, kept, prepared), with_own, size)
     return placement if prepared else _grouped(placement, affinity, open_hosts)
 
@@ -215,12 +312,24 @@ def place_spares(wanted: int, first_rank: int, hosts: Mapping[str, Host]) -> tup
     return tuple(spares)
 
 
-def without(hosts: Mapping[str, Host], members: Iterable[Member]) -> dict[str, Host]:
-    """The hosts with these members' slots subtracted."""
-    left = dict(hosts)
+def place_gpu_spares(
+    wanted: int, first_rank: int, hosts: Mapping[str, Host], need: GpuNeed | None
+) -> tuple[tuple[Member, ...], tuple[str, ...]]:
+    """Like ``place_spares``, and their GPUs if there is a ``need``."""
+    if need is None:
+        return place_spares(wanted, first_rank, hosts), ()
+    offered = {name: host.with_gpus(need) for name, host in hosts.items()}
+    spares = place_spares(wanted, first_rank, offered)
+    return spares, gpus_for(spares, need, {name: host.gpus for name, host in hosts.items()}, {})
+
+
+def without(
+    hosts: Mapping[str, Host], members: Iterable[Member], gpus: Iterable[str] = ()
+) -> dict[str, Host]:
+    """The hosts with these members' slots subtracted, and their ``gpus``."""
+    left, uuids = dict(hosts), iter(gpus)
     for member in members:
-        host = left[member.node]
-        left[member.node] = replace(host, free=host.free - 1)
+        left[member.node] = left[member.node].without(next(uuids, ""))
     return left
 
 
@@ -243,12 +352,7 @@ def side_by_side(placement: Placement) -> Placement:
         first.setdefault(member.node, member.rank)
     sorted_by_node = sorted(placement.members, key=lambda one: (first[one.node], one.rank))
     numbers = {member.rank: number for number, member in enumerate(sorted_by_node)}
-    members = (
-        Member(numbers[one.rank], one.local_rank, one.node, one.incarnation)
-        for one in sorted_by_node
-    )
-    joining = tuple(sorted(numbers[rank] for rank in placement.joining))
-    return Placement(locally_ranked(members), joining=joining)
+    return replace(placement.numbered(numbers), renumbered=())
 
 
 def describe(members: Sequence[Member]) -> str:
@@ -292,17 +396,33 @@ def _free(hosts: Iterable[Host], kept: Iterable[Member]) -> int:
 
 
 def _fewest_hosts(
-    wanted: int, least: int, hosts: Sequence[Host], kept: Sequence[Member]
+    wanted: int,
+    least: int,
+    hosts: Sequence[Host],
+    kept: Sequence[Member],
+    packed_beside: Sequence[str] | None,
 ) -> list[Host]:
     """The fewest hosts (at least ``least``) that fit ``wanted`` newcomers: those with ranks first,
-    then the emptiest."""
-    used = {one.node for one in kept}
-    chosen: list[Host] = []
-    for host in sorted(hosts, key=lambda one: (one.node not in used, -one.free, one.node)):
-        if wanted > 0 or len(chosen) < least or host.node in used:
+    then the emptiest.
+
+    Args:
+        packed_beside: for a job that is packed, the nodes of its spares. Then come the fullest that hold their part.
+    """
+    used = {one.node for one in kept}.union(packed_beside or ())
+    chosen = [host for host in hosts if host.node in used]
+    wanted -= _free(chosen, kept)
+    part = None if packed_beside is None else math.ceil(wanted / max(1, least - len(chosen)))
+    for host in sorted(hosts, key=lambda one: _by_room(one, part)):
+        if host.node not in used and host.free > 0 and (wanted > 0 or len(chosen) < least):
             chosen.append(host)
-            wanted -= _free([host], kept)
+            wanted -= host.free
     return chosen
+
+
+def _by_room(host: Host, fit: int | None) -> tuple[bool, int, str]:
+    """The fullest hosts that have ``fit`` free slots, then the emptiest."""
+    fits = fit is not None and host.free >= fit
+    return (not fits, host.free if fits else -host.free, host.node)
 
 
 def _deal(

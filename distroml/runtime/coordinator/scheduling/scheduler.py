@@ -8,6 +8,8 @@ The first job that finds too few slots blocks all lines on those nodes: nothing 
 large job would starve. While the others drain they come to have fewer slots, which would give them the turn; so a job
 for which slots were kept free gets a claim (``ClusterState.claims``), and keeps its turn until it starts.
 
+One that waits for GPUs keeps only a slot for each free GPU from jobs without GPUs; the other GPUs come free with their slots.
+
 One that waits for jobs of its own project to end, as under a quota, blocks only its own line. One that is larger than
 its ``Capacity`` or its quota is skipped, since waiting for it would be for nothing.
 """
@@ -26,6 +28,8 @@ from msgspec.structs import replace
 
 from distroml.consensus.accounting.usage import Usage, exceeded
 from distroml.model.projects import Project
+from distroml.runtime.coordinator.gpu_allocation.pools import GpuNeed
+from distroml.runtime.coordinator.gpu_allocation.reasons import out_of_use
 from distroml.runtime.coordinator.monitoring.worker_versions import of_version, shortage
 from distroml.runtime.coordinator.scheduling.capacity import Capacities
 from distroml.runtime.coordinator.scheduling.connectivity import distance, reachable_from
@@ -43,7 +47,8 @@ from distroml.runtime.coordinator.scheduling.placement import (
     Placement,
     Request,
     place_alike,
-    place_spares,
+    place_gpu_spares,
+    place_with_gpus,
     without,
 )
 
@@ -132,6 +137,11 @@ def _line_order(request: Request) -> tuple[int, bool, int, str]:
     return (-request.priority, not request.recovering, request.submit_index, request.job_id)
 
 
+def _without_gpu_slots(host: Host) -> Host:
+    kept = len(host.gpus.free(GpuNeed())) if host.gpus else 0
+    return replace(host, free=host.free - kept)
+
+
 class _Pass:
     """One pass over the queue: what is still free, and what was decided so far."""
 
@@ -147,8 +157,9 @@ class _Pass:
         self._left = {host.node: host for host in hosts}
         self._capacities = Capacities(list(self._left.values()), returning_slots)
         self._slots = sum(one.slots for one in self._left.values())
-        self._offers: dict[frozenset[str], str] = {}
+        self._offers: dict[tuple[frozenset[str], GpuNeed | None], str] = {}
         self._absent = absent(unfit)
+        self._knows_gpus = any(host.gpus for host in self._left.values())
         possible = {name: [one for one in line if self._fits(one)] for name, line in lines.items()}
         self._shares = fair_shares(self._capacities.whole.slots, tenants, possible)
         self._contested = len(lines) > 1
@@ -163,6 +174,9 @@ class _Pass:
         self._keeping: list[tuple[Request, frozenset[str]]] = []
         """Jobs that block all lines, with the nodes on which they are the first to and slots are free."""
         self._claiming: dict[str, None] = {}
+        self._gpus_awaited: frozenset[str] = frozenset()
+        self._slots_awaited: frozenset[str] = frozenset()
+        """The nodes on which jobs of any project wait for GPUs, and those on which they wait for slots."""
 
     def passes_over(self, request: Request) -> bool:
         """Whether the job could not start even if it had the cluster to itself."""
@@ -208,10 +222,11 @@ class _Pass:
                 alike = {placed.members[0].node: self._left[placed.members[0].node]}
             alike = {node: host for node, host in alike.items() if node not in request.barred}
             wanted = tenant.spares_allowed(request.spares, gpus=request.gpus)
-            spares = place_spares(wanted, len(placed.members), alike)
-            self._left = without(self._left, spares)
+            alike_gpus = self._need_of_spares(request, placed)
+            spares, gpus = place_gpu_spares(wanted, len(placed.members), alike, alike_gpus)
+            self._left = without(self._left, spares, gpus)
             self.tenants[request.project] = tenant.with_spares(len(spares), gpus=request.gpus)
-            placements[request.job_id] = replace(placed, spares=spares)
+            placements[request.job_id] = placed.with_spares(spares, gpus)
         return Schedule(
             placements=placements,
             waiting=self._waiting,
@@ -222,6 +237,15 @@ class _Pass:
             tenants=self.tenants,
             shares=self._shares,
         )
+
+    def _need_of_spares(self, request: Request, placed: Placement) -> GpuNeed | None:
+        if request.need is None:
+            return None
+        pools = (self._left[node].gpus for node in {one.node for one in placed.members})
+        gpus = (one for pool in pools if pool for one in pool.gpus if one.uuid in placed.gpus)
+        models = {one.device.model for one in gpus}
+        model = models.pop() if len(models) == 1 else request.need.model
+        return replace(request.need, model=model, kept=frozenset())
 
     # Each of these returns why the job waits, or nothing.
 
@@ -243,9 +267,9 @@ class _Pass:
         if request.barred and not self._fits(request):
             return ""
         # It may pass on nodes that those ahead of it cannot use, as long as it leaves the head its part of the quota.
-        if (
-            not head.by_quota
-            and self._capacities.of(request).nodes - self._blocked_lines[request.project]
+        if not head.by_quota and (
+            self._capacities.of(request).nodes - self._blocked_lines[request.project]
+            or self._beside_gpu_jobs(request)
         ):
             tenant = self._after_head(request)
             if not exceeded(tenant.quota, request.usage(request.least), tenant.used):
@@ -266,12 +290,18 @@ class _Pass:
         capacity = self._capacities.of(request)
         nodes = capacity.nodes - self._blocked - self._blocked_lines[request.project]
         placed = None
-        if nodes and request.least <= self._slots:
+        beside = self._beside_gpu_jobs(request) - nodes
+        if (nodes or beside) and request.least <= self._slots:
             hosts = [host for host in self._left.values() if host.node in nodes]
-            placed = place_alike(self._capped(request), hosts, capacity.groups)
+            hosts += (_without_gpu_slots(self._left[node]) for node in sorted(beside))
+            if request.need is None:
+                placed = place_alike(self._capped(request), hosts, capacity.groups)
+            else:
+                needs = self._capacities.by_model(request)
+                placed = place_with_gpus(self._capped(request), hosts, capacity.groups, needs)
         if placed is None:
             return self._too_large(request) or self._wait_for_slots(request)
-        self._left = without(self._left, placed.members)
+        self._left = without(self._left, placed.members, placed.gpus)
         self._offers.clear()
         more = request.usage(len(placed.members))
         self.tenants[request.project] = self.tenants[request.project].using(more)
@@ -304,6 +334,9 @@ class _Pass:
 
     def _wait_for_slots(self, request: Request) -> str:
         capacity = self._capacities.of(request)
+        known = frozenset(node for node in capacity.nodes if request.need and self._left[node].gpus)
+        self._gpus_awaited |= known
+        self._slots_awaited |= capacity.nodes - known
         for keeper, nodes in self._keeping:
             if keeper.project != request.project and nodes & capacity.nodes:
                 self._claim(keeper)
@@ -320,14 +353,31 @@ class _Pass:
             return self._short_of_slots(request, self._absent, request.held, advice)
         versions = shortage(request.least, hosts)
         apart = distance(request.least, hosts, capacity.groups)
-        return self._short_of_slots(request, self._absent, versions, apart, request.held)
+        models = self._of_several_models(request)
+        return self._short_of_slots(request, self._absent, versions, apart, models, request.held)
+
+    def _of_several_models(self, request: Request) -> str:
+        if request.need is None or len(self._capacities.by_model(request)) < 2:
+            return ""
+        return "all must be of one model"
 
     def _short_of_slots(self, request: Request, *more: str) -> str:
-        needs = need(request.least, request.workers, one_node=request.one_node)
-        if request.barred not in self._offers:
-            self._offers[request.barred] = offer(self._allowed(request))
-        offered = self._offers[request.barred]
-        return "; ".join(filter(None, (needs, offered, request.barred_why, *more)))
+        noun = "GPU" if request.need and self._knows_gpus else "slot"
+        needs = need(request.least, request.workers, one_node=request.one_node, noun=noun)
+        key = (request.barred, request.need)
+        if key not in self._offers:
+            self._offers[key] = self._offer(request)
+        return "; ".join(filter(None, (needs, self._offers[key], request.barred_why, *more)))
+
+    def _offer(self, request: Request) -> str:
+        hosts, wanted = self._allowed(request), request.need
+        if wanted is None:
+            return offer(hosts)
+        pools = [(host, host.gpus) for host in hosts if host.gpus and not host.closed]
+        idle = sum(len(pool.free(wanted)) - max(0, host.free) for host, pool in pools)
+        no_slot = f"{idle} more would be, but for lack of slots" if idle else ""
+        unusable = out_of_use(wanted, [one for _, pool in pools for one in pool.gpus])
+        return "; ".join(filter(None, (offer(hosts), no_slot, unusable)))
 
     # What a job that waits does to the others.
 
@@ -342,7 +392,7 @@ class _Pass:
         self._heads[request.project] = head
         is_due = request.recovering or (request.nominated and tenant.releasing)
         if is_due or not (by_quota or self._waits_for_own(request)):
-            first = (self._left[node] for node in nodes - self._blocked)
+            first = (self._left[node].with_gpus(request.need) for node in nodes - self._blocked)
             free = frozenset(host.node for host in first if host.free > 0 and not host.closed)
             self._keeping += [(request, free)] if free else []
             self._blocked |= nodes
@@ -362,10 +412,15 @@ class _Pass:
 
     def _waits_for_own(self, request: Request) -> bool:
         capacity = self._capacities.of(request)
+        used = self.tenants[request.project].used
+        most = used.gpus if request.need and self._knows_gpus else math.inf
         if not request.one_node:
-            return self._used_beside(request) + request.least > capacity.slots
-        own, hosts = self._ranks_of(request.project), (self._left[one] for one in capacity.nodes)
-        return all(one.closed or one.slots - own[one.node] < request.least for one in hosts)
+            return min(most, self._used_beside(request)) + request.least > capacity.slots
+        own = self._ranks_of(request.project)
+        hosts = (self._left[one].with_gpus(request.need) for one in capacity.nodes)
+        return all(
+            one.closed or one.slots - min(most, own[one.node]) < request.least for one in hosts
+        )
 
     # What there is for a job.
 
@@ -373,7 +428,14 @@ class _Pass:
         return request.least <= self._capacities.of(request).most
 
     def _allowed(self, request: Request) -> list[Host]:
-        return [host for host in self._left.values() if host.node not in request.barred]
+        hosts = [host for host in self._left.values() if host.node not in request.barred]
+        return [host.with_gpus(request.need) for host in hosts] if request.need else hosts
+
+    def _beside_gpu_jobs(self, request: Request) -> frozenset[str]:
+        """The nodes on which a job without GPUs may pass, since all that wait there do so for GPUs."""
+        if request.gpus or not self._gpus_awaited:
+            return frozenset()
+        return self._capacities.of(request).nodes & self._gpus_awaited - self._slots_awaited
 
     def _used_beside(self, request: Request) -> int:
         """The slots of its project, without those on nodes that it cannot use."""

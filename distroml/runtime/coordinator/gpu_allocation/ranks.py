@@ -1,0 +1,39 @@
+"""Gives each rank its GPU, once the ranks have their nodes."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Mapping, Sequence
+
+from distroml.model import Member
+from distroml.runtime.coordinator.gpu_allocation.pools import GpuNeed, GpuPool
+
+
+def gpus_for(
+    members: Sequence[Member],
+    need: GpuNeed,
+    pools: Mapping[str, GpuPool | None],
+    kept: Mapping[int, str],
+    prepared: Collection[str] = (),
+) -> tuple[str, ...]:
+    """The GPU of each of ``members``; empty on a node whose GPUs are not known.
+
+    Args:
+        kept: by rank, what the processes have that stay: one cannot change its GPU.
+        prepared: the GPUs of the job's spares, which newcomers get first.
+    """
+    by_node: defaultdict[str, list[int]] = defaultdict(list)
+    for member in members:
+        by_node[member.node].append(member.rank)
+    found: dict[int, str] = {}
+    for node, ranks in by_node.items():
+        if (pool := pools.get(node)) is None:
+            continue
+        found |= {rank: kept[rank] for rank in ranks if rank in kept}
+        new = [rank for rank in ranks if rank not in kept]
+        own = [kept[rank] for rank in ranks if rank in kept]
+        ready = [one.uuid for one in pool.free(need) if one.uuid in prepared]
+        ready = [uuid for uuid in ready if uuid not in own][: len(new)]
+        chosen = pool.choose(need, len(new) - len(ready), [*own, *ready])
+        found |= zip(new, [*ready, *chosen], strict=True)
+    return tuple(found.get(member.rank, "") for member in members)
