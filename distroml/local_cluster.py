@@ -59,6 +59,8 @@ class LocalNode:
         self.url = f"{scheme}://{http}"
         self.arguments = arguments
         """Its flags at the next start."""
+        self.own_environ: dict[str, str] = {}
+        """Variables that it has at the next start, whatever the others are."""
         self._module = module
         self._environ: Mapping[str, str] = os.environ
         self._process: subprocess.Popen[bytes] | None = None
@@ -84,7 +86,7 @@ class LocalNode:
         self._environ = environ or self._environ
         command = [sys.executable, "-m", self._module, *self.arguments]
         with self.log_path.open("ab") as log:
-            self._process = _launch(command, log.fileno(), self._environ)
+            self._process = _launch(command, log.fileno(), {**self._environ, **self.own_environ})
 
     def drop_flag(self, flag: str) -> None:
         """Leave a flag with its value out from the next start on."""
@@ -148,6 +150,7 @@ class LocalCluster:
         slots: of each node, or one number per node, learners last.
         learners: further nodes that join the voters; named l1, l2, …
         arguments: further flags of every node.
+        node_environ: by name, variables that a node has at every start, over those of all nodes.
         module: what is run in place of ``distroml-node``.
         auth: with accounts; ``token`` is then an admin's.
         tls: with TLS on the API and between nodes; ``ca_file`` is then their authority. Needs ``distroml[tls]``.
@@ -162,6 +165,7 @@ class LocalCluster:
         slots: int | Iterable[int] = 2,
         arguments: Iterable[str] = (),
         environ: Mapping[str, str] | None = None,
+        node_environ: Mapping[str, Mapping[str, str]] | None = None,
         module: str = NODE_MODULE,
         auth: bool = False,
         tls: bool = False,
@@ -196,6 +200,8 @@ class LocalCluster:
             self.nodes[name] = LocalNode(
                 name, directory, [*flags, *arguments], http, at, module, "https" if tls else "http"
             )
+        for name, own_environ in (node_environ or {}).items():
+            self.nodes[name].own_environ.update(own_environ)
 
     def add(self, name: str, *, slots: int = 0) -> LocalNode:
         """A further node, which is not started and has yet to be told whom to join."""

@@ -15,6 +15,7 @@ from msgspec import Struct
 
 from distroml.errors import CheckpointAway, CorruptCheckpoint, StoreError
 from distroml.model import FailureKind, PlatformUse, levels
+from distroml.model.nodes.gpus import GpuReadings
 from distroml.model.nodes.inventory import Inventory
 
 
@@ -379,6 +380,8 @@ class NodeReport(Struct, frozen=True, gc=False, kw_only=True):
     condition: Condition | None = None
     """None from an older node."""
     inventory: Inventory = Inventory()
+    gpus: GpuReadings | None = None
+    """None from a node without ``nvidia-smi``, and from an older one."""
 
 
 def is_echo(error: str) -> bool:

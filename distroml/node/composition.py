@@ -10,6 +10,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import time
 from collections import ChainMap
 from collections.abc import Collection
@@ -38,6 +39,7 @@ from distroml.node.disaster_recovery.unlisted import Unlisted
 from distroml.node.divergence import Agreement
 from distroml.node.exits import NodeBroken
 from distroml.node.features.accounts import NodeAccounts
+from distroml.node.features.gpus import NodeGpus
 from distroml.node.features.isolation import isolate
 from distroml.node.features.tracking import tracking_sources
 from distroml.node.notices.service import Notices
@@ -46,6 +48,7 @@ from distroml.node.services.api import NodeServices
 from distroml.node.services.checkpoint_files import CheckpointFiles
 from distroml.node.services.datasets import NodeDatasets
 from distroml.node.services.parts import Parts
+from distroml.runtime.accelerators.discovery import GpuDiscovery
 from distroml.runtime.agent.assignment import SupervisorSettings
 from distroml.runtime.agent.barrier_relay import BarrierRelay
 from distroml.runtime.agent.history_sink import HistoryWriter
@@ -82,7 +85,10 @@ CONFIRM_TIMEOUT_S = 5.0
 class Composition:
     """The parts of one node, and how they hear of each other."""
 
-    def __init__(self, config: NodeConfig, incarnation: int) -> None:
+    def __init__(
+        self, config: NodeConfig, incarnation: int, discovery: GpuDiscovery | None = None
+    ) -> None:
+        discovery = discovery or GpuDiscovery(os.environ)
         self.config = config
         self.incarnation = incarnation
         self._changed_locally = False
@@ -127,6 +133,13 @@ class Composition:
         )
         self.registration = Registration(
             config, incarnation, raft=self.raft, replica=self.replica, proposer=self.proposer
+        )
+        self.gpus = NodeGpus(
+            discovery,
+            node=config.name,
+            incarnation=incarnation,
+            state=lambda: self.replica.state,
+            proposer=self.proposer,
         )
         self.observations = Observations(
             name=config.name,
@@ -272,7 +285,8 @@ class Composition:
                 workers_since=lambda: self.supervisor.workers_since,
                 state_digest=lambda: self.agreement.comparison.newest,
                 reach=self.doors.reach,
-                inventory=inventory.current,
+                inventory=lambda: self.gpus.counted(inventory.current()),
+                gpus=lambda: discovery.readings,
                 notice_s=self.notices.left_s,
                 data_cache_bytes=config.data_cache_bytes,
                 must_reserve=lambda: must_reserve(
@@ -396,7 +410,7 @@ class Composition:
         self.raft.on_role(lambda status: self._on_role())
 
     def _warm(self) -> bool:
-        return self.supervisor.ready or self.config.slots == 0
+        return (self.supervisor.ready and self.gpus.settled) or self.config.slots == 0
 
     # --- wiring: note and wake, never block ---
 
@@ -407,6 +421,7 @@ class Composition:
             return  # a job that has just entered the queue concerns only the coordinator
         self.links.require(self.replica.state.level)
         self.registration.on_applied()
+        self.gpus.check()
         self.observations.registered(self.replica.state.nodes)
         self.agreement.comparison.keep(self.replica.state.nodes)
         self._converge_due.set()
@@ -431,6 +446,7 @@ class Composition:
     def _on_registered(self) -> None:
         """The state has all that was acknowledged before this node began."""
         self.accounts.kick()
+        self.gpus.check()
         self.unlisted.history(self.replica.state)
         self.replicator.sweep()
         self._converge_due.set()

@@ -25,6 +25,7 @@ from distroml.node.features.json_logs import JsonFormatter, log_as_json, usage_e
 from distroml.node.features.log_lines import LogFormatter
 from distroml.node.lifecycle import Node
 from distroml.node.registration import Reincarnate
+from distroml.runtime.accelerators.discovery import GpuDiscovery
 from distroml.runtime.agent.identity import DataDirectory
 
 GC_OBJECTS = 20_000
@@ -53,10 +54,11 @@ async def _serve(config: NodeConfig, json_log: JsonFormatter | None = None) -> N
     try:
         directory.claim_store(config.store_dir)
         await asyncio.to_thread(recover, config)
+        discovery = GpuDiscovery(os.environ)
         while not stop.is_set():
             try:
                 with directory_errors(config):
-                    node = Node(config, directory.next_incarnation(at_least))
+                    node = Node(config, directory.next_incarnation(at_least), discovery)
                 if json_log:
                     json_log.state = node.services.state
                 await node.run(stop)

@@ -10,9 +10,12 @@ from typing import Any
 import pytest
 
 from distroml.local_cluster import LocalCluster
-from tests.warm.client import warm
+from tests.standin import Host
+from tests.warm.client import ROOT, warm
 
 StartCluster = Callable[..., AbstractAsyncContextManager[LocalCluster]]
+GpuCluster = tuple[LocalCluster, dict[str, Host]]
+StartGpuCluster = Callable[..., AbstractAsyncContextManager[GpuCluster]]
 
 _running: list[LocalCluster] = []
 
@@ -38,6 +41,36 @@ def start_cluster(tmp_path: Path) -> Iterator[StartCluster]:
 
     yield start
     _running.clear()
+
+
+@pytest.fixture
+def start_gpu_cluster(start_cluster: StartCluster, tmp_path: Path) -> StartGpuCluster:
+    """``async with start_gpu_cluster(2, 1, 0) as (cluster, hosts)``: nodes a, b and c with so many stand-in GPUs.
+
+    A number may be a ``Host`` instead. ``hosts`` has each node's by name; a node with 0 has none, nor ``nvidia-smi``.
+    Other options are those of ``start_cluster``.
+    """
+
+    @asynccontextmanager
+    async def start(*gpus: int | Host, **options: Any) -> AsyncIterator[GpuCluster]:
+        hosts = {
+            name: own if isinstance(own, Host) else Host(tmp_path / f"host-{name}", own)
+            for name, own in zip("abcdefg", gpus, strict=False)
+            if own
+        }
+        shared = options.pop("environ", {})
+        paths = [ROOT, *filter(None, [shared.get("PYTHONPATH")])]
+        without_gpus = Host(tmp_path / "host-without", 0).environ(*paths)
+        del without_gpus["PATH"]
+        async with start_cluster(
+            nodes=len(gpus),
+            environ={"DISTROML_GPU_POLL_MS": "500", **shared, **without_gpus},
+            node_environ={name: host.environ(*paths) for name, host in hosts.items()},
+            **options,
+        ) as cluster:
+            yield cluster, hosts
+
+    return start
 
 
 @pytest.hookimpl(hookwrapper=True)

@@ -14,9 +14,12 @@ from __future__ import annotations
 import fcntl
 import functools
 import hashlib
+import json
 import os
+import shlex
 import shutil
 import subprocess
+import sys
 import uuid
 from importlib.metadata import version
 from importlib.util import find_spec
@@ -31,27 +34,68 @@ _CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "dis
 class Host:
     """The GPUs of one host. Its directory has what processes of that host share: which GPUs are broken."""
 
-    def __init__(self, directory: Path, gpus: int, model: str = MODEL) -> None:
-        directory.mkdir(parents=True, exist_ok=True)
+    def __init__(
+        self,
+        directory: Path,
+        gpus: int,
+        model: str = MODEL,
+        driver: str = "580.65.06",
+        cuda: str = "13.0",
+    ) -> None:
+        (directory / "bin").mkdir(parents=True, exist_ok=True)
         self.directory, self.model = directory, model
         names = (f"{directory}/{index}" for index in range(gpus))
         self.uuids = [f"GPU-{uuid.uuid5(uuid.NAMESPACE_URL, name)}" for name in names]
+        facts = {"uuids": self.uuids, "model": model, "driver": driver, "cuda": cuda}
+        (directory / "host.json").write_text(json.dumps(facts))
+        command = shlex.join(map(str, [sys.executable, "-IS", HERE / "nvidia_smi.py", directory]))
+        program = directory / "bin" / "nvidia-smi"
+        program.write_text(f'#!/bin/sh\nexec {command} "$@"\n')
+        program.chmod(0o755)
+        self.path = os.pathsep.join([str(program.parent), os.environ["PATH"]])
+        """A ``PATH`` with its ``nvidia-smi``."""
 
     def environ(self, *python_path: Path | str) -> dict[str, str]:
         """What a process needs to find these GPUs, beside modules in ``python_path``."""
         return {
             "PYTHONPATH": os.pathsep.join(map(str, [*python_path, installed()])),
+            "PATH": self.path,
             GPUS_VARIABLE: ",".join(self.uuids),
             "STANDIN_HOST": str(self.directory),
             "STANDIN_MODEL": self.model,
         }
 
-    def break_gpu(self, index: int) -> None:
-        """From now on, each wait for it raises an ECC error."""
-        (self.directory / f"broken-{self.uuids[index]}").touch()
+    def break_gpu(self, index: int, *, silently: bool = False) -> None:
+        """From now on, each wait for it raises an ECC error, which ``nvidia-smi`` counts unless ``silently``."""
+        self._mark(index, *(["silent"] if silently else []), "broken")
+
+    def lose_gpu(self, index: int) -> None:
+        """It falls off the bus: it is broken, and ``nvidia-smi`` prints an error in its place."""
+        self._mark(index, "lost", "broken")
+
+    def ask_for_reset(self, index: int) -> None:
+        """The driver's recovery action for it is ``Reset``."""
+        self._mark(index, "reset")
 
     def repair_gpu(self, index: int) -> None:
-        (self.directory / f"broken-{self.uuids[index]}").unlink()
+        for kind in ("broken", "silent", "lost", "reset"):
+            (self.directory / f"{kind}-{self.uuids[index]}").unlink(missing_ok=True)
+
+    def hang_driver(self) -> None:
+        """Calls of ``nvidia-smi`` that begin from now on do not end."""
+        (self.directory / "hangs").touch()
+
+    def break_driver(self) -> None:
+        """``nvidia-smi`` fails, as after an upgrade of the driver's packages without a reboot."""
+        (self.directory / "fails").touch()
+
+    def repair_driver(self) -> None:
+        for name in ("hangs", "fails"):
+            (self.directory / name).unlink(missing_ok=True)
+
+    def _mark(self, index: int, *kinds: str) -> None:
+        for kind in kinds:
+            (self.directory / f"{kind}-{self.uuids[index]}").touch()
 
 
 @functools.cache

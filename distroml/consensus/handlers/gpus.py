@@ -10,7 +10,7 @@ from distroml.consensus.handlers.change import Change, Context, Handlers, Refuse
 from distroml.consensus.state import ClusterState
 from distroml.model import Node
 from distroml.model.commands.gpus import RegisterGpus, SetGpuState
-from distroml.model.nodes.gpus import MAX_GPUS, Gpu
+from distroml.model.nodes.gpus import MAX_GPUS, Gpu, GpuState
 
 
 def _register(state: ClusterState, context: Context, command: RegisterGpus) -> Change:
@@ -20,12 +20,19 @@ def _register(state: ClusterState, context: Context, command: RegisterGpus) -> C
     known = {one.uuid: one for one in node.gpus or ()}
     found = {one.uuid: one for one in command.devices[:MAX_GPUS]}
     gpus = tuple(
-        replace(known[uuid], device=device)
+        replace(known[uuid], device=device, missing=False)
         if uuid in known
         else Gpu(device=device, changed_at=context.at)
         for uuid, device in found.items()
     )
-    return _with_gpus(state, context, node, gpus, f"has {len(gpus)} GPUs")
+    absent = (replace(one, missing=True) for uuid, one in known.items() if uuid not in found)
+    missing = tuple(filter(_is_kept, absent))[:MAX_GPUS]
+    return _with_gpus(state, context, node, gpus + missing, f"has {len(gpus)} GPUs")
+
+
+def _is_kept(gpu: Gpu) -> bool:
+    """Broken GPUs tend to vanish and to come back with a reboot, which must not put them back into use."""
+    return not gpu.missing or gpu.drained or gpu.state is not GpuState.HEALTHY
 
 
 def _set_state(state: ClusterState, context: Context, command: SetGpuState) -> Change:
@@ -40,7 +47,7 @@ def _set_state(state: ClusterState, context: Context, command: SetGpuState) -> C
     )
     if changed != gpu:
         changed = replace(changed, reason=command.reason, changed_at=context.at)
-    gpus = tuple(changed if one is gpu else one for one in node.gpus or ())
+    gpus = tuple(filter(_is_kept, (changed if one is gpu else one for one in node.gpus or ())))
     return _with_gpus(state, context, node, gpus, f"GPU {gpu.device.index}: {command.reason}")
 
 

@@ -46,6 +46,8 @@ class Gpu(Struct, frozen=True, gc=False, kw_only=True):
     """An operator has taken it out, whatever its state."""
     reason: str = ""
     changed_at: float = 0.0
+    missing: bool = False
+    """Its node no longer finds it. It is listed so that it is still out of use when it comes back."""
 
     @property
     def uuid(self) -> str:
@@ -54,4 +56,34 @@ class Gpu(Struct, frozen=True, gc=False, kw_only=True):
     @property
     def is_usable(self) -> bool:
         """Whether it may be given to a worker."""
-        return self.state is GpuState.HEALTHY and not self.drained
+        return self.state is GpuState.HEALTHY and not self.drained and not self.missing
+
+
+class GpuSample(Struct, frozen=True, gc=False, kw_only=True):
+    """What the driver has last told of a GPU. None: it does not tell that."""
+
+    uuid: str
+    utilization_percent: int | None = None
+    memory_used_bytes: int | None = None
+    ecc_errors: int | None = None
+    """Uncorrectable ones, since the driver was loaded or the GPU was reset."""
+    lost: bool = False
+    """The driver cannot reach it any more."""
+    recovery_action: str = ""
+    """What the driver asks for, such as ``Reset``, ``Reboot`` or ``Drain and Reset``; empty if nothing."""
+
+
+class GpuReadings(Struct, frozen=True, gc=False, kw_only=True):
+    """The outcome of a node's latest query. It travels in reports, and never enters the log."""
+
+    sequence: int = 0
+    """Counts the queries of the node's process."""
+    driver_version: str = ""
+    cuda_version: str = ""
+    """The newest that the driver supports."""
+    samples: tuple[GpuSample, ...] = ()
+    problem: str = ""
+    """Why the query failed. There are then samples only of GPUs that it named as lost."""
+
+    def sample(self, uuid: str) -> GpuSample | None:
+        return next((one for one in self.samples if one.uuid == uuid), None)

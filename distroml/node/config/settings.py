@@ -175,6 +175,14 @@ class NodeSettings(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
             description="maximum number of workers on this node; 0: only vote and serve the API",
         ),
     ] = -1
+    gpu_poll_ms: Annotated[
+        int,
+        Meta(
+            ge=50,
+            le=600_000,
+            description="how often nvidia-smi is asked for the use and health of the GPUs",
+        ),
+    ] = 5000
     labels: Annotated[
         str | dict[str, str | bool | int],
         Meta(

@@ -16,6 +16,7 @@ from distroml.common.host.usage import Usage
 from distroml.common.tasks import cancel_all
 from distroml.consensus.transport.peers import Channel
 from distroml.model import levels
+from distroml.model.nodes.gpus import GpuReadings
 from distroml.model.nodes.inventory import Inventory
 from distroml.model.reports import Condition, NodeReport, Reach, WorkerFact
 from distroml.runtime.control.host_clock import host_time
@@ -46,6 +47,7 @@ class ReporterSources(Struct, frozen=True, kw_only=True):
     state_digest: Callable[[], tuple[int, str]] = lambda: (0, "")
     reach: Callable[[], Reach] = Reach
     inventory: Callable[[], Inventory] = Inventory
+    gpus: Callable[[], GpuReadings | None] = lambda: None
     must_reserve: Callable[[], bool] = lambda: False
     """Whether leaders of the first version are to leave this node's slots alone."""
     unfit: Callable[[], str] = lambda: ""
@@ -164,6 +166,7 @@ class Reporter:
             state_digest=self._sources.state_digest(),
             reach=self._sources.reach(),
             inventory=self._sources.inventory(),
+            gpus=self._sources.gpus(),
             data_cache_bytes=self._sources.data_cache_bytes,
             broken=broken,
             condition=condition,

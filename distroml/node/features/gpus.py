@@ -1,0 +1,99 @@
+"""Keeps the log's list of this node's GPUs equal to what the driver tells."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from typing import Final
+
+from msgspec.structs import replace
+
+from distroml.consensus.proposer import Proposer
+from distroml.consensus.state import ClusterState
+from distroml.errors import DistroMLError
+from distroml.model.commands.gpus import RegisterGpus
+from distroml.model.nodes.gpus import GPU_LEVEL
+from distroml.model.nodes.inventory import Inventory
+from distroml.runtime.accelerators.discovery import GpuDiscovery
+from distroml.runtime.workspace.environments.inventory import count_gpus
+
+RETRY_S: Final = 0.5
+
+_log = logging.getLogger("distroml.node")
+
+
+class NodeGpus:
+    """Proposes ``RegisterGpus`` whenever the two differ."""
+
+    def __init__(
+        self,
+        discovery: GpuDiscovery,
+        *,
+        node: str,
+        incarnation: int,
+        state: Callable[[], ClusterState],
+        proposer: Proposer,
+    ) -> None:
+        self.discovery = discovery
+        self._node, self._incarnation = node, incarnation
+        self._state, self._proposer = state, proposer
+        self._due = asyncio.Event()
+        self._is_gone = not discovery.has_program and count_gpus() == 0
+        """The host has no driver any more, or the node may use none of its GPUs."""
+
+    @property
+    def settled(self) -> bool:
+        """Whether the log has all that the first query could tell."""
+        if not self.discovery.has_program:
+            return True
+        return self.discovery.readings is not None and self._command() is None
+
+    def counted(self, inventory: Inventory) -> Inventory:
+        """The driver knows better than its files how many there are."""
+        devices = self.discovery.devices
+        return replace(inventory, gpus=len(devices)) if devices else inventory
+
+    def check(self) -> None:
+        """The state or the GPUs may have changed."""
+        if self._command() is not None:
+            self._due.set()
+
+    async def run(self, interval_s: float) -> None:
+        """Query the driver at this interval, and register what it tells, until cancelled."""
+        self.discovery.listeners.append(self.check)
+        try:
+            async with asyncio.TaskGroup() as tasks:
+                tasks.create_task(self.discovery.run(interval_s), name="gpu-discovery")
+                await self._register()
+        finally:
+            self.discovery.listeners.remove(self.check)
+
+    async def _register(self) -> None:
+        while True:
+            await self._due.wait()
+            self._due.clear()
+            if (command := self._command()) is not None:
+                await self._propose(command)
+                await asyncio.sleep(RETRY_S)
+                self.check()
+
+    async def _propose(self, command: RegisterGpus) -> None:
+        try:
+            await self._proposer.propose(command)
+        except DistroMLError as error:
+            _log.info("the GPUs are not registered yet: %s", error)
+
+    def _command(self) -> RegisterGpus | None:
+        state, found = self._state(), self.discovery.devices
+        node = state.nodes.get(self._node)
+        if node is None or node.incarnation != self._incarnation or state.level < GPU_LEVEL:
+            return None
+        if node.gpus is None and not found:
+            return None  # it may have those of another vendor
+        if found is None and not self._is_gone:
+            return None  # a failed query does not mean that there are none
+        listed = tuple(one.device for one in node.gpus or () if not one.missing)
+        if listed == (found or ()):
+            return None
+        return RegisterGpus(node=self._node, incarnation=self._incarnation, devices=found or ())

@@ -1,0 +1,162 @@
+"""Finds a node's GPUs, and keeps the latest sample of each."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Callable, Mapping, Sequence
+from typing import Final
+
+from msgspec.structs import replace
+
+from distroml.model.nodes.gpus import MAX_GPUS, GpuDevice, GpuReadings, GpuSample
+from distroml.runtime.accelerators import smi_output
+from distroml.runtime.accelerators.smi import TIMEOUT_S, QueryFailed, Smi, find_program
+from distroml.runtime.accelerators.smi_output import Card
+from distroml.runtime.accelerators.vendors import NVIDIA
+from distroml.runtime.accelerators.visibility import AmbiguousIndexes, hides_all, visible
+from distroml.runtime.wakeups import pause
+
+MAX_RETRY_S: Final = 300.0
+"""Between queries that have never found a GPU: many images have ``nvidia-smi`` on hosts without one."""
+
+_log = logging.getLogger("distroml.node")
+
+
+class GpuDiscovery:
+    """Asks the driver now and then. Where there is no ``nvidia-smi``, it does nothing.
+
+    A GPU that it has seen stays among ``devices`` when the driver loses it, and its sample says so.
+    """
+
+    def __init__(self, environ: Mapping[str, str], *, timeout_s: float = TIMEOUT_S) -> None:
+        self._environ = environ
+        program = None if hides_all(environ) else find_program(environ)
+        self._smi = Smi(program, environ, timeout_s) if program else None
+        self.devices: tuple[GpuDevice, ...] | None = None
+        """Those that this node may use. None: not known."""
+        self.readings: GpuReadings | None = None
+        """None until the first query has ended."""
+        self.listeners: list[Callable[[], None]] = []
+        """Called after each query."""
+        self._cards: dict[str, Card] = {}
+        """The physical GPU of each device, as it was last seen."""
+        self._links: dict[int, tuple[int, ...]] = {}
+        self._cuda_version: str | None = None
+        self._querying = asyncio.Lock()
+
+    @property
+    def has_program(self) -> bool:
+        return self._smi is not None
+
+    async def run(self, interval_s: float) -> None:
+        """Query until cancelled."""
+        pause_s = interval_s
+        while self._smi is not None:
+            await self.refresh()
+            pause_s = interval_s if self.devices else min(2 * pause_s, MAX_RETRY_S)
+            await pause(pause_s)
+
+    async def refresh(self) -> GpuReadings | None:
+        """Query now, after any query that is under way."""
+        if self._smi is None:
+            return None
+        async with self._querying:
+            before = self.readings or GpuReadings()
+            try:
+                readings = await self._query(self._smi)
+            except QueryFailed as error:
+                readings = replace(before, samples=self._lost(error.output), problem=str(error))
+            except AmbiguousIndexes as error:
+                readings = replace(before, problem=str(error))
+            if readings.problem and readings.problem != before.problem:
+                _log.warning("%s", readings.problem)
+            self.readings = replace(readings, sequence=before.sequence + 1)
+        for listener in self.listeners:
+            listener()
+        return self.readings
+
+    async def _query(self, smi: Smi) -> GpuReadings:
+        cards = await smi.cards()
+        instances = await smi.listed() if any(card.is_partitioned for card in cards) else {}
+        if cards and self._cuda_version is None:
+            await self._describe_host(smi, cards)
+        found = {
+            device.uuid: (device, card)
+            for card in cards
+            for device in self._devices_of(card, instances)
+        }
+        known = {one.uuid: one for one in self.devices or ()}
+        for device in self._allowed(found):
+            if device.uuid not in known:
+                _log.info("GPU %d: %s, %s", device.index, device.model, device.uuid)
+            # A sick GPU tells neither its name nor its size, and those behind a lost one may be renumbered.
+            if device.uuid not in known or not known[device.uuid].model:
+                known[device.uuid] = device
+            self._cards[device.uuid] = found[device.uuid][1]
+        responding = {card.device.uuid for card in cards}
+        kept = [  # without what MIG has replaced
+            one
+            for one in known.values()
+            if one.uuid in found or self._cards[one.uuid].device.uuid not in responding
+        ]
+        self.devices = tuple(sorted(kept, key=lambda one: one.index)[:MAX_GPUS])
+        self._cards = {one.uuid: self._cards[one.uuid] for one in self.devices}
+        return GpuReadings(
+            driver_version=next((card.driver_version for card in cards), ""),
+            cuda_version=self._cuda_version or "",
+            samples=tuple(self._sample(one, is_found=one.uuid in found) for one in self.devices),
+        )
+
+    async def _describe_host(self, smi: Smi, cards: Sequence[Card]) -> None:
+        """Once, and without insisting: GPUs can be used without these facts."""
+        self._cuda_version = ""
+        with contextlib.suppress(QueryFailed):
+            self._cuda_version = await smi.cuda_version()
+            self._links = await smi.nvlinks() if len(cards) > 1 else {}
+
+    def _devices_of(self, card: Card, instances: Mapping[str, dict[str, str]]) -> list[GpuDevice]:
+        whole = card.device
+        if not card.is_partitioned:
+            return [replace(whole, links=self._links.get(whole.index, ()))]
+        if whole.uuid not in instances:
+            raise QueryFailed(
+                f"nvidia-smi -L does not list GPU {whole.index}, which has MIG enabled"
+            )
+        return [
+            replace(
+                whole,
+                uuid=uuid,
+                model=f"{whole.model} MIG {profile}",
+                memory_bytes=smi_output.profile_bytes(profile),
+                mig=True,
+            )
+            for uuid, profile in instances[whole.uuid].items()
+        ]
+
+    def _allowed(self, found: Mapping[str, tuple[GpuDevice, Card]]) -> list[GpuDevice]:
+        devices = [device for device, _ in found.values()]
+        if self.devices and NVIDIA.visibility in self._environ:
+            # After a loss the same index may name a GPU of somebody else.
+            return [one for one in devices if one.uuid in self._cards]
+        parents = {uuid: card.device.uuid for uuid, (one, card) in found.items() if one.mig}
+        return visible(devices, parents, self._environ)
+
+    def _sample(self, device: GpuDevice, *, is_found: bool) -> GpuSample:
+        if not is_found:
+            return GpuSample(uuid=device.uuid, lost=True)
+        sample = self._cards[device.uuid].sample
+        if device.mig:  # it shares the faults of its GPU; its own use is not told
+            return replace(
+                sample, uuid=device.uuid, utilization_percent=None, memory_used_bytes=None
+            )
+        return sample
+
+    def _lost(self, output: str) -> tuple[GpuSample, ...]:
+        """All that a failed query tells."""
+        return tuple(
+            GpuSample(uuid=uuid, lost=True)
+            for uuid, card in self._cards.items()
+            if smi_output.names_as_lost(output, card.bus_id)
+        )

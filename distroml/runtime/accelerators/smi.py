@@ -1,0 +1,125 @@
+"""Asks ``nvidia-smi``. A sick driver blocks its callers, even beyond SIGKILL, so the agent never loads its library."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import shutil
+import signal
+from collections.abc import Mapping
+from typing import Final
+
+from distroml.runtime.accelerators import smi_output
+from distroml.runtime.accelerators.smi_output import Card
+
+TIMEOUT_S: Final = 30.0
+"""Without persistence mode each call initializes all GPUs, which takes seconds for each."""
+MAX_OUTPUT_BYTES: Final = 2**20
+MAX_ERROR_CHARS: Final = 200
+_OTHER_PLACES: Final = ("/usr/local/nvidia/bin", "/usr/lib/wsl/lib")
+"""Where GKE and WSL put it."""
+_NEEDED: Final = ("uuid", "index", "name")
+
+
+class QueryFailed(Exception):
+    """The driver did not tell which GPUs there are."""
+
+    def __init__(self, problem: str, output: str = "") -> None:
+        super().__init__(problem)
+        self.output = output
+
+
+def find_program(environ: Mapping[str, str]) -> str | None:
+    places = (environ.get("PATH", os.defpath), *_OTHER_PLACES)
+    return shutil.which("nvidia-smi", path=os.pathsep.join(places))
+
+
+class Smi:
+    """Makes one call at a time. Each raises ``QueryFailed`` if it cannot start or does not end."""
+
+    def __init__(self, program: str, environ: Mapping[str, str], timeout_s: float) -> None:
+        self._program, self._environ, self._timeout_s = program, environ, timeout_s
+        self._fields = list(smi_output.FIELDS)
+        self._child: asyncio.subprocess.Process | None = None
+
+    async def cards(self) -> list[Card]:
+        """All physical GPUs that respond.
+
+        Raises:
+            QueryFailed: also if it printed none, and did not say that there are none.
+        """
+        output = await self._query()
+        found = smi_output.cards(output, self._fields)
+        if smi_output.tells_of_loss(output):
+            # Older drivers give up at the first lost GPU, but list and answer for the others.
+            rest = (await self.listed()).keys() - {card.device.uuid for card in found}
+            if rest:
+                more = await self._query(f"--id={','.join(sorted(rest))}")
+                found += smi_output.cards(more, self._fields)
+            if not found or rest - {card.device.uuid for card in found}:
+                raise _failure(output)
+        if not found and smi_output.NO_DEVICES not in output:
+            raise _failure(output)
+        return sorted(found, key=lambda card: card.device.index)
+
+    async def listed(self) -> dict[str, dict[str, str]]:
+        return smi_output.listed(await self._run("-L"))
+
+    async def nvlinks(self) -> dict[int, tuple[int, ...]]:
+        return smi_output.nvlinks(await self._run("topo", "-m"))
+
+    async def cuda_version(self) -> str:
+        return smi_output.cuda_version(await self._run())
+
+    async def _query(self, *arguments: str) -> str:
+        while True:
+            query = f"--query-gpu={','.join(self._fields)}"
+            output = await self._run(query, "--format=csv,noheader,nounits", *arguments)
+            unknown = smi_output.unknown_field(output)
+            if unknown not in self._fields or unknown in _NEEDED:
+                return output
+            self._fields.remove(unknown)
+
+    async def _run(self, *arguments: str) -> str:
+        """What it printed. Its exit code is of no use: one sick GPU sets it, whatever was told of the others."""
+        if self._child is not None and self._child.returncode is None:
+            raise QueryFailed(f"nvidia-smi (pid {self._child.pid}) hangs in the driver")
+        try:
+            child = self._child = await asyncio.create_subprocess_exec(
+                self._program,
+                *arguments,
+                stdin=asyncio.subprocess.DEVNULL,
+                stdout=asyncio.subprocess.PIPE,
+                stderr=asyncio.subprocess.STDOUT,
+                env=self._environ,
+                start_new_session=True,
+            )
+        except OSError as error:
+            raise QueryFailed(f"{self._program} cannot be started: {error.strerror}") from error
+        try:
+            async with asyncio.timeout(self._timeout_s):
+                output = await _read_all(child)
+                if await child.wait() < 0:  # its output may lack GPUs
+                    raise QueryFailed(f"nvidia-smi was ended by signal {-await child.wait()}")
+        except TimeoutError:
+            raise QueryFailed(f"nvidia-smi did not respond within {self._timeout_s:g} s") from None
+        finally:
+            if child.returncode is None:  # it is not waited for, since it may never end
+                with contextlib.suppress(OSError):
+                    os.killpg(child.pid, signal.SIGKILL)
+        return output.decode(errors="replace")
+
+
+async def _read_all(child: asyncio.subprocess.Process) -> bytes:
+    assert child.stdout is not None
+    try:
+        await child.stdout.readexactly(MAX_OUTPUT_BYTES)
+    except asyncio.IncompleteReadError as ended:
+        return ended.partial
+    raise QueryFailed(f"nvidia-smi printed more than {MAX_OUTPUT_BYTES} bytes")
+
+
+def _failure(output: str) -> QueryFailed:
+    said = " ".join(output.split())[:MAX_ERROR_CHARS] or "(no output)"
+    return QueryFailed(f"nvidia-smi lists no GPU: {said}", output)

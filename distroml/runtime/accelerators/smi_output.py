@@ -1,0 +1,152 @@
+"""Reads what ``nvidia-smi`` prints, for drivers from 450 on."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from distroml.model.nodes.gpus import GpuDevice, GpuSample
+
+FIELDS: Final = (
+    "uuid",
+    "index",
+    "pci.bus_id",
+    "memory.total",
+    "memory.used",
+    "utilization.gpu",
+    "driver_version",
+    "ecc.errors.uncorrected.volatile.total",
+    "mig.mode.current",
+    "compute_cap",
+    "gpu_recovery_action",
+    "name",
+)
+"""Of ``--query-gpu``. The name is last, since it may contain commas. Older drivers lack some."""
+NO_DEVICES: Final = "No devices were found"
+MIB: Final = 2**20
+
+_LOST: Final = re.compile(r"GPU is lost|Unable to determine the device handle|fallen off the bus")
+_NEEDS_RESET: Final = "[GPU requires reset]"
+_UNKNOWN_FIELD: Final = re.compile(r'Field "([^"]+)" is not a valid field')
+_LISTED_GPU: Final = re.compile(r"GPU \d+: .*\(UUID: (GPU-[^)]+)\)")
+_LISTED_INSTANCE: Final = re.compile(r"\s+MIG (\S+)\s+Device\s+\d+: \(UUID: (MIG-[^)]+)\)")
+_ESCAPE: Final = re.compile(r"\x1b\[[0-9;]*m")
+
+
+@dataclass(frozen=True, kw_only=True)
+class Card:
+    """One row of a query: a physical GPU."""
+
+    device: GpuDevice
+    sample: GpuSample
+    bus_id: str
+    driver_version: str
+    capability: tuple[int, int] | None
+    is_partitioned: bool
+    """MIG is enabled, so only its instances can be used."""
+
+
+def cards(output: str, fields: Sequence[str]) -> list[Card]:
+    """The rows of ``--query-gpu`` with ``--format=csv,noheader,nounits``, among any warnings and errors."""
+    rows = (line.split(",", len(fields) - 1) for line in output.splitlines())
+    named = (
+        dict(zip(fields, map(str.strip, row), strict=True))
+        for row in rows
+        if len(row) == len(fields)
+    )
+    return [
+        _card(row) for row in named if row["uuid"].startswith("GPU-") and row["index"].isdecimal()
+    ]
+
+
+def _card(row: dict[str, str]) -> Card:
+    used = _number(row.get("memory.used", ""))
+    capability = re.fullmatch(r"(\d+)\.(\d+)", row.get("compute_cap", ""))
+    action = _text(row.get("gpu_recovery_action", "")).removeprefix("None")
+    return Card(
+        device=GpuDevice(
+            uuid=row["uuid"],
+            index=int(row["index"]),
+            model=_text(row["name"]),
+            memory_bytes=(_number(row.get("memory.total", "")) or 0) * MIB,
+        ),
+        sample=GpuSample(
+            uuid=row["uuid"],
+            utilization_percent=_number(row.get("utilization.gpu", "")),
+            memory_used_bytes=None if used is None else used * MIB,
+            ecc_errors=_number(row.get("ecc.errors.uncorrected.volatile.total", "")),
+            lost=any(map(tells_of_loss, row.values())),
+            recovery_action=action or ("Reset" if _NEEDS_RESET in row.values() else ""),
+        ),
+        bus_id=row.get("pci.bus_id", ""),
+        driver_version=_text(row.get("driver_version", "")),
+        capability=(int(capability[1]), int(capability[2])) if capability else None,
+        is_partitioned=row.get("mig.mode.current") == "Enabled",
+    )
+
+
+def _number(value: str) -> int | None:
+    return int(value) if value.isdecimal() else None
+
+
+def _text(value: str) -> str:
+    """Empty for ``[N/A]``, ``[Not Supported]``, ``[Insufficient Permissions]`` and the like."""
+    return "" if value.startswith("[") or value in ("N/A", "ERR!") else value
+
+
+def unknown_field(output: str) -> str | None:
+    """The field for which the driver has refused a whole query."""
+    found = _UNKNOWN_FIELD.search(output)
+    return found[1] if found else None
+
+
+def tells_of_loss(output: str) -> bool:
+    return _LOST.search(output) is not None
+
+
+def names_as_lost(output: str, bus_id: str) -> bool:
+    """Errors have a PCI domain of four digits, and queries one of eight."""
+    address = bus_id[-len("0000:00:00.0") :].lower()
+    lines = filter(tells_of_loss, output.splitlines())
+    return bool(address) and any(address in line.lower() for line in lines)
+
+
+def listed(output: str) -> dict[str, dict[str, str]]:
+    """From ``-L``: the UUID of each GPU that responds, with the UUID and profile of each of its MIG instances."""
+    found: dict[str, dict[str, str]] = {}
+    instances: dict[str, str] = {}
+    for line in output.splitlines():
+        if gpu := _LISTED_GPU.match(line):
+            instances = found.setdefault(gpu[1], {})
+        elif instance := _LISTED_INSTANCE.match(line):
+            instances[instance[2]] = instance[1]
+    return found
+
+
+def profile_bytes(profile: str) -> int:
+    """The nominal memory of a MIG profile such as ``3g.40gb``. A container may not read the exact size."""
+    found = re.search(r"(\d+)gb", profile)
+    return int(found[1]) * 10**9 if found else 0
+
+
+def nvlinks(output: str) -> dict[int, tuple[int, ...]]:
+    """From ``topo -m``: by index, the GPUs that each one reaches over NVLink."""
+    rows = [line.split() for line in _ESCAPE.sub("", output).splitlines()]
+    header, *matrix = [row for row in rows if row and re.fullmatch(r"GPU\d+", row[0])] or [[]]
+    columns = [int(name[3:]) for name in header if re.fullmatch(r"GPU\d+", name)]
+    return {
+        int(name[3:]): tuple(
+            index
+            for index, cell in zip(columns, cells, strict=False)
+            if re.fullmatch(r"NV\d+", cell)
+        )
+        for name, *cells in matrix
+    }
+
+
+def cuda_version(output: str) -> str:
+    """From the summary: the newest CUDA that the driver supports. Drivers from 610 on call it the UMD version."""
+    found = re.search(r"CUDA (?:UMD )?Version\s*:\s*(\d+\.\d+)", output)
+    return found[1] if found else ""
