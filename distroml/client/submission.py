@@ -19,9 +19,10 @@ from distroml.client.code.ignoring import IGNORE_FILE
 from distroml.client.code.package import Package, pack
 from distroml.client.code.selection import Reason
 from distroml.client.transport.target import default_project
-from distroml.errors import CodeMissing, InvalidSpec
+from distroml.errors import CodeMissing, DistroMLError, InvalidSpec
 from distroml.model.trees import is_name
 from distroml.spec import JobSpec, convert_spec
+from distroml.spec.gpus import NO_GPUS_ASKED, VISIBLE_GPUS
 from distroml.spec.labels import with_plain_tags
 from distroml.spec.launchers import is_accelerate, python_command, without_launcher
 from distroml.spec.scripts import MAY_SPREAD, asks_for_one_node, command_of
@@ -57,6 +58,24 @@ class Submission:
         if old := self.document.get("continues"):
             return [f"Job {old} has no files, so this one begins with its code alone."]
         return []
+
+    async def notes_on_gpus(self, client: AsyncClient) -> list[str]:
+        """For a script that says nothing of GPUs, in a cluster that has some."""
+        document = self.document
+        names = VISIBLE_GPUS in document.get("env", ()) or VISIBLE_GPUS in document.get(
+            "secrets", ()
+        )
+        if (
+            not document.get("script")
+            or names
+            or "gpus_per_worker" in document.get("resources", ())
+        ):
+            return []
+        try:
+            nodes = (await client.nodes())["nodes"]
+        except DistroMLError:
+            return []  # its log says it too
+        return [NO_GPUS_ASKED] if any(one.get("gpus") and one["slots"] for one in nodes) else []
 
     async def send(self, client: AsyncClient) -> types.JobView:
         """Upload the code and submit. Returns the new job."""

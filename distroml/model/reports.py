@@ -237,7 +237,7 @@ class WorkerFact(Struct, frozen=True, gc=False, kw_only=True):
     """How that script failed in the present generation."""
     standby: Standby | None = None
     gpu: str = ""
-    """UUID of the GPU that it has claimed."""
+    """UUID of the GPU that it was given, or else has claimed."""
     data_waiting_s: float = 0.0
     """For how long it, or a process of its own, has been waiting for a registered dataset."""
     data_problem: str = ""

@@ -197,6 +197,7 @@ class Composition:
             stores=config.stores,
             secrets_dir=config.secrets_dir,
             worker_threads=settings.worker_threads,
+            unrequested_gpus=settings.unrequested_gpus,
         )
         stores = Stores(self.copies.store, config.stores)
         self.blobs = Blobs(

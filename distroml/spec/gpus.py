@@ -12,6 +12,10 @@ if TYPE_CHECKING:
     from distroml.spec import JobSpec
 
 VISIBLE_GPUS: Final = "CUDA_VISIBLE_DEVICES"
+NO_GPUS_ASKED: Final = (
+    "This job asks for no GPU, so it may see none of the cluster's. Give each worker one with --gpus-per-worker 1, or "
+    "say that it needs none with --gpus-per-worker 0."
+)
 
 
 def check_gpus(spec: JobSpec) -> None:

@@ -175,7 +175,7 @@ async def _send(client: AsyncClient, submission: Submission, *, stays: bool, as_
         (print_json_line if stays else print_json)(job)
     else:
         say(f"Submitted job {job['job_id']} ({job['name']}): {job['status']}")
-    for line in submission.notes_on(job):
+    for line in (*submission.notes_on(job), *await submission.notes_on_gpus(client)):
         note(line)
     if not stays:
         await _warn_if_unschedulable(client, job)  # one that is followed shows its reason

@@ -8,7 +8,7 @@
 from __future__ import annotations
 
 import argparse
-from typing import Annotated
+from typing import Annotated, Literal
 
 import msgspec
 from msgspec import Meta, Struct
@@ -189,6 +189,12 @@ class NodeSettings(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
             description="labels of this node, matched by a job's node_selector: NAME=VALUE,...; the TOML file also accepts a table"
         ),
     ] = ""
+    unrequested_gpus: Annotated[
+        Literal["free", "none", "all"],
+        Meta(
+            description="which GPUs a job sees that asks for none: free, those that no other job has when it starts; none; or all"
+        ),
+    ] = "free"
     worker_threads: Annotated[int, Meta(ge=1, le=256, description="torch threads per worker")] = 1
     cluster_id: Annotated[
         str, Meta(description="id of the cluster; nodes with a different id are rejected")

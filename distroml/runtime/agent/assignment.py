@@ -4,7 +4,7 @@ for paths.
 A process outlives generations, so each new one is handed to the processes that exist: one that
 already has the rank keeps it, then survivors take their old ranks, then any survivor any rank, then
 spares; only what is left is forked. The order matters: a survivor has the state, a spare has
-everything imported, a fork has neither.
+everything imported, a fork has neither. A process cannot change its GPU, so it only takes a rank that has the same.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ from distroml.model import (
     NodeStatus,
 )
 from distroml.model.reports import WorkerPhase
+from distroml.runtime.agent.gpu_access import GpuAccess, Unrequested
 from distroml.runtime.agent.log_tail import log_path
 from distroml.runtime.control.messages import Join, WorkerPlan
 from distroml.runtime.workspace.secrets import directory_of
@@ -45,6 +46,7 @@ class SupervisorSettings(Struct, frozen=True, kw_only=True):
     stores: StoreSettings = StoreSettings()
     worker_threads: int = 1
     secrets_dir: Path | None = None
+    unrequested_gpus: Unrequested = "free"
 
     @property
     def secrets_root(self) -> Path:
@@ -85,6 +87,11 @@ class Process(Struct, frozen=True, kw_only=True):
     """An earlier agent spawned it, and it never reported to this one which rank it has."""
     usable: bool = True
     """False once it has failed, finished or been killed: it will not join anything any more."""
+    gpu: str = ""
+
+    def fits(self, gpu: str) -> bool:
+        """Whether it can have a place to which this GPU is assigned, or none."""
+        return gpu in ("", self.gpu)
 
     def was_in(self, generation: int) -> bool:
         """Whether it has, or had, a part in a generation."""
@@ -98,6 +105,8 @@ class Duties(Struct, frozen=True, kw_only=True):
     """By rank of the newest generation: the process that has it, None where one is to be forked."""
     spares: tuple[int | None, ...] = ()
     """Spares: processes that wait without a rank, None for each that is to be forked."""
+    spare_gpus: tuple[str, ...] = ()
+    """The GPU of each of them; no entries for a job without assignments."""
     aborted: tuple[int, ...] = ()
     """Survivors of a failed generation: they are to leave its collectives, and wait."""
     retired: tuple[int, ...] = ()
@@ -118,8 +127,9 @@ def duties(
     jobs = {job.run_id: job for job in state.jobs.values() if not job.terminal and job.generation}
     free_slots = own.slots - state.slots_used().get(node, 0)
     shares: dict[str, Duties] = {}
+    access = GpuAccess(state, own)
     for run_id in sorted(jobs, key=lambda run_id: _keeping_order(jobs[run_id])):
-        share = _share(jobs[run_id], own, processes.get(run_id, ()), free_slots)
+        share = _share(jobs[run_id], own, processes.get(run_id, ()), free_slots, access)
         free_slots -= len(share.aborted) + len(share.spares)
         if share != Duties():
             shares[run_id] = share
@@ -184,6 +194,12 @@ def next_join(job: Job, rank: int, process: Process | None = None) -> Join:
     )
 
 
+def gpu_of_rank(job: Job, rank: int) -> str:
+    """In the newest generation; empty if none is assigned."""
+    gpus = job.generation.gpus if job.generation else ()
+    return gpus[rank] if gpus else ""
+
+
 def worker_plan(
     job: Job, worker: int, join: Join | None, settings: SupervisorSettings, control_path: Path
 ) -> WorkerPlan:
@@ -219,10 +235,12 @@ def _keeping_order(job: Job) -> tuple[int, int, str]:
     return (-job.spec.priority, job.submit_index, job.run_id)
 
 
-def _share(job: Job, own: Node, processes: Sequence[Process], free_slots: int) -> Duties:
+def _share(
+    job: Job, own: Node, processes: Sequence[Process], free_slots: int, access: GpuAccess
+) -> Duties:
     assert job.generation is not None  # only such jobs are considered
     if job.status is JobStatus.RECOVERING:
-        return _between_generations(job, own, processes, free_slots)
+        return _between_generations(job, own, processes, free_slots, access)
     if job.status not in ASSIGNED:
         return Duties(retired=tuple(one.worker for one in processes))
     generation = job.generation
@@ -238,16 +256,32 @@ def _share(job: Job, own: Node, processes: Sequence[Process], free_slots: int) -
     ranks |= _presumed(lost - ranks.keys(), processes)
     taken = {worker for worker in ranks.values() if worker is not None}
     left = [one for one in processes if one.worker not in taken]
-    wanted = sum(1 for m in generation.spares if m.node == own.name and own.holds(m))
-    waiting = [one.worker for one in sorted(left, key=_worth) if one.told == 0 and one.usable]
-    spares: tuple[int | None, ...] = (*waiting, *[None] * wanted)[: max(0, min(wanted, free_slots))]
+    gpus = [generation.gpu_of(m) for m in generation.spares if m.node == own.name and own.holds(m)]
+    gpus = [one for one in gpus if not access.is_anothers(one, job)][: max(0, free_slots)]
+    spares = _spares(gpus, left)
     return Duties(
         ranks=ranks,
         spares=spares,
+        spare_gpus=tuple(gpus) if any(gpus) else (),
         retired=tuple(
             one.worker for one in left if one.worker not in spares and not _leaves_later(job, one)
         ),
     )
+
+
+def _spares(gpus: Iterable[str], processes: Sequence[Process]) -> tuple[int | None, ...]:
+    """The best process that waits for each place of a spare, given by its GPU."""
+    waiting = [one for one in sorted(processes, key=_worth) if one.told == 0 and one.usable]
+    return tuple(_take(waiting, gpu) for gpu in gpus)
+
+
+def _take(processes: list[Process], gpu: str) -> int | None:
+    """Remove and name the first that fits."""
+    found = next((one for one in processes if one.fits(gpu)), None)
+    if found is None:
+        return None
+    processes.remove(found)
+    return found.worker
 
 
 def _presumed(missing: Iterable[int], processes: Sequence[Process]) -> dict[int, int]:
@@ -261,9 +295,9 @@ def _presumed(missing: Iterable[int], processes: Sequence[Process]) -> dict[int,
 
 
 def _between_generations(
-    job: Job, own: Node, processes: Sequence[Process], free_slots: int
+    job: Job, own: Node, processes: Sequence[Process], free_slots: int, access: GpuAccess
 ) -> Duties:
-    """The job is RECOVERING: processes with state stay, unless their slots were given away.
+    """The job is RECOVERING: processes with state stay, unless their slots or GPUs were given away.
 
     Dead processes are remembered, because the shards that they reported may still be committed.
     """
@@ -273,6 +307,7 @@ def _between_generations(
         if one.usable
         and own.status is not NodeStatus.LOST
         and not job.is_to_blame(own.name, one.worker)
+        and not access.is_anothers(one.gpu, job)
     ][: max(0, free_slots)]
     return Duties(
         aborted=tuple(staying),
@@ -281,12 +316,13 @@ def _between_generations(
 
 
 def _ranks(
-    job: Job, own: Node, mine: Iterable[Member], processes: Sequence[Process]
+    job: Job, own: Node, mine: Sequence[Member], processes: Sequence[Process]
 ) -> dict[int, int | None]:
     generation = job.generation
     assert generation is not None
     number = generation.number
     ranks: dict[int, int | None] = dict.fromkeys((member.rank for member in mine), None)
+    gpus = {member.rank: generation.gpu_of(member) for member in mine}
     # A dead process keeps its rank, and the one before a planned change too: the coordinator decides what follows.
     since = job.outgoing.number if job.outgoing and generation.planned else number
 
@@ -297,7 +333,9 @@ def _ranks(
     for one in sorted(processes, key=lambda one: (one.told, one.usable, one.worker)):
         rank = rank_of(one)
         rejoins = rank in generation.joining and one.told < number
-        if one.told >= since and rank in ranks and not rejoins:
+        # One that never said which GPU it has is presumed to have the right one.
+        fits = not one.gpu or one.fits(gpus.get(rank, ""))
+        if one.told >= since and rank in ranks and not rejoins and fits:
             ranks[rank] = one.worker
     able = [one for one in processes if one.usable and one.told < number]
     if generation.planned and job.outgoing:
@@ -307,22 +345,24 @@ def _ranks(
         new = [one for one in able if one.told == 0 or (one.told > since and not one.was_in(since))]
         staying = {rank: one for rank, one in ranks.items() if rank not in generation.joining}
         joining = {rank: one for rank, one in ranks.items() if rank in generation.joining}
-        return _filled(staying, moving) | _filled(joining, new)
-    return _filled(ranks, [one for one in able if not job.is_to_blame(own.name, one.worker)])
+        return _filled(staying, moving, gpus) | _filled(joining, new, gpus)
+    return _filled(ranks, [one for one in able if not job.is_to_blame(own.name, one.worker)], gpus)
 
 
-def _filled(ranks: Mapping[int, int | None], able: Sequence[Process]) -> dict[int, int | None]:
+def _filled(
+    ranks: Mapping[int, int | None], able: Sequence[Process], gpus: Mapping[int, str]
+) -> dict[int, int | None]:
     """Give each unclaimed rank to the best eligible process."""
     filled = dict(ranks)
     left = {one.worker: one for one in able if one.worker not in ranks.values()}
     for one in sorted(left.values(), key=lambda one: (-one.told, one.worker)):
-        if one.told > 0 and filled.get(one.rank, one.worker) is None and one.rank in filled:
+        is_open = one.rank in filled and filled[one.rank] is None
+        if one.told > 0 and is_open and one.fits(gpus[one.rank]):
             filled[one.rank] = one.worker
             del left[one.worker]
     others = sorted(left.values(), key=_worth)
     for rank in sorted(rank for rank, worker in filled.items() if worker is None):
-        if others:
-            filled[rank] = others.pop(0).worker
+        filled[rank] = _take(others, gpus[rank])
     return filled
 
 

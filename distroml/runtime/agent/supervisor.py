@@ -15,6 +15,7 @@ import contextlib
 import time
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
+from itertools import zip_longest
 from pathlib import Path
 
 import msgspec
@@ -23,7 +24,15 @@ from distroml.common.tasks import cancel_all
 from distroml.consensus.state import ClusterState
 from distroml.model import CheckpointStatus, Job
 from distroml.model.reports import NodeReport, ProgramEnd, WorkerFact, WorkerPhase
-from distroml.runtime.agent.assignment import Process, SupervisorSettings, duties, next_join
+from distroml.runtime.agent.assignment import (
+    Duties,
+    Process,
+    SupervisorSettings,
+    duties,
+    gpu_of_rank,
+    next_join,
+)
+from distroml.runtime.agent.gpu_access import GpuAccess
 from distroml.runtime.agent.processes.confinement import Confinement
 from distroml.runtime.agent.processes.exits import Exits
 from distroml.runtime.agent.processes.local_worker import LocalWorker
@@ -248,6 +257,18 @@ class Supervisor:
         shares = duties(
             state, self._settings.node, self._settings.incarnation, self._roster.processes()
         )
+        if shares:
+            self._carry_out(state, jobs, shares)
+        if len(self._keys):
+            self._keys.forget({run_id: job.generation_number for run_id, job in jobs.items()})
+
+    def _carry_out(
+        self, state: ClusterState, jobs: Mapping[str, Job], shares: Mapping[str, Duties]
+    ) -> None:
+        own = state.nodes[self._settings.node]
+        access = GpuAccess(state, own, self._settings.unrequested_gpus)
+        for run_id in shares.keys() & jobs.keys() if own.gpus else ():
+            self._confinement.allow_gpus(jobs[run_id], access)
         for run_id, share in shares.items():  # before anything is spawned on their slots
             for worker in share.retired:
                 self._exits.retire((run_id, worker))
@@ -255,12 +276,10 @@ class Supervisor:
             for worker in share.aborted:
                 self._workers[run_id, worker].abort()
             for rank, worker_or_none in share.ranks.items():
-                self._assign(jobs[run_id], rank, worker_or_none)
-            for spare in share.spares:
+                self._assign(jobs[run_id], rank, worker_or_none, access)
+            for spare, gpu in zip_longest(share.spares, share.spare_gpus):
                 if spare is None:
-                    self._spawn(jobs[run_id], None)
-        if len(self._keys):
-            self._keys.forget({run_id: job.generation_number for run_id, job in jobs.items()})
+                    self._spawn(jobs[run_id], None, gpu or "", access)
 
     def facts(self) -> tuple[WorkerFact, ...]:
         """Everything known of the local workers, those of ended generations too while they live."""
@@ -285,13 +304,13 @@ class Supervisor:
             if (fact.run_id, fact.generation, fact.rank) in concerned and local.link is not None:
                 local.link.send(news)
 
-    def _assign(self, job: Job, rank: int, worker: int | None) -> None:
+    def _assign(self, job: Job, rank: int, worker: int | None, access: GpuAccess) -> None:
         """Have a process be this rank of the job's newest generation."""
         if worker is None:
-            self._spawn(job, self._next_join(job, rank))
+            self._spawn(job, self._next_join(job, rank, access), gpu_of_rank(job, rank), access)
             return
         local = self._workers[job.run_id, worker]
-        join = self._next_join(job, rank, local.process)
+        join = self._next_join(job, rank, access, local.process)
         if local.is_silent:
             local.presume(join)
             self._changed()
@@ -318,9 +337,14 @@ class Supervisor:
                 {c.step for c in job.checkpoints if c.status is CheckpointStatus.COMMITTED}
             )
 
-    def _next_join(self, job: Job, rank: int, process: Process | None = None) -> Join:
-        join = next_join(job, rank, process)
-        return msgspec.structs.replace(join, host=self._rank_host())
+    def _next_join(
+        self, job: Job, rank: int, access: GpuAccess, process: Process | None = None
+    ) -> Join:
+        join, gpu = next_join(job, rank, process), gpu_of_rank(job, rank)
+        visible, note = access.visible(job, gpu), access.note_for(job, gpu)
+        return msgspec.structs.replace(
+            join, host=self._rank_host(), visible_gpus=visible, gpu_note=note
+        )
 
     def _tell(self, local: LocalWorker, job: Job, join: Join, keys: Mapping[str, bytes]) -> None:
         if local.told != join.generation:
@@ -330,8 +354,9 @@ class Supervisor:
             local.send_keys(keys)
             self._changed()
 
-    def _spawn(self, job: Job, join: Join | None) -> None:
-        self._starts.spawn(self._spawner, job, self._state.project(job.project), join)
+    def _spawn(self, job: Job, join: Join | None, gpu: str, access: GpuAccess) -> None:
+        project = self._state.project(job.project)
+        self._starts.spawn(self._spawner, job, project, join, gpu, access.visible(job, gpu))
 
     # --- messages from the forkserver ---
 

@@ -74,6 +74,10 @@ class Join(Struct, frozen=True, tag=True, kw_only=True):
     """The node of each rank, for adapters and scripts alike; empty if that is not known."""
     owners: tuple[int, ...] = ()
     """The rank that computes each logical shard; empty: they are dealt out in order."""
+    visible_gpus: tuple[str, ...] | None = None
+    """The UUIDs that a script sees, by local rank if they are its job's; None: all that the node sees."""
+    gpu_note: str = ""
+    """What the script's log is to say about that."""
 
     @property
     def steps_done(self) -> int:
@@ -119,6 +123,10 @@ class WorkerPlan(Struct, frozen=True, kw_only=True):
     datasets: tuple[PinnedDataset, ...] = ()
     """The registered datasets that the job trains on."""
     arithmetic: int = NEWEST_ARITHMETIC
+    gpu: str = ""
+    """UUID of the GPU that it has for all of its life; empty if none is assigned."""
+    visible_gpus: tuple[str, ...] | None = None
+    """What an adapter sees, as in ``Join``. CUDA reads that once."""
 
     def store_for(self, name: str) -> str:
         """The store that the worker uses for the one so named. In a sandbox, the agent copies to and from the real one."""
@@ -150,6 +158,8 @@ class Hello(Struct, frozen=True, tag=True, kw_only=True):
     step: int = 0
     secrets: tuple[str, ...] = ()
     """What is to be masked in its output; the node may have other values by now."""
+    gpu: str = ""
+    """As in its plan."""
 
 
 class Rendezvous(Struct, frozen=True, tag=True, kw_only=True):

@@ -135,7 +135,7 @@ def prepare(
     seed_all(seed, "adapter")
     is_adapter.set()
     adapter = load_adapter(plan.spec, has_datasets=bool(plan.datasets))
-    adapter.device = prepare_device(plan.spec.backend)
+    adapter.device = prepare_device(plan.spec.backend, plan.gpu, plan.visible_gpus or ())
     adapter.init_distributed(plan)
     found = {name: generators_of_module(one) for name, one in loaded().modules.items()}
     keep_generators(adapter=adapter, modules={name: one for name, one in found.items() if one})

@@ -40,7 +40,18 @@ _Result = TypeVar("_Result")
 Script = str | os.PathLike[str]
 """A file such as ``train.py``, or a command such as ``torchrun --nproc-per-node 4 train.py``."""
 _FUNCTION_FIRST = frozenset(
-    {"project", "tags", "notes", "group", "webhook", "tracking", "after", "hang_limit_s"}
+    {
+        "project",
+        "tags",
+        "notes",
+        "group",
+        "webhook",
+        "tracking",
+        "after",
+        "hang_limit_s",
+        "gpus_per_worker",
+        "gpu_model",
+    }
 )
 """Options that are arguments wherever the function takes them, as they were before jobs had such options."""
 
@@ -52,6 +63,8 @@ class Options(TypedDict, total=False):
     min_workers: int
     nodes: int
     """1: all workers on one node, also after a failure."""
+    gpus_per_worker: int
+    gpu_model: str
     name: str
     code: str | os.PathLike[str] | None
     """The directory that is shipped; default: the current one. None: no files."""
@@ -99,7 +112,8 @@ def submit(target: Script | Callable[..., Any], /, *args: Any, **options: Any) -
         args: its arguments.
         options: workers, min_workers, nodes, name, code, env, secrets, environment, on_restart,
             keep, standby, max_restarts, time_limit_s, priority, url and quiet are about the job.
-            So are project, tags, notes, group, webhook, tracking, after and hang_limit_s, unless the function takes them.
+            So are project, tags, notes, group, webhook, tracking, after, hang_limit_s, gpus_per_worker and gpu_model,
+            unless the function takes them.
             Other keywords are arguments of the function.
 
     Raises:
@@ -129,6 +143,7 @@ class Template:
         self._target, self._args = target, args
         self._client = client_for(options.pop("url", None))
         self._quiet = options.pop("quiet", False)
+        self._has_submitted = False
         if callable(target):
             self._prepared = _of_function(target, described(options, base or {}))
             _check_no_clash(target, args, [name for name in keywords if name in known])
@@ -173,6 +188,10 @@ class Template:
         if number is None:
             for note in self._prepared.notes_on(job):
                 self.tell(note)
+        if not self._quiet and not self._has_submitted:
+            for note in run_on(self._client, self._prepared.notes_on_gpus):
+                self.tell(note)
+        self._has_submitted = True
         return Job(job["job_id"], url=self._client.urls)
 
     def _send(self, document: Json, package: Package | None, implied: Json) -> types.JobView:
@@ -225,7 +244,9 @@ def described(options: Mapping[str, Any], base: Json) -> Json:
     if isinstance(document.get("after"), Job):
         document["after"] = document["after"].id
     resources = base.get("resources", {}) | {
-        name: document.pop(name) for name in ("workers", "min_workers") if name in document
+        name: document.pop(name)
+        for name in ("workers", "min_workers", "gpus_per_worker", "gpu_model")
+        if name in document
     }
     if "nodes" in document:
         resources = with_nodes(resources, document.pop("nodes"))

@@ -23,6 +23,7 @@ from distroml.common.host.isolation.system_calls import (
     MS_NOEXEC,
     MS_NOSUID,
     MS_REC,
+    MS_REMOUNT,
     call,
     mount,
     unshare_mounts,
@@ -78,6 +79,9 @@ def problem_with(sandbox: Sandbox, environ: dict[str, str]) -> str:
 
 
 def _arrange(sandbox: Sandbox) -> None:
+    for device, copy in sandbox.devices.items():
+        mount(copy, device, MS_BIND)
+        mount("none", device, MS_REMOUNT | MS_BIND | MS_NOSUID | MS_NOEXEC)  # without its nodev
     wanted = {path: path for path in sandbox.shown if os.path.isdir(path)} | sandbox.replaced
     real = {os.path.realpath(target): source for target, source in wanted.items()}
     # Parents first, and what a link leads to before the link.

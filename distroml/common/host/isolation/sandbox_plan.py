@@ -26,3 +26,5 @@ class Sandbox(Struct, frozen=True, kw_only=True):
     shown: tuple[str, ...] = ()
     """Directories that can be reached even below one that is hidden, replaced or closed to the user. Their own modes
     still apply."""
+    devices: dict[str, str] = {}
+    """By path: the device file that appears there."""

@@ -8,6 +8,7 @@ from pathlib import Path
 
 CLONE_NEWNS, CLONE_NEWUSER = 0x20000, 0x10000000
 MS_NOSUID, MS_NODEV, MS_NOEXEC, MS_BIND, MS_REC, MS_SLAVE = 2, 4, 8, 1 << 12, 1 << 14, 1 << 19
+MS_REMOUNT = 32
 
 _LIBC = ctypes.CDLL(None, use_errno=True)
 

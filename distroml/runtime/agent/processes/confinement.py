@@ -8,10 +8,11 @@ import msgspec
 from msgspec.structs import replace
 
 from distroml.common.host.limits import ChildGroups
-from distroml.model import trees
+from distroml.model import Job, trees
 from distroml.model.projects import Project
 from distroml.model.reports import ProgramEnd, ShardFact, WorkerFact
 from distroml.runtime.agent.assignment import SupervisorSettings
+from distroml.runtime.agent.gpu_access import GpuAccess
 from distroml.runtime.agent.processes.local_worker import LocalWorker
 from distroml.runtime.agent.processes.worker_facts import ProtocolViolation
 from distroml.runtime.agent.processes.worker_limits import WorkerLimits, limits_of
@@ -48,6 +49,11 @@ class Confinement:
             plan = self._sandboxes.confine(plan)
         limits = limits_of(plan.spec.resources, project)
         return replace(plan, cgroups=self.limits.make(plan.worker, limits))
+
+    def allow_gpus(self, job: Job, access: GpuAccess) -> None:
+        """Before its workers are spawned, or told of a neighbour."""
+        if self._sandboxes is not None:
+            self._sandboxes.gpu_files.allow(job.run_id, access.allowed(job))
 
     def is_genuine(self, link: WorkerLink, local: LocalWorker) -> bool:
         """Whether a connection is that of the worker which it names. It may come before the worker's pid is known."""

@@ -109,6 +109,7 @@ class LocalWorker:
         self._ranks = {hello.generation: hello.rank}
         phase = WorkerPhase.CONNECTING if hello.generation > 0 else WorkerPhase.SPARE
         self.update(generation=hello.generation, rank=hello.rank, step=hello.step, phase=phase)
+        self.update(gpu=hello.gpu[: worker_facts.MAX_GPU_CHARS])
 
     def presume(self, join: Join) -> None:
         """Treat a process that ended without a message as the rank that nobody else has, so that this rank's end is
@@ -147,6 +148,7 @@ class LocalWorker:
             phase=fact.phase,
             alive=self.alive,
             silent=self.is_silent,
+            gpu=fact.gpu,
             usable=self.alive and not ending and fact.failure is None and fact.outcome is None,
         )
 

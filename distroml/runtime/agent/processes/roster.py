@@ -42,12 +42,14 @@ class Roster:
         counts a process of which nothing is known."""
         self.workers: dict[WorkerId, LocalWorker] = {}
 
-    def spawned(self, job: Job, join: Join | None, now_s: float) -> tuple[WorkerPlan, LocalWorker]:
+    def spawned(
+        self, job: Job, join: Join | None, now_s: float, gpu: str = ""
+    ) -> tuple[WorkerPlan, LocalWorker]:
         """A worker that is about to be forked, without a rank where ``join`` is None."""
         self._spawns += 1
         worker = self._settings.incarnation * WORKERS_PER_INCARNATION + self._spawns
         plan = worker_plan(job, worker, join, self._settings, self._control_path)
-        plan = replace(plan, secrets=look_up_for(plan))
+        plan = replace(plan, secrets=look_up_for(plan), gpu=gpu)
         fact = WorkerFact(
             job_id=plan.job_id,
             run_id=plan.run_id,
@@ -57,6 +59,7 @@ class Roster:
             phase=WorkerPhase.SPAWNING,
             step=job.generation.resume_step if job.generation and join else 0,
             started_at=host_time(),
+            gpu=gpu,
         )
         local = LocalWorker(fact, Path(plan.log_path), now_s, join)
         self.workers[plan.run_id, worker] = local

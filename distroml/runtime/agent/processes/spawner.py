@@ -47,6 +47,7 @@ from distroml.runtime.coordinator.lifecycle.failure_cause import signal_name
 from distroml.runtime.workspace.isolation.sandboxes import Sandboxes
 from distroml.runtime.workspace.secrets import without_secrets
 from distroml.spec import JobSpec
+from distroml.spec.gpus import VISIBLE_GPUS
 from distroml.spec.scripts import variables_of
 
 RESTART = Backoff(first_s=0.2, limit_s=10.0)
@@ -182,6 +183,8 @@ class Spawner:
         if self._writer is None or not self.ready:
             raise RuntimeError("the forkserver is not ready")
         env = {} if plan.spec.script else variables_of(plan.spec.env)
+        if plan.visible_gpus is not None and not plan.spec.script:
+            env[VISIBLE_GPUS] = ",".join(plan.visible_gpus)
         if plan.traceparent:  # a script inherits it from its worker
             env.setdefault(TRACEPARENT, plan.traceparent)
         if self._level < NEWEST:  # an earlier version started it, which knows fewer fields

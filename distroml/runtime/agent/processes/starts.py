@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from distroml.errors import InvalidSpec
 from distroml.model import Job
 from distroml.model.projects import Project
@@ -38,11 +40,20 @@ class Starts:
         self._confinement, self._exits = confinement, exits
         self._started, self._changed, self._monotonic = started, changed, monotonic
 
-    def spawn(self, spawner: Spawner, job: Job, project: Project | None, join: Join | None) -> None:
+    def spawn(
+        self,
+        spawner: Spawner,
+        job: Job,
+        project: Project | None,
+        join: Join | None,
+        gpu: str,
+        visible_gpus: tuple[str, ...] | None,
+    ) -> None:
         """Ask for a worker, or without ``join`` for a spare, if the forkserver is ready."""
         if not spawner.ready_for(job.spec):
             return
-        plan, local = self._roster.spawned(job, join, self._monotonic())
+        plan, local = self._roster.spawned(job, join, self._monotonic(), gpu)
+        plan = replace(plan, visible_gpus=visible_gpus)
         path = Path(plan.log_path)
         try:
             path.parent.mkdir(parents=True, exist_ok=True)

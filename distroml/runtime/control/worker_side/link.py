@@ -384,6 +384,7 @@ def hello_of(plan: WorkerPlan, join: Join | None, step: int) -> Hello:
         rank=join.rank if join else 0,
         step=step,
         secrets=tuple(plan.secrets.values()),
+        gpu=plan.gpu,
     )
 
 

@@ -23,6 +23,8 @@ from distroml.model import ADMITTED, ASSIGNED, Job, Preemption, levels
 from distroml.model.commands.pausing import ClaimSlots, PreemptRun
 from distroml.model.projects import Project
 from distroml.runtime.coordinator.decisions import Decision, Turn
+from distroml.runtime.coordinator.gpu_allocation.pools import GpuNeed
+from distroml.runtime.coordinator.gpu_allocation.room import GpuRoom
 from distroml.runtime.coordinator.monitoring.facts import admitted_s
 from distroml.runtime.coordinator.monitoring.worker_versions import by_version
 from distroml.runtime.coordinator.scheduling.capacity import Capacities, Capacity
@@ -41,25 +43,32 @@ class _Gap(Struct, frozen=True, kw_only=True):
     wanted: Usage
     project: Project
     used: Usage
+    room: GpuRoom | None = None
+    """For a job that is to be given GPUs; it lacks ``slots`` but for what this has."""
 
     @property
     def is_closed(self) -> bool:
-        return self.slots <= 0 and not exceeded(self.project.quota, self.wanted, self.used)
+        lacking = self.slots - (self.room.ranks if self.room else 0)
+        return lacking <= 0 and not exceeded(self.project.quota, self.wanted, self.used)
 
     def slots_of(self, job: Job) -> int:
+        """What the job has of that which is lacking."""
+        if self.room is not None:
+            return self.room.gpus_of(job).total()
         members = job.generation.members if job.generation else ()
         return sum(member.node in self.nodes for member in members)
 
     def without(self, job: Job) -> _Gap:
         """What is left of it once ``job`` has gone."""
-        return replace(
-            self, slots=self.slots - self.slots_of(job), used=self.used - self._quota_of(job)
-        )
+        return replace(self._freed(job, 1), used=self.used - self._quota_of(job))
 
     def with_back(self, job: Job) -> _Gap:
-        return replace(
-            self, slots=self.slots + self.slots_of(job), used=self.used + self._quota_of(job)
-        )
+        return replace(self._freed(job, -1), used=self.used + self._quota_of(job))
+
+    def _freed(self, job: Job, sign: int) -> _Gap:
+        if self.room is not None:
+            return replace(self, room=self.room.changed(job, sign))
+        return replace(self, slots=self.slots - sign * self.slots_of(job))
 
     def _quota_of(self, job: Job) -> Usage:
         return usage_of(job) if job.project == self.project.name else Usage()
@@ -86,9 +95,11 @@ def preempt(turn: Turn) -> dict[str, list[Decision]]:
     for head, candidates, excess in _attempts(turn, leaving):
         request = head.request
         usable = _pools(turn, request, capacities.of(request), taken)
-        choices = (
-            _victims(gap, candidates, excess) for gap in _gaps(plan, head, usable, leaving.values())
-        )
+        gaps = _gaps(plan, head, usable, leaving.values())
+        if request.need is not None:
+            needs = capacities.by_model(request)
+            gaps = (_for_gpus(turn, head, gap, need, taken) for gap in gaps for need in needs)
+        choices = (_victims(gap, candidates, excess) for gap in gaps)
         possible = [one for one in choices if one is not None]
         if victims := min(possible, key=partial(_cost, request), default=None):
             waiter = next(job for job in turn.active if job.job_id == head.request.job_id)
@@ -167,6 +178,29 @@ def _gaps(
             project=tenant.project,
             used=used,
         )
+
+
+def _for_gpus(turn: Turn, head: Head, gap: _Gap, need: GpuNeed, taken: Counter[str]) -> _Gap:
+    """The gap of a job that needs a GPU with each slot. As with slots, those of processes that have yet to exit count as free."""
+    hosts = [host for host in turn.survey.hosts if host.node in gap.nodes]
+    suitable = {
+        host.node: frozenset(one.uuid for one in host.gpus.suitable(need))
+        for host in hosts
+        if host.gpus is not None
+    }
+    slots = {host.node: 0 if head.behind else host.slots - taken[host.node] for host in hosts}
+    room = GpuRoom(slots, suitable, {node: len(uuids) for node, uuids in suitable.items()})
+    staying = [job for job in turn.active if job.status in ASSIGNED and not _is_leaving(job)]
+    held = sum(map(room.gpus_of, staying), Counter[str]())
+    for placed in (*turn.schedule.placements.values(), *turn.changes.values()):
+        new = (
+            pair
+            for pair in zip(placed.members, placed.gpus, strict=False)
+            if pair[0].rank in placed.joining
+        )
+        held.update(one.node for one, uuid in new if uuid in suitable.get(one.node, ()))
+    gpus = {node: 0 if head.behind else free - held[node] for node, free in room.gpus.items()}
+    return replace(gap, slots=head.request.least, room=replace(room, gpus=gpus))
 
 
 def _taken(turn: Turn) -> Counter[str]:

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import functools
+import math
 from collections.abc import Mapping, Sequence, Set
+from fractions import Fraction
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -29,7 +31,7 @@ from distroml.runtime.coordinator.scheduling.queue_window import present_part
 
 class Demand(NamedTuple):
     slots: int
-    """Those in use and those that jobs lack."""
+    """Those in use and those that jobs lack. A GPU counts with all the slots that nodes have for each of theirs."""
     one_node: list[int]
     """For each of these jobs that waits for slots on one node, the fewest that it needs; those that recover first."""
 
@@ -94,13 +96,21 @@ def demand_of(
     jobs: dict[str, list[Job]] = {project: [] for project in tenants}
     for job in active:
         jobs[job.project].append(job)
-    slots, waiting = 0, [job for job in active if job.status is JobStatus.RECOVERING]
+    total, waiting = Usage(), [job for job in active if job.status is JobStatus.RECOVERING]
     for name, own in jobs.items():
         wanted, starting = _of_project(tenants[name], own, max_slots, per_node)
-        slots += wanted
+        total += wanted
         waiting += starting
     resources = (job.spec.resources for job in waiting)
+    slots = max(total.slots, math.ceil(total.gpus * _slots_per_gpu(state)))
     return Demand(min(max_slots, slots), [one.fewest for one in resources if one.one_node])
+
+
+def _slots_per_gpu(state: ClusterState) -> Fraction:
+    """Of the nodes whose GPUs are known. Otherwise jobs that wait for GPUs beside free slots would ask for no node."""
+    nodes = [node for node in state.nodes.values() if node.gpus and node.slots]
+    gpus = sum(len(node.gpus or ()) for node in nodes)
+    return Fraction(sum(node.slots for node in nodes), gpus) if gpus else Fraction(1)
 
 
 def _fits_no_new_node(job: Job, per_node: int) -> bool:
@@ -110,10 +120,10 @@ def _fits_no_new_node(job: Job, per_node: int) -> bool:
 
 def _of_project(
     tenant: Tenant, jobs: list[Job], max_slots: int, per_node: int
-) -> tuple[int, list[Job]]:
-    """Its slots, and the jobs that would start. In the scheduler's order: those start, then all grow and get their spares."""
+) -> tuple[Usage, list[Job]]:
+    """What it would use, and the jobs that would start. In the scheduler's order: those start, then all grow and get their spares."""
     if tenant.full:
-        return tenant.used.slots, []
+        return tenant.used, []
     used, starting = tenant.used, []
     sizes = [(job, usage_of(job).slots) for job in jobs if job.status in LIMITABLE]
     for job in (job for job in jobs if job.status is JobStatus.QUEUED and not job.awaits):
@@ -127,7 +137,7 @@ def _of_project(
         sizes.append((job, least.slots))
     for job, slots in sizes:
         used += _growth(tenant, used, job, slots, per_node)
-    return used.slots, starting
+    return used, starting
 
 
 def _growth(tenant: Tenant, used: Usage, job: Job, slots: int, per_node: int) -> Usage:

@@ -8,6 +8,7 @@ import signal
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
+from distroml.runtime.accelerators.locks import claim, lock_directory
 from distroml.runtime.control.messages import Join, WorkerPlan
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.control.worker_side.link import ControlLink
@@ -48,6 +49,8 @@ class ProcessManager:
         self._python = ""
         self._variables: dict[str, str] = {}
         self._terminated_all = False
+        self._gpu_lock: tuple[int, ...] = ()
+        self._gpu_note = ""
         self.launch: Launch | None = None
         """How the script was last started."""
         self.was_told_to_resume = False
@@ -78,6 +81,8 @@ class ProcessManager:
     def prepare(self, join: Join, check: Callable[[], None], restart: Restart) -> None:
         """Return when no rank's node runs anything of an earlier generation, and all have the same folder."""
         await_earlier_processes(self._root, join.generation, check)
+        if self._plan.gpu and not self._gpu_lock:
+            self._gpu_lock = (claim(lock_directory(), [self._plan.gpu], check=check).descriptor,)
         self.view = self._same_path.view(self._variables, check)
         if join.generation > 1 or join.node_count > 1:
             self._same_path.warn()
@@ -96,6 +101,9 @@ class ProcessManager:
         if self.program is not None:
             self.program.tenancy.begin(join.generation)
             return self.program
+        if join.local_rank == 0 and join.gpu_note not in ("", self._gpu_note):
+            say(f"distroml: {join.gpu_note}")
+        self._gpu_note = join.gpu_note
         spec, restarts = self._plan.spec, join.generation > 1
         may_resume = restarts or spec.continues is not None
         # A pattern shows by itself whether there is a save, which may lie outside of the folder.
@@ -159,8 +167,11 @@ class ProcessManager:
         spec = self._plan.spec
         words = command_of(spec.script or "")
         words = [word.replace(LOCAL_RANK, str(join.local_rank)) for word in words]
+        has_accelerator = any(map(os.path.exists, _ACCELERATORS))
+        if join.visible_gpus is not None:
+            has_accelerator = bool(join.visible_gpus)
         usual = torchrun_env.defaults(
-            join, interface_of(join.host), has_accelerator=any(map(os.path.exists, _ACCELERATORS))
+            join, interface_of(join.host), has_accelerator=has_accelerator
         )
         environment = usual | self._variables | torchrun_env.of_rank(self._plan, join)
         return Launch(
@@ -169,4 +180,5 @@ class ProcessManager:
             self.folder.path,
             bool(spec.on_restart),
             self.view,
+            self._gpu_lock,
         )

@@ -37,6 +37,8 @@ class Launch(Struct, frozen=True):
     """Whether arguments may be added to the command when it starts (``on_restart``)."""
     mounted: View | None = None
     """Where the process sees ``folder``; None: at its real path."""
+    locks: tuple[int, ...] = ()
+    """Descriptors that it inherits: its GPU stays locked until it is gone, also if its worker goes first."""
 
     @property
     def view(self) -> View:
@@ -172,7 +174,11 @@ class Program:
         self.tenancy.end()
 
     def _spawn(
-        self, variables: Mapping[str, str], words: Sequence[str] = (), **options: Any
+        self,
+        variables: Mapping[str, str],
+        words: Sequence[str] = (),
+        pass_fds: Sequence[int] = (),
+        **options: Any,
     ) -> None:
         launch = self.launch
         _check_file(launch)
@@ -187,6 +193,7 @@ class Program:
                 [*launch.command, *words],
                 env={**launch.environment, **own, **variables},
                 stdin=subprocess.DEVNULL,
+                pass_fds=(*pass_fds, *launch.locks),
                 **options,
             )
         except OSError as error:

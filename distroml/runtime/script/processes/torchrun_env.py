@@ -14,6 +14,7 @@ from distroml.runtime.control.messages import Join, WorkerPlan
 from distroml.runtime.control.protocol import FILLED_IN
 from distroml.runtime.datasets.cache.address import variables_of
 from distroml.runtime.script import deadline
+from distroml.spec.gpus import VISIBLE_GPUS
 
 LATE: Final = (
     "MASTER_ADDR",
@@ -50,7 +51,8 @@ def inherited(environ: Mapping[str, str], python: str) -> dict[str, str]:
 def of_rank(plan: WorkerPlan, join: Join) -> dict[str, str]:
     """What stays the same for as long as a rank has its place."""
     rank, size = str(join.rank), str(join.world_size)
-    return {
+    gpus = {} if join.visible_gpus is None else {VISIBLE_GPUS: ",".join(join.visible_gpus)}
+    return gpus | {
         "RANK": rank,
         "LOCAL_RANK": str(join.local_rank),
         "WORLD_SIZE": size,

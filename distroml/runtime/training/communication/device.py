@@ -1,22 +1,17 @@
 """Where a worker computes: on the host's processor, or with ``backend: nccl`` on a GPU that nobody else has.
 
-A GPU is claimed by a lock on a file of its name, which the kernel lets go of with the process, however that ends. So
-nobody has to keep account of GPUs, and the workers of several agents on one host do not take each other's. Nothing here
+The agent names that GPU. Where the cluster does not know a node's GPUs, a worker claims the first that is unlocked. Nothing here
 runs before the worker was forked: CUDA does not survive a fork.
 """
 
 from __future__ import annotations
 
-import contextlib
 import copy
-import fcntl
 import os
-import tempfile
 import time
-from collections.abc import Iterator, Mapping, MutableMapping, Sequence
+from collections.abc import Iterator, Mapping, MutableMapping
 from contextlib import contextmanager
 from functools import cache
-from pathlib import Path
 from types import ModuleType
 from typing import Any
 
@@ -24,18 +19,17 @@ import torch
 import torch.distributed as c10d
 
 from distroml.errors import DistroMLError, InvalidSpec
+from distroml.runtime.accelerators.locks import claim, lock_directory
 from distroml.runtime.accelerators.vendors import Vendor, vendor_of
 
 CPU = torch.device("cpu")
 NCCL = "nccl"
-CLAIM_TIMEOUT_S = 30.0
-"""A process that was killed keeps its GPU for as long as the driver needs to clean up."""
-CLAIM_POLL_S = 0.05
 FINISH_POLL_S = 0.0001
 
 
-def prepare_device(backend: str) -> torch.device:
-    """The device of this process from now on.
+@cache  # a worker that prepares again would find its own lock taken
+def prepare_device(backend: str, gpu: str = "", visible: tuple[str, ...] = ()) -> torch.device:
+    """The device of this process from now on: ``gpu`` among those that are ``visible``, if it was given one.
 
     Raises:
         InvalidSpec: the node is not made for GPUs, so that trying again cannot help.
@@ -44,6 +38,11 @@ def prepare_device(backend: str) -> torch.device:
     if backend != NCCL:
         return CPU
     kind, gpus = torch.accelerator.current_accelerator(), usable_gpus()
+    if gpu and kind is not None and gpus < len(visible):
+        raise DistroMLError(
+            f"This worker was given GPU {gpu}, but torch {torch.__version__} finds only {gpus} of {', '.join(visible)}; "
+            "'distroml gpus' and nvidia-smi on this node may show why."
+        )
     if not gpus:
         has_driver = kind is not None and any(map(os.path.exists, vendor(kind).drivers))
         build = "has no support for GPUs" if kind is None else f"finds no usable {kind.type} device"
@@ -53,9 +52,12 @@ def prepare_device(backend: str) -> torch.device:
             "GPUs there, or leave out both fields."
         )
     vendor(kind).configure(os.environ)
-    names = [_uuid(torch.device(kind.type, index)) for index in range(gpus)]
-    directory = Path(tempfile.gettempdir()) / f"distroml-gpus-{os.getuid()}"
-    device = torch.device(kind.type, claim(directory, names))
+    if gpu:
+        claim(lock_directory(), [gpu])
+        device = torch.device(kind.type, visible.index(gpu))
+    else:
+        uuids = [_uuid(torch.device(kind.type, index)) for index in range(gpus)]
+        device = torch.device(kind.type, claim(lock_directory(), uuids).place)
     torch.accelerator.set_device_index(device)
     torch.backends.cudnn.benchmark = False  # or it chooses algorithms by how long they take
     return device
@@ -95,44 +97,6 @@ def gpu_model(device: torch.device) -> str:
 
 def _uuid(device: torch.device) -> str:
     return str(torch.get_device_module(device).get_device_properties(device).uuid)
-
-
-def claim(directory: Path, names: Sequence[str], timeout_s: float = CLAIM_TIMEOUT_S) -> int:
-    """Claim the first of ``names`` that no other process holds, until this one ends, and return its
-    index.
-
-    Raises:
-        DistroMLError: none became free in time.
-    """
-    directory.mkdir(mode=0o700, exist_ok=True)
-    ends_s = time.monotonic() + timeout_s
-    while True:
-        for place, name in enumerate(names):
-            if _lock(directory / f"{name}.lock"):
-                return place
-        if time.monotonic() >= ends_s:
-            raise DistroMLError(
-                f"All {len(names)} GPUs of this node have been taken by other workers for {timeout_s:g} s; "
-                "start the node with as many slots as it has GPUs (--slots)."
-            )
-        time.sleep(CLAIM_POLL_S)
-
-
-def _lock(path: Path) -> bool:
-    """The file may be another user's: isolated workers of all projects see the same directory."""
-    with contextlib.suppress(FileExistsError):
-        path.touch(exist_ok=False)
-        path.chmod(0o666)
-    try:
-        file = os.open(path, os.O_RDWR | os.O_NOFOLLOW)
-    except PermissionError:  # its maker is about to take it
-        return False
-    try:
-        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        os.close(file)
-        return False
-    return True  # the descriptor stays open, and the lock with it
 
 
 def moved(batch: Any, device: torch.device) -> Any:

@@ -6,7 +6,7 @@
     DATA/homes/PROJECT.UID/   the user's: environments and caches
     DATA/workers/RUN/         root's: logs, which the user may read and write but not replace
     DATA/tmp/RUN/             the run's /tmp and /var/tmp
-    /dev/shm/distroml-NODE/   root's: each run's /dev/shm, the agent's socket, locks of GPUs, plans on their way
+    /dev/shm/distroml-NODE/   root's: each run's /dev/shm and files of GPUs, the agent's socket, locks of GPUs, plans on their way
 
 Root uses plain paths only where no user can write a parent.
 """
@@ -35,6 +35,7 @@ from distroml.common.host.isolation.user_directory import UserDirectory, remove_
 from distroml.errors import InvalidSpec
 from distroml.model import Job
 from distroml.runtime.control.messages import WorkerPlan
+from distroml.runtime.workspace.isolation.gpu_files import GpuFiles
 from distroml.runtime.workspace.isolation.settings import IsolationSettings
 from distroml.spec.store_urls import StoreSettings
 
@@ -58,6 +59,7 @@ class Sandboxes:
         self.settings, self._node = settings, node
         self._data, self._store = data_dir, store_dir
         self._memory = Path("/dev/shm", host_wide_name(node, data_dir))
+        self.gpu_files = GpuFiles(self._memory / "gpu-files")
         self.control_path = self._memory / "control" / "agent.sock"
         """Alone in its directory, so that workers see the socket of the next agent too."""
 
@@ -107,7 +109,7 @@ class Sandboxes:
         home = self._data / "homes" / f"{plan.spec.project}.{user.uid}"
         if run.exists() and run.stat().st_uid != user.uid:
             # The run had another user before. It resumes as on a new node, and this is deleted.
-            self.clear(plan.run_id)
+            self._clear_temporary(plan.run_id)
             run.rename(run.with_name(f"{run.name}.{secrets.token_hex(4)}"))
         for directory in (run, home):
             directory.mkdir(_PRIVATE, parents=True, exist_ok=True)
@@ -131,6 +133,7 @@ class Sandboxes:
                 hidden=self._hidden(),
                 replaced=replaced,
                 shown=(*_python_directories(), *own),
+                devices=self.gpu_files.for_sandbox(plan.run_id),
             ),
         )
 
@@ -144,6 +147,10 @@ class Sandboxes:
 
     def clear(self, run_id: str) -> None:
         """Remove the temporary files of a run that has no workers here."""
+        self._clear_temporary(run_id)
+        self.gpu_files.clear(run_id)
+
+    def _clear_temporary(self, run_id: str) -> None:
         for directory in self._temporary(run_id):
             remove_tree(directory)
 

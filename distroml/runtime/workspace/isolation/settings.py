@@ -18,6 +18,7 @@ USUAL_VARIABLES: Final = (
     *("PATH", "LD_LIBRARY_PATH", "LANG", "LANGUAGE", "LC_*", "TZ", "PYTHON*"),
     *("SSL_CERT_FILE", "SSL_CERT_DIR", "ATEN_CPU_CAPABILITY", "*_VISIBLE_DEVICES"),
     *("OMP_*", "MKL_*", "OPENBLAS_*", "CUDA_*", "CUBLAS_*", "NCCL_*", "GLOO_*"),
+    *("FI_*", "UCX_*", "HSA_*", "TORCH_*", "PYTORCH_*"),
     "DISTROML_SAME_PATH",
 )
 """What programs need to run, and to compute the same as on other nodes."""

@@ -16,13 +16,13 @@ import torch.distributed as c10d
 from torch.nn.utils.rnn import pack_sequence
 
 from distroml.errors import DistroMLError
+from distroml.runtime.accelerators.locks import claim
 from distroml.runtime.accelerators.vendors import NVIDIA
 from distroml.runtime.training.communication.backends import nccl
 from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.communication.backends.nccl import PREFIX, DeviceGroup
 from distroml.runtime.training.communication.device import (
     CPU,
-    claim,
     moved,
     prepare_device,
 )
@@ -36,8 +36,8 @@ GPUS = ["GPU-a", "GPU-b"]
 CLAIM = """
 import sys
 from pathlib import Path
-from distroml.runtime.training.communication.device import claim
-print(claim(Path(sys.argv[1]), sys.argv[2:], timeout_s=20), flush=True)
+from distroml.runtime.accelerators.locks import claim
+print(claim(Path(sys.argv[1]), sys.argv[2:], timeout_s=20).place, flush=True)
 sys.stdin.read()
 """
 no_gpu = pytest.mark.skipif(torch.cuda.is_available(), reason="this host has a GPU")
@@ -68,7 +68,7 @@ def test_each_process_has_a_gpu_of_its_own_until_it_dies(tmp_path: Path) -> None
         with pytest.raises(DistroMLError, match=r"All 2 GPUs .* as many slots as it has GPUs"):
             claim(directory, GPUS, timeout_s=0.0)
         first.kill()
-        assert claim(directory, GPUS, timeout_s=20.0) == 0
+        assert claim(directory, GPUS, timeout_s=20.0).place == 0
     finally:
         for process in (first, second):
             process.kill()
