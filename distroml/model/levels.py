@@ -100,6 +100,8 @@ COMMANDS: Final[dict[str, int]] = {
     "BeginBackup": 10,
     "RecordBackup": 10,
     "OpenDataset": 10,
+    "ReportGpu": 11,
+    "SettleGpuError": 11,
     "RegisterGpus": 11,
     "SetGpuState": 11,
 }
@@ -191,6 +193,8 @@ FIELDS: Final[dict[str, int]] = {
     "Parsing.casts": 10,
     "Parsing.filter": 10,
     "Order.previous": 10,
+    "Cause.gpus": 11,
+    "Cause.gpu_finding": 11,
     "Node.gpus": 11,
     "Generation.gpus": 11,
 }

@@ -72,7 +72,7 @@ def counted(state: ClusterState, job: Job) -> tuple[ClusterState, Job]:
     if job.failures > before.failures:
         added += _failure(job, trained_s=added.seconds.get(TimePart.TRAINING, 0.0))
         sheet = replace(sheet, setback=_setback(job, sheet.setback))
-        state = _with_node_failure(state, job.incidents[-1].cause)
+        state = with_node_failure(state, job.incidents[-1].cause)
     elif sheet.setback is not None and _has_resumed(job):
         added += _resumption(job, sheet.setback, sheet.totals)
         sheet = replace(sheet, setback=None)
@@ -147,7 +147,7 @@ def _useful_s(totals: Totals) -> float:
     return max(0.0, spent_s - sum(totals.losses.values(), Loss()).seconds)
 
 
-def _with_node_failure(state: ClusterState, cause: Cause) -> ClusterState:
+def with_node_failure(state: ClusterState, cause: Cause) -> ClusterState:
     """Also drops the counts of nodes that the cluster has removed."""
     node = cause.node
     if node is None or cause.kind in BLAMELESS:

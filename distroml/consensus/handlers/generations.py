@@ -21,6 +21,7 @@ from distroml.consensus.handlers.change import (
     told,
     updated,
 )
+from distroml.consensus.handlers.gpu_health import with_suspects
 from distroml.consensus.handlers.host_failures import (
     HOST_FAILURES_LEVEL,
     after_completion,
@@ -261,6 +262,7 @@ def _fail_generation(state: ClusterState, context: Context, command: c.FailGener
         incidents=_with_incident(job, context, command, command.reason),
         ruled_out=command.ruled_out if state.level >= HOST_FAILURES_LEVEL else (),
     )
+    change = with_suspects(change, context, job.job_id, command.cause.gpus)
     return after_failure(change, context, job.job_id)
 
 
@@ -296,7 +298,10 @@ def _finish_run(state: ClusterState, context: Context, command: c.FinishRun) -> 
     )
     if command.status is S.COMPLETED:
         return after_completion(change, context, job)
-    return after_failure(change, context, job.job_id) if command.cause else change
+    if command.cause is None:
+        return change
+    change = with_suspects(change, context, job.job_id, command.cause.gpus)
+    return after_failure(change, context, job.job_id)
 
 
 def _limit_run(state: ClusterState, context: Context, command: c.LimitRun) -> Change:

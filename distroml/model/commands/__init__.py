@@ -41,6 +41,7 @@ from distroml.model.commands.generations import (
     PlaceSpares,
     VacateGeneration,
 )
+from distroml.model.commands.gpu_health import GpuHealthCommand
 from distroml.model.commands.gpus import GpuCommand
 from distroml.model.commands.housekeeping import HousekeepingCommand
 from distroml.model.commands.inspection import ExecInJob
@@ -118,6 +119,7 @@ AnyCommand = (
     | WorkerGroupCommand
     | DatasetCommand
     | GpuCommand
+    | GpuHealthCommand
     | RecordTracking
     | ExecInJob
 )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from enum import StrEnum
 
 from msgspec import Struct
@@ -26,6 +27,8 @@ class FailureKind(StrEnum):
     DIVERGED = "diverged"
     STATE_GONE = "state_gone"
     """The process that had the state to continue from ended while the generation was being formed."""
+    GPU = "gpu"
+    """A rank's GPU is at fault, or is being probed. If it passes, the incident becomes an ``error``."""
 
 
 BLAMELESS = frozenset(
@@ -34,11 +37,20 @@ BLAMELESS = frozenset(
         FailureKind.CORRUPT_CHECKPOINT,
         FailureKind.CHECKPOINT_AWAY,
         FailureKind.STATE_GONE,
+        FailureKind.GPU,
     }
 )
 """Ends of a generation that say nothing about the user's code and do not count as restarts; there
-are finitely many of them: each is planned, takes a checkpoint out of use, falls within the bounded
+are finitely many of them: each is planned, takes a checkpoint or a GPU out of use, falls within the bounded
 wait before that, or follows the end of a process that had trained."""
+
+
+class SuspectedGpu(Struct, frozen=True, gc=False, kw_only=True):
+    """A GPU on which a rank has failed."""
+
+    node: str
+    uuid: str
+    index: int
 
 
 class Cause(Struct, frozen=True, gc=False, kw_only=True):
@@ -57,6 +69,9 @@ class Cause(Struct, frozen=True, gc=False, kw_only=True):
     last_lines: tuple[str, ...] = ()
     stacks: Stacks | None = None
     """Of all ranks, before they were ended; only of a hang."""
+    gpus: tuple[SuspectedGpu, ...] = ()
+    gpu_finding: str = ""
+    """What came of probing them; empty until that is known."""
 
 
 class Culprit(Struct, frozen=True, gc=False, array_like=True, order=True):
@@ -102,6 +117,12 @@ class Incident(Struct, frozen=True, gc=False, kw_only=True):
     """When the last rank completed its first step."""
 
     @property
+    def awaits_probe(self) -> bool:
+        """Whether it is still open if it counts as a restart."""
+        cause = self.cause
+        return cause.kind is FailureKind.GPU and bool(cause.gpus) and not cause.gpu_finding
+
+    @property
     def steps_lost(self) -> int | None:
         """Completed steps that had to be done again; None until a generation resumed."""
         if self.resume_step is None:
@@ -141,3 +162,9 @@ class Incident(Struct, frozen=True, gc=False, kw_only=True):
             since = max([self.observed_at, *(ended_at for _, ended_at in phases.values())])
             took_s["total"] = max(since, over) - self.observed_at
         return {name: round(one * 1000, 1) for name, one in took_s.items()}
+
+
+def would_strike(incident: Incident, incidents: Sequence[Incident]) -> bool:
+    """Whether an incident that is counted late is a strike: none of the later ones came after further steps."""
+    later = (one for one in incidents if one.number > incident.number)
+    return all(one.highest_step <= incident.highest_step for one in later)

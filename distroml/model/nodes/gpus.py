@@ -46,6 +46,8 @@ class Gpu(Struct, frozen=True, gc=False, kw_only=True):
     """An operator has taken it out, whatever its state."""
     reason: str = ""
     changed_at: float = 0.0
+    job_id: str = ""
+    """The job under which it became suspect or was quarantined. Never shown: it may be another project's."""
 
     @property
     def uuid(self) -> str:

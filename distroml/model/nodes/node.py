@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from enum import StrEnum
 
 from msgspec import Struct
@@ -50,3 +51,9 @@ class Node(Struct, frozen=True, gc=False, kw_only=True):
     def holds(self, member: Member) -> bool:
         """Whether a worker that was given to the node in ``member.incarnation`` may still run there."""
         return (self.workers_since or self.incarnation) <= member.incarnation <= self.incarnation
+
+
+def find_gpu(nodes: Mapping[str, Node], name: str, uuid: str) -> Gpu | None:
+    """None if there is no such node, or it has no such GPU."""
+    gpus = nodes[name].gpus if name in nodes else None
+    return next((one for one in gpus or () if one.uuid == uuid), None)

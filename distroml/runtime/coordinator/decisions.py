@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from distroml.model import Generation, Job
+from distroml.model import Generation, Job, Node
 from distroml.model.commands import AnyCommand
 from distroml.model.reports import ShardFact, WorkerFact
 from distroml.runtime.coordinator.monitoring.facts import (
@@ -62,6 +62,8 @@ class Turn(Struct, frozen=True, kw_only=True):
     schedule: Schedule
     level: int
     """Of the cluster."""
+    nodes: dict[str, Node] = {}
+    """As the log has them."""
     changes: dict[str, Placement] = {}
     """Target placement of ranks and spares for the running jobs that should change."""
 

@@ -55,6 +55,7 @@ from distroml.runtime.coordinator.lifecycle.completion import (
     stopped_by_failure,
 )
 from distroml.runtime.coordinator.lifecycle.failing import (
+    end_if_out_of_restarts,
     evidence_of,
     fail_generation,
     fail_when_known,
@@ -62,6 +63,7 @@ from distroml.runtime.coordinator.lifecycle.failing import (
     is_beyond_start,
     late_start,
     lost_at_the_end,
+    suspect_gpus,
     unasked_stop,
     verdict_on,
 )
@@ -89,6 +91,7 @@ from distroml.runtime.coordinator.monitoring.facts import (
     ReconcilerSettings,
     sighting_of,
 )
+from distroml.runtime.coordinator.monitoring.gpu_errors import settlement
 from distroml.runtime.coordinator.scheduling.fair_share import tenants_of
 from distroml.runtime.coordinator.scheduling.node_survey import survey
 from distroml.runtime.coordinator.scheduling.scheduler import Schedule, schedule
@@ -120,6 +123,8 @@ def reconcile(
     ]
     preempting = claim(turn) | preempt(turn)
     for job in turn.active:
+        if job.incidents and (settled := settlement(job, state.nodes, now.wall_s)):
+            decisions.append(Decision(action=settled, reason=settled.reason))
         found = (
             end_overdue(turn, job) or release_at_once(turn, job) or _HANDLERS[job.status](turn, job)
         )
@@ -191,6 +196,7 @@ def _turn(state: ClusterState, facts: Facts, now: Now, settings: ReconcilerSetti
         survey=seen,
         schedule=plan,
         level=state.level,
+        nodes=state.nodes,
     )
     return replace(turn, changes={} if seen.unheard else changes(turn))
 
@@ -227,7 +233,8 @@ def _on_running(turn: Turn, job: Job) -> list[Decision]:
     may_move = leaves or job.outgoing is not None or job.job_id in turn.changes
     evidence = evidence_of(turn, run, may_move=may_move)
     if evidence and _only_joining(evidence) and _nobody_changed_over(run):
-        return undo(turn, run, f"worker {evidence[0].rank} {evidence[0].description}")
+        why = f"worker {evidence[0].rank} {evidence[0].description}"
+        return suspect_gpus(run, evidence) + undo(turn, run, why)
     failing = fail_when_known(turn, run, evidence) if evidence else []
     if failing:
         return failing + _still_written(turn, work, at, failing)
@@ -383,6 +390,10 @@ def _resumed_at(run: Running) -> int | None:
     return min((step for step in known if step is not None), default=None)
 
 
+def _on_recovering(turn: Turn, job: Job) -> list[Decision]:
+    return end_if_out_of_restarts(running(job, turn.facts)) or on_recovering(turn, job)
+
+
 def _on_idle(turn: Turn, job: Job) -> list[Decision]:
     """PAUSED, COMPLETED, FAILED and CANCELLED: agents end leftover workers by themselves."""
     return []
@@ -393,7 +404,7 @@ _HANDLERS: Final[dict[JobStatus, Callable[[Turn, Job], list[Decision]]]] = {
     JobStatus.STARTING: _on_starting,
     JobStatus.RUNNING: _on_running,
     JobStatus.CHECKPOINTING: _on_running,
-    JobStatus.RECOVERING: on_recovering,
+    JobStatus.RECOVERING: _on_recovering,
     JobStatus.PAUSED: _on_idle,
     JobStatus.STOPPING: _on_stopping,
     JobStatus.COMPLETED: _on_idle,

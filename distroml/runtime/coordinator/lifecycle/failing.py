@@ -23,6 +23,10 @@ from distroml.model import (
     NodeStatus,
 )
 from distroml.model.commands import FailGeneration, MarkCheckpointCorrupt
+from distroml.model.commands.gpu_health import Finding, ReportGpu
+from distroml.model.jobs.incidents import SuspectedGpu
+from distroml.model.nodes.gpus import GpuState
+from distroml.model.nodes.node import find_gpu
 from distroml.model.reports import CHECKPOINT_ERRORS, WorkerFact, WorkerOutcome, WorkerPhase
 from distroml.runtime.coordinator.checkpoints.progress import Progress
 from distroml.runtime.coordinator.decisions import Decision, Running, Turn, at_work
@@ -38,6 +42,7 @@ from distroml.runtime.coordinator.lifecycle.failure_cause import (
     blame,
     clip,
     gather,
+    gpu_of,
     ranks_text,
 )
 from distroml.runtime.coordinator.lifecycle.fatal_errors import (
@@ -52,10 +57,14 @@ from distroml.runtime.coordinator.lifecycle.retries import (
 )
 from distroml.runtime.coordinator.monitoring.facts import seats, sighting_of
 from distroml.runtime.coordinator.monitoring.failure_detector import Health
+from distroml.runtime.coordinator.monitoring.gpu_errors import is_out_of_restarts, named
 from distroml.runtime.coordinator.monitoring.hang import find_hang, find_idle, find_mute
 
 _BEYOND_START = frozenset({WorkerPhase.TRAINING, WorkerPhase.FINISHING, WorkerPhase.FINISHED})
 _ON_THE_WAY = (WorkerPhase.CONNECTING, WorkerPhase.RESTORING)
+_OF_A_PROCESS = (FailureKind.ERROR, FailureKind.EXIT, FailureKind.HANG, FailureKind.START_TIMEOUT)
+MAX_SUSPECTS = 8
+"""GPUs that one failure makes suspect. An error that more ranks have at once is hardly that of their GPUs."""
 
 
 def evidence_of(turn: Turn, run: Running, *, may_move: bool = False) -> list[Evidence]:
@@ -100,6 +109,7 @@ def fail_generation(
     job, number = run.job, run.generation.number
     marks = _marks(turn, run, evidence)
     verdict = scripts.explained(run, verdict) if job.spec.script else _checked(run, verdict)
+    verdict = _with_gpus(turn, run, verdict, evidence)
     blameless = verdict.cause.kind in BLAMELESS
     at_once = blameless and (bool(marks) or verdict.cause.kind is not FailureKind.CHECKPOINT_AWAY)
     marks += scripts.record_restart(turn, run, ends=True)
@@ -134,6 +144,54 @@ def fail_generation(
     return [*marks, Decision(action=command, reason=reason)]
 
 
+def _with_gpus(turn: Turn, run: Running, verdict: Blame, evidence: Iterable[Evidence]) -> Blame:
+    """The verdict with the GPUs to probe. It is theirs if the first error was a device error, or on a quarantined GPU."""
+    cause = verdict.cause
+    failed = sorted(
+        (one for one in evidence if one.gpu), key=lambda one: (one.rank != cause.rank, one.at)
+    )
+    places = [(one.node, one.gpu) for one in failed]
+    is_theirs = bool(failed) and failed[0].rank == cause.rank
+    if not is_theirs and cause.kind in _OF_A_PROCESS and cause.node and cause.rank is not None:
+        number = (run.job.at_work or run.generation).number
+        gpu = find_gpu(turn.nodes, cause.node, gpu_of(run.job, cause.rank, number))
+        if gpu is not None and gpu.state is GpuState.QUARANTINED:
+            places, is_theirs = [(cause.node, gpu.uuid), *places], True
+    gpus = tuple(
+        SuspectedGpu(node=node, uuid=uuid, index=gpu.device.index)
+        for node, uuid in places[:MAX_SUSPECTS]
+        if (gpu := find_gpu(turn.nodes, node, uuid))
+    )
+    if not gpus or not is_theirs or cause.kind not in _OF_A_PROCESS:
+        return replace(verdict, cause=replace(cause, gpus=gpus))
+    cause = replace(cause, kind=FailureKind.GPU, gpus=gpus)
+    return replace(verdict, cause=cause, reason=f"{verdict.reason} (on {named(gpus[0])})")
+
+
+def suspect_gpus(run: Running, evidence: Iterable[Evidence]) -> list[Decision]:
+    """For device errors that end no generation, such as a newcomer's in a planned change."""
+    reason = "a worker failed with a device error"
+    reports = [
+        ReportGpu(
+            node=one.node,
+            uuid=one.gpu,
+            finding=Finding.SUSPECT,
+            reason=reason,
+            job_id=run.job.job_id,
+        )
+        for one in evidence
+        if one.gpu
+    ]
+    return [Decision(action=one, reason=reason) for one in reports[:MAX_SUSPECTS]]
+
+
+def end_if_out_of_restarts(run: Running) -> list[Decision]:
+    """For a recovering job whose GPU was not at fault after all. Its incident is recorded already."""
+    if not is_out_of_restarts(run.job):
+        return []
+    return [_give_up(run, run.job.spec.max_restarts, run.job.incidents[-1].reason, None)]
+
+
 def _steps_at_stake(turn: Turn, run: Running) -> int:
     """The completed steps from which this failure's loss is counted.
 
@@ -150,7 +208,7 @@ def _steps_at_stake(turn: Turn, run: Running) -> int:
     return max(told, before.resume_step) if told > before.highest_step else before.resume_step
 
 
-def _give_up(run: Running, strikes: int, reason: str, verdict: Blame) -> Decision:
+def _give_up(run: Running, strikes: int, reason: str, verdict: Blame | None) -> Decision:
     first = run.job.first_strike if strikes else ""
     told = f"gave up after {strikes} restart{'s'[: strikes != 1]} without progress: {reason}"
     if first:

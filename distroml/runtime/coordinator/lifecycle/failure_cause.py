@@ -20,6 +20,7 @@ from distroml.model.reports import (
     WorkerPhase,
     is_echo,
 )
+from distroml.runtime.accelerators.device_errors import device_error_in
 from distroml.runtime.coordinator.monitoring.facts import (
     Facts,
     ReconcilerSettings,
@@ -62,6 +63,8 @@ class Evidence(Struct, frozen=True, kw_only=True):
     culprit: Culprit | None = None
     """The process, where it is known."""
     fact: WorkerFact | None = None
+    gpu: str = ""
+    """UUID of the rank's GPU, if it has failed with a device error."""
 
 
 class Blame(Struct, frozen=True, kw_only=True):
@@ -139,7 +142,7 @@ def _against(scene: _Scene, member: Member, fact: WorkerFact | None) -> Evidence
     left = node_gone is not None and node_gone.kind is FailureKind.NODE_LEFT
     if fact is not None and is_out(fact):
         if not left:
-            return _of_worker(member, fact)
+            return _with_gpu(scene.job, _of_worker(member, fact))
     elif scene.may_move:
         node_gone = scene.survey.gone(member, may_move=True, starting=starting)
     if node_gone is not None and node_gone.kind is FailureKind.NODE_LOST and _trains_on(scene):
@@ -283,6 +286,40 @@ def _of_worker(member: Member, fact: WorkerFact) -> Evidence:
         culprit=None if runs_on else Culprit(member.node, fact.worker),
         fact=fact,
     )
+
+
+def _with_gpu(job: Job, evidence: Evidence) -> Evidence:
+    """A device error is no echo, even if a collective raised it, and its process cannot use the GPU again."""
+    fact = evidence.fact
+    assert fact is not None
+    gpu = gpu_of(job, evidence.rank, fact.generation)
+    error = device_error_in(_last_words(fact)) if gpu else None
+    if error is None:
+        return evidence
+    return replace(
+        evidence,
+        gpu=gpu,
+        description=f"failed: {error}",
+        echo=False,
+        culprit=Culprit(evidence.node, fact.worker),
+    )
+
+
+def gpu_of(job: Job, rank: int, number: int) -> str:
+    """The GPU of a rank in the generation ``number``, or else in the newest. It is the log's word, not the worker's."""
+    outgoing = job.outgoing
+    generation = outgoing if outgoing and outgoing.number == number else job.generation
+    return generation.gpus[rank] if generation and rank < len(generation.gpus) else ""
+
+
+def _last_words(fact: WorkerFact) -> str:
+    if fact.failure is not None:
+        chain = (line for line in fact.failure.traceback.splitlines() if not line[:1].isspace())
+        return "\n".join((fact.failure.error, *chain))
+    if fact.exit_code is None:
+        return fact.parked_reason
+    # An exception in one of torch's threads or destructors aborts the process, without a traceback.
+    return "\n".join(fact.last_lines) if fact.exit_code == -signal.SIGABRT else ""
 
 
 def _as_its_program(fact: WorkerFact) -> WorkerFact:

@@ -32,6 +32,7 @@ from distroml.runtime.coordinator.monitoring.facts import (
     sighting_of,
     workers_of,
 )
+from distroml.runtime.coordinator.monitoring.gpu_errors import awaited_probe
 from distroml.runtime.coordinator.scheduling.eligibility import barred_for
 from distroml.runtime.coordinator.scheduling.holders import affinity_of, hold_all_pieces
 from distroml.runtime.coordinator.scheduling.node_survey import Survey
@@ -134,7 +135,7 @@ def _held(job: Job, facts: Facts, now: Now, settings: ReconcilerSettings, left: 
     awaited = _awaited(job, facts, now, settings, _survivors_step(left))
     if awaited is not None:
         return f"checkpoint of step {awaited} is being committed"
-    return ""
+    return awaited_probe(job)
 
 
 def _held_if_short(

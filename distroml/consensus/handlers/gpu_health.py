@@ -1,0 +1,137 @@
+"""GPUs become suspect, are quarantined or cleared, and jobs pay for the errors that were not their GPU's.
+
+Quarantines are limited here and not by the nodes that ask for them, since only the log sees all of them in one order.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from msgspec.structs import replace
+
+from distroml.consensus.accounting.timesheets import with_node_failure
+from distroml.consensus.handlers.change import (
+    Change,
+    Context,
+    Handlers,
+    Refused,
+    find_job,
+    new_event,
+    told,
+)
+from distroml.consensus.state import ClusterState
+from distroml.model import ASSIGNED, GONE, FailureKind
+from distroml.model.commands.gpu_health import Finding, ReportGpu, SettleGpuError
+from distroml.model.jobs.incidents import SuspectedGpu, would_strike
+from distroml.model.nodes.gpus import Gpu, GpuState
+from distroml.model.nodes.node import find_gpu
+
+ONE_IN: Final = 3
+"""At most one in so many of the cluster's GPUs is quarantined, rounded up."""
+PER_JOB: Final = 8
+"""The most that one job takes out within ``PER_JOB_S``: a whole host may fail under it."""
+PER_JOB_S: Final = 86_400.0
+
+
+def with_suspects(
+    change: Change, context: Context, job_id: str, suspects: Iterable[SuspectedGpu]
+) -> Change:
+    """The GPUs on which workers of a job have failed get no others until they are probed."""
+    for one in suspects:
+        if gpu := find_gpu(change.state.nodes, one.node, one.uuid):
+            change = _suspected(change, context, one.node, gpu, job_id)
+    return change
+
+
+def _suspected(change: Change, context: Context, node: str, gpu: Gpu, job_id: str) -> Change:
+    if gpu.state is not GpuState.HEALTHY:
+        return change
+    # Not the error itself, which is the job's text: all projects see the reason of a GPU.
+    reason = "a worker failed with a device error; it is being probed"
+    suspect = replace(gpu, state=GpuState.SUSPECT, reason=reason, job_id=job_id)
+    return _with_gpu(change, context, node, suspect)
+
+
+def _report(state: ClusterState, context: Context, command: ReportGpu) -> Change:
+    node, finding, change = command.node, command.finding, Change(state)
+    gpu = find_gpu(state.nodes, node, command.uuid)
+    if gpu is None:
+        raise Refused("not-found", f"Node '{node}' has no GPU '{command.uuid}'.")
+    if finding is Finding.SUSPECT:
+        return _suspected(change, context, node, gpu, command.job_id or "")
+    is_probed = gpu.state is GpuState.SUSPECT and gpu.changed_at == command.suspect_since
+    if not is_probed and (command.suspect_since is not None or finding is Finding.CLEARED):
+        raise Refused("conflict", f"GPU {gpu.device.index} has changed since its probe began")
+    if gpu.state is GpuState.QUARANTINED:
+        return change
+    if finding is Finding.CLEARED:
+        cleared = replace(gpu, state=GpuState.HEALTHY, reason=command.reason, job_id="")
+        return _with_gpu(change, context, node, cleared)
+    job_id = gpu.job_id if gpu.state is GpuState.SUSPECT else _user_of(state, gpu)
+    # To keep a GPU in use that is not there would spare nothing.
+    limit = "" if finding is Finding.LOST else _limit_reached(state, job_id, context.at)
+    if not limit:
+        out = replace(gpu, state=GpuState.QUARANTINED, reason=command.reason, job_id=job_id)
+        return _with_gpu(change, context, node, out)
+    reason = f"{command.reason}; not quarantined, since {limit}"
+    if not is_probed and (gpu.state is GpuState.SUSPECT or gpu.reason == reason):
+        return change
+    spared = replace(gpu, state=GpuState.HEALTHY, reason=reason, job_id="")
+    return _with_gpu(change, context, node, spared)
+
+
+def _user_of(state: ClusterState, gpu: Gpu) -> str:
+    for job in state.active_jobs():
+        generations = (job.generation, job.outgoing) if job.status in ASSIGNED else ()
+        if any(one is not None and gpu.uuid in one.gpus for one in generations):
+            return job.job_id
+    return ""
+
+
+def _limit_reached(state: ClusterState, job_id: str, now: float) -> str:
+    """The limit that forbids another quarantine; empty if none does. Drained GPUs do not count: an operator has seen them."""
+    nodes = (node for node in state.nodes.values() if node.status not in GONE)
+    gpus = [gpu for node in nodes for gpu in node.gpus or () if not gpu.drained]
+    out = [gpu for gpu in gpus if gpu.state is GpuState.QUARANTINED]
+    lift = "drain or repair those to lift the limit"
+    if out and len(out) * ONE_IN >= len(gpus):
+        return f"the limit of {len(out)} of the cluster's {len(gpus)} GPUs is reached; {lift}"
+    its = [gpu for gpu in out if gpu.job_id == job_id and now - gpu.changed_at < PER_JOB_S]
+    if job_id and len(its) >= PER_JOB:
+        return f"the limit of {PER_JOB} GPUs a day under one job is reached; {lift}"
+    return ""
+
+
+def _with_gpu(change: Change, context: Context, name: str, gpu: Gpu) -> Change:
+    node, gpu = change.state.nodes[name], replace(gpu, changed_at=context.at)
+    gpus = tuple(gpu if one.uuid == gpu.uuid else one for one in node.gpus or ())
+    state = replace(change.state, nodes={**change.state.nodes, name: replace(node, gpus=gpus)})
+    reason = f"GPU {gpu.device.index} is {gpu.state}: {gpu.reason}"
+    event = new_event(context, "node", node=name, status=node.status.value, reason=reason)
+    return replace(change, state=state, events=(*change.events, event))
+
+
+def _settle(state: ClusterState, context: Context, command: SettleGpuError) -> Change:
+    job = find_job(state, command.job_id)
+    incident = next((one for one in job.incidents if one.number == command.incident), None)
+    if job.terminal or incident is None or not incident.awaits_probe:
+        raise Refused("wrong-status", f"incident {command.incident} awaits no probe")
+    kind = FailureKind.GPU if command.is_fault else FailureKind.ERROR
+    settled = replace(
+        incident,
+        cause=replace(incident.cause, kind=kind, gpu_finding=command.reason),
+        reason=f"{incident.reason}; {command.reason}",
+    )
+    incidents = tuple(settled if one is incident else one for one in job.incidents)
+    if not command.is_fault:
+        state = with_node_failure(state, settled.cause)
+        job = replace(job, restarts=job.restarts + 1)
+        if would_strike(incident, job.incidents):
+            first = job.first_strike or settled.reason
+            job = replace(job, strikes=job.strikes + 1, first_strike=first)
+    reason = f"generation {incident.generation}: {command.reason}"
+    return told(state, job, context, reason, incidents=incidents)
+
+
+HANDLERS: Final[Handlers] = {ReportGpu: _report, SettleGpuError: _settle}
