@@ -151,7 +151,8 @@ def _with_gpus(turn: Turn, run: Running, verdict: Blame, evidence: Iterable[Evid
         (one for one in evidence if one.gpu), key=lambda one: (one.rank != cause.rank, one.at)
     )
     places = [(one.node, one.gpu) for one in failed]
-    is_theirs = bool(failed) and failed[0].rank == cause.rank
+    # A script's error is dated at its exit, so a peer's may seem to be the first.
+    is_theirs = bool(failed) and (failed[0].rank == cause.rank or cause.kind is FailureKind.ERROR)
     if not is_theirs and cause.kind in _OF_A_PROCESS and cause.node and cause.rank is not None:
         number = (run.job.at_work or run.generation).number
         gpu = find_gpu(turn.nodes, cause.node, gpu_of(run.job, cause.rank, number))

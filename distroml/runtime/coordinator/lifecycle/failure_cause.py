@@ -20,7 +20,7 @@ from distroml.model.reports import (
     WorkerPhase,
     is_echo,
 )
-from distroml.runtime.accelerators.device_errors import device_error_in
+from distroml.runtime.accelerators.health.device_errors import device_error_in
 from distroml.runtime.coordinator.monitoring.facts import (
     Facts,
     ReconcilerSettings,
