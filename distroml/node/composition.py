@@ -26,11 +26,13 @@ from distroml.errors import Unavailable
 from distroml.http.app import HttpServer
 from distroml.model import Event
 from distroml.model.commands import Entry, Outcome, first_entry
+from distroml.model.nodes.gpus import Gpu
 from distroml.model.reports import NodeReport
 from distroml.node.condition import SelfCheck
 from distroml.node.config.checked import (
     NodeConfig,
     detector_settings,
+    gpu_check_command,
     raft_settings,
     reconciler_settings,
 )
@@ -49,6 +51,7 @@ from distroml.node.services.checkpoint_files import CheckpointFiles
 from distroml.node.services.datasets import NodeDatasets
 from distroml.node.services.parts import Parts
 from distroml.runtime.accelerators.discovery import GpuDiscovery
+from distroml.runtime.accelerators.health.service import GpuHealth
 from distroml.runtime.agent.assignment import SupervisorSettings
 from distroml.runtime.agent.barrier_relay import BarrierRelay
 from distroml.runtime.agent.history_sink import HistoryWriter
@@ -73,6 +76,7 @@ from distroml.runtime.integrations.webhooks.notifier import Notifier
 from distroml.runtime.storage.blobs.service import Blobs
 from distroml.runtime.storage.stores.opening import Stores
 from distroml.runtime.workspace.environments.inventory import InventoryCache
+from distroml.runtime.workspace.secrets import without_secrets
 from distroml.runtime.workspace.workdir.service import FolderService
 
 if TYPE_CHECKING:
@@ -140,6 +144,15 @@ class Composition:
             incarnation=incarnation,
             state=lambda: self.replica.state,
             proposer=self.proposer,
+        )
+        self.gpu_health = GpuHealth(
+            config.name,
+            discovery,
+            gpus=self._own_gpus,
+            propose=self.proposer.propose,
+            environ=without_secrets(os.environ),
+            limit_s=settings.gpu_probe_timeout_ms / 1000,
+            site_command=gpu_check_command(settings),
         )
         self.observations = Observations(
             name=config.name,
@@ -409,6 +422,10 @@ class Composition:
         self.replica.listen(self.coordinator.on_applied)
         self.raft.on_role(lambda status: self._on_role())
 
+    def _own_gpus(self) -> tuple[Gpu, ...]:
+        node = self.replica.state.nodes.get(self.config.name) if self.registration.done else None
+        return (node and node.gpus) or ()
+
     def _warm(self) -> bool:
         return (self.supervisor.ready and self.gpus.settled) or self.config.slots == 0
 
@@ -422,6 +439,7 @@ class Composition:
         self.links.require(self.replica.state.level)
         self.registration.on_applied()
         self.gpus.check()
+        self.gpu_health.check()
         self.observations.registered(self.replica.state.nodes)
         self.agreement.comparison.keep(self.replica.state.nodes)
         self._converge_due.set()
@@ -447,6 +465,7 @@ class Composition:
         """The state has all that was acknowledged before this node began."""
         self.accounts.kick()
         self.gpus.check()
+        self.gpu_health.check()
         self.unlisted.history(self.replica.state)
         self.replicator.sweep()
         self._converge_due.set()

@@ -92,7 +92,7 @@ def _user_of(state: ClusterState, gpu: Gpu) -> str:
 def _limit_reached(state: ClusterState, job_id: str, now: float) -> str:
     """The limit that forbids another quarantine; empty if none does. Drained GPUs do not count: an operator has seen them."""
     nodes = (node for node in state.nodes.values() if node.status not in GONE)
-    gpus = [gpu for node in nodes for gpu in node.gpus or () if not gpu.drained]
+    gpus = [gpu for node in nodes for gpu in node.gpus or () if not (gpu.drained or gpu.missing)]
     out = [gpu for gpu in gpus if gpu.state is GpuState.QUARANTINED]
     lift = "drain or repair those to lift the limit"
     if out and len(out) * ONE_IN >= len(gpus):

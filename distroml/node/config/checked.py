@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import os
 import re
+import shlex
+import shutil
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from urllib.parse import urlsplit
@@ -127,6 +129,7 @@ def resolve(settings: NodeSettings) -> NodeConfig:
         )
     _check_timing(settings)
     check_database(settings)
+    gpu_check_command(settings)
     _check_endpoint(settings.otlp_endpoint)
     settings = _with_name(settings)
     place = place_of(settings)
@@ -248,6 +251,23 @@ def _with_name(settings: NodeSettings) -> NodeSettings:
         directory = usual_directory(_directory(_HOME, "data_dir"), host, settings.cluster_id)
     name = name_for(directory, read_record(directory), host, original_of(directory))
     return replace(settings, name=name, data_dir=str(directory))
+
+
+def gpu_check_command(settings: NodeSettings) -> list[str]:
+    """The words of the site's own test of a GPU. A mistake is to show now, and not on the day that a GPU fails."""
+    try:
+        words = shlex.split(settings.gpu_check_command)
+    except ValueError as error:
+        raise ConfigError(
+            f"gpu_check_command cannot be split into words: {error}.", field="gpu_check_command"
+        ) from None
+    if words and shutil.which(words[0]) is None:
+        raise ConfigError(
+            f"gpu_check_command: there is no program '{words[0]}'. Give its full path and make it executable; "
+            "for a shell's syntax, use sh -c '...'.",
+            field="gpu_check_command",
+        )
+    return words
 
 
 def _check_endpoint(endpoint: str) -> None:

@@ -183,6 +183,21 @@ class NodeSettings(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
             description="how often nvidia-smi is asked for the use and health of the GPUs",
         ),
     ] = 5000
+    gpu_check_command: Annotated[
+        str,
+        Meta(
+            description="command that tests a suspect GPU, named in DISTROML_GPU_UUID, after the built-in probe; an exit "
+            "code from 1 to 125 quarantines it"
+        ),
+    ] = ""
+    gpu_probe_timeout_ms: Annotated[
+        int,
+        Meta(
+            ge=1000,
+            le=300_000,
+            description="time limit for the probe of a suspect GPU, and for --gpu-check-command, ms",
+        ),
+    ] = 60_000
     labels: Annotated[
         str | dict[str, str | bool | int],
         Meta(

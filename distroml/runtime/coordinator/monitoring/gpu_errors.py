@@ -37,7 +37,7 @@ def _verdict(
 ) -> tuple[bool, str] | None:
     found = [(one, find_gpu(nodes, one.node, one.uuid)) for one in incident.cause.gpus]
     for one, gpu in found:
-        if gpu is None and one.node in nodes:
+        if one.node in nodes and (gpu is None or gpu.missing):
             return True, f"{named(one)} is gone, so this costs no restart"
         if gpu is not None and gpu.state is GpuState.QUARANTINED:
             return True, f"{named(one)} is quarantined ({gpu.reason}), so this costs no restart"

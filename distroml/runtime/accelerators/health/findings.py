@@ -1,0 +1,40 @@
+"""What the driver's samples and Xid errors say against a GPU. Pure."""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+from distroml.model.commands.gpu_health import Finding
+from distroml.model.nodes.gpus import GpuSample
+
+PROGRAMS_XIDS: Final = frozenset({13, 31, 43, 45, 68, 109})
+"""Programs cause these. The list is that of NVIDIA's device plugin for Kubernetes."""
+FELL_OFF_THE_BUS: Final = 79
+
+
+class Fault(NamedTuple):
+    """A reason to quarantine a GPU."""
+
+    finding: Finding
+    reason: str
+
+
+def of_sample(sample: GpuSample, ecc_errors_before: int | None) -> Fault | None:
+    """Only errors beyond ``ecc_errors_before`` count: the driver keeps its count after an operator has put a GPU back."""
+    if sample.lost:
+        return Fault(Finding.LOST, "the driver has lost it")
+    if sample.recovery_action:
+        return Fault(Finding.FAULTY, f"the driver asks for: {sample.recovery_action}")
+    if sample.ecc_errors is None or ecc_errors_before is None:
+        return None
+    if (new := sample.ecc_errors - ecc_errors_before) <= 0:
+        return None
+    return Fault(Finding.FAULTY, f"{new} new uncorrectable ECC error{'s'[: new != 1]}")
+
+
+def of_xid(number: int) -> Fault | None:
+    """None for an error that programs cause."""
+    if number in PROGRAMS_XIDS:
+        return None
+    finding = Finding.LOST if number == FELL_OFF_THE_BUS else Finding.FAULTY
+    return Fault(finding, f"the driver reported Xid {number}")

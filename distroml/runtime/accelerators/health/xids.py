@@ -1,0 +1,51 @@
+"""Keeps the process running that waits for Xid errors (``xid_events``)."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from typing import Final
+
+READER: Final = (sys.executable, "-m", "distroml.runtime.accelerators.health.xid_events")
+RESTART_S: Final = 30.0
+
+_log = logging.getLogger("distroml.node")
+
+
+async def follow_xids(
+    uuids: Sequence[str], environ: Mapping[str, str], take: Callable[[str, int], None]
+) -> None:
+    """Call ``take`` with each error's GPU and number. Returns if none of the GPUs can be watched."""
+    while uuids:
+        try:
+            if await _read(uuids, environ, take) == 0:
+                return
+            why = "their reader has ended"
+        except OSError as error:
+            why = str(error)
+        _log.warning("Xid errors are not watched for %.0f s: %s", RESTART_S, why)
+        await asyncio.sleep(RESTART_S)
+
+
+async def _read(
+    uuids: Sequence[str], environ: Mapping[str, str], take: Callable[[str, int], None]
+) -> int:
+    pipe = asyncio.subprocess.PIPE
+    child = await asyncio.create_subprocess_exec(
+        *READER, *uuids, stdin=pipe, stdout=pipe, env=environ, start_new_session=True
+    )
+    assert child.stdout is not None
+    try:
+        async for line in child.stdout:
+            uuid, _, said = line.decode(errors="replace").strip().partition(" ")
+            if said.isdecimal():
+                take(uuid, int(said))
+            else:
+                _log.warning("Xid errors of %s are not watched: %s", uuid, said)
+        return await child.wait()
+    finally:
+        with contextlib.suppress(ProcessLookupError):  # not waited for: it may hang in the driver
+            child.kill()
