@@ -1,0 +1,175 @@
+"""A node's watch and probes, against a real log and the stand-in's ``nvidia-smi``."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import subprocess
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import pytest
+
+from distroml.common.tasks import cancel_all
+from distroml.errors import Unavailable
+from distroml.model.commands import Outcome
+from distroml.model.commands.gpu_health import Finding, ReportGpu
+from distroml.model.commands.gpus import RegisterGpus, SetGpuState
+from distroml.model.nodes.gpus import Gpu, GpuState
+from distroml.runtime.accelerators.discovery import GpuDiscovery
+from distroml.runtime.accelerators.health import probing, service
+from distroml.runtime.accelerators.health.service import GpuHealth
+from tests.builders import Log, node
+from tests.standin import Host
+
+LIMIT_S = 60.0
+
+
+class Site:
+    """One node with its GPUs and the log."""
+
+    def __init__(self, directory: Path) -> None:
+        self.host, self.log = Host(directory, 9), Log()
+        self.environ = {**os.environ, "PATH": self.host.path}
+        self.discovery = GpuDiscovery(self.environ)
+        self.proposed: list[ReportGpu] = []
+        self.refusals = 0
+
+    @asynccontextmanager
+    async def agent(self, site_command: Sequence[str] = ()) -> AsyncIterator[None]:
+        await self.discovery.refresh()
+        if not self.log.state.nodes:
+            self.log.ok(node("a"))
+            self.log.ok(RegisterGpus(node="a", incarnation=1, devices=self.discovery.devices))
+        self.health = GpuHealth(
+            "a",
+            self.discovery,
+            gpus=lambda: self.log.state.nodes["a"].gpus,
+            propose=self._propose,
+            environ=self.environ,
+            limit_s=LIMIT_S,
+            site_command=site_command,
+        )
+        task = asyncio.create_task(self.health.run())
+        await asyncio.sleep(0)
+        try:
+            yield
+        finally:
+            await cancel_all([task])
+
+    async def _propose(self, command: ReportGpu) -> Outcome:
+        if self.refusals:
+            self.refusals -= 1
+            raise Unavailable("There is no leader.")
+        self.proposed.append(command)
+        return self.log(command).outcome
+
+    def gpu(self, index: int) -> Gpu:
+        return self.log.state.nodes["a"].gpus[index]
+
+    def suspect(self, index: int) -> None:
+        uuid = self.host.uuids[index]
+        self.log.ok(ReportGpu(node="a", uuid=uuid, finding=Finding.SUSPECT, reason=""))
+        self.health.check()
+
+    async def reason_once(self, index: int, state: GpuState) -> str:
+        await until(lambda: self.gpu(index).state is state, f"GPU {index} to be {state}")
+        return self.gpu(index).reason
+
+
+async def until(condition: Callable[[], object], what: str) -> None:
+    for _ in range(int(LIMIT_S / 0.01)):
+        if condition():
+            return
+        await asyncio.sleep(0.01)
+    pytest.fail(f"waited in vain for {what}")
+
+
+@pytest.fixture
+def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Site:
+    monkeypatch.setattr(service, "RETRY_S", 0.0)
+    monkeypatch.setattr(service, "PROBE_PAUSES_S", (0.0, 0.0))
+    probes(monkeypatch, "echo probe:passed")
+    return Site(tmp_path)
+
+
+def probes(monkeypatch: pytest.MonkeyPatch, script: str) -> None:
+    monkeypatch.setattr(probing, "PROBE", ("sh", "-c", script))
+
+
+async def test_what_the_driver_finds_quarantines_even_during_an_election(site: Site) -> None:
+    async with site.agent():
+        site.refusals = 2
+        site.host.break_gpu(0)
+        site.host.ask_for_reset(1)
+        site.host.lose_gpu(2)
+        await site.discovery.refresh()
+        assert [await site.reason_once(index, GpuState.QUARANTINED) for index in range(3)] == [
+            "1 new uncorrectable ECC error",
+            "the driver asks for: Reset",
+            "the driver has lost it",
+        ]
+
+
+async def test_old_ecc_errors_and_a_failing_driver_quarantine_nothing(site: Site) -> None:
+    site.host.break_gpu(0)
+    async with site.agent():
+        site.host.break_gpu(1)
+        await site.discovery.refresh()
+        await site.reason_once(1, GpuState.QUARANTINED)
+        back = SetGpuState(node="a", uuid=site.host.uuids[1], reason="", state=GpuState.HEALTHY)
+        site.log.ok(back)
+        site.host.break_driver()
+        await site.discovery.refresh()
+        site.host.repair_driver()
+        site.host.ask_for_reset(8)
+        await site.discovery.refresh()
+        await site.reason_once(8, GpuState.QUARANTINED)
+    assert [one.uuid for one in site.proposed] == [site.host.uuids[1], site.host.uuids[8]]
+
+
+async def test_xid_errors_quarantine_unless_programs_cause_them(site: Site, tmp_path: Path) -> None:
+    source, library = Path(__file__).with_name("nvml.c"), tmp_path / "libnvidia-ml.so.1"
+    build = [os.environ.get("CXX", "g++"), "-xc", "-shared", "-fPIC", source, "-o", library]
+    await asyncio.to_thread(subprocess.run, build, check=True)
+    uuids, xids = site.host.uuids, tmp_path / "xids"
+    xids.write_text(f"{uuids[0]} 13\n{uuids[0]} 109\n{uuids[1]} 74\n")
+    site.environ |= {"LD_LIBRARY_PATH": str(tmp_path), "XIDS": str(xids)}
+    async with site.agent():
+        assert await site.reason_once(1, GpuState.QUARANTINED) == "the driver reported Xid 74"
+    assert site.gpu(0).is_usable
+
+
+async def test_the_next_agent_repeats_a_probe_that_was_interrupted(
+    site: Site, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    probes(monkeypatch, f"touch {tmp_path}/began; sleep 600")
+    async with site.agent():
+        site.suspect(0)
+        await until((tmp_path / "began").exists, "the probe to begin")
+    probes(monkeypatch, "echo probe:passed")
+    async with site.agent():
+        assert await site.reason_once(0, GpuState.HEALTHY) == "it passed its probe"
+
+
+async def test_a_probe_that_cannot_run_is_repeated_and_quarantines_nothing(
+    site: Site, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    probes(monkeypatch, f"echo >> {tmp_path}/runs; echo probe:unable out of memory")
+    async with site.agent():
+        site.suspect(0)
+        reason = await site.reason_once(0, GpuState.HEALTHY)
+    assert reason == "it could not be probed: out of memory"
+    assert (tmp_path / "runs").read_text() == "\n" * 3
+
+
+async def test_the_sites_command_and_the_driver_outweigh_a_probe_that_passed(site: Site) -> None:
+    async with site.agent(("sh", "-c", 'echo too hot; test "$DISTROML_GPU_INDEX" != 0')):
+        site.suspect(0)
+        reason = await site.reason_once(0, GpuState.QUARANTINED)
+        assert reason == "gpu_check_command exited with code 1: too hot"
+        site.host.break_gpu(1)
+        site.suspect(1)
+        assert "ECC" in await site.reason_once(1, GpuState.QUARANTINED)
+    assert Finding.CLEARED not in {one.finding for one in site.proposed}
