@@ -9,6 +9,8 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
+from distroml.runtime.accelerators.health.probing import REAP_LIMIT_S
+
 READER: Final = (sys.executable, "-m", "distroml.runtime.accelerators.health.xid_events")
 RESTART_S: Final = 30.0
 
@@ -47,5 +49,6 @@ async def _read(
                 _log.warning("Xid errors of %s are not watched: %s", uuid, said)
         return await child.wait()
     finally:
-        with contextlib.suppress(ProcessLookupError):  # not waited for: it may hang in the driver
+        with contextlib.suppress(ProcessLookupError, TimeoutError):
             child.kill()
+            await asyncio.wait_for(child.wait(), REAP_LIMIT_S)

@@ -9,7 +9,7 @@ typedef struct {
   unsigned gpu_instance, compute_instance;
 } Event;
 
-static char uuids[8][96];
+static char uuids[64][96];
 static int count;
 
 const char* nvmlErrorString(int code) { return "Not Supported"; }
