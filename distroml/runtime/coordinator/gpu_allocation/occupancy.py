@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 
+from distroml.consensus.accounting.usage import takes_gpus
 from distroml.model import ASSIGNED, Generation, Job, JobStatus, Member
 from distroml.model.nodes.gpus import Gpu
 from distroml.model.reports import WorkerFact
-from distroml.runtime.coordinator.gpu_allocation.pools import GpuPool
+from distroml.runtime.coordinator.gpu_allocation.pools import GpuPool, named, names_of
 from distroml.spec.gpus import VISIBLE_GPUS
 
 Rank = tuple[Job, Generation, Member]
@@ -18,7 +19,7 @@ def ranks_by_node(jobs: Iterable[Job]) -> dict[str, list[Rank]]:
     """The ranks that may use GPUs. One of an outgoing generation has its GPU until the planned change is made."""
     found: defaultdict[str, list[Rank]] = defaultdict(list)
     for job in jobs:
-        if job.status in ASSIGNED and (job.spec.backend == "nccl" or job.spec.names_gpus):
+        if job.status in ASSIGNED and takes_gpus(job.spec):
             for generation in filter(None, (job.generation, job.outgoing)):
                 for member in generation.members:
                     found[member.node].append((job, generation, member))
@@ -38,9 +39,13 @@ def pool_of(
     for job, generation, member in ranks:
         if uuid := generation.gpu_of(member):
             busy.add(uuid)
-        elif job.spec.script is not None:
-            busy.update(_of_script(job, member, gpus))
-        elif job.spec.backend == "nccl" and (job.run_id, member.rank) not in holders:
+        elif (job.run_id, member.rank) in holders:
+            continue
+        elif job.spec.names_gpus:
+            busy.update(named(gpus, names_of(job)))
+        elif job.spec.script is not None:  # it sees all, and takes that of its local rank
+            busy.update(one.uuid for one in gpus[member.local_rank : member.local_rank + 1])
+        else:
             claiming.add((job.run_id, member.rank))
     # Adapters without assignments claim the first that they find unlocked, and report it with their first step.
     busy.update([one.uuid for one in gpus if one.uuid not in busy][: len(claiming)])
@@ -51,14 +56,3 @@ def pool_of(
 def gives_way(fact: WorkerFact, jobs: Mapping[str, Job]) -> bool:
     """Whether a process that is to stay is a spare or a survivor, which its agent ends if another job gets its GPU."""
     return fact.generation == 0 or jobs[fact.job_id].status is JobStatus.RECOVERING
-
-
-def _of_script(job: Job, member: Member, gpus: Sequence[Gpu]) -> list[str]:
-    """Those that it names, by index or the beginning of a UUID. Otherwise it sees all, and takes that of its local rank."""
-    if not job.spec.names_gpus:
-        return [one.uuid for one in gpus[member.local_rank : member.local_rank + 1]]
-    names = [one.strip() for one in str(job.spec.env.get(VISIBLE_GPUS, "")).split(",")]
-    prefixes = tuple(name for name in names if name.startswith(("GPU-", "MIG-")))
-    return [
-        one.uuid for one in gpus if str(one.device.index) in names or one.uuid.startswith(prefixes)
-    ]

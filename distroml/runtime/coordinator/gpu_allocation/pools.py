@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from distroml.model import Job
 from distroml.model.nodes.gpus import Gpu, GpuDevice
-from distroml.spec.gpus import is_model
+from distroml.spec.gpus import VISIBLE_GPUS, is_model
 
 
 class GpuNeed(Struct, frozen=True, kw_only=True):
@@ -39,6 +39,20 @@ def need_of(job: Job) -> GpuNeed | None:
         return None
     resources = job.spec.resources
     return GpuNeed(words=resources.gpu_model, model=job.gpu_model, whole=resources.workers > 1)
+
+
+def names_of(job: Job) -> tuple[str, ...]:
+    """The GPUs that it chooses by itself, as far as its specification shows them."""
+    text = str(job.spec.env.get(VISIBLE_GPUS, ""))
+    return tuple(name.strip() for name in text.split(",")) if text else ()
+
+
+def named(gpus: Iterable[Gpu], names: Collection[str]) -> list[str]:
+    """The UUIDs of those that are among ``names``, by index or by the beginning of the UUID."""
+    prefixes = tuple(name for name in names if name.startswith(("GPU-", "MIG-")))
+    return [
+        one.uuid for one in gpus if str(one.device.index) in names or one.uuid.startswith(prefixes)
+    ]
 
 
 class GpuPool(Struct, frozen=True, kw_only=True):

@@ -25,7 +25,7 @@ from distroml.runtime.coordinator.decisions import (
     at_work,
     running,
 )
-from distroml.runtime.coordinator.gpu_allocation.pools import GpuNeed, need_of
+from distroml.runtime.coordinator.gpu_allocation.pools import GpuNeed, names_of, need_of
 from distroml.runtime.coordinator.lifecycle.completion import finish
 from distroml.runtime.coordinator.lifecycle.failure_cause import MAX_REASON_BYTES, clip
 from distroml.runtime.coordinator.lifecycle.resizing import unusable_gpus
@@ -82,6 +82,7 @@ def request_of(
         held_if_short=_held_if_short(job, facts, now, settings, seen),
         project=job.project,
         gpus=takes_gpus(job.spec),
+        named_gpus=names_of(job),
         admitted=usage_of(job).slots,
         nominated=nominated,
         barred=barred.nodes,

@@ -105,6 +105,8 @@ class Request(Struct, frozen=True, kw_only=True):
     survivor_gpus: tuple[str, ...] = ()
     """What each of ``survivors`` has, if there is a ``need``."""
     prepared_gpus: tuple[str, ...] = ()
+    named_gpus: tuple[str, ...] = ()
+    """Those that it takes on each of its nodes without being given them."""
     copies: int = 1
     """On how many nodes it wants the pieces of its state."""
     packed: bool = False

@@ -28,7 +28,7 @@ from msgspec.structs import replace
 
 from distroml.consensus.accounting.usage import Usage, exceeded
 from distroml.model.projects import Project
-from distroml.runtime.coordinator.gpu_allocation.pools import GpuNeed
+from distroml.runtime.coordinator.gpu_allocation.pools import GpuNeed, named
 from distroml.runtime.coordinator.gpu_allocation.reasons import out_of_use
 from distroml.runtime.coordinator.monitoring.worker_versions import of_version, shortage
 from distroml.runtime.coordinator.scheduling.capacity import Capacities
@@ -302,6 +302,10 @@ class _Pass:
         if placed is None:
             return self._too_large(request) or self._wait_for_slots(request)
         self._left = without(self._left, placed.members, placed.gpus)
+        for node in {one.node for one in placed.members} if request.named_gpus else ():
+            if (pool := self._left[node].gpus) is not None:
+                taken = pool.without(named(pool.gpus, request.named_gpus))
+                self._left[node] = replace(self._left[node], gpus=taken)
         self._offers.clear()
         more = request.usage(len(placed.members))
         self.tenants[request.project] = self.tenants[request.project].using(more)
