@@ -10,6 +10,8 @@ from typing import Literal
 
 from distroml.consensus.state import ClusterState
 from distroml.model import ASSIGNED, Generation, Job, Node
+from distroml.model.datasets.task_jobs import runs_the_program
+from distroml.spec.gpus import VISIBLE_GPUS
 
 Unrequested = Literal["free", "none", "all"]
 """What a job sees that asks for no GPU; see the setting ``unrequested_gpus``."""
@@ -61,6 +63,8 @@ class GpuAccess:
         }
         if own:
             return frozenset(uuid for uuid in own if not self.is_anothers(uuid, job))
+        if str(job.spec.env.get(VISIBLE_GPUS)) in ("", "-1"):
+            return frozenset()  # as under a quota of GPUs
         if job.spec.backend == "nccl" or job.spec.names_gpus:
             is_free = not self._given or self._unrequested == "all"
             return None if is_free else frozenset(self._unassigned(job))
@@ -74,7 +78,7 @@ class GpuAccess:
             return ""
         if spec.is_given_gpus:
             return f"the GPUs of node {self._own.name} are not known, so none is assigned: the script sees all of them, as other jobs do"
-        if not count:
+        if not count or runs_the_program(spec):
             return ""
         visible = self.visible(job, "")
         seen = count if visible is None else len(visible)

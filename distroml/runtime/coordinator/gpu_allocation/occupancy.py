@@ -10,7 +10,6 @@ from distroml.model import ASSIGNED, Generation, Job, JobStatus, Member
 from distroml.model.nodes.gpus import Gpu
 from distroml.model.reports import WorkerFact
 from distroml.runtime.coordinator.gpu_allocation.pools import GpuPool, named, names_of
-from distroml.spec.gpus import VISIBLE_GPUS
 
 Rank = tuple[Job, Generation, Member]
 

@@ -358,14 +358,14 @@ def change(turn: Turn, run: Running) -> list[Decision]:
     before, after = len(run.generation.members), len(placement.members)
     verb = "moves to" if after == before else "grows to" if after > before else "shrinks to"
     owned = _ownership(turn, job, placement, planned=True)
-    remarks = _remarks(job, owned) + _gpus_left(turn, run.generation, placement)
+    remarks = _remarks(job, owned) + _gpus_left(turn, run, placement)
     return [_plan(turn, run, owned, f"{verb} {describe(placement.members)}{remarks}")]
 
 
-def _gpus_left(turn: Turn, generation: Generation, placement: Placement) -> str:
-    pairs = zip(generation.members, generation.gpus, strict=False)
-    left = (one for one, uuid in pairs if uuid not in placement.gpus)
-    names = unusable_gpus(turn.survey, generation, left)
+def _gpus_left(turn: Turn, run: Running, placement: Placement) -> str:
+    members, survey = run.generation.members, turn.survey
+    left = (one for one in members if survey.gpu_of(run.job, one) not in placement.gpus)
+    names = unusable_gpus(survey, run.job, left)
     return f"; it leaves {names}" if names else ""
 
 

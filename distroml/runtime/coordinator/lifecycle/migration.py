@@ -45,7 +45,7 @@ def has_no_successor(turn: Turn, run: Running) -> bool:
     stops = len(lasting) < len(members)
     if stops and not (lasting and hold_all_pieces(spec, run.generation, lasting)):
         return True  # what is not saved now is lost, whether there is capacity elsewhere or not
-    staying = [member for member in members if not turn.survey.to_move(run.generation, member)]
+    staying = [member for member in members if not turn.survey.to_move(run.job, member)]
     if len(staying) == len(members):
         return False
     hosts = _open_to(turn, run, staying)
@@ -117,7 +117,7 @@ def end_when_vacated(
 
 def _left(turn: Turn, run: Running) -> str:
     members = run.generation.members
-    if gpus := unusable_gpus(turn.survey, run.generation, members):
+    if gpus := unusable_gpus(turn.survey, run.job, members):
         return f"it leaves {gpus}"
     nodes = sorted({member.node for member in members})
     ranks = ranks_text([member.rank for member in members])

@@ -18,7 +18,7 @@ from typing import Final
 from msgspec import Struct
 from msgspec.structs import replace
 
-from distroml.consensus.accounting.usage import Usage, exceeded, usage_of
+from distroml.consensus.accounting.usage import Usage, exceeded, takes_gpus, usage_of
 from distroml.model import ADMITTED, ASSIGNED, Job, Preemption, levels
 from distroml.model.commands.pausing import ClaimSlots, PreemptRun
 from distroml.model.projects import Project
@@ -135,11 +135,36 @@ def _attempts(
     }
     entitled = [name for name, head in heads.items() if _is_within_share(plan, head)][:MAX_RECLAIMS]
     for project, head in heads.items():
-        if borrowing and project in entitled:
+        if project in entitled and head.request.need and plan.gpu_shares:
+            yield from _reclaiming_gpus(plan, head, borrowing, excess, exposed)
+        elif borrowing and project in entitled:
             yield head, borrowing, excess
         lower = [job for job in exposed[project] if job.spec.priority < head.request.priority]
         if lower and plan.tenants[project].project.preemption.by_priority:
             yield head, lower, {}
+
+
+def _reclaiming_gpus(
+    plan: Schedule,
+    head: Head,
+    borrowing: list[Job],
+    excess: dict[str, Fraction],
+    exposed: Mapping[str, list[Job]],
+) -> Iterator[tuple[Head, list[Job], dict[str, Fraction]]]:
+    """A job takes GPUs from others only within its project's share of them, or they would take them back."""
+    request = head.request
+    then = plan.tenants[request.project].used + request.usage(request.least)
+    is_within = then.gpus <= plan.gpu_shares[request.project]
+    if for_slots := [job for job in borrowing if is_within or not takes_gpus(job.spec)]:
+        yield head, for_slots, excess
+    above = {
+        name: one.used.gpus - plan.gpu_shares[name]
+        for name, one in plan.tenants.items()
+        if one.project.preemption.over_share and one.used.gpus > plan.gpu_shares[name]
+    }
+    holders = [job for name in above for job in exposed.get(name, ()) if takes_gpus(job.spec)]
+    if is_within and holders:
+        yield head, holders, above
 
 
 def _is_exposed(turn: Turn, job: Job) -> bool:

@@ -13,8 +13,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from msgspec.structs import replace
 
 from distroml.consensus.accounting.usage import of_workers, spares_of, takes_gpus, workers_allowed
-from distroml.model import Generation, Job, JobStatus, Member
-from distroml.runtime.coordinator.decisions import Turn, running
+from distroml.model import Job, JobStatus, Member
+from distroml.runtime.coordinator.decisions import Turn
 from distroml.runtime.coordinator.gpu_allocation.pools import GpuPool, need_of
 from distroml.runtime.coordinator.gpu_allocation.ranks import gpus_for
 from distroml.runtime.coordinator.monitoring.facts import sighting_of
@@ -157,14 +157,14 @@ def _may_change(turn: Turn, job: Job) -> bool:
     assert generation is not None  # only settled jobs are considered
     if len(generation.members) < job.spec.resources.workers:
         return True
-    return any(turn.survey.to_move(generation, one) for one in generation.members)
+    return any(turn.survey.to_move(job, one) for one in generation.members)
 
 
-def unusable_gpus(survey: Survey, generation: Generation, members: Iterable[Member]) -> str:
+def unusable_gpus(survey: Survey, job: Job, members: Iterable[Member]) -> str:
     """Those of their GPUs that are out of use, such as ``GPU 1 of a``; empty if there is none."""
     names = []
     for member in members:
-        if survey.is_out_of_use(member.node, uuid := generation.gpu_of(member)):
+        if survey.is_out_of_use(member.node, uuid := survey.gpu_of(job, member)):
             gpu = survey.views[member.node].node.gpu(uuid)
             names.append(f"GPU {gpu.device.index if gpu else uuid} of {member.node}")
     return named(names)
@@ -174,7 +174,7 @@ def _moved(turn: Turn, job: Job, slots: _FreeSlots) -> Placement | None:
     """Places for a job that has to leave drained nodes or GPUs, as far as there is capacity; with fewer ranks if that is allowed."""
     assert job.generation is not None  # only settled jobs are considered
     members = job.generation.members
-    going = [member for member in members if turn.survey.to_move(job.generation, member)]
+    going = [member for member in members if turn.survey.to_move(job, member)]
     if not going:
         return None
     staying = [member for member in members if member not in going]
@@ -230,11 +230,9 @@ def _resized(
     placement = resize(staying, size, hosts.values(), prepared, affinity, packed_on)
     if need is None:
         return placement
-    # A rank without an assignment gets the GPU that it has claimed.
-    claimed = {rank: fact.gpu for rank, fact in running(job, turn.facts).ranks.items()}
     former = {one.rank: one.rank for one in placement.members} | dict(placement.renumbered)
     kept = {
-        rank: generation.gpu_of(generation.members[was]) or claimed.get(was, "")
+        rank: turn.survey.gpu_of(job, generation.members[was])
         for rank, was in former.items()
         if rank not in placement.joining
     }

@@ -103,6 +103,18 @@ def fair_shares(
     return shares
 
 
+def fair_gpu_shares(
+    gpus: int, tenants: Mapping[str, Tenant], lines: Mapping[str, Sequence[Request]]
+) -> dict[str, Fraction]:
+    """The same for GPUs. A project may have all of them and few of the slots."""
+    using = {
+        name: replace(one, used=replace(one.used, slots=one.used.gpus))
+        for name, one in tenants.items()
+    }
+    asking = {name: [one for one in line if one.gpus] for name, line in lines.items()}
+    return fair_shares(gpus, using, asking)
+
+
 def _demand(tenant: Tenant, line: Iterable[Request], slots: int) -> int:
     """Slots that a project would use if it had the cluster to itself."""
     for request in line:

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping
 from msgspec import Struct
 
 from distroml.consensus.state import ClusterState
-from distroml.model import ADMITTED, FailureKind, Generation, Member, Node, NodeStatus
+from distroml.model import ADMITTED, FailureKind, Job, Member, Node, NodeStatus
 from distroml.model.commands import SetNodeStatus
 from distroml.model.nodes.inventory import Inventory
 from distroml.model.reports import NodeReport
@@ -176,12 +176,22 @@ class Survey(Struct, frozen=True, kw_only=True):
             return GoneNode(FailureKind.NODE_LEFT, f"cannot start workers ({view.unfit})")
         return None
 
-    def to_move(self, generation: Generation, member: Member) -> bool:
+    def to_move(self, job: Job, member: Member) -> bool:
         """Whether the rank is to go to another node or GPU as soon as there is capacity."""
         view = self.views.get(member.node)
         if view is not None and view.status is NodeStatus.DRAINING:
             return True
-        return self.is_out_of_use(member.node, generation.gpu_of(member))
+        return self.is_out_of_use(member.node, self.gpu_of(job, member))
+
+    def gpu_of(self, job: Job, member: Member) -> str:
+        """That of a rank of the newest generation: as assigned, or as claimed before the node's GPUs were known."""
+        view, generation = self.views.get(member.node), job.generation
+        if generation is None or not job.spec.is_given_gpus:
+            return ""
+        facts = view.report.workers if view and view.report else ()
+        place = (job.run_id, generation.number, member.rank)
+        claimed = (one.gpu for one in facts if (one.run_id, one.generation, one.rank) == place)
+        return generation.gpu_of(member) or next(claimed, "")
 
     def is_out_of_use(self, node: str, uuid: str) -> bool:
         """Whether a GPU is drained, broken or gone; False for none, and where the node's are not known."""

@@ -2,7 +2,8 @@
 
 Pure; called by ``reconciler`` with one ``Request`` per job that waits for slots and one ``Host`` per node that
 may get work. A line goes by priority, then those recovering from a failure, then by submission. The next job
-is always the first of the project with the fewest slots per weight, on the nodes that this job can use.
+is always the first of the project with the fewest slots per weight, on the nodes that this job can use; for a job
+with GPUs, the project's part of all GPUs counts if that is the larger one (dominant resource fairness).
 
 The first job that finds too few slots blocks all lines on those nodes: nothing may take the slots it waits for, else a
 large job would starve. While the others drain they come to have fewer slots, which would give them the turn; so a job
@@ -33,7 +34,7 @@ from distroml.runtime.coordinator.gpu_allocation.reasons import out_of_use
 from distroml.runtime.coordinator.monitoring.worker_versions import of_version, shortage
 from distroml.runtime.coordinator.scheduling.capacity import Capacities
 from distroml.runtime.coordinator.scheduling.connectivity import distance, reachable_from
-from distroml.runtime.coordinator.scheduling.fair_share import Tenant, fair_shares
+from distroml.runtime.coordinator.scheduling.fair_share import Tenant, fair_gpu_shares, fair_shares
 from distroml.runtime.coordinator.scheduling.pending_reason import (
     TO_SPREAD,
     absent,
@@ -82,6 +83,8 @@ class Schedule(Struct, frozen=True, kw_only=True):
     tenants: dict[str, Tenant] = {}
     """With the jobs that start now."""
     shares: dict[str, Fraction] = {}
+    gpu_shares: dict[str, Fraction] = {}
+    """Empty where no GPUs are known."""
 
     def may_grow(self, project: str) -> bool:
         """Whether there are nodes beside those ``blocked``, and no waiting job of the project needs what its others would take."""
@@ -162,6 +165,9 @@ class _Pass:
         self._knows_gpus = any(host.gpus for host in self._left.values())
         possible = {name: [one for one in line if self._fits(one)] for name, line in lines.items()}
         self._shares = fair_shares(self._capacities.whole.slots, tenants, possible)
+        known = (host for host in self._left.values() if host.gpus and not host.closed)
+        self._gpus = sum(host.with_gpus(GpuNeed()).slots for host in known)
+        self._gpu_shares = fair_gpu_shares(self._gpus, tenants, possible) if self._gpus else {}
         self._contested = len(lines) > 1
         self._unserved = {one.job_id for line in possible.values() for one in line}
         self._starting: list[tuple[Request, Placement]] = []
@@ -189,7 +195,7 @@ class _Pass:
             not first.recovering,
             not first.nominated,
             tenant.claim_place if self._has_claim(first) else math.inf,
-            self._used_beside(first) / tenant.project.weight,
+            self._load_beside(first) / tenant.project.weight,
             tenant.debt,
             first.submit_index,
             first.project,
@@ -236,6 +242,7 @@ class _Pass:
             heads=self._heads,
             tenants=self.tenants,
             shares=self._shares,
+            gpu_shares=self._gpu_shares,
         )
 
     def _need_of_spares(self, request: Request, placed: Placement) -> GpuNeed | None:
@@ -412,6 +419,8 @@ class _Pass:
         if tenant.claim == request.job_id:
             return True
         is_fair = tenant.used.slots + request.least <= self._shares[request.project]
+        if request.need and self._gpu_shares:
+            is_fair &= tenant.used.gpus + request.least <= self._gpu_shares[request.project]
         return is_fair and tenant.claim in self._unserved
 
     def _waits_for_own(self, request: Request) -> bool:
@@ -449,6 +458,12 @@ class _Pass:
         own = self._ranks_of(request.project)
         return max(0, used - sum(count for node, count in own.items() if node in others))
 
+    def _load_beside(self, request: Request) -> float:
+        used = self._used_beside(request)
+        if request.need is None or not self._gpus:
+            return used
+        return max(used, self.tenants[request.project].used.gpus * self._slots / self._gpus)
+
     def _ranks_of(self, project: str) -> Counter[str]:
         """By node, with those of the jobs that start now."""
         if project not in self._ranks:
@@ -469,4 +484,6 @@ class _Pass:
         most = tenant.ranks_allowed(request)
         if self._contested and not request.recovering:
             most = min(most, int(self._shares[request.project]) - tenant.used.slots)
+            if request.need and self._gpu_shares:
+                most = min(most, int(self._gpu_shares[request.project]) - tenant.used.gpus)
         return replace(request, workers=max(most, request.least), fewest=request.least)

@@ -175,6 +175,17 @@ def test_only_a_job_that_has_gpus_is_preempted_for_gpus():
     assert (scene.gpus("high"), list(why_waiting(scene))) == (freed, ["lower"])
 
 
+def test_a_project_reclaims_its_share_of_the_gpus_although_slots_are_free():
+    scene = GpuScene(slots=32, a=4)
+    for name in "pq":
+        scene.log.ok(create(name, preemption={"over_share": True, "min_run_s": 0}))
+    for name in "pq":
+        for number in range(4):
+            scene.queue(f"{name}-{number}", project=name)
+        scene.settle()
+    assert Counter(one[0] for one in scene.log.state.gpus_used().values()) == {"p": 2, "q": 2}
+
+
 def test_the_gpus_of_scripts_count_in_a_quota():
     scene = GpuScene(a=4)
     scene.log.ok(create("p", quota={"gpus": 2}))
@@ -196,12 +207,22 @@ def test_where_gpus_are_not_known_a_job_is_spread_and_gets_none():
     assert ([one.node for one in generation.members], generation.gpus) == (["a", "b"], ())
 
 
-def test_a_job_that_ran_before_its_gpus_were_known_keeps_those_that_it_has_claimed():
+def upgraded() -> GpuScene:
+    """A job has claimed a2 and a0 before the three GPUs of its node became known."""
     scene = GpuScene(a=None).queue("old", 2).settle()
     own = scene.processes["a"]
     for worker, uuid in zip(own, ("a2", "a0"), strict=True):
         own[worker] = replace(own[worker], gpu=uuid)
-    scene.registers("a", devices("a", 3)).queue("new").settle()
+    return scene.registers("a", devices("a", 3))
+
+
+def test_a_rank_also_leaves_a_drained_gpu_that_it_has_claimed():
+    scene = upgraded().set_gpu("a0", drained=True).settle()
+    assert (scene.gpus("old"), scene.job("old").incidents) == (["a2", "a1"], ())
+
+
+def test_a_job_keeps_the_gpus_that_it_has_claimed():
+    scene = upgraded().queue("new").settle()
     assert scene.gpus("new") == ["a1"]
     survivor = scene.workers("old")["a2"]
     scene.kill("old", 1).settle()
@@ -243,6 +264,7 @@ _EVENTS = st.one_of(
                 "min_workers": st.just(1),
                 "priority": st.integers(0, 2),
                 "one_node": st.just(True),
+                "project": st.sampled_from("pq"),
             },
         ),
         st.sampled_from([{}, SCRIPT, {"spares": 2}, {"distributed": Distributed(strategy="zero")}]),
@@ -268,6 +290,9 @@ _EVENTS = st.one_of(
 def test_no_gpu_ever_has_two_processes_and_all_jobs_get_their_turn(events, slots, model, unknown):
     """The scene checks the former in each turn, and that the log accepts each decision."""
     scene = GpuScene(slots, a=3, b=devices("b", 3, model), c=None if unknown else 0)
+    for name in "pq":
+        policy = {"by_priority": True, "over_share": True, "min_run_s": 0}
+        scene.log.ok(create(name, preemption=policy))
     for number, ((what, first, second), turns) in enumerate(events):
         running = [one for one in scene.log.state.jobs.values() if one.status is JobStatus.RUNNING]
         if what == "queue":
