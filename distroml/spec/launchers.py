@@ -53,7 +53,7 @@ def _options(*rows: tuple[str, _Effect, str]) -> dict[str, _Option]:
 _RENDEZVOUS: Final = "the cluster places the ranks and handles their rendezvous"
 _STARTING: Final = "the nodes start, watch and end the ranks"
 _OUTPUT: Final = "the output of each rank is kept; see 'distroml logs --rank'"
-_DEVICES: Final = "ask for GPUs with --gpus-per-worker 1, and choose their number with --workers"
+_DEVICES: Final = "ask for GPUs with --workers and --gpus-per-worker 1, or name them with --env CUDA_VISIBLE_DEVICES=..."
 _HOSTFILE: Final = frozenset({"-H", "--hostfile"})
 """With one, DeepSpeed's default is all of its hosts. Every other default of a launcher is one machine."""
 _BINDING: Final = "bind the node's process instead, with numactl or taskset"
