@@ -45,6 +45,7 @@ from tests.consensus.account_commands import ACCOUNT_COMMANDS
 from tests.consensus.dataset_commands import DATASET_COMMANDS
 from tests.consensus.handlers.test_backups import BACKUP_COMMANDS
 from tests.consensus.handlers.test_folders import commit_folder
+from tests.consensus.handlers.test_gpus import GPU_COMMANDS
 from tests.consensus.handlers.test_housekeeping import HOUSEKEEPING_COMMANDS
 from tests.consensus.handlers.test_projects import PROJECT_COMMANDS
 from tests.consensus.handlers.test_tracking import TRACKING_COMMANDS
@@ -890,6 +891,7 @@ COMMANDS = st.one_of(
     WEBHOOK_COMMANDS,
     TRACKING_COMMANDS,
     DATASET_COMMANDS,
+    GPU_COMMANDS,
     st.builds(submit, st.sampled_from(["job-1", "job-2"])),
     st.builds(
         lambda j, lenient: c.CancelJob(job_id=j, reason="r", if_active=lenient), _JOB, st.booleans()

@@ -14,6 +14,8 @@ from typing import Any
 
 from distroml.model import NodeStatus, levels
 from distroml.model.commands import RaiseLevel
+from distroml.model.commands.gpus import RegisterGpus, SetGpuState
+from distroml.model.nodes.gpus import GPU_LEVEL, GpuDevice
 from tests.sim.cluster import Cluster
 from tests.sim.process import Process
 
@@ -124,6 +126,8 @@ class Workload:
             self._status(process)
         elif kind < 0.36 and not self._steady:
             self.hand_over(process)
+        elif kind > 0.97 and _knows_gpus(process):
+            self._gpus(process)
         else:
             self._next_step(process)
 
@@ -184,6 +188,22 @@ class Workload:
         operation = _Operation(process, "status", 3.0, None)
         term = process.raft.term if process.leads else None
         self._begin(operation, self._write(operation, command, term))
+
+    def _gpus(self, process: Process) -> None:
+        """The node finds some of its GPUs, or somebody drains or undrains one, which may be missing."""
+        rng, name = self._rng, process.name
+        devices = tuple(
+            GpuDevice(uuid=f"GPU-{name}{index}", index=index, model="simulated", memory_bytes=1)
+            for index in range(rng.randint(1, 3))
+        )
+        commands = (
+            RegisterGpus(node=name, incarnation=process.incarnation, devices=devices),
+            SetGpuState(
+                node=name, uuid=devices[-1].uuid, reason="simulated", drained=rng.random() < 0.5
+            ),
+        )
+        operation = _Operation(process, "gpus", 3.0, None)
+        self._begin(operation, self._write(operation, rng.choice(commands)))
 
     def finish_upgrade(self, process: Process) -> None:
         """Someone declares it done."""
@@ -271,6 +291,10 @@ class Workload:
     @property
     def idle(self) -> bool:
         return not self._open
+
+
+def _knows_gpus(process: Process) -> bool:
+    return process.product.has_levels and process.replica.state.level >= GPU_LEVEL
 
 
 def _command(process: Process, errand: _Errand, step: str) -> Any:

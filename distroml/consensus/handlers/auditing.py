@@ -19,6 +19,7 @@ from distroml.model import levels
 from distroml.model.accounts import ALL_PROJECTS
 from distroml.model.commands import Entry, Outcome, Requested, SetNodeStatus
 from distroml.model.commands.datasets import StartDatasetTask
+from distroml.model.commands.gpus import SetGpuState
 
 MAX_NAMED_JOBS: Final = 5
 MAX_TEXT_CHARACTERS: Final = 200
@@ -58,6 +59,8 @@ def audited(
 def _action(command: Requested) -> str:
     if isinstance(command, SetNodeStatus) and command.drained is not None:
         return "drain-node" if command.drained else "undrain-node"
+    if isinstance(command, SetGpuState) and command.drained is not None:
+        return "drain-gpu" if command.drained else "undrain-gpu"
     if isinstance(command, StartDatasetTask):
         return f"{command.order.kind}-dataset"
     return _hyphenated(type(command).__name__)
@@ -82,6 +85,8 @@ def _targets(state: ClusterState, command: Requested, outcome: Outcome) -> dict[
 def _target(command: Requested) -> str:
     if isinstance(command, StartDatasetTask):
         return f"{command.order.name} {command.job_id}"
+    if isinstance(command, SetGpuState):
+        return f"{command.node} {command.uuid}"
     subject = getattr(command, "webhook", command)
     for field in _TARGET_FIELDS:
         if named := getattr(subject, field, None):

@@ -45,7 +45,12 @@ def _set_state(state: ClusterState, context: Context, command: SetGpuState) -> C
         state=command.state or gpu.state,
         drained=gpu.drained if command.drained is None else command.drained,
     )
-    if changed != gpu:
+    if changed.state is GpuState.HEALTHY:
+        changed = replace(changed, job_id="")
+    # A drain must not hide why a GPU is suspect or quarantined.
+    keeps_reason = changed.state is gpu.state is not GpuState.HEALTHY
+    is_new_reason = changed.drained and command.reason != gpu.reason
+    if not keeps_reason and (changed != gpu or is_new_reason):
         changed = replace(changed, reason=command.reason, changed_at=context.at)
     gpus = tuple(filter(_is_kept, (changed if one is gpu else one for one in node.gpus or ())))
     return _with_gpus(state, context, node, gpus, f"GPU {gpu.device.index}: {command.reason}")
