@@ -41,7 +41,7 @@ from distroml.node.disaster_recovery.unlisted import Unlisted
 from distroml.node.divergence import Agreement
 from distroml.node.exits import NodeBroken
 from distroml.node.features.accounts import NodeAccounts
-from distroml.node.features.gpus import NodeGpus
+from distroml.node.features.gpus import NodeGpus, discovery_for
 from distroml.node.features.isolation import isolate
 from distroml.node.features.tracking import tracking_sources
 from distroml.node.notices.service import Notices
@@ -92,7 +92,7 @@ class Composition:
     def __init__(
         self, config: NodeConfig, incarnation: int, discovery: GpuDiscovery | None = None
     ) -> None:
-        discovery = discovery or GpuDiscovery(os.environ)
+        discovery = discovery or discovery_for(config, os.environ)
         self.config = config
         self.incarnation = incarnation
         self._changed_locally = False

@@ -21,11 +21,11 @@ from distroml.node.config.checked import NodeConfig, load
 from distroml.node.config.sources import asks_for_json_logs, unknown_variables
 from distroml.node.disaster_recovery.startup import recover
 from distroml.node.exits import SHUTDOWN_LIMIT_S, NodeBroken, directory_errors, leave_within
+from distroml.node.features.gpus import discovery_for, with_slots_for_gpus
 from distroml.node.features.json_logs import JsonFormatter, log_as_json, usage_errors_logged
 from distroml.node.features.log_lines import LogFormatter
 from distroml.node.lifecycle import Node
 from distroml.node.registration import Reincarnate
-from distroml.runtime.accelerators.discovery import GpuDiscovery
 from distroml.runtime.agent.identity import DataDirectory
 
 GC_OBJECTS = 20_000
@@ -54,7 +54,8 @@ async def _serve(config: NodeConfig, json_log: JsonFormatter | None = None) -> N
     try:
         directory.claim_store(config.store_dir)
         await asyncio.to_thread(recover, config)
-        discovery = GpuDiscovery(os.environ)
+        discovery = discovery_for(config, os.environ)
+        config = await with_slots_for_gpus(config, discovery)
         while not stop.is_set():
             try:
                 with directory_errors(config):

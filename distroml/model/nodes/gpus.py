@@ -86,6 +86,8 @@ class GpuReadings(Struct, frozen=True, gc=False, kw_only=True):
     samples: tuple[GpuSample, ...] = ()
     problem: str = ""
     """Why the query failed. There are then samples only of GPUs that it named as lost."""
+    misfit: str = ""
+    """Why the node's torch cannot use its GPUs, and how to fix that."""
 
     def sample(self, uuid: str) -> GpuSample | None:
         return next((one for one in self.samples if one.uuid == uuid), None)

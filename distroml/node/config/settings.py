@@ -458,7 +458,9 @@ def build_parser() -> argparse.ArgumentParser:
             parser.add_argument(flag, action="store_true", default=None, help=text)
             continue
         default = (
-            "the number of CPUs available to the node" if field.name == "slots" else field.default
+            "the number of CPUs available to the node, or of its GPUs if that is larger"
+            if field.name == "slots"
+            else field.default
         )
         shown = f" (default: {default})" if default not in ("", -1) else ""
         parser.add_argument(flag, metavar="VALUE", help=f"{text}{shown}")

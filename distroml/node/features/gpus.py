@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Final
 
 from msgspec.structs import replace
@@ -15,12 +16,32 @@ from distroml.errors import DistroMLError
 from distroml.model.commands.gpus import RegisterGpus
 from distroml.model.nodes.gpus import GPU_LEVEL
 from distroml.model.nodes.inventory import Inventory
+from distroml.node.config.checked import NodeConfig
 from distroml.runtime.accelerators.discovery import GpuDiscovery
+from distroml.runtime.accelerators.vendors import NVIDIA
 from distroml.runtime.workspace.environments.inventory import count_gpus
 
 RETRY_S: Final = 0.5
+FIRST_QUERY_S: Final = 3.0
+"""How long the start of a node waits for the driver. After that, its device files are counted."""
 
 _log = logging.getLogger("distroml.node")
+
+
+def discovery_for(config: NodeConfig, environ: Mapping[str, str]) -> GpuDiscovery:
+    """A node without slots runs no workers, so the GPUs of its host are not the cluster's."""
+    return GpuDiscovery(environ if config.slots else {NVIDIA.visibility: ""})
+
+
+async def with_slots_for_gpus(config: NodeConfig, discovery: GpuDiscovery) -> NodeConfig:
+    """Unless ``slots`` is given, each GPU gets one, however few CPUs there are."""
+    if config.settings.slots >= 0 or discovery.hides_all:
+        return config
+    with contextlib.suppress(TimeoutError):
+        # The query goes on: a cold driver would begin anew if it were cancelled.
+        await asyncio.wait_for(asyncio.shield(discovery.refresh()), FIRST_QUERY_S)
+    count = (count_gpus() or 0) if discovery.devices is None else len(discovery.devices)
+    return replace(config, slots=max(config.slots, count))
 
 
 class NodeGpus:
@@ -39,7 +60,7 @@ class NodeGpus:
         self._node, self._incarnation = node, incarnation
         self._state, self._proposer = state, proposer
         self._due = asyncio.Event()
-        self._is_gone = not discovery.has_program and count_gpus() == 0
+        self._is_gone = discovery.hides_all or (not discovery.has_program and count_gpus() == 0)
         """The host has no driver any more, or the node may use none of its GPUs."""
 
     @property

@@ -14,6 +14,7 @@ from distroml.model.nodes.gpus import MAX_GPUS, GpuDevice, GpuReadings, GpuSampl
 from distroml.runtime.accelerators import smi_output
 from distroml.runtime.accelerators.smi import TIMEOUT_S, QueryFailed, Smi, find_program
 from distroml.runtime.accelerators.smi_output import Card
+from distroml.runtime.accelerators.torch_fit import Build, installed_build, misfit
 from distroml.runtime.accelerators.vendors import NVIDIA
 from distroml.runtime.accelerators.visibility import AmbiguousIndexes, hides_all, visible
 from distroml.runtime.wakeups import pause
@@ -32,7 +33,9 @@ class GpuDiscovery:
 
     def __init__(self, environ: Mapping[str, str], *, timeout_s: float = TIMEOUT_S) -> None:
         self._environ = environ
-        program = None if hides_all(environ) else find_program(environ)
+        self.hides_all = hides_all(environ)
+        """The node may use no GPU, whichever its host has."""
+        program = None if self.hides_all else find_program(environ)
         self._smi = Smi(program, environ, timeout_s) if program else None
         self.devices: tuple[GpuDevice, ...] | None = None
         """Those that this node may use. None: not known."""
@@ -44,6 +47,7 @@ class GpuDiscovery:
         """The physical GPU of each device, as it was last seen."""
         self._links: dict[int, tuple[int, ...]] = {}
         self._cuda_version: str | None = None
+        self._build: Build | None = None
         self._querying = asyncio.Lock()
 
     @property
@@ -70,8 +74,9 @@ class GpuDiscovery:
                 readings = replace(before, samples=self._lost(error.output), problem=str(error))
             except AmbiguousIndexes as error:
                 readings = replace(before, problem=str(error))
-            if readings.problem and readings.problem != before.problem:
-                _log.warning("%s", readings.problem)
+            for now, then in ((readings.problem, before.problem), (readings.misfit, before.misfit)):
+                if now and now != then:
+                    _log.warning("%s", now)
             self.readings = replace(readings, sequence=before.sequence + 1)
         for listener in self.listeners:
             listener()
@@ -103,8 +108,10 @@ class GpuDiscovery:
         ]
         self.devices = tuple(sorted(kept, key=lambda one: one.index)[:MAX_GPUS])
         self._cards = {one.uuid: self._cards[one.uuid] for one in self.devices}
+        driver = next((card.driver_version for card in cards), "")
         return GpuReadings(
-            driver_version=next((card.driver_version for card in cards), ""),
+            driver_version=driver,
+            misfit=self._misfit(driver),
             cuda_version=self._cuda_version or "",
             samples=tuple(self._sample(one, is_found=one.uuid in found) for one in self.devices),
         )
@@ -112,9 +119,16 @@ class GpuDiscovery:
     async def _describe_host(self, smi: Smi, cards: Sequence[Card]) -> None:
         """Once, and without insisting: GPUs can be used without these facts."""
         self._cuda_version = ""
+        self._build = await asyncio.to_thread(installed_build)
         with contextlib.suppress(QueryFailed):
             self._cuda_version = await smi.cuda_version()
             self._links = await smi.nvlinks() if len(cards) > 1 else {}
+
+    def _misfit(self, driver: str) -> str:
+        if self._build is None or not self._cards:
+            return ""
+        gpus = ((card.device.model, card.capability) for card in self._cards.values())
+        return misfit(self._build, driver, self._cuda_version or "", gpus)
 
     def _devices_of(self, card: Card, instances: Mapping[str, dict[str, str]]) -> list[GpuDevice]:
         whole = card.device

@@ -1,0 +1,124 @@
+"""Whether the installed build of torch can use a host's GPUs. Found out without importing it."""
+
+from __future__ import annotations
+
+import re
+import shlex
+import sys
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Final
+
+Capability = tuple[int, int]
+
+INDEX: Final = "https://download.pytorch.org/whl"
+OLDEST_DRIVERS: Final = {11: 450, 12: 525, 13: 580}
+"""By CUDA's major version, within which minor ones are compatible (CUDA's release notes)."""
+PUBLISHED: Final[dict[str, tuple[Capability, Capability]]] = {
+    "13.0": ((7, 5), (12, 9)),
+    "12.6": ((5, 0), (9, 9)),
+    "12.9": ((7, 5), (12, 9)),
+    "13.2": ((7, 5), (12, 9)),
+}
+"""By CUDA's version, in the order in which they are recommended: the oldest and newest compute capability for which
+PyTorch's own build has kernels. From ``PYTORCH_RELEASES_CODE_CC`` of the supported torch."""
+
+
+@dataclass(frozen=True)
+class Build:
+    """As in ``torch.version``."""
+
+    version: str
+    cuda: str = ""
+    has_plugin: bool = False
+    """Another package adds a device to it."""
+
+
+def installed_build() -> Build | None:
+    """None where there is no torch, or it does not tell."""
+    try:
+        spec = find_spec("torch")
+        if spec is None or spec.origin is None:
+            return None
+        text = Path(spec.origin).with_name("version.py").read_text()
+    except (ImportError, OSError, ValueError):
+        return None
+    values = dict(re.findall(r"""^(\w+)(?::[^=\n]+)? *= *['"]([^'"]*)['"]""", text, re.MULTILINE))
+    if "__version__" not in values:
+        return None
+    from importlib.metadata import entry_points  # slow to import, and most nodes never get here
+
+    has_plugin = bool(entry_points(group="torch.backends"))
+    return Build(values["__version__"], values.get("cuda", ""), has_plugin)
+
+
+def misfit(
+    build: Build, driver: str, driver_cuda: str, gpus: Iterable[tuple[str, Capability | None]]
+) -> str:
+    """Why the build cannot use the GPUs, and what to do; empty if it can, or if that is not known.
+
+    Args:
+        driver_cuda: the newest CUDA that the driver supports. A compatibility package raises it above the driver's own.
+        gpus: model and compute capability of each.
+    """
+    known = {model: capability for model, capability in gpus if capability is not None}
+    supported = _major(driver_cuda) or max(
+        (cuda for cuda, oldest in OLDEST_DRIVERS.items() if oldest <= _major(driver)), default=0
+    )
+    if not (why := _cause(build, driver, supported, known)):
+        return ""
+    return f"torch {build.version} {why}. {_remedy(build, supported, known.values())}"
+
+
+def _cause(build: Build, driver: str, supported: int, gpus: dict[str, Capability]) -> str:
+    if not build.cuda:
+        return (
+            "" if build.has_plugin else "is built without CUDA, so it cannot use this node's GPUs"
+        )
+    if build.version.endswith(f"+{_tag(build.cuda)}") and build.cuda in PUBLISHED:
+        for model, (major, minor) in gpus.items():
+            if not _has_kernels(build.cuda, (major, minor)):
+                return f"has no kernels for the {model} (compute capability {major}.{minor})"
+    if 0 < supported < (needed := _major(build.cuda)):
+        oldest = (
+            f"driver {OLDEST_DRIVERS[needed]} or newer"
+            if needed in OLDEST_DRIVERS
+            else "a newer driver"
+        )
+        return f"is built for CUDA {build.cuda}, which needs {oldest}, and this host has {driver}"
+    return ""
+
+
+def _remedy(build: Build, supported: int, capabilities: Collection[Capability]) -> str:
+    suitable = [cuda for cuda in PUBLISHED if all(_has_kernels(cuda, one) for one in capabilities)]
+    if not suitable:
+        return "No published build suits all of these GPUs: hide some with CUDA_VISIBLE_DEVICES, or build torch for them."
+    cuda = next((one for one in suitable if _major(one) <= supported), None)
+    first = ""
+    if cuda is None:
+        cuda = build.cuda if build.cuda in suitable else suitable[0]
+        first = f"Install driver {OLDEST_DRIVERS[_major(cuda)]} or newer. "
+        if cuda == build.cuda:
+            return first.strip()
+    # With the local version, or pip takes the requirement to be met by the build that is there.
+    wanted = f"torch=={build.version.partition('+')[0]}+{_tag(cuda)}"
+    pip = shlex.join(
+        [sys.executable, "-m", "pip", "install", wanted, "--index-url", f"{INDEX}/{_tag(cuda)}"]
+    )
+    return f"{first}Run '{pip}', or give {_tag(cuda)} to its installer (docs/deploy/torch.md); then restart the node."
+
+
+def _has_kernels(cuda: str, capability: Capability) -> bool:
+    oldest, newest = PUBLISHED[cuda]
+    return oldest <= capability <= newest
+
+
+def _tag(cuda: str) -> str:
+    return f"cu{cuda.replace('.', '')}"
+
+
+def _major(version: str) -> int:
+    major = version.partition(".")[0]
+    return int(major) if major.isdecimal() else 0
