@@ -45,6 +45,7 @@ class WorkerView(TypedDict):
     standby: NotRequired[Standby | None]
     data_waiting_s: NotRequired[float]
     data_problem: NotRequired[str]
+    gpu: NotRequired[str | None]
 
 
 class GenerationView(TypedDict):
@@ -595,6 +596,50 @@ class FreedView(TypedDict):
     in_use: list[str]
 
 
+GpuState = Literal["HEALTHY", "QUARANTINED", "SUSPECT"]
+
+
+class GpuView(TypedDict):
+    node: str
+    index: int
+    uuid: str
+    model: str
+    memory_bytes: int | None
+    mig: bool
+    links: list[int]
+    state: GpuState
+    drained: bool
+    missing: bool
+    usable: bool
+    reason: str
+    changed_at: str
+    in_use: bool
+    job_id: str | None
+    job_name: str | None
+    rank: int | None
+    utilization_percent: int | None
+    memory_used_bytes: int | None
+    ecc_errors: int | None
+    recovery_action: str
+
+
+NodeStatus = Literal["ALIVE", "DRAINING", "LEFT", "LOST"]
+
+
+class GpuNodeView(TypedDict):
+    name: str
+    status: NodeStatus
+    driver_version: str | None
+    cuda_version: str | None
+    problem: str
+    misfit: str
+
+
+class GpuList(TypedDict):
+    gpus: list[GpuView]
+    nodes: list[GpuNodeView]
+
+
 class HealthView(TypedDict):
     status: str
     reason: str
@@ -634,7 +679,7 @@ class ImportView(TypedDict):
     assumed: list[str]
 
 
-FailureKind = Literal["checkpoint_away", "corrupt_checkpoint", "diverged", "error", "exit", "hang", "node_left", "node_lost", "node_restarted", "start_timeout", "state_gone"]
+FailureKind = Literal["checkpoint_away", "corrupt_checkpoint", "diverged", "error", "exit", "gpu", "hang", "node_left", "node_lost", "node_restarted", "start_timeout", "state_gone"]
 
 
 class Stack(TypedDict):
@@ -657,6 +702,12 @@ class Stacks(TypedDict):
     left_out: NotRequired[int]
 
 
+class SuspectedGpu(TypedDict):
+    node: str
+    uuid: str
+    index: int
+
+
 class Cause(TypedDict):
     kind: FailureKind
     rank: NotRequired[int | None]
@@ -669,6 +720,8 @@ class Cause(TypedDict):
     traceback: NotRequired[str | None]
     last_lines: NotRequired[list[str]]
     stacks: NotRequired[Stacks | None]
+    gpus: NotRequired[list[SuspectedGpu]]
+    gpu_finding: NotRequired[str]
 
 
 class IncidentView(TypedDict):
@@ -835,9 +888,6 @@ class MetricsView(TypedDict):
     latest: dict[str, float | None]
     not_finite: NotRequired[dict[str, str]]
     series: list[SeriesView]
-
-
-NodeStatus = Literal["ALIVE", "DRAINING", "LEFT", "LOST"]
 
 
 class SetAsideView(TypedDict):

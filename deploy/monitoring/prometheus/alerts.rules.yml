@@ -139,6 +139,28 @@ groups:
           description: >-
             `distroml nodes` says which. Fix the host, then run `distroml drain {{ $labels.node }} --undo`.
 
+      - alert: DistroMLGpuQuarantined
+        expr: |
+          max by (cluster, node, gpu) (distroml_gpu_state{state="QUARANTINED"})
+          unless on (cluster, node, gpu) (distroml_gpu_drained == 1)
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: GPU {{ $labels.gpu }} of node {{ $labels.node }} is quarantined.
+          description: >-
+            `distroml gpus` says why. Reset or replace it, then run `distroml undrain {{ $labels.node }} --gpu {{ $labels.gpu }}`.
+            To drain it ends this alert meanwhile.
+
+      - alert: DistroMLGpuDriverFailing
+        expr: max by (cluster, node) (distroml_node_gpu_query_failing) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: nvidia-smi fails or hangs on node {{ $labels.node }}.
+          description: >-
+            `distroml gpus` shows its error. Run `distroml drain {{ $labels.node }}`, and reboot the host; see
+            docs/operations/gpus.md.
+
       - alert: DistroMLNodeLost
         expr: node:distroml_node_status:max{status="LOST"}
         for: 5m

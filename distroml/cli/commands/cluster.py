@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING
 
+from distroml.cli.commands.gpus import show_gpus
 from distroml.cli.context import Ctx, print_json, print_table
 from distroml.cli.durations import parse_duration
 from distroml.cli.terminal import say
 from distroml.client import AsyncClient
 from distroml.common.text.sizes import size
+from distroml.errors import ConfigError
 from distroml.model import GONE, NodeStatus
 
 if TYPE_CHECKING:
@@ -73,14 +75,36 @@ def leader(node: str | None = None, /, *, ctx: Ctx) -> int:
     return 0
 
 
-def drain(node: str, /, *, undo: bool = False, deadline: str | None = None, ctx: Ctx) -> int:
+def drain(
+    node: str,
+    /,
+    *,
+    undo: bool = False,
+    deadline: str | None = None,
+    gpu: str | None = None,
+    reason: str = "",
+    ctx: Ctx,
+) -> int:
     """Move a node's workers elsewhere at a step boundary; it gets no new ones, even after a restart, until --undo.
 
     Args:
         node: name of the node; it may be down.
         undo: schedule workers on it again, even if it was set aside.
         deadline: such as 2m. Workers get that time to save, and stop even if no other node can take them.
+        gpu: only this GPU of the node: its index or UUID, as 'distroml gpus' shows them.
+        reason: with --gpu: why, for 'distroml gpus'.
     """
+    if gpu is not None:
+        if not gpu.strip("."):
+            raise ConfigError("--gpu: give the index or UUID of a GPU; 'distroml gpus' lists them.")
+        if deadline is not None:
+            raise ConfigError("--deadline is for whole nodes; leave it or --gpu out.")
+        show_gpus(
+            ctx.run(lambda client: client.drain_gpu(node, gpu, undo=undo, reason=reason)), ctx
+        )
+        return 0
+    if reason:
+        raise ConfigError("--reason is recorded only for single GPUs; leave it out, or give --gpu.")
     deadline_s = None if deadline is None else parse_duration(deadline, "--deadline")
     page = ctx.run(lambda client: client.drain(node, undo=undo, deadline_s=deadline_s))
     if ctx.json:
@@ -88,6 +112,16 @@ def drain(node: str, /, *, undo: bool = False, deadline: str | None = None, ctx:
     else:
         print_nodes(page)
     return 0
+
+
+def undrain(node: str, /, *, gpu: str | None = None, ctx: Ctx) -> int:
+    """Schedule workers on a node or one of its GPUs again; the same as 'drain --undo'.
+
+    Args:
+        node: name of the node. Its drained and quarantined GPUs stay so.
+        gpu: index or UUID of one of its GPUs. This also lifts a quarantine.
+    """
+    return drain(node, undo=True, gpu=gpu, ctx=ctx)
 
 
 def print_nodes(page: types.NodeList) -> None:

@@ -10,7 +10,7 @@ from distroml.client.calls.doctor import DoctorReport
 
 
 def doctor(*, strict: bool = False, ctx: Ctx) -> int:
-    """Check voters, nodes, links, disks, certificates, clocks, versions, copies and backups, and suggest fixes.
+    """Check voters, nodes, GPUs, links, disks, certificates, clocks, versions, copies and backups, and suggest fixes.
 
     It changes nothing, and needs no leader. The exit code is 1 if it finds an error.
 

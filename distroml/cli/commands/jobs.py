@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from distroml.cli.commands.gpus import short_uuid
 from distroml.cli.commands.tracking import show_trackers, wait_for_trackers
 from distroml.cli.context import (
     Ctx,
@@ -147,6 +148,10 @@ def _strategy(layout: types.LayoutView) -> Iterator[tuple[str, object]]:
 def _show_workers(workers: list[types.WorkerView], holders: list[list[int]]) -> None:
     columns = ["RANK", "NODE", "PID", "PHASE", "STEP"]
     rows = [[worker.get(name.lower()) for name in columns] for worker in workers]
+    if any(worker.get("gpu") for worker in workers):
+        columns.append("GPU")
+        for row, worker in zip(rows, workers, strict=True):
+            row.append(short_uuid(worker.get("gpu") or "") or None)
     if any(worker.get("standby") for worker in workers):
         columns.append("STANDBY")
         for row, worker in zip(rows, workers, strict=True):

@@ -74,6 +74,27 @@ class ClusterCalls(Calls):
         path = f"/api/cluster/nodes/{quote(node, safe='')}/drain"
         return await self._call("POST", path, body=body)
 
+    async def gpus(self) -> types.GpuList:
+        """All GPUs with their state, use and jobs, and the drivers of their nodes."""
+        return await self._call("GET", "/api/cluster/gpus")
+
+    async def drain_gpu(
+        self, node: str, gpu: int | str, *, undo: bool = False, reason: str = ""
+    ) -> types.GpuList:
+        """Take one GPU out of use; its rank moves at a step boundary. Responds like ``gpus``.
+
+        Args:
+            gpu: its index, its UUID, or a unique start of that.
+            undo: put it back into use, also if it is quarantined.
+
+        Raises:
+            NotFound: there is no such node or GPU.
+            Conflict: ``gpu`` names several.
+        """
+        body = msgspec.json.encode({"drain": not undo, "reason": reason})
+        path = f"/api/cluster/nodes/{quote(node, safe='')}/gpus/{quote(str(gpu), safe='')}/drain"
+        return await self._call("POST", path, body=body)
+
     async def cluster(self) -> types.ClusterView:
         """The level that the cluster works at, what each node knows, and whether an upgrade can be finished."""
         return await self._call("GET", "/api/cluster")
@@ -106,6 +127,8 @@ class BlockingClusterCalls:
     leader = blocking(ClusterCalls.leader)
     transfer_leadership = blocking(ClusterCalls.transfer_leadership)
     drain = blocking(ClusterCalls.drain)
+    gpus = blocking(ClusterCalls.gpus)
+    drain_gpu = blocking(ClusterCalls.drain_gpu)
     cluster = blocking(ClusterCalls.cluster)
     finish_upgrade = blocking(ClusterCalls.finish_upgrade)
     health = blocking(ClusterCalls.health)

@@ -56,7 +56,9 @@ class ScopedServices:
             whole.dataset_tasks, lambda _, one: one.project in roles
         )
         fields["leftovers"] = _Filtered(whole.leftovers, lambda _, one: one.project in roles)
-        return _ScopedState(**fields, cluster_slots_used=whole.slots_used)
+        return _ScopedState(
+            **fields, cluster_slots_used=whole.slots_used, cluster_gpus_used=whole.gpus_used
+        )
 
     def job(self, job_id: str) -> Job | None:
         """A shorter way to ``state().jobs.get``."""
@@ -127,10 +129,16 @@ def _first_outcome(state: ClusterState, key: str, request_sha256: str) -> Outcom
 
 class _ScopedState(ClusterState, frozen=True, kw_only=True):
     cluster_slots_used: Callable[..., dict[str, int]]
+    cluster_gpus_used: Callable[[], dict[tuple[str, str], str]]
 
     def slots_used(self, *, but_for: str | None = None) -> dict[str, int]:
         """Of all projects: a slot that another one uses is not free."""
         return self.cluster_slots_used(but_for=but_for)
+
+    def gpus_used(self) -> dict[tuple[str, str], str]:
+        """The same for GPUs. Jobs of other projects are not named."""
+        used = self.cluster_gpus_used()
+        return {gpu: job_id if job_id in self.jobs else "" for gpu, job_id in used.items()}
 
 
 class _Observed(Struct, frozen=True):

@@ -76,7 +76,7 @@ def _saves(jobs: Sequence[Job]) -> Iterator[Metric]:
 def _workers(services: Services, jobs: Sequence[Job]) -> Metric:
     info = GaugeMetricFamily(
         "distroml_worker_info",
-        "The node of a rank, and the UUID of the GPU that it has claimed.",
+        "The node of a rank, and the UUID of its GPU.",
         labels=(*JOB_LABELS, "rank", "node", "gpu"),
     )
     gpus = {
@@ -85,13 +85,15 @@ def _workers(services: Services, jobs: Sequence[Job]) -> Metric:
         for fact in node.report.workers
     }
     ranks = (
-        (job, job.at_work.number, member)
+        (job, job.at_work, member)
         for job in jobs
         if job.status in ASSIGNED and job.at_work
         for member in job.at_work.members
     )
     for job, generation, member in islice(ranks, MAX_RANKS):
-        gpu = gpus.get((job.job_id, generation, member.rank), "")
+        gpu = generation.gpu_of(member) or gpus.get(
+            (job.job_id, generation.number, member.rank), ""
+        )
         info.add_metric((*job_labels(job), str(member.rank), member.node, gpu), 1.0)
     return info
 

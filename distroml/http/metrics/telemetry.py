@@ -17,6 +17,7 @@ from prometheus_client.registry import Collector
 from distroml.consensus.accounting import timesheets
 from distroml.consensus.accounting.usage import stored_bytes
 from distroml.consensus.state import ClusterState
+from distroml.http.metrics.gpus import gpu_metrics
 from distroml.http.metrics.host_failures import set_aside
 from distroml.http.metrics.jobs import job_metrics
 from distroml.http.metrics.nodes import node_metrics
@@ -53,6 +54,7 @@ class Telemetry:
             yield from timesheet_metrics(state, projects, time.time())
         yield from quota_metrics(projects, stored_bytes((), state.leftovers.values()))
         yield from node_metrics(services)
+        yield from gpu_metrics(services)
         yield from job_metrics(services)
         if not caller.may(Role.READ, ALL_PROJECTS):
             return  # other projects contribute to the rest

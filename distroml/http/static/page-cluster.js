@@ -23,6 +23,7 @@ import {
 
 const MAX_JOBS = 200;
 const MAX_SLOT_MARKS = 64;
+const NO_GPUS = { gpus: [], nodes: [] };
 const FILTERS = { All: () => true, Active: (job) => !isDone(job), Finished: isDone };
 
 export function clusterPage({ root, signal, query }) {
@@ -67,7 +68,12 @@ export function clusterPage({ root, signal, query }) {
     page = await get(`/api/jobs?${new URLSearchParams({ limit: MAX_JOBS, ...(project && { project }) })}`);
     for (const jobId of chosen) if (!page.jobs.some((job) => job.job_id === jobId)) chosen.delete(jobId);
     draw();
-    show(nodes, (await get("/api/cluster/nodes")).nodes.map(nodeCard));
+    const listed = (await get("/api/cluster/nodes")).nodes;
+    const gpus = listed.some((node) => node.gpus !== 0) ? await get("/api/cluster/gpus") : NO_GPUS;
+    show(
+      nodes,
+      listed.map((node) => nodeCard(node, gpus)),
+    );
   }
   poll(load, { signal, problemBox });
 }
@@ -123,7 +129,8 @@ function jobTable(jobs, chosen, toggle) {
   }));
 }
 
-function nodeCard(node) {
+function nodeCard(node, { gpus, nodes }) {
+  const driver = nodes.find((one) => one.name === node.name);
   const alive = node.status === "ALIVE";
   const troubled = alive && (node.unfit || node.set_aside || !(node.connected || node.self));
   const linked = !node.self && /^https?:/.test(node.http);
@@ -149,9 +156,26 @@ function nodeCard(node) {
     note(joined(node.slots && used, `incarnation ${node.incarnation}`, `log ${count(node.applied_index)}`)),
     note(alive ? loadOf(node) || "no report yet" : node.reason),
     labels.length > 0 && note(joined(...labels)),
+    gpus.filter((gpu) => gpu.node === node.name).map(gpuLine),
+    [driver?.problem, driver?.misfit].map((text) => text && el("div", { class: "small alert" }, text)),
     node.set_aside && el("div", { class: "small alert" }, node.set_aside.reason),
     node.unfit && el("div", { class: "small alert" }, `Cannot start workers: ${node.unfit}`),
     node.torch_warning && el("div", { class: "small alert" }, node.torch_warning),
+  );
+}
+
+function gpuLine(gpu) {
+  const out = gpu.state !== "HEALTHY" ? gpu.state : gpu.drained ? "drained" : gpu.missing && "missing";
+  const memory = [gpu.memory_used_bytes, gpu.memory_bytes].filter((one) => one !== null).map((one) => bytes(one));
+  const load = joined(gpu.utilization_percent !== null && `${gpu.utilization_percent} %`, memory.join(" of "));
+  return el(
+    "div",
+    { class: "small", title: joined(gpu.model, gpu.uuid, gpu.reason) },
+    `GPU ${gpu.index} `,
+    out && [pill(out), " "],
+    gpu.job_id && [el("a", { href: `#/jobs/${gpu.job_id}` }, gpu.job_name), ` rank ${gpu.rank} `],
+    gpu.in_use && !gpu.job_id && "in use ",
+    el("span", { class: "soft" }, load),
   );
 }
 

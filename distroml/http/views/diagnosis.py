@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import statistics
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from typing import Annotated, Final, Literal
 
@@ -10,10 +11,12 @@ from msgspec import Meta, Struct
 
 from distroml.consensus.state import ClusterState
 from distroml.http.services import ObservedNode, RaftView
+from distroml.http.views.gpus import GpuView, gpu_list
 from distroml.http.views.upgrade import ClusterView, cluster_view
 from distroml.model import NodeStatus, levels
 from distroml.model.accounts import ALL_PROJECTS
 from distroml.model.commands.backups import RecordBackup
+from distroml.model.nodes.gpus import GPU_LEVEL, GpuState
 from distroml.model.reports import ALL_NODES, Condition, DiskFact
 from distroml.security.renewal import TITLES, expiry, utc
 
@@ -174,6 +177,62 @@ def _nodes(facts: _Facts) -> Iterator[Finding]:
             )
         if warning := seen.report.torch_warning:
             yield Finding("warning", name, warning, "Restart it once torch is replaced.")
+
+
+def _gpus(facts: _Facts) -> Iterator[Finding]:
+    listed = gpu_list(facts.state, facts.heard)
+    gpus = [gpu for gpu in listed.gpus if gpu.node in facts.heard]
+    counts = Counter(gpu.node for gpu in gpus if not gpu.missing)
+    for node in listed.nodes:
+        name, slots = node.name, facts.state.nodes[node.name].slots
+        if node.problem:
+            # Many images have nvidia-smi on hosts that never had a GPU.
+            has_gpus = counts[name] or facts.heard[name].report.inventory.gpus
+            advice = "Run nvidia-smi there as the node's user; see docs/operations/gpus.md."
+            is_upgrading = facts.state.level < GPU_LEVEL
+            severity: Severity = "warning" if has_gpus and not is_upgrading else "note"
+            yield Finding(severity, name, node.problem, "" if is_upgrading else advice)
+        if node.misfit:
+            problem, _, advice = node.misfit.partition(". ")
+            yield Finding("warning", name, problem, advice)
+        if slots < counts[name]:
+            problem = (
+                f"only {slots} of its {counts[name]} GPUs can be used at once, one for each slot"
+            )
+            yield Finding("warning", name, problem, f"Restart it with --slots {counts[name]}.")
+    yield from filter(None, map(_gpu_finding, gpus))
+    first_nodes: dict[str, str] = {}
+    shared = {
+        (first, gpu.node): None
+        for gpu in gpus
+        if not gpu.missing and (first := first_nodes.setdefault(gpu.uuid, gpu.node)) != gpu.node
+    }
+    for first, name in shared:
+        advice = "Give each node of a host its own GPUs with CUDA_VISIBLE_DEVICES."
+        yield Finding("warning", name, f"it offers GPUs that {first} offers too", advice)
+
+
+def _gpu_finding(gpu: GpuView) -> Finding | None:
+    which = f"GPU {gpu.index} ({gpu.uuid})"
+    undrain = f"'distroml undrain {gpu.node} --gpu {gpu.uuid}'"
+    if gpu.drained:
+        return Finding(
+            "note", gpu.node, f"{which} is drained: {gpu.reason}", f"To use it again: {undrain}."
+        )
+    if gpu.state is GpuState.QUARANTINED:
+        advice = f"Reset or replace it, then {undrain}."
+        return Finding("warning", gpu.node, f"{which} is quarantined: {gpu.reason}", advice)
+    if gpu.state is GpuState.SUSPECT:
+        return Finding("note", gpu.node, f"{which} is suspect: {gpu.reason}")
+    faults = (
+        "the driver has lost it" if gpu.missing else "",
+        "it had uncorrectable ECC errors" if gpu.ecc_errors else "",
+        f"the driver asks for '{gpu.recovery_action}'" if gpu.recovery_action else "",
+    )
+    if fault := next(filter(None, faults), ""):
+        advice = f"'distroml drain {gpu.node} --gpu {gpu.uuid}', then reset or replace it."
+        return Finding("warning", gpu.node, f"{which} is not out of use, although {fault}", advice)
+    return None
 
 
 def _links(facts: _Facts) -> Iterator[Finding]:
@@ -338,6 +397,7 @@ def _backup(facts: _Facts) -> Iterator[Finding]:
 _CHECKS: Final[dict[str, Callable[[_Facts], Iterator[Finding]]]] = {
     "voters": _voters,
     "nodes": _nodes,
+    "gpus": _gpus,
     "links": _links,
     "disks": _disks,
     "certificates": _certificates,

@@ -80,6 +80,7 @@ class WorkerView(Struct, frozen=True, kw_only=True):
     data_problem: Annotated[
         str, Meta(description="why that dataset's store is unavailable; empty if it is only slow")
     ] = ""
+    gpu: Annotated[str | None, Meta(description="UUID of its GPU; null without one")] = None
 
 
 class GenerationView(Struct, frozen=True, kw_only=True):
@@ -393,6 +394,7 @@ def _workers(job: Job, facts: Facts) -> list[WorkerView]:
                 standby=fact.standby if fact else None,
                 data_waiting_s=fact.data_waiting_s if fact else 0.0,
                 data_problem=fact.data_problem if fact else "",
+                gpu=generation.gpu_of(member) or (fact.gpu if fact else "") or None,
             )
         )
     return views

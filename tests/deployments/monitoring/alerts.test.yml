@@ -161,6 +161,29 @@ tests:
         eval_time: 6m
         exp_samples: [{labels: '{cluster="bad", node="b"}', value: 1}]
 
+  - name: DistroMLGpuQuarantined
+    interval: 1m
+    input_series:
+      - {series: 'distroml_gpu_state{cluster="bad", node="b", gpu="GPU-1", state="QUARANTINED"}', values: 1x6}
+      - {series: 'distroml_gpu_drained{cluster="bad", node="b", gpu="GPU-1"}', values: 0x6}
+      - {series: 'distroml_gpu_state{cluster="drained", node="b", gpu="GPU-1", state="QUARANTINED"}', values: 1x6}
+      - {series: 'distroml_gpu_drained{cluster="drained", node="b", gpu="GPU-1"}', values: 1x6}
+      - {series: 'distroml_gpu_state{cluster="well", node="b", gpu="GPU-1", state="HEALTHY"}', values: 1x6}
+    promql_expr_test:
+      - expr: sum without (alertname, alertstate, severity) (ALERTS{alertname="DistroMLGpuQuarantined", alertstate="firing"})
+        eval_time: 6m
+        exp_samples: [{labels: '{cluster="bad", node="b", gpu="GPU-1"}', value: 1}]
+
+  - name: DistroMLGpuDriverFailing
+    interval: 1m
+    input_series:
+      - {series: 'distroml_node_gpu_query_failing{cluster="bad", node="b"}', values: 1x6}
+      - {series: 'distroml_node_gpu_query_failing{cluster="once", node="b"}', values: 0x3 1 0x1}
+    promql_expr_test:
+      - expr: sum without (alertname, alertstate, severity) (ALERTS{alertname="DistroMLGpuDriverFailing", alertstate="firing"})
+        eval_time: 6m
+        exp_samples: [{labels: '{cluster="bad", node="b"}', value: 1}]
+
   - name: DistroMLNodeLost
     interval: 1m
     input_series:

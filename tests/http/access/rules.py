@@ -128,12 +128,14 @@ getCluster                 401      200  200    200   200  200
 getClusterWorkers          401      200  200    200   200  200
 getClusterResources        401      200  200    200   200  200
 getClusterNodes            401      200  200    200   200  200
+getClusterGpus             401      200  200    200   200  200
 getClusterLeader           401      200  200    200   200  200
 getClusterDigest           401      200  200    200   200  200
 getVoters                  401      200  200    200   200  200
 transferLeadership         401      403  403    403   403  200
 getClusterDemand           401      403  403    403   403  200
 drainNode                  401      403  403    403   403  200
+drainGpu                   401      403  403    403   403  200
 finishUpgrade              401      403  403    403   403  200
 addVoter                   401      403  403    403   403  200
 removeVoter                401      403  403    403   403  200
@@ -218,5 +220,6 @@ SAMPLES = {
     "addVoter": Sample(path={"name": "a"}),
     "removeVoter": Sample(path={"name": "a"}),
     "drainNode": Sample(path={"name": "a"}),
+    "drainGpu": Sample(path={"name": "a", "gpu": "0"}),
     "getDashboardFile": Sample(path={"name": "main.js"}),
 }

@@ -19,6 +19,7 @@ from distroml.node.services.checkpoint_files import CheckpointFiles
 from distroml.runtime.storage.stores.file import FileStore
 from distroml.runtime.storage.stores.opening import Stores
 from distroml.spec import JobSpec
+from tests.consensus.handlers.test_gpus import register
 from tests.http.access.rules import CODE, MARKER, SAMPLES, STORE, TASK, Sample
 from tests.http.archive import ArchiveOfState
 from tests.http.auth.tokens import id_of, make_token
@@ -40,6 +41,7 @@ class Tenants:
         node.archive = ArchiveOfState(node.state)
         add_project(node, "speech")
         node.submit(OWN_JOB, project="speech")
+        node.apply(register(0))
         node.apply(AllowWebhooks(add=("*.example",)))
         self.headers = {
             "nobody": {},

@@ -13,7 +13,9 @@ from distroml.client import AsyncClient
 from distroml.http.views.diagnosis import diagnosis
 from distroml.model import NodeStatus, levels
 from distroml.model.backups import LastBackup
+from distroml.model.nodes.gpus import Gpu, GpuDevice, GpuReadings, GpuSample, GpuState
 from distroml.model.nodes.host_failures import HostFailures
+from distroml.model.nodes.inventory import Inventory
 from distroml.model.reports import Condition, CredentialFact, DiskFact, NodeReport, Reach
 from tests.fake_nodes import fake_nodes, says
 from tests.http.node import MemoryNode, Observed, Raft, served
@@ -22,6 +24,7 @@ NOW, DAY_S = time.time(), 86_400
 DISK = DiskFact(use="data", size_bytes=2**30, free_bytes=2**29, inodes=1000, free_inodes=500)
 CA = CredentialFact(use="links_ca", expires_at=NOW + 15 * DAY_S, shown="old", accepted=("old",))
 WELL = Condition(disks=(DISK, replace(DISK, use="store")), credentials=(CA,))
+WELL_READ = GpuReadings(samples=(GpuSample(uuid="GPU-0", ecc_errors=0),))
 Harm = Callable[[MemoryNode], object]
 
 
@@ -75,6 +78,14 @@ def ca(**changes: Any) -> Harm:
     return finds("b", credentials=(replace(CA, **changes),))
 
 
+def gpus(name: str, count: int = 1, readings: GpuReadings = WELL_READ, **changes: Any) -> Harm:
+    devices = (
+        GpuDevice(uuid=f"GPU-{n}", index=n, model="H100", memory_bytes=1) for n in range(count)
+    )
+    has = registered(name, gpus=tuple(Gpu(device=one, **changes) for one in devices))
+    return lambda node: (has(node), reports(name, gpus=readings)(node))
+
+
 def found(*harms: Harm) -> list[str]:
     node = sound_cluster()
     for harm in harms:
@@ -101,6 +112,16 @@ def found(*harms: Harm) -> list[str]:
             "warning nodes d: it is set aside",
         ),
         (reports("d", unfit="no torch"), "error nodes d: it cannot start workers: no torch"),
+        (gpus("b", state=GpuState.QUARANTINED), "warning gpus b: GPU 0 (GPU-0) is quarantined"),
+        (gpus("b", 5), "warning gpus b: only 4 of its 5 GPUs can be used at once"),
+        (gpus("b", readings=GpuReadings(problem="it hangs")), "warning gpus b: it hangs"),
+        (gpus("b", readings=GpuReadings(misfit="old. Run pip")), "warning gpus b: old"),
+        (
+            gpus("b", readings=GpuReadings(samples=(GpuSample(uuid="GPU-0", ecc_errors=1),))),
+            "warning gpus b: GPU 0 (GPU-0) is not out of use",
+        ),
+        (reports("b", inventory=Inventory(gpus=8)), "warning gpus b: it finds no nvidia-smi"),
+        (lambda node: [gpus(name)(node) for name in "bc"], "warning gpus c: it offers GPUs that b"),
         (finds("b", unlinked=("c", "gone")), "error links b: it has no link with c"),
         (reports("b", reach=Reach(apart=("c",))), "warning links b: its ranks cannot connect"),
         (disks(free_bytes=2**26), "warning disks b: its data disk has 64 of 1,024 MiB free"),
@@ -138,6 +159,11 @@ def test_what_is_harmless_is_no_finding() -> None:
     left = registered("d", status=NodeStatus.LEFT), seen("d", connected=False)
     late = reports("c", at=NOW - 8), seen("c", age_s=8)
     assert found(*left, *late, registered("b", drained=True), ca(accepted=("old", "new"))) == []
+
+
+def test_a_drained_gpu_and_a_driver_without_gpus_are_harmless() -> None:
+    no_driver = reports("c", gpus=GpuReadings(problem="it couldn't communicate with the driver"))
+    assert found(gpus("b", drained=True, state=GpuState.QUARANTINED), no_driver) == []
 
 
 def test_without_a_leader_reports_say_who_is_down() -> None:

@@ -1,0 +1,65 @@
+"""Metrics of GPUs. Temperatures, power and the like are left to DCGM's exporter, whose ``UUID`` is ``gpu`` here."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from prometheus_client.core import GaugeMetricFamily, Metric
+
+from distroml.http.metrics.jobs import JOB_LABELS, job_labels
+from distroml.http.services import Services
+from distroml.http.views.gpus import GpuList, gpu_list
+from distroml.model import GONE
+
+_GPU_LABELS = ("node", "gpu", "index")
+
+
+def gpu_metrics(services: Services) -> Iterator[Metric]:
+    """Of nodes that are not gone. A GPU's job is named only to those who may see it."""
+    state = services.state()
+    listed = gpu_list(state, services.observed())
+    info, health, drained, in_use, total, used, use, errors = (
+        GaugeMetricFamily(f"distroml_gpu_{name}", help_, labels=(*_GPU_LABELS, *more))
+        for name, help_, more in (
+            ("info", "The model of a GPU.", ("model",)),
+            ("state", "1 for the state that a GPU has.", ("state",)),
+            ("drained", "1 where an operator has taken it out of use.", ()),
+            ("in_use", "1 where a rank has it.", ()),
+            ("memory_total_bytes", "Its memory.", ()),
+            ("memory_used_bytes", "Its memory in use, by any process.", (*JOB_LABELS, "rank")),
+            ("utilization_ratio", "Share of time in which it ran kernels.", (*JOB_LABELS, "rank")),
+            ("uncorrectable_ecc_errors", "Since its last reset.", ()),
+        )
+    )
+    for gpu in listed.gpus:
+        if state.nodes[gpu.node].status in GONE:
+            continue
+        own = (gpu.node, gpu.uuid, str(gpu.index))
+        job = state.jobs.get(gpu.job_id or "")
+        user = (*job_labels(job), str(gpu.rank)) if job else ("",) * (len(JOB_LABELS) + 1)
+        info.add_metric((*own, gpu.model), 1.0)
+        health.add_metric((*own, gpu.state.value), 1.0)
+        drained.add_metric(own, float(gpu.drained))
+        in_use.add_metric(own, float(gpu.in_use))
+        if gpu.memory_bytes is not None:
+            total.add_metric(own, gpu.memory_bytes)
+        if gpu.memory_used_bytes is not None:
+            used.add_metric((*own, *user), gpu.memory_used_bytes)
+        if gpu.utilization_percent is not None:
+            use.add_metric((*own, *user), gpu.utilization_percent / 100)
+        if gpu.ecc_errors is not None:
+            errors.add_metric(own, gpu.ecc_errors)
+    yield from (info, health, drained, in_use, total, used, use, errors, _failing(listed))
+
+
+def _failing(listed: GpuList) -> Metric:
+    gauge = GaugeMetricFamily(
+        "distroml_node_gpu_query_failing",
+        "1 where a node with GPUs gets no response from their driver.",
+        labels=("node",),
+    )
+    with_gpus = {gpu.node for gpu in listed.gpus}
+    for node in listed.nodes:
+        if node.name in with_gpus and node.status not in GONE:
+            gauge.add_metric((node.name,), float(bool(node.problem)))
+    return gauge

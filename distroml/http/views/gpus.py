@@ -1,0 +1,142 @@
+"""What the API shows of GPUs: what the log says of each, who has it, and its latest sample. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Annotated, Final
+
+from msgspec import Meta, Struct
+
+from distroml.consensus.state import ClusterState
+from distroml.http.services import ObservedNode
+from distroml.http.views.jobs import Timestamp, timestamp
+from distroml.model import GONE, Job, Node, NodeStatus
+from distroml.model.nodes.gpus import GPU_LEVEL, Gpu, GpuReadings, GpuSample, GpuState
+
+MAX_REPORT_AGE_S: Final = 10.0
+"""An older report no longer describes its node's GPUs."""
+
+
+class GpuView(Struct, frozen=True, kw_only=True):
+    """One GPU, or MIG instance. Measurements are null where the driver or the node does not tell them."""
+
+    node: str
+    index: Annotated[int, Meta(description="as nvidia-smi counts; of a MIG instance, its GPU's")]
+    uuid: str
+    model: str
+    memory_bytes: Annotated[int | None, Meta(description="null: it shares that of its host")]
+    mig: bool
+    links: Annotated[list[int], Meta(description="indexes of the GPUs that it reaches over NVLink")]
+    state: GpuState
+    drained: Annotated[bool, Meta(description="by request, whatever its state")]
+    missing: Annotated[bool, Meta(description="its node no longer finds it")]
+    usable: Annotated[bool, Meta(description="whether it and its node take new workers")]
+    reason: str
+    changed_at: Timestamp
+    in_use: Annotated[bool, Meta(description="a rank has it, of whichever project")]
+    job_id: Annotated[str | None, Meta(description="null also if the caller may not see that job")]
+    job_name: str | None
+    rank: int | None
+    utilization_percent: int | None
+    memory_used_bytes: int | None
+    ecc_errors: Annotated[int | None, Meta(description="uncorrectable ones since its last reset")]
+    recovery_action: Annotated[str, Meta(description="what the driver asks for; empty if nothing")]
+
+
+class GpuNodeView(Struct, frozen=True, kw_only=True):
+    """The driver of a node that has GPUs or has looked for them."""
+
+    name: str
+    status: NodeStatus
+    driver_version: str | None
+    cuda_version: Annotated[str | None, Meta(description="the newest that the driver supports")]
+    problem: Annotated[str, Meta(description="why its GPUs are not listed or not measured")]
+    misfit: Annotated[str, Meta(description="why its torch cannot use them, and how to fix that")]
+
+
+class GpuList(Struct, frozen=True):
+    gpus: list[GpuView]
+    nodes: list[GpuNodeView]
+
+
+def gpu_list(state: ClusterState, observed: Mapping[str, ObservedNode]) -> GpuList:
+    """By node and index."""
+    gpus: list[GpuView] = []
+    nodes = []
+    used = state.gpus_used() if any(node.gpus for node in state.nodes.values()) else {}
+    for name, node in sorted(state.nodes.items()):
+        seen = _current(node, observed)
+        readings = (seen.report.gpus if seen else None) or GpuReadings()
+        for gpu in node.gpus or ():
+            user = used.get((name, gpu.uuid))
+            job = state.jobs.get(user) if user else None
+            gpus.append(_view(node, gpu, readings.sample(gpu.uuid), job, in_use=user is not None))
+        problem = readings.problem or (_unlisted(state, node, seen) if seen else "")
+        if node.gpus or readings.samples or problem:
+            nodes.append(
+                GpuNodeView(
+                    name=name,
+                    status=node.status,
+                    driver_version=readings.driver_version or None,
+                    cuda_version=readings.cuda_version or None,
+                    problem=problem,
+                    misfit=readings.misfit,
+                )
+            )
+    return GpuList(gpus, nodes)
+
+
+def _current(node: Node, observed: Mapping[str, ObservedNode]) -> ObservedNode | None:
+    seen = observed.get(node.name)
+    if seen is None or node.status in GONE or seen.age_s > MAX_REPORT_AGE_S:
+        return None
+    return seen if seen.report.incarnation >= node.incarnation else None
+
+
+def _unlisted(state: ClusterState, node: Node, seen: ObservedNode) -> str:
+    """Why the scheduler cannot assign or watch the GPUs that a node has."""
+    report = seen.report
+    has_gpus = report.inventory.gpus or any(not gpu.missing for gpu in node.gpus or ())
+    if not has_gpus or not node.slots:
+        return ""
+    if state.level < GPU_LEVEL:
+        return f"its GPUs are assigned once the upgrade to level {GPU_LEVEL} is finished"
+    return "it finds no nvidia-smi on its PATH" if report.gpus is None and report.ready else ""
+
+
+def _view(
+    node: Node, gpu: Gpu, sample: GpuSample | None, job: Job | None, *, in_use: bool
+) -> GpuView:
+    device, sample = gpu.device, sample or GpuSample(uuid=gpu.uuid)
+    return GpuView(
+        node=node.name,
+        index=device.index,
+        uuid=device.uuid,
+        model=device.model,
+        memory_bytes=device.memory_bytes or None,
+        mig=device.mig,
+        links=list(device.links),
+        state=gpu.state,
+        drained=gpu.drained,
+        missing=gpu.missing or sample.lost,
+        usable=gpu.is_usable and node.status is NodeStatus.ALIVE,
+        reason=gpu.reason,
+        changed_at=timestamp(gpu.changed_at),
+        in_use=in_use,
+        job_id=job.job_id if job else None,
+        job_name=job.name if job else None,
+        rank=_rank_on(job, node.name, gpu.uuid) if job else None,
+        utilization_percent=sample.utilization_percent,
+        memory_used_bytes=sample.memory_used_bytes,
+        ecc_errors=sample.ecc_errors,
+        recovery_action=sample.recovery_action,
+    )
+
+
+def _rank_on(job: Job, node: str, uuid: str) -> int | None:
+    """During a planned change, that of the generation which still trains."""
+    for generation in filter(None, (job.outgoing, job.generation)):
+        for member in generation.members:
+            if member.node == node and generation.gpu_of(member) == uuid:
+                return member.rank
+    return None
