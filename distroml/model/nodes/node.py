@@ -58,5 +58,4 @@ class Node(Struct, frozen=True, gc=False, kw_only=True):
 
 def find_gpu(nodes: Mapping[str, Node], name: str, uuid: str) -> Gpu | None:
     """None if there is no such node, or it has no such GPU."""
-    gpus = nodes[name].gpus if name in nodes else None
-    return next((one for one in gpus or () if one.uuid == uuid), None)
+    return nodes[name].gpu(uuid) if name in nodes else None
