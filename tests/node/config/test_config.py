@@ -31,6 +31,11 @@ def test_flags_win_over_variables_and_variables_over_the_file(tmp_path: Path) ->
     assert (made.name, made.slots, made.settings.worker_threads) == ("flag", 3, 2)
 
 
+@pytest.mark.parametrize("given", ["/no/such/check --quick", "sh -c 'open"])
+def test_a_check_of_gpus_that_cannot_run_is_refused_at_the_start(given: str) -> None:
+    assert refusal("--gpu-check-command", given).field == "gpu_check_command"
+
+
 def test_names_by_which_a_node_may_be_called() -> None:
     assert config().allowed_hosts == ()
     assert config("--allowed-hosts", "lb.example, Train.example").allowed_hosts == (
