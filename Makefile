@@ -3,7 +3,7 @@
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help venv demo docs test test-quick test-all test-slow test-deploy test-chaos deploy-tools check sim soak chaos golden fuzz format bench clean network-tools chromium etcd kubernetes-tools container-tools
+.PHONY: always help venv demo docs test test-quick test-all test-slow test-deploy test-chaos deploy-tools check sim soak chaos golden fuzz format bench clean network-tools chromium etcd kubernetes-tools container-tools
 
 # pyenv builds Python without optimizations, which makes everything a fifth slower. The system's Python is then used in its
 # place, if that has the same version, can make environments, and has the headers that torch.compile needs.
@@ -15,6 +15,8 @@ PYTHON ?= $(shell version=$$(python3 -c 'import sys; print(sys.version_info[:2])
   && echo $(SYSTEM_PYTHON) || echo python3)
 VENV ?= .venv
 ARGS ?=
+# cpu, cu126, cu130, rocm or the URL of an index. Without it, a torch that is there stays, and a new one is pip's default.
+TORCH_BUILD ?=
 # Many tests wait, so three processes keep two cores busy.
 JOBS ?= 3
 SEEDS ?= 200
@@ -41,7 +43,7 @@ help: ## show the targets
 	@echo
 	@echo "  ARGS='...' is handed to demo, bench and pytest; PYTHON=... chooses the interpreter of the environment."
 
-venv: $(STAMP) ## make the environment in .venv with all pinned packages
+venv: $(STAMP) ## make the environment in .venv with all pinned packages; TORCH_BUILD=cpu, cu126, cu130, rocm or a URL chooses torch
 
 demo: $(STAMP) ## three nodes train a model, lose a worker and their leader, and finish
 	@$(BIN)/python -m distroml.demo $(ARGS)
@@ -163,7 +165,7 @@ $(TOOLS_STAMP): tests/deployments/requirements.txt | $(STAMP)
 
 # torch goes first: it is most of the work, and the rest then cannot pull another build of it. pip would compile on one core, and
 # the packages' own tests too. As under pip, a file that does not compile is no error: some are for newer Pythons.
-$(STAMP): pyproject.toml constraints.txt
+$(STAMP): pyproject.toml constraints.txt $(if $(TORCH_BUILD),always)
 	@command -v $(PYTHON) >/dev/null || { \
 	  echo "There is no '$(PYTHON)' here. Install Python 3.11 or newer, or name one: make PYTHON=python3.12" >&2; exit 1; }
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || { \
@@ -179,7 +181,8 @@ $(STAMP): pyproject.toml constraints.txt
 	    echo "Debian and Ubuntu: apt install python3-venv python3-pip. Elsewhere: install Python with ensurepip, or make PYTHON=..." >&2; \
 	    exit 1; }; }
 	@echo "Installing the pinned packages into $(VENV) (torch is the large one) ..."
-	@$(INSTALL) torch==2.13.0
+	@rm -f $@
+	@$(if $(TORCH_BUILD),$(BIN)/python -I distroml/deploy/torch_build.py '$(TORCH_BUILD)' constraints.txt,$(INSTALL) torch==2.13.0)
 	@$(INSTALL) -e '.[data,digits,dev]'
 	@$(BIN)/python -W ignore -m compileall -qq -j 0 -x '/tests?/' $(VENV)/lib || true
 	@touch $@

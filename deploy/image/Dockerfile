@@ -24,18 +24,19 @@ RUN cd /src \
 
 FROM base
 ARG TORCH_BUILD=cpu
-ARG TORCH_INDEX=https://download.pytorch.org/whl/${TORCH_BUILD}
-# The build is part of the version, so no index can answer with another. What torch needs comes with the next layer,
-# because PyTorch's index does not have the pinned versions of it.
-COPY --from=inputs /out/torch.txt /opt/inputs/
-RUN pip install --no-cache-dir --no-deps ${TORCH_INDEX:+--index-url "$TORCH_INDEX"} \
-    "$(cat /opt/inputs/torch.txt)+${TORCH_BUILD}"
+ARG TORCH_INDEX=https://download.pytorch.org/whl/{build}
+# What torch needs comes with the next layer, so that this one outlasts changes of other pins.
+COPY --from=inputs /out/torch.txt /src/distroml/deploy/torch_build.py /opt/inputs/
+RUN PIP_NO_CACHE_DIR=1 python -I /opt/inputs/torch_build.py --index="$TORCH_INDEX" --no-deps "$TORCH_BUILD" /opt/inputs/torch.txt
 COPY --from=inputs /src/constraints.txt /out/requirements.txt /opt/inputs/
-RUN pip install --no-cache-dir -c /opt/inputs/constraints.txt -r /opt/inputs/requirements.txt
+RUN PIP_NO_CACHE_DIR=1 python -I /opt/inputs/torch_build.py --index="$TORCH_INDEX" "$TORCH_BUILD" /opt/inputs/constraints.txt \
+    && pip install --no-cache-dir -c /opt/inputs/constraints.txt -r /opt/inputs/requirements.txt
 COPY --from=inputs /out/*.whl /src/deploy/image/healthcheck.py /opt/inputs/
 RUN pip install --no-cache-dir --no-index /opt/inputs/*.whl \
     && install /opt/inputs/healthcheck.py /opt/distroml/bin/distroml-healthcheck
 
+# GKE mounts the driver and nvidia-smi here, and leaves it to the image to look. An empty entry would mean the working directory.
+ENV PATH=$PATH:/usr/local/nvidia/bin LD_LIBRARY_PATH=/usr/local/nvidia/lib64${LD_LIBRARY_PATH:+:$LD_LIBRARY_PATH}
 ENV HOME=/var/lib/distroml DISTROML_DATA_DIR=/var/lib/distroml/node
 # By number, so that Kubernetes can tell that it is not root.
 USER 10001:10001

@@ -20,6 +20,7 @@ These are kept from one run to the next:
   --name NAME     of the node (default: as in its settings, or the host's short name)
   --extras LIST   such as s3,oidc
   --python PATH   3.11 or newer (default: python3)
+  --torch-build B cpu, cu126, cu130, rocm or the URL of an index (default, or '': pip's own torch)
   --limits        let jobs have limits of memory and CPU time
 END
 }
@@ -30,15 +31,17 @@ fail() {
 }
 
 read_options() {
-  from=$HERE/../.. config=$SETTINGS/node.toml certs='' name='' extras='' python=python3 limits=''
+  local option
+  from=$HERE/../.. config=$SETTINGS/node.toml certs='' name='' extras='' python=python3 limits='' torch_build=''
   # shellcheck source=/dev/null
   [[ ! -f $PREFIX/options ]] || source "$PREFIX/options"
   while (($#)); do
     case $1 in
       --*=*) set -- "${1%%=*}" "${1#*=}" "${@:2}" ;;
-      --from | --config | --certs | --name | --extras | --python)
+      --from | --config | --certs | --name | --extras | --python | --torch-build)
         (($# > 1)) || fail "$1 needs a value."
-        printf -v "${1#--}" %s "$2"
+        option=${1#--}
+        printf -v "${option//-/_}" %s "$2"
         shift 2
         ;;
       --limits) limits=yes && shift ;;
@@ -72,11 +75,15 @@ install_release() {
     wheel=$(echo "$scratch"/*.whl) pins=$from/constraints.txt
   fi
   [[ -f $pins ]] || pins=/dev/null
-  digest=$(echo "$python $extras" | cat - "$wheel" "$pins" | sha256sum)
+  digest=$(echo "$python $extras${torch_build:+ $torch_build}" | cat - "$wheel" "$pins" | sha256sum)
   release=$PREFIX/releases/${digest:0:12}
   [[ ! -f $release/.complete ]] || return 0
   echo "Installing ${wheel##*/} into $release ..."
   "$python" -I -m venv --clear "$release"
+  [[ -z $torch_build ]] || "$release/bin/python" -I "$HERE/../../distroml/deploy/torch_build.py" -- "$torch_build" "$pins" || {
+    rm -rf "$release"
+    fail "--torch-build failed, as it says above; the service is unchanged."
+  }
   "$release/bin/pip" install --quiet -c "$pins" "$wheel${extras:+[$extras]}" || {
     rm -rf "$release"
     fail "pip failed, as it says above; the service is unchanged."
@@ -114,7 +121,8 @@ install_settings() {
     [[ ! -f $file ]] || put 640 distroml "$file" "$SETTINGS/${file##*/}"
   done
   put 640 distroml "$config" "$SETTINGS/node.toml"
-  printf 'name=%q extras=%q python=%q limits=%q\n' "$name" "$extras" "$python" "$limits" >"$scratch/options"
+  printf 'name=%q extras=%q python=%q limits=%q torch_build=%q\n' \
+    "$name" "$extras" "$python" "$limits" "$torch_build" >"$scratch/options"
   put 644 root "$scratch/options" "$PREFIX/options"
 }
 

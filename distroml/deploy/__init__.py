@@ -1,1 +1,1 @@
-"""Starts clusters over ssh, within a Slurm allocation and on Kubernetes."""
+"""Starts clusters over ssh, within a Slurm allocation and on Kubernetes, and installs their torch."""

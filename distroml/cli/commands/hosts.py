@@ -42,6 +42,7 @@ def up(
     *,
     cluster: str = DEFAULT_NAME,
     install: str | None = None,
+    torch_build: str | None = None,
     python: str | None = None,
     config: Path | None = None,
     voters: int | None = None,
@@ -60,6 +61,7 @@ def up(
         hosts_file: one host per line: [USER@]HOST[:PORT] [slots=N] [name=NAME] [address=HOST].
         cluster: a name, if you have several clusters.
         install: a checkout or wheel of DistroML to install on the hosts, with extras as in '.[s3]'.
+        torch_build: the torch that --install takes: cpu, cu126, cu130, rocm or an index URL; default: pip's.
         python: the interpreter on the hosts that has DistroML, or that --install builds on.
         config: TOML file with additional settings for all nodes.
         voters: how many of the first hosts vote; default: 1; 3 with three or more hosts; 5 with ten or more.
@@ -74,6 +76,7 @@ def up(
     names = [host.name for host in hosts]
     options = {
         "python": python,
+        "torch_build": torch_build,
         "dir": dir,
         "peer_port": peer_port,
         "http_port": http_port,

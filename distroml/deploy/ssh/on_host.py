@@ -101,11 +101,26 @@ class Node:
             "with an interpreter that has it."
         )
 
-    def install(self, id: str, file_name: str, wheel: str, extras: str, constraints: str) -> str:
-        """The interpreter of a release. Each has its own environment, so running nodes keep their files."""
+    def install(
+        self,
+        id: str,
+        file_name: str,
+        wheel: str,
+        extras: str,
+        constraints: str,
+        torch_build: str,
+        torch_installer: str,
+    ) -> str:
+        """The interpreter of a release. Each has its own environment, so running nodes keep their files.
+
+        Args:
+            torch_installer: the source of the program that installs ``torch_build``.
+        """
         if sys.version_info < OLDEST_PYTHON:
             raise HostError(f"{sys.executable} is older than 3.11. Name another with --python.")
         kind = f"{sys.implementation.cache_tag}-{platform.machine()}"
+        if torch_build:
+            kind += "-" + hashlib.sha256(torch_build.encode()).hexdigest()[:8]
         venv = self._root / "releases" / f"{id}-{kind}"
         python, complete = str(venv / "bin" / "python"), venv / ".complete"
         venv.parent.mkdir(parents=True, exist_ok=True)
@@ -117,6 +132,8 @@ class Node:
                 (venv / file_name).write_bytes(base64.b64decode(wheel))
                 pins = venv / "constraints.txt"
                 pins.write_bytes(constraints.encode())
+                if torch_build:
+                    _run(python, "-I", "-c", torch_installer, torch_build, str(pins))
                 _run(
                     python, "-m", "pip", "install", "-qc", str(pins), f"{venv / file_name}{extras}"
                 )

@@ -8,6 +8,7 @@ from typing import Any, Final
 from msgspec import Struct
 from msgspec.structs import replace
 
+from distroml.deploy import torch_build
 from distroml.deploy.ssh.hosts_file import Host
 from distroml.deploy.ssh.release import Release
 from distroml.errors import ConfigError
@@ -38,6 +39,7 @@ class Cluster(Struct, frozen=True, kw_only=True):
     ssh_config: str = ""
     settings: dict[str, Any] = {}
     release: Release | None = None
+    torch_build: str = ""
 
     def url(self, host: Host) -> str:
         """Of a node's API."""
@@ -62,7 +64,19 @@ def with_options(cluster: Cluster, options: Mapping[str, Any]) -> Cluster:
     for key, value in new.settings.items():
         if not isinstance(value, str | int | float):
             raise ConfigError(f"--config: {key} must be a string, a number, true or false.")
+    if new.torch_build:
+        _check_torch_build(new)
     return new
+
+
+def _check_torch_build(cluster: Cluster) -> None:
+    if cluster.release is None:
+        raise ConfigError("--torch-build needs --install; without it, hosts keep their own torch.")
+    try:
+        torch_build.parse(cluster.torch_build)
+        torch_build.pinned_version(cluster.release.constraints)
+    except torch_build.BuildError as error:
+        raise ConfigError(f"--torch-build: {error}") from None
 
 
 def with_hosts(cluster: Cluster, hosts: Sequence[Host], voters: int | None) -> Cluster:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -10,6 +11,7 @@ from typing import Any, Final, TypeVar
 
 from msgspec.structs import asdict, replace
 
+from distroml.deploy import torch_build
 from distroml.deploy.ssh import plan
 from distroml.deploy.ssh.connection import CALL_TIMEOUT_S, address_of, call, listed, on_each
 from distroml.deploy.ssh.hosts_file import Host
@@ -151,7 +153,13 @@ def _setups(
 def _python(cluster: Cluster, host: Host) -> Any:
     if cluster.release:
         return call(
-            cluster, host, "install", timeout_s=INSTALL_TIMEOUT_S, **asdict(cluster.release)
+            cluster,
+            host,
+            "install",
+            timeout_s=INSTALL_TIMEOUT_S,
+            torch_build=cluster.torch_build,
+            torch_installer=inspect.getsource(torch_build),
+            **asdict(cluster.release),
         )
     # Hosts that share our home have our environment. Any other path might be a stranger's there.
     own = [sys.executable] if Path(sys.executable).is_relative_to(Path.home()) else []
