@@ -29,6 +29,7 @@ EXIT_DEFECT = DistroMLError.exit_code
 EXIT_INTERRUPTED = 130
 _UNWRITABLE = {errno.EPIPE, errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO}
 """Errors from writing the output; commands handle these themselves for any other call."""
+_NOT_ON_WINDOWS = frozenset({"up", "down", "slurm"})
 
 EPILOGUE = """Exit codes:
   0    done; a job that was followed is COMPLETED
@@ -199,6 +200,8 @@ def run(tokens: Sequence[str]) -> int:
 def _dispatch(tokens: Sequence[str]) -> int:
     """Run what was asked for, and report errors; only failing to write the output is left to the
     caller."""
+    if sys.platform == "win32" and (command := _command_of(tokens)) in _NOT_ON_WINDOWS:
+        return _fail(f"'{command}' does not run on Windows; run it in WSL or on Linux.", EXIT_USAGE)
     try:
         result = app.meta(
             [STDIN if token == "-" else token for token in _with_script(tokens)],

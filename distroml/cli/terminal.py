@@ -60,6 +60,8 @@ def json_text(text: str) -> str:
 def has_colours() -> bool:
     """Whether standard output is a terminal on which colours are wanted."""
     wanted = not os.environ.get("NO_COLOR") and os.environ.get("TERM") != "dumb"
+    if sys.platform == "win32":  # the old console prints the sequences, and sets none of these
+        wanted = wanted and any(map(os.environ.get, ("WT_SESSION", "TERM_PROGRAM", "TERM")))
     return sys.stdout.isatty() and wanted
 
 
@@ -81,7 +83,9 @@ def prepare() -> None:
         if stream is None:  # it was closed by whoever started us
             setattr(sys, name, open(os.devnull, "w", encoding="utf-8"))  # noqa: SIM115
         elif hasattr(stream, "reconfigure"):
-            stream.reconfigure(errors="replace")
+            # On Windows, files and pipes would get a code page that lacks most characters.
+            is_legacy = sys.platform == "win32" and not os.environ.get("PYTHONIOENCODING")
+            stream.reconfigure(encoding="utf-8" if is_legacy else None, errors="replace")
 
 
 def _escape(character: str) -> str:

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import concurrent.futures
 import os
+import sys
 import threading
 from collections.abc import AsyncGenerator, Callable, Coroutine, Iterator, Sequence
 from concurrent.futures import Future
@@ -36,6 +38,7 @@ __all__ = ["SAVE_TIMEOUT_S", "AsyncClient", "Client", "Json"]
 
 _T = TypeVar("_T")
 
+INTERRUPT_POLL_S = 0.2
 CLOSE_TIMEOUT_S = 5.0
 
 
@@ -122,6 +125,9 @@ class Client(
     def _run(self, work: Coroutine[Any, Any, _T]) -> _T:
         future = asyncio.run_coroutine_threadsafe(work, self._loop)
         try:
+            # On Windows, Ctrl-C does not interrupt a wait for a lock.
+            while sys.platform == "win32" and not future.done():
+                concurrent.futures.wait([future], INTERRUPT_POLL_S)
             return future.result()
         except BaseException:
             future.cancel()

@@ -4,12 +4,20 @@ from __future__ import annotations
 
 import os
 import posixpath
+import re
+import sys
+import unicodedata
 from pathlib import Path
 from typing import NamedTuple
 
 from distroml.client.asynchronous import AsyncClient, Json
 from distroml.errors import InvalidRequest, NotFound, StoreError
 from distroml.model.trees import path_problem
+
+_NOT_ON_WINDOWS = re.compile(
+    r'[\\:*?"<>|\x00-\x1f]|[. ](/|\Z)|(\A|/)(CON|PRN|AUX|NUL|COM\d|LPT\d) *([./]|\Z)', re.IGNORECASE
+)
+"""There such a name is refused, or means another directory, a hidden stream of another file, or a device."""
 
 
 class Downloaded(NamedTuple):
@@ -18,6 +26,12 @@ class Downloaded(NamedTuple):
     target: Path
     file_count: int
     size_bytes: int
+    links_left_out: tuple[str, ...] = ()
+    """On Windows, where making one needs a privilege."""
+
+    def note_on_links(self) -> str:
+        """For the user, if there are ``links_left_out``."""
+        return f"Links are left out on Windows: {', '.join(self.links_left_out)}. Name one to get what it points to."
 
 
 def folder_path(typed: str) -> str:
@@ -38,12 +52,16 @@ async def download(
     """
     path = folder_path(path)
     files = await _listed(client, job_id, path)
+    links = [file["path"] for file in files if file["type"] == "link" and sys.platform == "win32"]
+    files = [file for file in files if file["path"] not in links]
     try:
         target, places = _places(files, path, os.fspath(to), force=force)
         sizes = [await _fetch(client, job_id, file, place) for place, file in places.items()]
     except OSError as error:
         raise StoreError(f"{to} cannot be written: {error.strerror or error}.") from None
-    return Downloaded(target, sum(file["type"] == "file" for file in files), sum(sizes))
+    return Downloaded(
+        target, sum(file["type"] == "file" for file in files), sum(sizes), tuple(links)
+    )
 
 
 async def _listed(client: AsyncClient, job_id: str, path: str) -> list[Json]:
@@ -62,8 +80,10 @@ async def _listed(client: AsyncClient, job_id: str, path: str) -> list[Json]:
 def _places(files: list[Json], path: str, to: str, *, force: bool) -> tuple[Path, dict[Path, Json]]:
     """The destination of the download, and of each of its files."""
     target = Path(to).expanduser()
-    if target.is_dir() or to.endswith("/"):
+    if target.is_dir() or to.endswith(("/", os.sep)):
+        _check_names([posixpath.basename(path)])
         target /= posixpath.basename(path)
+    _check_names([file["below"] for file in files])
     places = {target / file["below"]: file for file in files}
     links = {place for place, file in places.items() if file["type"] == "link"}
     for place, file in places.items():
@@ -79,6 +99,20 @@ def _places(files: list[Json], path: str, to: str, *, force: bool) -> tuple[Path
                 f"{place} exists; name another destination, or replace it with --force (in Python, force=True)."
             )
     return target, places
+
+
+def _check_names(paths: list[str]) -> None:
+    """Refuse names that Linux has and that this system would not keep, or not keep apart."""
+    if (system := sys.platform) not in ("win32", "darwin"):
+        return
+    advice = "Get that file alone under another name, and the others by their directories."
+    seen: dict[str, str] = {}
+    for path in paths:
+        if system == "win32" and _NOT_ON_WINDOWS.search(path):
+            raise InvalidRequest(f"Windows cannot have a file named {path!r}. {advice}")
+        other = seen.setdefault(unicodedata.normalize("NFC", path).lower(), path)
+        if other != path:
+            raise InvalidRequest(f"{path!r} would replace {other!r} on this system. {advice}")
 
 
 async def _fetch(client: AsyncClient, job_id: str, file: Json, place: Path) -> int:

@@ -11,10 +11,11 @@ import re
 import shlex
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from pathlib import Path
+from pathlib import Path, PurePath
 from typing import TYPE_CHECKING, Any, Final
 
 from distroml.client.asynchronous import AsyncClient, Json
+from distroml.client.code import windows
 from distroml.client.code.ignoring import IGNORE_FILE
 from distroml.client.code.package import Package, pack
 from distroml.client.code.selection import Reason
@@ -107,6 +108,8 @@ def _word(value: object, field: str) -> str:
         raise InvalidSpec(
             f"{field}: {value!r} is neither text nor a number; put it in quotes.", field=field
         )
+    if isinstance(value, PurePath):
+        return value.as_posix()
     return str(value).lower() if isinstance(value, bool) else str(value)
 
 
@@ -154,8 +157,10 @@ def prepare(
     if at is not None:
         words[at] = _on_nodes(words[at], package, "script", is_program=at == 0)
         document["script"] = shlex.join(words)
-        if os.path.isabs(words[at]) and package:
+        if words[at].startswith("/") and package:
             notes.append(f"{words[at]} is not part of the code, so each node must have it.")
+    if package and windows.is_here():
+        notes += _line_endings(package, None if at is None or python_command(words) else words[at])
     if spec.environment:
         document["environment"] = _on_nodes(spec.environment, package, "environment")
     if package and package.root.is_absolute():
@@ -164,6 +169,15 @@ def prepare(
         document, on_paths = redirected(document, package)
         notes += on_paths
     return Submission(document, package, notes + (package.notes() if package else []))
+
+
+def _line_endings(package: Package, shell_script: str | None) -> list[str]:
+    """Refuse the job's own script if Linux cannot run it. Other scripts may never be run, so the first gets a note."""
+    if shell_script and windows.has_crlf(package.root / shell_script):
+        raise InvalidSpec(f"script: {windows.crlf_advice(shell_script)}", field="script")
+    scripts = (entry.path for entry in package.tree.entries if entry.path.endswith(".sh"))
+    first = next((path for path in scripts if windows.has_crlf(package.root / path)), None)
+    return [windows.crlf_advice(first)] if first else []
 
 
 def _packed(document: Json, beside: Path, script_file: str) -> Package | None:
@@ -179,7 +193,7 @@ def _packed(document: Json, beside: Path, script_file: str) -> Package | None:
 def words_of(text: str) -> list[str]:
     """Split a single string into words. It is either a file, whose name may have spaces, or a whole
     command."""
-    return [text] if os.path.exists(text) else command_of(text)
+    return [text] if os.path.exists(text) else command_of(windows.with_literal_backslashes(text))
 
 
 def job_name(title: str) -> str:
@@ -207,15 +221,17 @@ def _script_index(words: Sequence[str]) -> int | None:
     elif len(words) > 1 and os.path.basename(words[0]) in _SHELLS:
         at = 1
     else:
-        at = 0 if words and ("/" in words[0] or words[0].endswith((".py", ".sh"))) else None
+        program = windows.with_slashes(words[0]) if words else ""
+        at = 0 if "/" in program or program.endswith((".py", ".sh")) else None
     return None if at is None or words[at].startswith("-") else at
 
 
 def _on_nodes(typed: str, package: Package | None, field: str, *, is_program: bool = False) -> str:
     """The path by which ranks find a file: relative if it is shipped, so that they run what was
     submitted."""
-    is_absolute = os.path.isabs(typed)
+    is_absolute = typed.startswith("/")
     if package is None:
+        windows.check_not_on_a_drive(typed, field)
         if is_absolute:
             return typed
         raise InvalidSpec(
@@ -223,7 +239,11 @@ def _on_nodes(typed: str, package: Package | None, field: str, *, is_program: bo
             "nodes have.",
             field=field,
         )
-    file = package.root / typed
+    if windows.is_here() and not package.has(package.path_of(typed) or ""):
+        windows.check_not_on_a_drive(typed, field)
+        if is_absolute:  # here it would be looked for on the current drive
+            return typed
+    file = package.root / windows.with_slashes(typed)
     # Through a link, what is outside may be part of the code, and what is inside may have another path.
     spellings = (file, Path(os.path.realpath(file.parent), file.name))
     paths = [Path(os.path.relpath(one, package.root)).as_posix() for one in spellings]

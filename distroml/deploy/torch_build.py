@@ -12,9 +12,10 @@ import re
 import subprocess
 import sys
 import tempfile
+from dataclasses import dataclass
 from importlib import metadata
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final
 
 PYTORCH_INDEX: Final = "https://download.pytorch.org/whl/{build}"
 NEWEST_ROCM: Final = "rocm7.2"
@@ -31,7 +32,8 @@ class BuildError(Exception):
     """What is wrong, and what to do."""
 
 
-class Build(NamedTuple):
+@dataclass(frozen=True)
+class Build:
     name: str
     """As in torch's version, after the plus sign; empty for whichever the index has."""
     index: str

@@ -1,5 +1,5 @@
 """``python -m distroml.node`` is ``distroml-node``."""
 
-from distroml.node.process import main
+from distroml.node import main
 
 main()

@@ -12,6 +12,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from distroml.common import files
 from distroml.model.reports import DiskFact
 
 POLL_S: Final = 1.0
@@ -91,7 +92,7 @@ class DiskWatch:
             if writes:
                 with tempfile.TemporaryFile(dir=self._directory, buffering=0) as file:
                     file.write(b"\n")
-                    os.fdatasync(file.fileno())
+                    files.sync(file.fileno(), data_only=True)
         except OSError as error:
             return replace(fact, trouble=f"{self._directory} cannot be written: {error.strerror}")
         return fact

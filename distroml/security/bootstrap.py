@@ -6,8 +6,8 @@ What is there is kept, so a deployment can do this at every start, and again aft
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import os
+import time
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -15,10 +15,12 @@ from typing import Final
 
 from msgspec import Struct
 
+from distroml.common.files import try_lock
 from distroml.errors import ConfigError
 from distroml.security import certificates, tokens
 from distroml.security.certificates import Made
 
+LOCK_POLL_S: Final = 0.05
 RENEW_BEFORE: Final = timedelta(days=90)
 
 
@@ -93,7 +95,8 @@ def locked(directory: Path) -> Iterator[None]:
         raise ConfigError(f"{directory} cannot be written: {error.strerror}.") from None
     try:
         with contextlib.suppress(OSError):  # some network file systems have no locks
-            fcntl.flock(descriptor, fcntl.LOCK_EX)
+            while not try_lock(descriptor):
+                time.sleep(LOCK_POLL_S)
         yield
     finally:
         os.close(descriptor)

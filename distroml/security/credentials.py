@@ -13,6 +13,7 @@ import hmac
 import os
 import secrets
 import stat
+import sys
 from pathlib import Path
 from typing import Final
 from urllib.parse import quote, unquote
@@ -133,6 +134,8 @@ def read_private(
             change it.
     """
     data, mode = _read(path, what, field, max_bytes)
+    if sys.platform == "win32":  # access lists decide there, and every mode reads as 0666
+        return data
     if mode & _TOO_OPEN or (mode & stat.S_IRGRP and not group):
         raise ConfigError(
             f"{what} {path} has mode {stat.S_IMODE(mode):04o}: other users can read or change it. "
@@ -154,7 +157,7 @@ def read_public(path: Path, *, what: str, field: str, max_bytes: int = MAX_FILE_
 def _read(path: Path, what: str, field: str | None, max_bytes: int) -> tuple[bytes, int]:
     try:
         # Without O_NONBLOCK a FIFO given by mistake would hold up the start for ever.
-        descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
+        descriptor = os.open(path, os.O_RDONLY | getattr(os, "O_NONBLOCK", 0))
         with open(descriptor, "rb") as file:
             mode = os.fstat(descriptor).st_mode
             data = file.read(max_bytes + 1) if stat.S_ISREG(mode) else b""

@@ -7,6 +7,7 @@ import io
 import os
 import select
 import shlex
+import sys
 from typing import Annotated
 
 from cyclopts import Parameter
@@ -71,7 +72,8 @@ class _Descriptor:
         self._number = number
 
     def read(self, size: int, /) -> bytes:
-        select.select([self._number], [], [])
+        if sys.platform != "win32":  # there it takes only sockets
+            select.select([self._number], [], [])
         try:
             return os.read(self._number, size)
         except OSError as error:
@@ -80,6 +82,9 @@ class _Descriptor:
             ) from None
 
     def write(self, data: bytes, /) -> int:
+        if sys.platform == "win32":  # a console shows UTF-8 only through Python's own writer
+            with open(self._number, "wb", buffering=0, closefd=False) as file:
+                return file.write(data)
         select.select([], [self._number], [])
         return os.write(self._number, data)
 

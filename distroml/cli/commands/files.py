@@ -12,7 +12,7 @@ from cyclopts import Parameter
 
 from distroml.cli.context import STDIN, Ctx, JobReference, local_time, print_json, print_table
 from distroml.cli.lookup import find_job
-from distroml.cli.terminal import say
+from distroml.cli.terminal import note, say
 from distroml.client import AsyncClient
 from distroml.client.downloads import download, folder_path
 from distroml.common.text.sizes import files_and_size, size
@@ -61,8 +61,11 @@ def files(
             await _print_file(client, job["job_id"], wanted)
         else:
             got = await download(client, job["job_id"], wanted, output or ".", force=force)
+            if got.links_left_out:
+                note(got.note_on_links())
             if ctx.json:
-                print_json({"job_id": job["job_id"], **got._asdict(), "target": str(got.target)})
+                counts = {"file_count": got.file_count, "size_bytes": got.size_bytes}
+                print_json({"job_id": job["job_id"], "target": str(got.target), **counts})
             else:
                 say(f"Wrote {got.target}: {files_and_size(got.file_count, got.size_bytes)}.")
 

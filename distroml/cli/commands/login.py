@@ -152,7 +152,7 @@ def _show(url: str, code: str) -> None:
         return
     note(f"Open {url} in a browser on this machine. Waiting ...")
     # Elsewhere a browser for text would take over the terminal.
-    if sys.platform == "darwin" or any(
+    if sys.platform in ("darwin", "win32") or any(
         map(os.environ.get, ("BROWSER", "DISPLAY", "WAYLAND_DISPLAY"))
     ):
         import webbrowser  # most commands have no need of it

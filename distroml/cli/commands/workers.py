@@ -23,6 +23,7 @@ from distroml.cli.selectors import Project, chosen_project
 from distroml.cli.terminal import say
 from distroml.client import Json
 from distroml.client.calls.worker_groups import WAIT_TIMEOUT_S
+from distroml.common.files import sync_directory, sync_file
 from distroml.errors import UNDECODABLE, Conflict, InvalidRequest
 from distroml.model.worker_groups import Rule, name_ranks
 from distroml.sdk.placement import placement
@@ -274,12 +275,8 @@ def _json_or_text(text: str) -> Any:
 def _made_durable(path: Path) -> tuple[str, int]:
     """Sync a file and its name to disk. Returns its hash and size."""
     try:
-        for synced in (path, path.parent):
-            descriptor = os.open(synced, os.O_RDONLY)
-            try:
-                os.fsync(descriptor)
-            finally:
-                os.close(descriptor)
+        sync_file(path)
+        sync_directory(path.parent)
         with path.open("rb") as file:
             return hashlib.file_digest(file, "sha256").hexdigest(), file.tell()
     except OSError as error:

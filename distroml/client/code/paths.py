@@ -10,7 +10,7 @@ import shlex
 from collections.abc import Iterable
 from typing import Any, Final
 
-from distroml.client.code import editable
+from distroml.client.code import editable, windows
 from distroml.client.code.package import Package
 from distroml.client.code.selection import Reason
 from distroml.errors import InvalidSpec
@@ -39,9 +39,9 @@ def redirected(document: dict[str, Any], package: Package) -> tuple[dict[str, An
         name: paths.variable(name, value) if isinstance(value, str) else value
         for name, value in document.get("env", {}).items()
     }
-    given = [one for one in str(variables.get(_PYTHON_PATH, "")).split(os.pathsep) if one]
+    given = [one for one in str(variables.get(_PYTHON_PATH, "")).split(":") if one]
     if roots := _editable_roots(document, package, but_for=given):
-        variables[_PYTHON_PATH] = os.pathsep.join([*given, *roots])
+        variables[_PYTHON_PATH] = ":".join([*given, *roots])
         paths.notes.append(
             f"An editable install leads into {package.root}. The job imports the submitted files instead, with "
             f"{_PYTHON_PATH}={variables[_PYTHON_PATH]}."
@@ -78,16 +78,19 @@ class _Paths:
         assert named is not None
         name, value = named.groups("")
         self._check_inside(value, field)
-        return name + self._shipped(value)
+        return name + self._shipped(value, field)
 
     def variable(self, name: str, value: str) -> str:
         if name != _PYTHON_PATH:
             self._check_inside(value, f"env.{name}")
-            return self._shipped(value)
-        return os.pathsep.join(self._shipped(one, is_code=True) for one in value.split(os.pathsep))
+            return self._shipped(value, f"env.{name}")
+        places = windows.search_path(value)
+        return ":".join(self._shipped(one, f"env.{name}", is_code=True) for one in places)
 
     def _check_inside(self, value: str, field: str) -> None:
-        above = re.fullmatch(r"(?:\.\./)+([^\s/]\S*)", posixpath.normpath(value))
+        above = re.fullmatch(
+            r"(?:\.\./)+([^\s/]\S*)", posixpath.normpath(windows.with_slashes(value))
+        )
         # A script that changes into a directory of its code reaches the others this way.
         if above and not self._package.has(above[1].partition("/")[0]):
             raise InvalidSpec(
@@ -96,12 +99,13 @@ class _Paths:
                 field=field,
             )
 
-    def _shipped(self, value: str, *, is_code: bool = False) -> str:
+    def _shipped(self, value: str, field: str, *, is_code: bool = False) -> str:
         """The relative path, if this is the absolute one of something that is shipped; of data, only if all of it is."""
         package = self._package
         path = package.path_of(value) if os.path.isabs(value) else None
         if path is None:
-            return value
+            windows.check_not_on_a_drive(value, field)
+            return self._with_slashes(value) if windows.looks_like_relative_path(value) else value
         reasons = {package.left_out[one] for one in package.left_out_below(path)}
         is_whole = is_code or reasons <= {Reason.CACHE, Reason.ENVIRONMENT}
         if package.has_files(path) and is_whole:
@@ -109,7 +113,17 @@ class _Paths:
                 f"{value} becomes {path}: the job reads the submitted copy, and what it writes there is among its own files."
             )
             return path + "/" * value.endswith("/")
+        windows.check_not_on_a_drive(value, field)
         self.notes.append(
             f"{value} is not shipped{' as a whole' * package.has_files(path)}: the job uses what is there when it runs."
         )
+        return value
+
+    def _with_slashes(self, value: str) -> str:
+        """Only the name of something that is shipped is surely a path, and not a pattern or the like."""
+        path = windows.with_slashes(value)
+        if self._package.has(posixpath.normpath(path)):
+            self.notes.append(f"{value} becomes {path}.")
+            return path
+        self.notes.append(f"{value} is passed as it is. If it is a path, write {path} for Linux.")
         return value

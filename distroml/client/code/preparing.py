@@ -75,7 +75,9 @@ def _without(package: Package, to: Place | None) -> Package:
     """What an earlier attempt has written is no code: with it, the next one would be another preparation."""
     if to is None:
         return package
-    output = os.path.relpath(os.path.realpath(os.path.expanduser(to)), package.root)
+    output = package.path_of(os.path.realpath(os.path.expanduser(to)))
+    if output is None:
+        return package
     entries = (one for one in package.tree.entries if not is_within(one.path, output))
     return replace(package, tree=trees.tree_of(entries))
 

@@ -8,6 +8,7 @@ from enum import StrEnum
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from distroml.client.code import windows
 from distroml.client.code.credentials import MAX_CREDENTIAL_BYTES, is_credential
 from distroml.client.code.ignoring import (
     IGNORE_FILE,
@@ -180,7 +181,8 @@ class _Walk:
             ancestors = (*scope.ancestors, scope.ancestors[-1] / child.name)
             self.directory(shown, scope._replace(excluded=excluded, ancestors=ancestors))
         else:
-            self._file(path, child.stat())
+            # On Windows, child.stat() lacks the inode by which the saved tokens are recognized.
+            self._file(path, os.stat(child))
 
     def _excluded(self, path: str, scope: _Scope) -> Reason | None:
         verdict = self._patterns.ignores(path) if self._patterns else None
@@ -218,7 +220,11 @@ class _Walk:
         elif status.st_size <= MAX_CREDENTIAL_BYTES and self._is_stray_credential(path):
             self.found.left_out[path] = Reason.CREDENTIAL
         else:
-            executable = bool(status.st_mode & stat.S_IXUSR)
+            executable = (
+                windows.is_program(self._root / path)
+                if windows.is_here()
+                else bool(status.st_mode & stat.S_IXUSR)
+            )
             self.found.files.append(
                 Entry(path=path, size_bytes=status.st_size, executable=executable)
             )

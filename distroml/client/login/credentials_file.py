@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import fcntl
 import os
 import time
 from collections.abc import AsyncIterator, Mapping, Sequence
@@ -14,7 +13,7 @@ from typing import Annotated, Final
 import msgspec
 from msgspec import Meta, Struct
 
-from distroml.common.files import make_directory
+from distroml.common.files import make_directory, try_lock
 from distroml.common.text.decoding import recoded
 from distroml.common.text.values import unwrapped
 from distroml.errors import UNDECODABLE, ConfigError
@@ -136,11 +135,11 @@ class CredentialsFile(Struct, frozen=True):
         deadline = time.monotonic() + LOCK_TIMEOUT_S
         while time.monotonic() < deadline:
             try:
-                return fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            except BlockingIOError:
-                await asyncio.sleep(LOCK_POLL_S)
+                if try_lock(lock):
+                    return
             except OSError:  # some network file systems have no locks
-                return None
+                return
+            await asyncio.sleep(LOCK_POLL_S)
         raise ConfigError(
             f"Another process has held {self.path}.lock for {LOCK_TIMEOUT_S:g} s; end it and try again."
         )

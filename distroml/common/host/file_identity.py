@@ -7,6 +7,7 @@ import ctypes
 import fcntl
 import os
 import struct
+import sys
 from pathlib import Path
 from typing import Final
 
@@ -23,8 +24,9 @@ _statx = getattr(ctypes.CDLL(None), "statx", None)
 def inode_of(descriptor: int) -> str:
     """The number and generation of an open file's inode. They survive renaming and remounting, but not copying."""
     generation = bytearray(8)
-    with contextlib.suppress(OSError):  # NFS and others know no such number
-        fcntl.ioctl(descriptor, _FS_IOC_GETVERSION, generation)
+    if sys.platform == "linux":
+        with contextlib.suppress(OSError):  # NFS and others know no such number
+            fcntl.ioctl(descriptor, _FS_IOC_GETVERSION, generation)
     return f"{os.fstat(descriptor).st_ino}-{generation.hex()}"
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import signal
+import sys
 from pathlib import Path
 
 MARK = "DISTROML_PROGRAM"
@@ -13,6 +14,8 @@ MARK = "DISTROML_PROGRAM"
 
 def kill_marked(directory: Path) -> list[int]:
     """Kill all processes whose mark is this directory or lies in it; returns them. They may take a moment to be gone."""
+    if sys.platform != "linux":  # no script has run here
+        return []
     mark = os.fsencode(f"{MARK}={directory}/")
     killed = []
     for name in filter(str.isdigit, os.listdir("/proc")):

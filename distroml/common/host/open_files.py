@@ -21,6 +21,7 @@ INHERITED = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
 those old programs."""
 WARN_AGAIN_S = 60.0
 RESERVE = 4
+MACOS_OPEN_MAX = 10_240
 _EXHAUSTED = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM})
 
 _log = logging.getLogger(__name__)
@@ -35,6 +36,8 @@ def limit() -> int:
 def raise_limit() -> None:
     """Raise the soft limit as far as is possible without privileges."""
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if sys.platform == "darwin":  # it starts with 256, and refuses the hard limit that it reports
+        set_limit(max(limit(), min(most, MACOS_OPEN_MAX)))
     set_limit(most)
 
 

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import io
 import os
+import sys
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -76,7 +78,7 @@ class Reserve:
                 end = 0 if to is None else os.fstat(to).st_size
                 file.truncate(max(0, held_bytes - needed_bytes - STEP_BYTES))
                 os.fsync(file.fileno())  # blocks are free once the file system has committed that
-                if to is not None:
+                if to is not None and sys.platform == "linux":
                     _allocate_ahead(to, end, needed_bytes + STEP_BYTES // 2)
         except OSError:
             return False
@@ -112,7 +114,7 @@ class Reserve:
             if held_bytes > wanted_bytes + BASE_BYTES:
                 file.truncate(wanted_bytes)
             elif size_bytes >= held_bytes + STEP_BYTES:
-                os.posix_fallocate(file.fileno(), 0, size_bytes)
+                _grow(file, size_bytes)
 
     def _spares(self) -> list[Path]:
         return list(self._directory.glob("[0-9]*"))
@@ -120,6 +122,15 @@ class Reserve:
     def _inodes_to_spare(self) -> int:
         space = os.statvfs(self._directory)
         return space.f_favail - LEFT_INODES if space.f_files else SPARE_FILES
+
+
+def _grow(file: io.FileIO, size_bytes: int) -> None:
+    """Extend a file that is open for appending, with blocks of its own."""
+    if sys.platform == "linux":
+        os.posix_fallocate(file.fileno(), 0, size_bytes)
+    else:
+        while (missing_bytes := size_bytes - file.tell()) > 0:
+            file.write(bytes(min(missing_bytes, STEP_BYTES)))
 
 
 def _allocate_ahead(descriptor: int, offset: int, length: int) -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import re
+import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from urllib.parse import urlsplit
@@ -124,6 +125,12 @@ def resolve(settings: NodeSettings) -> NodeConfig:
     if settings.log_format not in ("text", "json"):
         raise ConfigError(
             f"log_format must be text or json, not '{settings.log_format}'.", field="log_format"
+        )
+    if settings.slots and sys.platform != "linux":
+        raise ConfigError(
+            "Workers need Linux. Give --slots 0 for a node that only votes, or train in a Linux container "
+            "(docs/guides/laptops.md).",
+            field="slots",
         )
     _check_timing(settings)
     check_database(settings)

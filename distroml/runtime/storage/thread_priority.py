@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import sys
 import threading
 
 NICENESS = 10
@@ -13,6 +14,8 @@ both want."""
 
 def give_way() -> None:
     """Lower this thread's priority, if the system supports per-thread priorities."""
-    with contextlib.suppress(OSError, AttributeError):
+    if sys.platform != "linux":  # elsewhere the thread's id would name some other process
+        return
+    with contextlib.suppress(OSError):
         thread, usual = threading.get_native_id(), os.getpriority(os.PRIO_PROCESS, os.getpid())
         os.setpriority(os.PRIO_PROCESS, thread, min(19, usual + NICENESS))

@@ -26,7 +26,7 @@ from distroml.client.code.package import Package
 from distroml.common.text.sizes import size
 from distroml.errors import InvalidSpec
 from distroml.model import trees
-from distroml.sdk.jobs import call
+from distroml.sdk.jobs import call, windows_pickles
 
 if TYPE_CHECKING:
     from distroml.client import types
@@ -94,6 +94,8 @@ def with_call(
 class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
     def reducer_override(self, value: object) -> Any:
         """Our own modules, classes and functions are named so that nodes of older versions can load them."""
+        if sys.platform == "win32" and (reduced := windows_pickles.for_linux(value)):
+            return reduced
         if isinstance(value, ModuleType) and value.__name__.startswith("distroml."):
             return _importer(), (value.__name__,)
         if (

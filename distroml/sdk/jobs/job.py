@@ -6,8 +6,8 @@ import asyncio
 import contextlib
 import html
 import os
-import pickle
 import tempfile
+import warnings
 from collections.abc import Generator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast, overload
@@ -19,7 +19,7 @@ from distroml.client.calls.experiments import TagsLike
 from distroml.client.job_document import NOT_FINITE, figures, numbers, shown_status, steps
 from distroml.errors import Conflict, DistroMLError, NotFound
 from distroml.model import TERMINAL, JobStatus
-from distroml.sdk.jobs import call
+from distroml.sdk.jobs import call, windows_pickles
 from distroml.sdk.jobs.connections import client_for
 from distroml.sdk.jobs.functions import is_function
 
@@ -148,10 +148,13 @@ class Job(Generic[_Result]):
         Args:
             force: replace files that exist.
         """
-        return run_on(
+        got = run_on(
             self._client,
             lambda client: downloads.download(client, self.id, path, target, force=force),
-        ).target
+        )
+        if got.links_left_out:
+            warnings.warn(got.note_on_links(), stacklevel=2)
+        return got.target
 
     def summary(self) -> types.JobSummary:
         """Its step, rate (``steps_per_s``), time left (``eta_s``) and loss."""
@@ -248,7 +251,7 @@ class Job(Generic[_Result]):
         with tempfile.TemporaryDirectory() as directory:
             file = Path(directory, "pickle")
             self._client.download_file(self.id, path, file)
-            return pickle.loads(file.read_bytes())
+            return windows_pickles.loads(file.read_bytes())
 
 
 def urls_of(job: Job[Any]) -> Sequence[str]:

@@ -10,6 +10,7 @@ import secrets
 import shlex
 import sys
 from collections.abc import Callable, Mapping, Sequence
+from pathlib import PurePath
 from typing import TYPE_CHECKING, Any, TypedDict, TypeVar, Unpack, cast, overload
 
 from distroml.client.asynchronous import Json
@@ -244,7 +245,8 @@ def command_words(script: object, args: Sequence[object]) -> list[str]:
         )
     words = words_of(script) if isinstance(script, str) else [os.fspath(script)]
     python = ["python"] if words and words[0].endswith(".py") and words[0][0] != "-" else []
-    return [*python, *words, *map(str, args)]
+    arguments = (one.as_posix() if isinstance(one, PurePath) else str(one) for one in args)
+    return [*python, *words, *arguments]
 
 
 def _of_function(function: Callable[..., Any], document: Json) -> Submission:

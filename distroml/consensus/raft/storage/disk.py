@@ -15,6 +15,7 @@ from functools import partial
 from pathlib import Path
 from typing import Protocol
 
+from distroml.common import files
 from distroml.common.host.file_identity import fingerprint
 from distroml.common.host.reserve import Reserve
 
@@ -79,7 +80,7 @@ class RealDisk:
             view = view[os.write(descriptor, view[:_WRITE_SLICE_BYTES]) :]
 
     def sync(self, descriptor: int) -> None:
-        os.fdatasync(descriptor)
+        files.sync(descriptor, data_only=True)
 
     def truncate(self, descriptor: int, size_bytes: int) -> None:
         os.ftruncate(descriptor, size_bytes)
@@ -96,7 +97,7 @@ class RealDisk:
     def sync_directory(self, path: Path) -> None:
         descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
-            os.fsync(descriptor)
+            files.sync(descriptor)
         finally:
             os.close(descriptor)
 
@@ -131,7 +132,7 @@ class ReservingDisk(RealDisk):
 
     def sync(self, descriptor: int) -> None:
         try:
-            os.fdatasync(descriptor)
+            files.sync(descriptor, data_only=True)
         except OSError as error:
             # NFS reports a full disk only now. A sync is never repeated: the caller writes afresh.
             self.reserve.release(error)

@@ -25,6 +25,8 @@ VALUES_PER_TURN = 128
 """Encoded before the event loop gets its turn again."""
 MAX_REWRITTEN_VALUES = 250_000
 """Rows that come later than this many values are left out."""
+_TO_PASS_THROUGH = getattr(os, "O_PATH", os.O_RDONLY) | os.O_DIRECTORY
+"""macOS has no ``O_PATH``."""
 
 
 class TensorboardSink:
@@ -112,7 +114,7 @@ def write_at(path: Path, offset: int, data: bytes, *, confined: bool) -> None:
         for part in path.parent.parts:
             with suppress(FileExistsError):
                 os.mkdir(part, mode, dir_fd=parent)
-            parent = os.open(part, os.O_PATH | os.O_DIRECTORY | guard, dir_fd=parent)
+            parent = os.open(part, _TO_PASS_THROUGH | guard, dir_fd=parent)
             stack.callback(os.close, parent)
         flags = os.O_WRONLY | os.O_CREAT | os.O_NONBLOCK | guard  # a pipe would block
         file = stack.enter_context(
