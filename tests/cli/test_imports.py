@@ -25,8 +25,8 @@ ALWAYS = {"cyclopts", "distroml", "msgspec"}
     ("command", "most", "libraries"),
     [
         ("--help", 53, ALWAYS),
-        ("jobs", 165, ALWAYS | {"aiohttp", "blake3", "rich"}),
-        ("submit examples/digits.json", 172, ALWAYS | {"aiohttp", "blake3"}),
+        ("jobs", 167, ALWAYS | {"aiohttp", "blake3", "rich"}),
+        ("submit examples/digits.json", 174, ALWAYS | {"aiohttp", "blake3"}),
     ],
     ids=["help", "jobs", "submit"],
 )

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ntpath
 import re
 import sys
 from pathlib import Path
@@ -52,7 +51,7 @@ def check_not_on_a_drive(path: str, field: str) -> None:
     if is_here() and re.match(r"[A-Za-z]:[\\/]|\\\\[\w.?-]+\\", path):
         raise InvalidSpec(
             f"{field}: {path} is not uploaded, and the nodes run Linux. Name a file of the submitted directory, a path on "
-            f"the nodes, or a program on their PATH, such as {ntpath.basename(path).removesuffix('.exe') or 'python'}.",
+            "the nodes, or a program on their PATH, such as python.",
             field=field,
         )
 
