@@ -43,7 +43,7 @@ class Webhook(Struct, frozen=True, gc=False, kw_only=True):
     """None: all jobs of its project."""
 
 
-class JobSummary(Struct, frozen=True, gc=False, kw_only=True):
+class JobNews(Struct, frozen=True, gc=False, kw_only=True):
     """A job as it was when something happened to it. The job may be gone before this is delivered."""
 
     job_id: str
@@ -74,7 +74,7 @@ class Delivery(Struct, frozen=True, gc=False, kw_only=True):
     """None: the job's specification names the receiver."""
     url: str
     event: str
-    job: JobSummary | None
+    job: JobNews | None
     created_at: float
     due_at: float
     """When the next attempt may begin."""

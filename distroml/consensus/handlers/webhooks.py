@@ -19,7 +19,7 @@ from distroml.model.webhooks import (
     TEST_EVENT,
     Delivery,
     DeliveryStatus,
-    JobSummary,
+    JobNews,
     Occasion,
     Outbox,
     Webhook,
@@ -110,12 +110,12 @@ def _announce(state: ClusterState, context: Context, job: Job, occasion: Occasio
     return _with(state, job.project, outbox).state
 
 
-def _summary(job: Job) -> JobSummary:
+def _summary(job: Job) -> JobNews:
     if job.terminal:
         reason, step = job.reason, job.result.step if job.result else None
     else:
         reason, step = job.incidents[-1].reason, job.incidents[-1].resume_step
-    return JobSummary(
+    return JobNews(
         job_id=job.job_id,
         run_id=job.run_id,
         name=job.name,

@@ -144,7 +144,7 @@ def test_the_oldest_proof_is_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(possession, "MAX_PROOFS", 2)
     proofs, sender = possession.Proofs(), possession.Sender("ci", ())
     proofs.add(sender, ["a", "b", "a", "c"])
-    assert proofs.lacking(sender, "a", ["b", "c"]) == {"b"}
+    assert proofs.missing(sender, "a", ["b", "c"]) == {"b"}
 
 
 async def test_a_project_uses_only_the_stores_that_it_was_given(tenants: Tenants) -> None:

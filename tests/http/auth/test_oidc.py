@@ -13,7 +13,7 @@ from cryptography.hazmat.primitives.asymmetric import ed25519, rsa
 
 from distroml.errors import Unauthorized, Unavailable
 from distroml.http.auth.oidc import KEYS_FRESH_S, KEYS_USABLE_S, REFETCH_INTERVAL_S, OidcVerifier
-from distroml.security.identity_provider import MAX_ANSWER_BYTES
+from distroml.security.identity_provider import MAX_RESPONSE_BYTES
 from tests.fake_nodes import Answer, dies, says
 from tests.security.provider import CLIENT_ID, Provider, running_provider
 
@@ -164,7 +164,7 @@ async def test_known_keys_outlast_an_outage_but_not_for_ever(
         (dies, "cannot be used"),
         (says([]), "unexpected body"),
         (says({}, 302, Location="/keys"), "HTTP 302"),
-        (says("x" * MAX_ANSWER_BYTES), "more than"),
+        (says("x" * MAX_RESPONSE_BYTES), "more than"),
         (says({"issuer": "another", "jwks_uri": ""}), "calls itself 'another'"),
     ],
 )

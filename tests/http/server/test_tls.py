@@ -92,7 +92,7 @@ async def test_a_repointed_link_is_followed_and_connections_stay(
     ("spoil", "said"),
     [
         (lambda chain, key: chain.write_bytes(Issued(ROOT, HOST).chain), "does not belong"),
-        (lambda chain, key: chain.write_bytes(chain.read_bytes()[:-100]), "cut off"),
+        (lambda chain, key: chain.write_bytes(chain.read_bytes()[:-100]), "truncated"),
         (lambda chain, key: chain.write_bytes(b""), "no complete PEM"),
         (lambda chain, key: key.unlink(), "cannot be read"),
         (lambda chain, key: Issued(ROOT, HOST, days=-1).write(key.parent), "valid only from"),

@@ -123,7 +123,7 @@ def test_a_stream_that_ends_early_is_no_index() -> None:
 
 
 @pytest.mark.usefixtures("small_limits")
-@pytest.mark.parametrize("room_bytes", [0, 1000])
+@pytest.mark.parametrize("capacity_bytes", [0, 1000])
 def test_on_a_full_disk_it_stays_in_memory(
     capacity_bytes: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -91,7 +91,7 @@ def test_held_out_data(opened: Any, capfd: Any) -> None:
     assert numbers(job_labels.held_out(opened("db"), train, ADAPTER)) == [3, 1, -1]
     assert numbers(job_labels.held_out(opened("xy"), train, BUILT_IN)) == [0, 1, -1]
     assert "share no name" in capfd.readouterr().out
-    with pytest.raises(InvalidDataset, match=r"has not: d\. .*classes: 4"):
+    with pytest.raises(InvalidDataset, match=r"are missing from .*: d\. .*classes: 4"):
         job_labels.held_out(opened("db"), train, BUILT_IN)
 
 

@@ -208,7 +208,7 @@ def test_a_changed_byte_of_any_region_is_noticed(store: FileStore, tmp_path: Pat
 @pytest.mark.parametrize(
     ("last", "error"),
     [
-        ([], "lacks"),
+        ([], "is missing"),
         ([piece_of("rows", 1), piece_of("columns", 1)], "overlap"),
         ([piece_of("rows", 1, TENSORS | {"strategy.mask": torch.ones(9)})], "about its type"),
         (
@@ -280,7 +280,7 @@ def test_a_rank_that_has_drifted_gets_another_digest() -> None:
 
 
 def test_there_is_no_digest_without_all_pieces() -> None:
-    with pytest.raises(DistroMLError, match=r"tensor 'model\.weight' lacks"):
+    with pytest.raises(DistroMLError, match=r"tensor 'model\.weight' is missing"):
         run_ranks(1, lambda group: gathered_digest(group, COMMON, [piece_of("rows", 0)]))
 
 
