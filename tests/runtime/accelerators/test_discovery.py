@@ -192,8 +192,8 @@ def test_links_and_versions_are_read_among_other_columns() -> None:
     )
     assert smi_output.nvlinks(matrix) == {0: (1,), 1: (0,), 2: ()}
     assert smi_output.nvlinks("Failed to run topology matrix") == {}
-    assert smi_output.cuda_version("| KMD Version: 610.43.02   CUDA UMD Version: 13.3 |") == "13.3"
-    assert smi_output.cuda_version("| Driver Version: 535.54.03   CUDA Version: N/A |") == ""
+    assert smi_output.cuda_version("KMD Version   : 610.43.02\nCUDA UMD Version   : 13.3") == "13.3"
+    assert smi_output.cuda_version("CUDA Version   : Not Found") == ""
 
 
 def devices(*models: str) -> list[GpuDevice]:
