@@ -8,12 +8,9 @@ from __future__ import annotations
 
 import os
 import re
-<<<<<<< HEAD
 import shlex
 import shutil
-=======
 import sys
->>>>>>> gpu
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from urllib.parse import urlsplit
