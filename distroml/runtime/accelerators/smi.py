@@ -70,7 +70,8 @@ class Smi:
         return smi_output.nvlinks(await self._run("topo", "-m"))
 
     async def cuda_version(self) -> str:
-        return smi_output.cuda_version(await self._run())
+        """Not from the summary, which can wait 20 s for the Fabric Manager on a host with NVSwitch."""
+        return smi_output.cuda_version(await self._run("-q", "-d", "COMPUTE"))
 
     async def _query(self, *arguments: str) -> str:
         while True:

@@ -147,6 +147,6 @@ def nvlinks(output: str) -> dict[int, tuple[int, ...]]:
 
 
 def cuda_version(output: str) -> str:
-    """From the summary: the newest CUDA that the driver supports. Drivers from 610 on call it the UMD version."""
+    """From ``-q``: the newest CUDA that the driver supports. Drivers from 610 on call it the UMD version."""
     found = re.search(r"CUDA (?:UMD )?Version\s*:\s*(\d+\.\d+)", output)
     return found[1] if found else ""
