@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from distroml.client.submission import Submission
+from distroml.spec.gpus import NO_GPUS_ASKED
 from tests.integration.conftest import StartGpuCluster
 from tests.integration.jobs import SLOW_NODES, UNHURRIED, long_spec, until_status, until_step
 
@@ -56,11 +58,7 @@ async def script(client, directory: Path, source: str, **resources: int) -> str:
     (directory / "code/train.py").write_text(source)
     code = await client.upload_code(directory / "code")
     spec = {"script": f"python train.py {directory}/end", "code": code, "resources": resources}
-    return (await client.submit(spec | {"max_restarts": 10}))["job_id"]
-
-
-async def drain(client, uuid: str) -> None:
-    await client.drain_gpu("a", uuid)
+    return (await client.submit(spec | {"max_restarts": 10, "standby": source is PLAIN}))["job_id"]
 
 
 async def test_scripts_side_by_side_keep_their_own_gpus_over_kills_and_a_drain(
@@ -80,6 +78,9 @@ async def test_scripts_side_by_side_keep_their_own_gpus_over_kills_and_a_drain(
         single = await script(client, tmp_path, PLAIN, workers=1, gpus_per_worker=1)
         assert await sees(pair, 0, 2) == {f"{first},{second}"}
         assert await sees(single, 0, 1) == {third}
+        for resources, notes in (({}, [NO_GPUS_ASKED]), ({"gpus_per_worker": 0}, [])):
+            submission = Submission({"script": "python train.py", "resources": resources}, None)
+            assert await submission.notes_on_gpus(client) == notes
         unasked = await script(client, tmp_path, PLAIN, workers=1)
         assert await sees(unasked, 0, 1) == {fourth}
         await said(cluster, client, unasked, "asks for no GPU, and sees 1 of the 4 of node a", 1)
@@ -90,7 +91,7 @@ async def test_scripts_side_by_side_keep_their_own_gpus_over_kills_and_a_drain(
             os.kill(workers[1][victim], signal.SIGKILL)
             assert await sees(pair, start, 2) == {f"{first},{second}"}
 
-        await drain(client, first)
+        await client.drain_gpu("a", first)
         assert await sees(pair, 3, 2) == {f"{second},{fourth}"}
         (tmp_path / "end").touch()
         for job_id, restarts in ((pair, 2), (single, 0), (unasked, 0)):
@@ -112,7 +113,7 @@ async def test_an_elastic_survivor_keeps_its_gpu_when_its_neighbour_gets_another
         # With no GPU to move to, the rank stays on its drained one until it is killed.
         other = await script(client, tmp_path, PLAIN, workers=1, gpus_per_worker=1)
         await until_status(cluster, client, other, "RUNNING")
-        await drain(client, first)
+        await client.drain_gpu("a", first)
         os.kill(job["workers"][0]["worker_pid"], signal.SIGKILL)
         await until_status(cluster, client, job_id, "RECOVERING")
         await client.cancel(other)
@@ -134,7 +135,13 @@ async def test_an_adapter_keeps_its_bits_over_a_kill_and_leaves_a_drained_gpu_wi
         job_id = (await client.submit(spec))["job_id"]
         before = (await until_step(cluster, client, job_id, 5, timeout_s=120))["workers"]
         os.kill(before[1]["pid"], signal.SIGKILL)
-        await drain(client, hosts["a"].uuids[0])
+        await cluster.until(
+            lambda: client.job(job_id),
+            lambda job: (job["generation"], job["status"]) == (2, "RUNNING"),
+            "the recovery",
+            timeout_s=120,
+        )
+        await client.drain_gpu("a", 0)
         done = await until_status(cluster, client, job_id, "COMPLETED", "FAILED", timeout_s=180)
         assert done["status"] == "COMPLETED", done["reason"]
         assert (done["generation"], done["restarts"]) == (3, 1)

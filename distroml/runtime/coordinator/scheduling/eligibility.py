@@ -82,6 +82,8 @@ def _barred(needs: Needs, own: Set[str], views: Mapping[str, NodeView]) -> Barre
         causes = _mismatch(needs.selector, view) or list(_missing(needs, _inventory(view)))
         if not causes and needs.gpus and (why := why_none_suits(needs.gpus, view.node.gpus)):
             causes = [why]
+        if not causes and needs.gpus and name not in own and _is_listing_gpus(view):
+            causes = ["the GPUs of {} are being listed"]
         if not causes and name not in own and view.node.failures.is_aside_for(needs.project):
             causes = ["set aside: {} ('distroml nodes' shows why)"]
         for cause in causes:
@@ -101,6 +103,12 @@ def _inventory(view: NodeView) -> Inventory:
     """The GPUs in the log count before the driver's files."""
     known = view.node.gpus
     return view.inventory if known is None else replace(view.inventory, gpus=len(known))
+
+
+def _is_listing_gpus(view: NodeView) -> bool:
+    """A node is not ready before the log has its GPUs. A job that started there now would be given none."""
+    is_cold = view.report is not None and not view.report.ready
+    return is_cold and view.node.gpus is None and bool(view.inventory.gpus)
 
 
 def _mismatch(selector: str, view: NodeView) -> list[str]:

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from distroml.model import ASSIGNED, JobStatus
 from distroml.model.nodes.gpus import GpuState
+from distroml.model.nodes.inventory import Inventory
 from distroml.runtime.coordinator.scheduling.demand import demand_of
 from distroml.spec import Distributed
 from tests.builders import form, members
@@ -84,6 +85,14 @@ def test_a_job_that_no_gpu_suits_says_why_and_holds_up_nobody(gpus, asked, why):
     scene = GpuScene(a=gpus).queue("picky", **asked).queue("next").settle()
     assert why in why_waiting(scene)["picky"]
     assert scene.job("next").status is JobStatus.RUNNING
+
+
+def test_a_job_waits_for_a_new_node_to_list_its_gpus():
+    scene = GpuScene(a=None).queue("job")
+    scene.hears("a", ready=False, inventory=Inventory(gpus=2))
+    assert scene.turn() == []
+    assert "the GPUs of a are being listed" in why_waiting(scene)["job"]
+    assert scene.registers("a", devices("a", 2)).settle().gpus("job") == ["a0"]
 
 
 def test_a_run_keeps_its_model():
