@@ -129,7 +129,7 @@ async def test_an_adapter_keeps_its_bits_over_a_kill_and_leaves_a_drained_gpu_wi
     spec = long_spec(steps=200, entrypoint=UNHURRIED, checkpointing={"enabled": False})
     spec["resources"] = {"workers": 2, "gpus_per_worker": 1}
     async with (
-        start_gpu_cluster(3, slots=2, arguments=SLOW_NODES) as (cluster, hosts),
+        start_gpu_cluster(3, slots=2, arguments=SLOW_NODES) as (cluster, _),
         cluster.client() as client,
     ):
         job_id = (await client.submit(spec))["job_id"]

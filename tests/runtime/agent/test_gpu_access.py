@@ -2,10 +2,14 @@
 
 import pytest
 
+from distroml.model.reports import WorkerPhase
+from distroml.runtime.agent.assignment import Duties, Process, duties
 from distroml.runtime.agent.gpu_access import GpuAccess
+from tests.builders import form, members
 from tests.runtime.coordinator.gpu_scenes import GpuScene
 
 SCRIPT = {"script": "python train.py"}
+TRAINING = WorkerPhase.TRAINING
 
 
 def access(scene, unrequested="free"):
@@ -48,6 +52,19 @@ def test_a_script_that_names_gpus_keeps_its_list_but_cannot_open_those_of_others
         {"a1"},
         "",
     )
+
+
+def test_a_move_to_another_gpu_that_is_given_up_leaves_the_rank_to_its_old_process():
+    """Both processes were told to be rank 1 of node a."""
+    scene = GpuScene(a=3).queue("job", 2).settle().set_gpu("a1", drained=True)
+    scene.advance()
+    scene.log.ok(form("job", 3, members("a", "a"), planned=True, gpus=("a0", "a1")))
+    processes = [
+        Process(worker=worker, told=told, joined=told, rank=rank, phase=TRAINING, gpu=gpu)
+        for worker, told, rank, gpu in ((1, 1, 0, "a0"), (2, 1, 1, "a1"), (3, 2, 1, "a2"))
+    ]
+    found = duties(scene.log.state, "a", 1, {"run-job": processes})
+    assert found == {"run-job": Duties(ranks={0: 1, 1: 2}, retired=(3,))}
 
 
 def test_where_gpus_are_not_known_a_script_sees_all_and_is_told():
