@@ -124,6 +124,11 @@ def resolve(settings: NodeSettings) -> NodeConfig:
             f"log_level must be debug, info, warning or error, not '{settings.log_level}'.",
             field="log_level",
         )
+    if settings.unrequested_gpus not in ("free", "none", "all"):
+        raise ConfigError(
+            f"unrequested_gpus must be free, none or all, not '{settings.unrequested_gpus}'.",
+            field="unrequested_gpus",
+        )
     if settings.log_format not in ("text", "json"):
         raise ConfigError(
             f"log_format must be text or json, not '{settings.log_format}'.", field="log_format"

@@ -8,7 +8,7 @@
 from __future__ import annotations
 
 import argparse
-from typing import Annotated, Literal
+from typing import Annotated
 
 import msgspec
 from msgspec import Meta, Struct
@@ -205,7 +205,7 @@ class NodeSettings(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
         ),
     ] = ""
     unrequested_gpus: Annotated[
-        Literal["free", "none", "all"],
+        str,
         Meta(
             description="which GPUs a job sees that asks for none: free, those that no other job has when it starts; none; or all"
         ),

@@ -26,7 +26,7 @@ from distroml.model import (
     NodeStatus,
 )
 from distroml.model.reports import WorkerPhase
-from distroml.runtime.agent.gpu_access import GpuAccess, Unrequested
+from distroml.runtime.agent.gpu_access import GpuAccess
 from distroml.runtime.agent.log_tail import log_path
 from distroml.runtime.control.messages import Join, WorkerPlan
 from distroml.runtime.workspace.secrets import directory_of
@@ -46,7 +46,7 @@ class SupervisorSettings(Struct, frozen=True, kw_only=True):
     stores: StoreSettings = StoreSettings()
     worker_threads: int = 1
     secrets_dir: Path | None = None
-    unrequested_gpus: Unrequested = "free"
+    unrequested_gpus: str = "free"
 
     @property
     def secrets_root(self) -> Path:

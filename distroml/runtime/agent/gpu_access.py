@@ -6,21 +6,17 @@ None stands for all that the node itself has, as where its GPUs are not known.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Literal
 
 from distroml.consensus.state import ClusterState
 from distroml.model import ASSIGNED, Generation, Job, Node
 from distroml.model.datasets.task_jobs import runs_the_program
 from distroml.spec.gpus import VISIBLE_GPUS
 
-Unrequested = Literal["free", "none", "all"]
-"""What a job sees that asks for no GPU; see the setting ``unrequested_gpus``."""
-
 
 class GpuAccess:
-    """Of one node in one state."""
+    """Of one node in one state; ``unrequested`` is its setting ``unrequested_gpus``."""
 
-    def __init__(self, state: ClusterState, own: Node, unrequested: Unrequested = "free") -> None:
+    def __init__(self, state: ClusterState, own: Node, unrequested: str = "free") -> None:
         self._own, self._unrequested = own, unrequested
         self._given: dict[str, str] = {}
         """The job that has each GPU, for a rank or else for a spare."""

@@ -34,7 +34,9 @@ def node(
             texts={".gitignore": "hidden.py"},
         )
     )
-    return serve(says({"name": CODE, "missing": [], "job_id": "j", "status": "QUEUED"}))
+    return serve(
+        says({"name": CODE, "missing": [], "job_id": "j", "status": "QUEUED", "nodes": []})
+    )
 
 
 @pytest.fixture
@@ -45,7 +47,7 @@ def sent(cli: Cli, node: FakeNode) -> Sent:
         node.asked.clear()
         result = cli("--url", node.url, "submit", "--detach", *shlex.split(line))
         assert result.code == 0, result.err
-        *code, job = [body for *_, body in node.asked]
+        *code, job = [body for *_, body in node.asked if body]
         return json.loads(job), {
             entry.path for body in code for entry in trees.decode(body).entries
         }
@@ -57,6 +59,11 @@ def test_a_dry_run_prints_the_specification_and_sends_nothing(cli: Cli, node: Fa
     result = cli("--url", node.url, "submit", "--dry-run", "--", "python", "train.py")
     assert json.loads(result.out) == {"script": "python train.py", "name": "train"}
     assert (result.code, node.asked) == (0, [])
+
+
+def test_gpus_are_asked_for_by_two_options(sent: Sent) -> None:
+    document, _ = sent("--gpus-per-worker 1 --gpu-model A100 -- python train.py")
+    assert document["resources"] == {"gpus_per_worker": 1, "gpu_model": "A100"}
 
 
 def test_options_become_fields(sent: Sent, monkeypatch: pytest.MonkeyPatch) -> None:
