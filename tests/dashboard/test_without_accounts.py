@@ -15,12 +15,15 @@ from playwright.async_api import Route, expect
 from distroml.http.routes.job_records import MAX_METRIC_NAMES
 from distroml.model import Cause, FailureKind, JobStatus
 from distroml.model.commands import FailGeneration
+from distroml.model.nodes.gpus import GpuState
 from distroml.model.nodes.host_failures import HostFailures
 from distroml.model.nodes.inventory import Inventory
 from distroml.model.reports import NodeReport
+from tests.consensus.handlers.test_gpus import change
 from tests.dashboard.tab import MARKUP, Tab
 from tests.http import test_proxy
 from tests.http.node import Api, MemoryNode, Observed, log_line, metric, served
+from tests.http.routes.test_gpus import with_gpus
 from tests.http.routes.test_jobs import finish
 from tests.http.streams.test_streams import running
 from tests.http.test_recovery_metrics import TIMING
@@ -221,3 +224,12 @@ async def test_a_node_shows_its_labels_and_why_it_is_set_aside(api: Api, tab: Ta
     await tab.page.reload()
     await tab.shows("gpu=a100")
     await tab.shows("set aside: different jobs failed here")
+
+
+async def test_a_node_shows_its_gpus(api: Api, tab: Tab) -> None:
+    with_gpus(api.node)
+    api.node.apply(change(0, state=GpuState.QUARANTINED))
+    await tab.page.goto(api.base)
+    await tab.shows("GPU 0 quarantined")
+    await tab.shows("rank 0 97 % · 512 MiB of 1.0 GiB")
+    await tab.screenshot("gpus")

@@ -64,7 +64,7 @@ async def test_a_node_is_given_the_time_for_all_its_waits_and_no_more(
     limits: list[float] = []
 
     class Stoppable:
-        def __init__(self, config: NodeConfig, incarnation: int) -> None: ...
+        def __init__(self, *_: object) -> None: ...
 
         async def run(self, stop: asyncio.Event) -> None:
             os.kill(os.getpid(), signal.SIGTERM)

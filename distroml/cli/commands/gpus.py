@@ -9,7 +9,7 @@ from distroml.cli.terminal import say
 from distroml.client import AsyncClient
 from distroml.common.text.sizes import size
 from distroml.model import NodeStatus
-from distroml.model.nodes.gpus import GpuState
+from distroml.model.nodes.gpus import GpuState, short_uuid
 
 if TYPE_CHECKING:
     from distroml.client import types
@@ -50,11 +50,6 @@ def show_gpus(page: types.GpuList, ctx: Ctx) -> None:
     for node in page["nodes"]:
         for text in filter(None, (node["problem"], node["misfit"])):
             say(f"node {node['name']}: {text}")
-
-
-def short_uuid(uuid: str) -> str:
-    """Enough of it for ``--gpu``. Under old drivers the MIG instances of a GPU differ only at the end."""
-    return uuid if "/" in uuid else uuid[: len("GPU-01234567")]
 
 
 def _state(gpu: types.GpuView, node_status: str) -> str:

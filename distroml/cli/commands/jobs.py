@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from distroml.cli.commands.gpus import short_uuid
 from distroml.cli.commands.tracking import show_trackers, wait_for_trackers
 from distroml.cli.context import (
     Ctx,
@@ -24,6 +23,7 @@ from distroml.client import AsyncClient
 from distroml.client.job_document import NOT_FINITE, figures, shown_status, shown_tags, steps
 from distroml.common.text.sizes import size
 from distroml.model import STOPPED, Platform
+from distroml.model.nodes.gpus import short_uuid
 from distroml.spec.names import DEFAULT_PROJECT
 
 if TYPE_CHECKING:

@@ -172,7 +172,7 @@ function gpuLine(gpu) {
     "div",
     { class: "small", title: joined(gpu.model, gpu.uuid, gpu.reason) },
     `GPU ${gpu.index} `,
-    out && [pill(out), " "],
+    out && [pill(out, gpu.state === "QUARANTINED" ? "bad" : "warn"), " "],
     gpu.job_id && [el("a", { href: `#/jobs/${gpu.job_id}` }, gpu.job_name), ` rank ${gpu.rank} `],
     gpu.in_use && !gpu.job_id && "in use ",
     el("span", { class: "soft" }, load),

@@ -91,3 +91,8 @@ class GpuReadings(Struct, frozen=True, gc=False, kw_only=True):
 
     def sample(self, uuid: str) -> GpuSample | None:
         return next((one for one in self.samples if one.uuid == uuid), None)
+
+
+def short_uuid(uuid: str) -> str:
+    """Enough of it to tell a node's GPUs apart. Under old drivers the MIG instances of a GPU differ only at the end."""
+    return uuid if "/" in uuid else uuid[: len("GPU-01234567")]

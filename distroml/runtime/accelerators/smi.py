@@ -7,8 +7,8 @@ import contextlib
 import os
 import shutil
 import signal
-from collections.abc import Mapping
-from typing import Final
+from collections.abc import Mapping, Sequence
+from typing import BinaryIO, Final
 
 from distroml.runtime.accelerators import smi_output
 from distroml.runtime.accelerators.smi_output import Card
@@ -87,37 +87,50 @@ class Smi:
         if self._child is not None and self._child.returncode is None:
             raise QueryFailed(f"nvidia-smi (pid {self._child.pid}) hangs in the driver")
         try:
-            child = self._child = await asyncio.create_subprocess_exec(
-                self._program,
-                *arguments,
-                stdin=asyncio.subprocess.DEVNULL,
-                stdout=asyncio.subprocess.PIPE,
-                stderr=asyncio.subprocess.STDOUT,
-                env=self._environ,
-                start_new_session=True,
-            )
-        except OSError as error:
-            raise QueryFailed(f"{self._program} cannot be started: {error.strerror}") from error
-        try:
-            async with asyncio.timeout(self._timeout_s):
-                output = await _read_all(child)
-                if await child.wait() < 0:  # its output may lack GPUs
-                    raise QueryFailed(f"nvidia-smi was ended by signal {-await child.wait()}")
+            return await self._call(arguments)
         except TimeoutError:
             raise QueryFailed(f"nvidia-smi did not respond within {self._timeout_s:g} s") from None
+        except OSError as error:
+            raise QueryFailed(f"{self._program} cannot be started: {error.strerror}") from error
         finally:
-            if child.returncode is None:  # it is not waited for, since it may never end
-                with contextlib.suppress(OSError):
-                    os.killpg(child.pid, signal.SIGKILL)
+            if self._child is not None and self._child.returncode is None:
+                with contextlib.suppress(OSError):  # it is not waited for, since it may never end
+                    os.killpg(self._child.pid, signal.SIGKILL)
+
+    async def _call(self, arguments: Sequence[str]) -> str:
+        # Not asyncio's pipe, which stays open for as long as the child lives.
+        reading, writing = os.pipe()
+        with open(reading, "rb", buffering=0) as pipe:
+            try:
+                child = self._child = await asyncio.create_subprocess_exec(
+                    self._program,
+                    *arguments,
+                    stdin=asyncio.subprocess.DEVNULL,
+                    stdout=writing,
+                    stderr=writing,
+                    env=self._environ,
+                    start_new_session=True,
+                )
+            finally:
+                os.close(writing)
+            async with asyncio.timeout(self._timeout_s):
+                output = await _read_all(pipe)
+                exit_code = await child.wait()
+        if exit_code < 0:  # its output may lack GPUs
+            raise QueryFailed(f"nvidia-smi was ended by signal {-exit_code}")
         return output.decode(errors="replace")
 
 
-async def _read_all(child: asyncio.subprocess.Process) -> bytes:
-    assert child.stdout is not None
+async def _read_all(pipe: BinaryIO) -> bytes:
+    reader = asyncio.StreamReader()
+    protocol = asyncio.StreamReaderProtocol(reader)
+    transport, _ = await asyncio.get_running_loop().connect_read_pipe(lambda: protocol, pipe)
     try:
-        await child.stdout.readexactly(MAX_OUTPUT_BYTES)
+        await reader.readexactly(MAX_OUTPUT_BYTES)
     except asyncio.IncompleteReadError as ended:
         return ended.partial
+    finally:
+        transport.close()
     raise QueryFailed(f"nvidia-smi printed more than {MAX_OUTPUT_BYTES} bytes")
 
 

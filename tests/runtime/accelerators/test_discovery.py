@@ -121,6 +121,7 @@ async def test_nonsense_is_a_failed_query(tmp_path: Path, script: str, problem: 
     discovery = scripted(tmp_path, script)
     assert problem in (await discovery.refresh()).problem
     assert discovery.devices is None
+    await asyncio.wait_for(discovery._smi._child.wait(), 60)
 
 
 async def test_mig_instances_take_the_place_of_their_gpu_and_share_its_faults(
