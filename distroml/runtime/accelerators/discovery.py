@@ -17,7 +17,6 @@ from distroml.runtime.accelerators.smi_output import Card
 from distroml.runtime.accelerators.torch_fit import Build, installed_build, misfit
 from distroml.runtime.accelerators.vendors import NVIDIA
 from distroml.runtime.accelerators.visibility import AmbiguousIndexes, hides_all, visible
-from distroml.runtime.wakeups import pause
 
 MAX_RETRY_S: Final = 300.0
 """Between queries that have never found a GPU: many images have ``nvidia-smi`` on hosts without one."""
@@ -60,7 +59,7 @@ class GpuDiscovery:
         while self._smi is not None:
             await self.refresh()
             pause_s = interval_s if self.devices else min(2 * pause_s, MAX_RETRY_S)
-            await pause(pause_s)
+            await asyncio.sleep(pause_s)
 
     async def refresh(self) -> GpuReadings | None:
         """Query now, after any query that is under way."""

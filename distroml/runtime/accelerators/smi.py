@@ -100,7 +100,7 @@ class Smi:
     async def _call(self, arguments: Sequence[str]) -> str:
         # Not asyncio's pipe, which stays open for as long as the child lives.
         reading, writing = os.pipe()
-        with open(reading, "rb", buffering=0) as pipe:
+        with os.fdopen(reading, "rb", buffering=0) as pipe:
             try:
                 child = self._child = await asyncio.create_subprocess_exec(
                     self._program,
