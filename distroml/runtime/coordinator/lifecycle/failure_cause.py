@@ -111,11 +111,12 @@ def gather(
     places = {(member.rank, member.node) for member in generation.members}
     for member in job.outgoing.members if job.outgoing else ():
         fact = before.get(member.rank)
-        stays = (member.rank, member.node) in places
-        # A rank that left the generation after its last step is no longer needed.
-        if not stays and fact is not None and fact.parked_at is None:
+        # A rank that moves to another GPU of its node leaves its number and node to a newcomer.
+        stays = (member.rank, member.node) in places and member.rank not in generation.joining
+        if not stays and fact is not None:
             evidence = _against(scene, member, fact)
-            if evidence is not None:
+            # A rank that left the generation after its last step is no longer needed.
+            if evidence is not None and (fact.parked_at is None or evidence.gpu):
                 found.append(evidence)
     return found
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from distroml.model import FailureKind, JobStatus
+from distroml.model import Culprit, FailureKind, JobStatus
 from distroml.model import commands as c
 from distroml.model.commands.gpu_health import Finding, ReportGpu
 from distroml.model.commands.gpus import RegisterGpus
@@ -215,3 +215,20 @@ def test_the_gpu_of_a_newcomer_that_fails_is_suspect_too() -> None:
     assert names(scene.step()) == ["ReportGpu", "FormGeneration"]
     assert gpu(scene, 2).state is GpuState.SUSPECT
     assert not scene.job().incidents
+
+
+@pytest.mark.parametrize("parks", [False, True])
+def test_a_rank_that_fails_while_it_is_moved_off_its_gpu_is_not_waited_for(parks: bool) -> None:
+    """Its replacement has the same number and node."""
+    scene = running(max_restarts=0)
+    scene.log.ok(ReportGpu(node="a", uuid="GPU-1", finding=Finding.FAULTY, reason="Xid 48"))
+    assert only(scene.step(), c.FormGeneration).generation.planned
+    if parks:
+        scene.change(1, phase=WorkerPhase.PARKED, parked_at=scene.wall_s, parked_reason=ECC)
+    else:
+        scene.fails(1, ECC)
+    newcomer = scene.worker(1, worker=99, phase=WorkerPhase.CONNECTING)
+    scene.hears("a", *scene.reports["a"].workers, newcomer)
+    failure = only(scene.step(), c.FailGeneration)
+    assert [one.index for one in failure.cause.gpus] == [1]
+    assert Culprit("a", 99) not in failure.culprits
