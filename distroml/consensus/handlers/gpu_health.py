@@ -75,7 +75,9 @@ def _report(state: ClusterState, context: Context, command: ReportGpu) -> Change
         out = replace(gpu, state=GpuState.QUARANTINED, reason=command.reason, job_id=job_id)
         return _with_gpu(change, context, node, out)
     reason = f"{command.reason}; not quarantined, since {limit}"
-    if not is_probed and (gpu.state is GpuState.SUSPECT or gpu.reason == reason):
+    if not is_probed and gpu.state is GpuState.SUSPECT:  # it stays so until its probe is over
+        return _announced(change, context, node, replace(gpu, reason=reason))
+    if gpu.reason == reason:
         return change
     spared = replace(gpu, state=GpuState.HEALTHY, reason=reason, job_id="")
     return _with_gpu(change, context, node, spared)
@@ -107,9 +109,14 @@ def _with_gpu(change: Change, context: Context, name: str, gpu: Gpu) -> Change:
     node, gpu = change.state.nodes[name], replace(gpu, changed_at=context.at)
     gpus = tuple(gpu if one.uuid == gpu.uuid else one for one in node.gpus or ())
     state = replace(change.state, nodes={**change.state.nodes, name: replace(node, gpus=gpus)})
+    return _announced(replace(change, state=state), context, name, gpu)
+
+
+def _announced(change: Change, context: Context, name: str, gpu: Gpu) -> Change:
+    status = change.state.nodes[name].status.value
     reason = f"GPU {gpu.device.index} is {gpu.state}: {gpu.reason}"
-    event = new_event(context, "node", node=name, status=node.status.value, reason=reason)
-    return replace(change, state=state, events=(*change.events, event))
+    event = new_event(context, "node", node=name, status=status, reason=reason)
+    return replace(change, events=(*change.events, event))
 
 
 def _settle(state: ClusterState, context: Context, command: SettleGpuError) -> Change:

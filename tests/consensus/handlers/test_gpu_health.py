@@ -57,6 +57,9 @@ def test_a_third_of_the_cluster_is_the_limit_and_it_says_so() -> None:
     (event,) = log.applied[-1].events
     assert "not quarantined, since the limit of 2 of the cluster's 6 GPUs" in event.data["reason"]
     assert not log.ok(report(2, Finding.FAULTY)).events  # it is said once
+    log.ok(report(3, Finding.SUSPECT))
+    (event,) = log.ok(report(3, Finding.FAULTY)).events
+    assert "GPU 3 is SUSPECT: why; not quarantined" in event.data["reason"]
     log.ok(SetGpuState(node="a", uuid="GPU-0", reason="seen", drained=True))
     assert fails_its_probe(log, 2).state is GpuState.QUARANTINED
 
