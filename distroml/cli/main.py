@@ -29,6 +29,7 @@ EXIT_DEFECT = DistroMLError.exit_code
 EXIT_INTERRUPTED = 130
 _UNWRITABLE = {errno.EPIPE, errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO}
 """Errors from writing the output; commands handle these themselves for any other call."""
+_NOT_ON_WINDOWS = frozenset({"up", "down", "slurm"})
 
 EPILOGUE = """Exit codes:
   0    done; a job that was followed is COMPLETED
@@ -113,10 +114,12 @@ _GROUPS = {
         "hosts:down": "Stop the nodes that 'up' has started.",
         "cluster:cluster": "Show the leader, the nodes and resource usage.",
         "cluster:nodes": "List the nodes and their resources.",
+        "gpus:gpus": "List the GPUs with their state, use and jobs.",
         "doctor:doctor": "Check the cluster's health and suggest fixes.",
         "cluster:leader": "Show the leader, or transfer leadership to another node.",
         "voters:voter": "List the voters, add one or remove one.",
         "cluster:drain": "Move a node's workers elsewhere at a step boundary.",
+        "cluster:undrain": "Schedule workers on a node or one of its GPUs again.",
         "upgrade:upgrade": "Show the status of a rolling upgrade, or finish it.",
         "backups:backup": "Write a backup of the cluster, or verify one.",
         "certs:certs": "Create and show a cluster's certificates and keys.",
@@ -199,6 +202,8 @@ def run(tokens: Sequence[str]) -> int:
 def _dispatch(tokens: Sequence[str]) -> int:
     """Run what was asked for, and report errors; only failing to write the output is left to the
     caller."""
+    if sys.platform == "win32" and (command := _command_of(tokens)) in _NOT_ON_WINDOWS:
+        return _fail(f"'{command}' does not run on Windows; run it in WSL or on Linux.", EXIT_USAGE)
     try:
         result = app.meta(
             [STDIN if token == "-" else token for token in _with_script(tokens)],

@@ -71,10 +71,8 @@ if marked("fails"):
     fail("Failed to initialize NVML: Driver/library version mismatch", 18)
 if not gpus:
     fail("No devices were found", 6)
-if not arguments:
-    print(
-        f"| NVIDIA-SMI {host['driver']}   Driver Version: {host['driver']}   CUDA Version: {host['cuda']} |"
-    )
+if arguments[:1] == ["-q"]:
+    print(f"Driver Version      : {host['driver']}\nCUDA Version        : {host['cuda']}")
 elif arguments == ["-L"]:
     for index, uuid in gpus:
         print(
