@@ -19,6 +19,8 @@ MAX_BLOCKS: Final = 32
 PATTERNS: Final = (0, -1, 0x55555555, ~0x55555555)
 """Each bit both ways, with neighbours that are equal and that differ."""
 SIDE: Final = 256
+_DRIVER_IS_DOWN: Final = ("initialization failed", "GPUs are available", "CUDA unknown error")
+"""That says nothing of one GPU: the driver was updated, ``nvidia_uvm`` is not loaded, or a container has lost its devices."""
 
 
 class WrongAnswer(Exception):
@@ -53,16 +55,17 @@ def _probe(uuid: str) -> tuple[Stage, str]:
     except WrongAnswer as error:
         return Stage.FAILED, str(error)
     except Exception as error:
-        text = f"{type(error).__name__}: {error}"
-        if (line := device_error_in(text)) and not _is_unavailable(line):
-            return Stage.FAILED, line
-        return Stage.UNABLE, text
+        return of_error(error)
     return Stage.PASSED, ""
 
 
-def _is_unavailable(error: str) -> bool:
-    """A driver that does not start says nothing of one GPU: it may have been updated, or a container has lost its devices."""
-    return any(words in error for words in ("initialization failed", "GPUs are available"))
+def of_error(error: Exception) -> tuple[Stage, str]:
+    """Whether an error of torch counts against the GPU, and its text."""
+    text = f"{type(error).__name__}: {error}"
+    line = device_error_in(text)
+    if line is None or any(words in line for words in _DRIVER_IS_DOWN):
+        return Stage.UNABLE, text
+    return Stage.FAILED, line
 
 
 def check_arithmetic(device: str) -> None:
