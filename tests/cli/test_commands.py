@@ -150,6 +150,17 @@ def test_a_job_without_checkpoints_is_not_said_to_keep_its_state(cli: Cli, serve
     )
 
 
+@pytest.mark.parametrize(
+    "options", [["--gpu", ""], ["--gpu", "0", "--deadline", "2m"], ["--reason", "fan"]]
+)
+def test_a_drain_whose_options_do_not_fit_drains_nothing(
+    cli: Cli, serve: Serve, options: list[str]
+) -> None:
+    node = serve(Api())
+    assert cli("drain", "b", *options, "--url", node.url).code == 2
+    assert not node.asked
+
+
 def test_conflicts_exit_4(cli: Cli, serve: Serve) -> None:
     url = serve(Api(job("job-1", status="COMPLETED"), job("job-2"))).url
     finished, active = cli("cancel", "job-1", "--url", url), cli("rm", "job-2", "--url", url)

@@ -31,6 +31,7 @@ AT_LEVEL_2 = "f1f4591"
 AT_LEVEL_4 = "6fe288a"
 AT_LEVEL_5 = "505018e"
 AT_LEVEL_7 = "39b54a0"
+AT_LEVEL_10 = "9e22a082"
 BEFORE_THE_MOVE = "5e7ba85"
 """It has the most modules under their former names."""
 

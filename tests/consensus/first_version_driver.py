@@ -11,15 +11,17 @@ import logging
 import struct
 import sys
 import typing
+from pathlib import Path
 from typing import Any
 
 import msgspec
 
+import distroml
 from distroml.consensus.replica import Replica
 from distroml.consensus.state import ClusterState, digest_state
 from distroml.spec import JobSpec
 
-if __name__ != "__main__":  # today's package
+if (Path(distroml.__file__).parent / "consensus/transport").is_dir():  # since the modules moved
     from distroml.consensus.transport.authentication import ClusterKeys, LinkSecurity
     from distroml.consensus.transport.peers import Address, Channel, PeerLinks
     from distroml.model.commands import AnyCommand, Entry

@@ -25,7 +25,14 @@ from distroml.model.commands import Entry, Outcome, encode_entry
 from distroml.spec import Distributed, EarlyStopping, Hyperparameters, InitFrom, JobSpec, checks
 from distroml.spec.names import BUILT_IN
 from tests.builders import Log, checkpoint, fail, form, members, node, running, submit
-from tests.compat.versions import AT_LEVEL_2, AT_LEVEL_4, AT_LEVEL_5, FIRST, need_package
+from tests.compat.versions import (
+    AT_LEVEL_2,
+    AT_LEVEL_4,
+    AT_LEVEL_5,
+    AT_LEVEL_10,
+    FIRST,
+    need_package,
+)
 from tests.consensus import first_version_driver
 from tests.consensus.first_version import FirstVersion
 from tests.consensus.live import LiveCluster, free_addresses, until
@@ -161,7 +168,9 @@ class TestBesideTheFirstVersion:
         assert gone == []
 
 
-@pytest.mark.parametrize(("level", "commit"), [(2, AT_LEVEL_2), (4, AT_LEVEL_4), (5, AT_LEVEL_5)])
+@pytest.mark.parametrize(
+    ("level", "commit"), [(2, AT_LEVEL_2), (4, AT_LEVEL_4), (5, AT_LEVEL_5), (10, AT_LEVEL_10)]
+)
 def test_nodes_that_know_an_earlier_level_make_the_same_state_of_any_log_at_that_level(
     level: int, commit: str
 ) -> None:

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from distroml.local_cluster import LocalCluster
+from distroml.local_cluster import START_TIMEOUT_S, LocalCluster
 from tests.standin import Host
 from tests.warm.client import ROOT, warm
 
@@ -68,6 +68,13 @@ def start_gpu_cluster(start_cluster: StartCluster, tmp_path: Path) -> StartGpuCl
             node_environ={name: host.environ(*paths) for name, host in hosts.items()},
             **options,
         ) as cluster:
+            async with cluster.client() as client:
+                await cluster.until(
+                    client.nodes,
+                    lambda page: all(node["ready"] for node in page["nodes"]),
+                    "the nodes to register their GPUs",
+                    timeout_s=START_TIMEOUT_S,
+                )
             yield cluster, hosts
 
     return start

@@ -72,8 +72,8 @@ async def test_a_torch_without_cuda_is_named_at_the_start(start_cluster, tmp_pat
     """The node has ``nvidia-smi``, and no plugin that gives torch a device."""
     environ = {"PATH": Host(tmp_path / "host", 1, driver="570.86.15", cuda="12.8").path}
     async with start_cluster(nodes=1, environ=environ) as cluster, cluster.client() as client:
-        assert "/whl/cu126" in cluster.nodes["a"].log_tail()
         page = await cluster.until(
             client.gpus, lambda page: page["nodes"] and page["nodes"][0]["misfit"], "its report"
         )
         assert "/whl/cu126" in page["nodes"][0]["misfit"]
+        assert "/whl/cu126" in cluster.nodes["a"].log_tail()

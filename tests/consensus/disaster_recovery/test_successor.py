@@ -9,8 +9,10 @@ from distroml.consensus.disaster_recovery.successor import LEAP, leap_after, suc
 from distroml.consensus.state import ClusterState, decode_state, encode_state
 from distroml.model import GONE, JobStatus, levels
 from distroml.model import commands as c
+from distroml.model.nodes.gpus import GpuState
 from distroml.runtime.coordinator.checkpoints.garbage import garbage, needed
 from tests.builders import Log, checkpoint, commit, fail, form, members, node, running, submit
+from tests.consensus.handlers import test_gpus
 from tests.consensus.handlers.test_worker_groups import arrive, register
 from tests.consensus.test_machine import COMMANDS
 
@@ -35,6 +37,15 @@ def test_a_job_recovers_at_no_cost_and_nothing_of_the_lost_cluster_counts() -> N
         assert log(late).outcome.error == "stale-generation"
     assert log(node("b", incarnation=5)).outcome.error == "stale-proposer"
     assert log.entry(c.Entry("a", 5, 1, 1, 1.0, submit("job-3"))).outcome.error == "stale-proposer"
+
+
+def test_a_quarantine_outlives_a_restore() -> None:
+    lost = test_gpus.registered(0)
+    lost.ok(test_gpus.change(0, state=GpuState.QUARANTINED))
+    log = refounded(decode_state(encode_state(lost.state)))
+    log.ok(node("a", incarnation=log.incarnation))
+    log.ok(test_gpus.register(0, incarnation=log.incarnation))
+    assert test_gpus.gpus(log)["GPU-a0"].state is GpuState.QUARANTINED
 
 
 def test_a_second_restore_of_a_backup_is_ahead_of_all_that_the_first_can_have_done() -> None:
