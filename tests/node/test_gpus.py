@@ -14,6 +14,7 @@ from distroml.common.tasks import cancel_all
 from distroml.errors import Unavailable
 from distroml.model import commands as c
 from distroml.model.nodes.gpus import GPU_LEVEL
+from distroml.model.nodes.inventory import Inventory
 from distroml.node.config.checked import load
 from distroml.node.features import gpus
 from distroml.runtime.accelerators.discovery import GpuDiscovery
@@ -86,6 +87,12 @@ async def test_a_host_without_gpus_of_nvidia_registers_nothing(tmp_path: Path) -
     own = Registering({"PATH": Host(tmp_path, 0).path})
     async with own.running():
         assert own.listed is None
+
+
+async def test_gpus_that_the_variable_does_not_name_are_not_counted(tmp_path: Path) -> None:
+    own = Registering({"PATH": Host(tmp_path, 2).path, "CUDA_VISIBLE_DEVICES": "NoDevFiles"})
+    async with own.running():
+        assert own.part.counted(Inventory(gpus=2)).gpus == 0
 
 
 async def test_a_node_that_may_no_longer_use_its_gpus_withdraws_them() -> None:

@@ -72,8 +72,10 @@ class NodeGpus:
 
     def counted(self, inventory: Inventory) -> Inventory:
         """The driver knows better than its files how many there are."""
-        devices = self.discovery.devices
-        return replace(inventory, gpus=len(devices)) if devices else inventory
+        devices, readings = self.discovery.devices, self.discovery.readings
+        if devices is None or readings is None or not (devices or readings.driver_version):
+            return inventory  # it may have those of another vendor
+        return replace(inventory, gpus=len(devices))
 
     def check(self) -> None:
         """The state or the GPUs may have changed."""
