@@ -12,7 +12,6 @@ from torch import Tensor, nn
 from distroml.runtime.script.elastic.peers import gather
 from distroml.runtime.training import torch_compat
 from distroml.runtime.training.communication.backends.gloo import RankGroup
-from distroml.runtime.training.communication.backends.nccl import DeviceGroup
 from distroml.runtime.training.communication.logical_shards import LogicalShards
 from distroml.runtime.training.gradients.buckets import Bucket, make_buckets
 from distroml.runtime.training.gradients.compression.feedback import ErrorFeedback
@@ -23,13 +22,31 @@ from distroml.spec import Compression
 
 _UNUSED, _SPARSE, _DENSE = range(3)
 """What a rank has for a parameter; the largest of all ranks counts."""
+_OUTDATED = 4
+"""Added to that if the gradient has changed since it was sent."""
+OCCASION = "backward()"
+
+Used = dict[nn.Parameter, int]
+"""With the kind of gradient that each gets."""
+Places = dict[int, nn.Parameter]
+"""Some parameters of a bucket, by their place in it."""
 
 
 class BackwardWatch:
-    """Notes which parameters get gradients, and calls ``ended`` before each ``backward()`` returns."""
+    """Notes which parameters get gradients.
 
-    def __init__(self, parameters: list[nn.Parameter], ended: Callable[[], None]) -> None:
-        self._parameters, self._ended = parameters, ended
+    Args:
+        arrived: called with the index of each.
+        ended: called before each ``backward()`` returns.
+    """
+
+    def __init__(
+        self,
+        parameters: list[nn.Parameter],
+        arrived: Callable[[int], None],
+        ended: Callable[[], None],
+    ) -> None:
+        self._parameters, self._arrived, self._ended = parameters, arrived, ended
         self._touched: set[int] = set()
         self._queued = False
         self._hooks = []
@@ -60,6 +77,7 @@ class BackwardWatch:
         if not self._queued:
             self._queued = True
             torch_compat.after_backward(self._on_end)
+        self._arrived(index)
 
     def _on_end(self) -> None:
         self._queued = False
@@ -69,23 +87,25 @@ class BackwardWatch:
 class GradientMean:
     """The mean over the ranks of one generation, added in the order of the ranks.
 
+    Args:
+        line: carries the gradients.
+
     Raises:
         CollectiveBroken: a rank is gone.
     """
+
+    overlaps = False
+    """Whether it has a use for ``arrived``."""
 
     def __init__(
         self,
         group: RankGroup,
         parameters: list[nn.Parameter],
-        device: torch.device,
         compression: Compression,
         feedback: ErrorFeedback,
+        line: Line,
     ) -> None:
-        self._group, self._parameters, self._device = group, parameters, device
-        line: Line = group
-        if device.type != "cpu" and group.world_size > 1:
-            line = DeviceGroup(group, device)
-            line.open()
+        self._group, self._parameters = group, parameters
         shards = LogicalShards(group.world_size, group.rank, group.world_size)
         self._sum: BucketSum = OrderedSum(line, shards)
         self._names = {one: str(index) for index, one in enumerate(parameters)}
@@ -96,45 +116,65 @@ class GradientMean:
         self._buckets: list[Bucket] = []
         self._placed: set[nn.Parameter] = set()
 
+    def arrived(self, index: int) -> None:
+        """A parameter has got a gradient, in a backward pass that will end with ``average``."""
+
+    def end_step(self) -> None:
+        """The next backward pass is the first of a step."""
+
     def average(self, touched: set[int]) -> None:
         """Average the gradients that any rank has touched. The others stay as they are, even if
         None."""
         if self._group.world_size == 1:
             return
-        used = self._used_anywhere(touched)
-        new = [one for one in used if one not in self._placed]
-        self._buckets += make_buckets(new, 1, self._group.world_size)
-        self._placed.update(new)
-        for bucket in self._buckets:
-            places = {place: one for place, one in enumerate(bucket.parameters) if one in used}
-            if places:
-                self._reduce(bucket, places)
-            for place, one in places.items():
-                _put(one, bucket.gradient(place), sparse=used[one] == _SPARSE)
-        if self._compressor is not None:
-            self._compressor.accept({one: self._names[one] for one in used})
+        used, _ = self._agree(touched, set())
+        needed = self._places_of(used)
+        for bucket, places in needed.items():
+            self._fill(bucket, places)
+            self._sum.reduce(bucket)
+            self._deliver(bucket, places, used)
+        self._accept(used)
 
-    def _used_anywhere(self, touched: set[int]) -> dict[nn.Parameter, int]:
+    def _agree(
+        self, touched: set[int], outdated: set[nn.Parameter]
+    ) -> tuple[Used, set[nn.Parameter]]:
+        """The parameters that are used on any rank, and those that are ``outdated`` on any."""
         mine = bytearray(len(self._parameters))
         for index in touched:
             if (gradient := self._parameters[index].grad) is not None:
                 mine[index] = _SPARSE if gradient.is_sparse else _DENSE
-        rows = gather(self._group, "backward()", bytes(mine))
-        kinds = np.frombuffer(b"".join(rows), np.uint8).reshape(len(rows), -1).max(axis=0)
-        paired = zip(self._parameters, kinds.tolist(), strict=True)
-        return {one: kind for one, kind in paired if kind != _UNUSED}
+        for index, one in enumerate(self._parameters if outdated else ()):
+            mine[index] |= _OUTDATED * (one in outdated)
+        rows = gather(self._group, OCCASION, bytes(mine))
+        told = np.frombuffer(b"".join(rows), np.uint8).reshape(len(rows), -1)
+        paired = zip(self._parameters, (told % _OUTDATED).max(axis=0).tolist(), strict=True)
+        used = {one: kind for one, kind in paired if kind != _UNUSED}
+        return used, {self._parameters[index] for index in np.nonzero(told >= _OUTDATED)[1]}
 
-    def _reduce(self, bucket: Bucket, places: dict[int, nn.Parameter]) -> None:
+    def _places_of(self, used: Used) -> dict[Bucket, Places]:
+        new = [one for one in used if one not in self._placed]
+        self._buckets += make_buckets(new, 1, self._group.world_size)
+        self._placed.update(new)
+        return {
+            bucket: places
+            for bucket in self._buckets
+            if (places := {at: one for at, one in enumerate(bucket.parameters) if one in used})
+        }
+
+    def _fill(self, bucket: Bucket, places: Places) -> None:
         for place, one in places.items():
             if one.grad is None:
                 bucket.target(0, place).zero_()
             else:  # divided first, as DDP does: a sum in half precision may overflow
                 torch.div(one.grad.to_dense(), self._group.world_size, out=bucket.target(0, place))
-        self._sum.reduce(bucket)
-        if self._device.type != "cpu":
-            with self._group.waiting():
-                torch.accelerator.current_stream(self._device).synchronize()
-        self._group.check()  # NCCL leaves garbage when it is aborted
+
+    def _deliver(self, bucket: Bucket, places: Places, used: Used) -> None:
+        for place, one in places.items():
+            _put(one, bucket.gradient(place), sparse=used[one] == _SPARSE)
+
+    def _accept(self, used: Used) -> None:
+        if self._compressor is not None:
+            self._compressor.accept({one: self._names[one] for one in used})
 
 
 def _put(parameter: nn.Parameter, mean: Tensor, *, sparse: bool) -> None:

@@ -32,6 +32,7 @@ from distroml.runtime.control.worker_side.data_waits import DATA_WAIT
 from distroml.runtime.control.worker_side.link import end_process
 from distroml.runtime.datasets.stores.retrying import AWAY_LIMIT_S
 from distroml.runtime.script.elastic.batches import reads_registered
+from distroml.runtime.script.elastic.device_mean import DeviceMean
 from distroml.runtime.script.elastic.gradients import BackwardWatch, GradientMean
 from distroml.runtime.script.elastic.launchers import Standalone, Worker
 from distroml.runtime.script.elastic.peers import compare
@@ -44,6 +45,7 @@ from distroml.runtime.script.elastic.snapshots.saving import Saver
 from distroml.runtime.script.log import log
 from distroml.runtime.script.relay_wire import Waiting
 from distroml.runtime.training.communication.backends.gloo import RankGroup
+from distroml.runtime.training.communication.device import CPU
 from distroml.runtime.training.communication.rendezvous import CollectiveBroken
 from distroml.runtime.training.gradients.compression.feedback import ErrorFeedback
 from distroml.runtime.training.loop.timing import StepClock
@@ -89,7 +91,7 @@ class Member:
         """Whether a backward pass ends with the mean of all ranks."""
         self.group = RankGroup(0, 0, 1, "", lambda key, value: None)
         self._spec, self._feedback = options, ErrorFeedback()
-        self._watch = BackwardWatch(state.parameters, self._after_backward)
+        self._watch = BackwardWatch(state.parameters, self._on_gradient, self._after_backward)
         self._keeping = ReplicatedState(state, saver)
         self._marks = Marks()
         self._timing: StepTiming | None = None
@@ -188,9 +190,7 @@ class Member:
         group.patience_s = AWAY_LIMIT_S if reads_registered() else 0.0
         group.patience_s += self._spec.hang_limit_s or 0.0
         group.open()
-        self._gradients = GradientMean(
-            group, state.parameters, state.device, self._spec.compression, self._feedback
-        )
+        self._gradients = self._connect_gradients()
         met_at = host_time()
         nodes = launcher.nodes or ("",) * group.world_size
         meeting = Meeting(self._total_steps, self._spec, nodes, launcher.handover_path)
@@ -198,6 +198,12 @@ class Member:
         if source != SCRATCH:
             say(f"distroml: rank {group.rank} resumes after step {self.step}, from {source}")
         self._mark(met_at=met_at, restored_at=host_time(), resume_step=self.step, source=source)
+
+    def _connect_gradients(self) -> GradientMean:
+        group, state, compression = self.group, self._state, self._spec.compression
+        if state.device == CPU or group.world_size == 1:
+            return GradientMean(group, state.parameters, compression, self._feedback, group)
+        return DeviceMean(group, state.parameters, state.device, compression, self._feedback)
 
     def _hand_over(self, why: str) -> NoReturn:
         """Leave the snapshot to the next process of this worker, and wait to be killed."""
@@ -223,6 +229,7 @@ class Member:
             finally:
                 self.in_step = False
             self._average()  # gradients left by no_sync would be lost with their rank
+            self._gradients.end_step()
             stop = self._commit()
             meter.step()
             clock.add(time.monotonic() - began_s, 0.0, self._waited_s, self._waited_s)
@@ -234,6 +241,11 @@ class Member:
         self.group.barrier()  # nobody gives up the snapshot before the file has it
         if stop and self.step < self._total_steps:
             self._launcher.stop.wait(ORDER_TIMEOUT_S)
+
+    def _on_gradient(self, index: int) -> None:
+        if self.in_step and self.syncs and self._gradients.overlaps:
+            with self.exchanging(), torch.no_grad():
+                self._gradients.arrived(index)
 
     def _after_backward(self) -> None:
         if self.syncs:

@@ -12,6 +12,7 @@ from numbers import Integral
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, SupportsFloat, overload
 
+import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
@@ -33,6 +34,7 @@ from distroml.runtime.script.elastic.snapshots.saving import STATE_FILE, Saver
 from distroml.runtime.script.log import count_steps
 from distroml.runtime.script.relay_wire import ADDRESS_VARIABLE
 from distroml.runtime.training import torch_compat
+from distroml.runtime.training.communication.device import CPU, vendor
 from distroml.runtime.training.state.user_generators import GENERATORS
 from distroml.runtime.training.torch_compat import Part
 from distroml.spec import JobSpec
@@ -250,7 +252,9 @@ class Run:
         generators = {name: one for name, one in variables.items() if isinstance(one, GENERATORS)}
         state = State(self._registry, generators)
         # A GPU was chosen by the local rank.
-        self._remembers_place |= reads_rank_variables(caller) or state.device.type != "cpu"
+        self._remembers_place |= reads_rank_variables(caller) or state.device != CPU
+        if state.device != CPU:
+            _adopt(state.device)
         self._has_loop = True
         return self._loop(state, total)
 
@@ -308,6 +312,14 @@ class Run:
         """Whether the script may have cached its rank. In doubt assume so: a restart costs seconds,
         but two processes with the same rank ruin the run."""
         return self._remembers_place or not self._asks_for_place
+
+
+def _adopt(device: torch.device) -> None:
+    """Prepare the process for the accelerator that the script has chosen."""
+    # Scripts start with torchrun's settings, under which NCCL's watchdog ends the survivors of a failure.
+    vendor(device).configure(os.environ)
+    # ``model.to(device)`` alone leaves the first one current, whose generator would be kept in its place.
+    torch.accelerator.set_device_index(device)
 
 
 def _whole(number: object, name: str, *, least: int) -> int:

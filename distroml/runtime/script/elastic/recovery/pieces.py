@@ -14,7 +14,8 @@ from distroml.model.layout.placement import layout_of_shards
 from distroml.model.layout.versions import moves_to
 from distroml.runtime.checkpoint.format.manifest import MODEL_PREFIX, STRATEGY_PREFIX
 from distroml.runtime.script.elastic.peers import gather
-from distroml.runtime.script.elastic.recovery.state import State, copy_tensors
+from distroml.runtime.script.elastic.recovery.state import State
+from distroml.runtime.script.elastic.snapshots.memory import host_copies
 from distroml.runtime.script.elastic.snapshots.snapshot import ByPiece, Snapshot
 from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.gradients.compression.feedback import ErrorFeedback
@@ -57,7 +58,7 @@ class PieceState(ABC):
 
     @abstractmethod
     def copy(self, reuse: Snapshot | None) -> tuple[StateBlob, ByPiece]:
-        """The common part and the pieces for a snapshot, in the memory of one that is not needed any more."""
+        """The common part and the pieces for a snapshot; ``reuse`` is as in ``State.copy``."""
 
     @abstractmethod
     def split(self, whole: Snapshot) -> Snapshot:
@@ -108,12 +109,10 @@ class ShardedOptimizers(PieceState):
         with pieces.set_aside():
             self._state.restore(snapshot, rank)
         # Copies: parts that were cut out of whole tensors would keep those in memory.
-        held = {
-            one: copy_tensors(snapshot.pieces[one].tensors) for one in self.layout.held_by(rank)
-        }
+        held = {one: host_copies(snapshot.pieces[one].tensors) for one in self.layout.held_by(rank)}
         pieces.take(
             {
-                piece: StateBlob(pieces.initial(piece).tensors | copy_tensors(slots), {})
+                piece: StateBlob(pieces.initial(piece).tensors | host_copies(slots), {})
                 for piece, slots in held.items()
             }
         )
@@ -124,14 +123,12 @@ class ShardedOptimizers(PieceState):
         self._pieces.share_plain_slots(self._group)
 
     def copy(self, reuse: Snapshot | None) -> tuple[StateBlob, ByPiece]:
-        copies = {}
-        for piece, blob in self._pieces.give().items():
-            slots = {name: one for name, one in blob.tensors.items() if self._is_slot(name)}
-            copies[piece] = StateBlob(
-                copy_tensors(slots, reuse.pieces[piece] if reuse else None), {}
-            )
+        slots = {
+            piece: {name: one for name, one in blob.tensors.items() if self._is_slot(name)}
+            for piece, blob in self._pieces.give().items()
+        }
         with self._pieces.set_aside():
-            return self._state.shared(reuse), copies
+            return self._state.copy(reuse, slots)
 
     def split(self, whole: Snapshot) -> Snapshot:
         common = dict(whole.shared.tensors)

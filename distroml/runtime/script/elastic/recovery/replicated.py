@@ -38,8 +38,9 @@ class ReplicatedState:
     def commit(self, group: RankGroup, step: int, own: ByRank, *, saves: bool) -> None:
         """All ranks have ended ``step``; it counts once this returns. ``saves``: a call of ``save`` follows."""
         if self._saver is not None:
-            shared = self._state.shared(self._snapshot)
-            self._snapshot = Snapshot(step, shared, own, group.world_size)
+            # While it is overwritten there is none, so nobody can save or send half of one.
+            before, self._snapshot = self._snapshot, None
+            self._snapshot = Snapshot(step, self._state.shared(before), own, group.world_size)
 
     def save(self, group: RankGroup) -> None:
         """Have rank 0 write the file from which the run resumes if no rank survives."""
@@ -63,3 +64,4 @@ class ReplicatedState:
     def close(self) -> None:
         """Free the memory."""
         self._snapshot = None
+        self._state.close()

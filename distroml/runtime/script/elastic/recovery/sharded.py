@@ -125,7 +125,8 @@ class ShardedState(ReplicatedState):
                 files.write(version, file)
 
     def close(self) -> None:
-        self._snapshot = self._spare = None
+        super().close()
+        self._spare = None
 
     # --- within one --------------------------------------------------------------------------------------------
 
@@ -135,6 +136,8 @@ class ShardedState(ReplicatedState):
             return
         self._pieces.update_buddies()
         is_sure = all_will_update(group)
+        if is_sure:
+            self._snapshot = None  # while it is overwritten
         shared, pieces = self._pieces.copy(before if is_sure else None)
         after = Snapshot(step, shared, own, group.world_size, pieces, before.began)
         if is_sure:

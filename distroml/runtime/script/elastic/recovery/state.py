@@ -5,16 +5,25 @@ from __future__ import annotations
 import hashlib
 
 import torch
-from torch import Tensor, nn
+from torch import nn
+from torch.optim import Optimizer
 
 from distroml.errors import DistroMLError
+from distroml.model.layout.pieces import COMMON
+from distroml.runtime.checkpoint.format.manifest import (
+    MODEL_PREFIX,
+    OPTIMIZER_PREFIX,
+    VALUES_PREFIX,
+)
 from distroml.runtime.script.elastic.registry import Registry, parameters_of
 from distroml.runtime.script.elastic.snapshots import values
+from distroml.runtime.script.elastic.snapshots.memory import Parts, SnapshotMemory, host_copies
 from distroml.runtime.script.elastic.snapshots.randomness import Randomness
-from distroml.runtime.script.elastic.snapshots.snapshot import Snapshot
+from distroml.runtime.script.elastic.snapshots.snapshot import ByPiece, Snapshot
+from distroml.runtime.training.communication.device import CPU
 from distroml.runtime.training.gradients.trained_parameters import TrainedParameters
 from distroml.runtime.training.state import serialization
-from distroml.runtime.training.state.train_state import StateBlob, TrainState
+from distroml.runtime.training.state.train_state import StateBlob, TrainState, optimizers_of
 from distroml.runtime.training.state.values.tensor_bytes import tensor_view
 from distroml.runtime.training.step.running_stats import RunningStatistics
 
@@ -40,6 +49,7 @@ class State:
         self.parameters = list(dict.fromkeys([*self._of_model, *optimized]))
         """Also those that are frozen, and those that only an optimizer has."""
         self.device = _device_of(self.parameters)
+        self._memory = SnapshotMemory(self.device)
         self._statistics = RunningStatistics(self._trained.modules)
         self._randomness = Randomness(generators | registry.generators | registry.modules)
         self._own = registry.others | {_RANDOM: self._randomness}
@@ -83,7 +93,15 @@ class State:
         self._statistics.combine(packed.view(len(by_rank), -1), [1.0] * len(by_rank))
 
     def shared(self, reuse: Snapshot | None) -> StateBlob:
-        """A copy of what is equal on all ranks, in the memory of a snapshot that is not needed any more."""
+        """A copy of what is equal on all ranks, in host memory; see ``copy``."""
+        return self.copy(reuse, {})[0]
+
+    def copy(self, reuse: Snapshot | None, pieces: Parts) -> tuple[StateBlob, ByPiece]:
+        """The same, with copies of ``pieces``.
+
+        Args:
+            reuse: the only snapshot that this rank has. It is used up, even if this raises.
+        """
         gradients = [
             None if one.grad is None else (one.grad.to_dense(), one.grad.is_sparse)
             for one in self.parameters
@@ -91,27 +109,54 @@ class State:
         self.train_state.values = {"gradients": gradients}
         blob = serialization.dump(self.train_state)
         self.train_state.values = {}
-        tensors = copy_tensors(blob.tensors, reuse.shared if reuse else None)
-        return StateBlob(tensors, blob.values | {_LAYOUT: self.layout.hex()})
+        former = None
+        if reuse is not None:
+            former = {one: reuse.pieces[one].tensors for one in pieces}
+            former[COMMON] = reuse.shared.tensors
+        copies = self._memory.copy({COMMON: blob.tensors, **pieces}, former)
+        shared = StateBlob(copies[COMMON], blob.values | {_LAYOUT: self.layout.hex()})
+        return shared, {one: StateBlob(copies[one], {}) for one in pieces}
+
+    def close(self) -> None:
+        """Give up the memory of snapshots."""
+        self._memory.close()
 
     def fits(self, snapshot: Snapshot) -> bool:
         return snapshot.shared.values.get(_LAYOUT) == self.layout.hex()
 
     def restore(self, snapshot: Snapshot, rank: int) -> None:
         """Restore the state that ``rank`` had in the snapshot."""
-        # Optimizers keep the tensors that they are given.
-        tensors = copy_tensors(snapshot.shared.tensors)
-        serialization.load(self.train_state, StateBlob(tensors, snapshot.shared.values))
+        for parameter in self.parameters:
+            parameter.grad = None
+        tensors = dict(snapshot.shared.tensors)
+        # Optimizers keep the tensors that they are given, unless they move them to the device.
+        kept, optimizers = tensors, optimizers_of(self.train_state).values()
+        if self.device != CPU and all(map(_loads_as_usual, optimizers)):
+            kept = {name: one for name, one in tensors.items() if not _goes_to_device(name)}
+            for optimizer in optimizers:
+                optimizer.state.clear()  # or the device holds the old and the new state at once
+        blob = StateBlob(tensors | host_copies(kept), snapshot.shared.values)
+        serialization.load(self.train_state, blob)
         gradients = self.train_state.values.pop("gradients")
         for parameter, saved in zip(self.parameters, gradients, strict=True):
-            parameter.grad = None
             if saved is not None:
                 dense, is_sparse = saved
+                dense = dense.to(self.device)  # it may have been saved on another kind
                 parameter.grad = dense.to_sparse(1) if is_sparse else dense
         for name, by_rank in snapshot.own.items():
             values.restore(self._own[name], name, by_rank[rank % len(by_rank)], self.device)
         if rank >= snapshot.world_size:  # it must not draw what another rank does
             self._randomness.seed(torch.initial_seed(), snapshot.step, rank)
+
+
+def _loads_as_usual(optimizer: Optimizer) -> bool:
+    """Whether it replaces all of its state, with copies on the device."""
+    return type(optimizer).load_state_dict is Optimizer.load_state_dict
+
+
+def _goes_to_device(name: str) -> bool:
+    is_slot = name.startswith(OPTIMIZER_PREFIX) and not name.endswith(".step")
+    return is_slot or name.startswith((MODEL_PREFIX, f"{VALUES_PREFIX}values/gradients/"))
 
 
 def _as_one(modules: dict[str, nn.Module]) -> nn.Module:
@@ -126,16 +171,3 @@ def _device_of(parameters: list[nn.Parameter]) -> torch.device:
             f"distroml.elastic needs all parameters of a rank on one device; they are on {', '.join(devices)}."
         )
     return torch.device(devices[0])
-
-
-def copy_tensors(tensors: dict[str, Tensor], reuse: StateBlob | None = None) -> dict[str, Tensor]:
-    """Copies, in the memory of a blob that is not needed any more where that fits."""
-    memory = reuse.tensors if reuse else {}
-    return {name: _copy(one, memory.get(name)) for name, one in tensors.items()}
-
-
-def _copy(tensor: Tensor, memory: Tensor | None) -> Tensor:
-    form = tensor.shape, tensor.dtype, tensor.device
-    if memory is None or (memory.shape, memory.dtype, memory.device) != form:
-        return tensor.clone()
-    return memory.copy_(tensor)
