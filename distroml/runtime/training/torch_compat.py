@@ -474,6 +474,7 @@ def trying_pipelining(schedule: str) -> Iterator[None]:
 
 # ``runtime/script/inside`` runs before torch is imported, and in interpreters without DistroML. So it spells these names itself,
 # and wraps those that it finds. They stand here for the probe, and a test keeps both places alike.
+_late(Part.SCRIPTS, "torch:_register_device_module")
 _late(Part.SCRIPTS, "torch.autograd:_engine_run_backward")
 _late(Part.SCRIPTS, "torch.cuda:_lazy_init")
 _late(Part.SCRIPTS, "torch.distributed.rendezvous:_create_c10d_store")
