@@ -53,13 +53,19 @@ _UNSEEN = {
     "safetensors.torch": ("load_file", "save_file"),
     "tensorflow.python.eager.context": ("Context.ensure_initialized",),
     "tensorflow.python.lib.io.file_io": ("FileIO.__init__",),
+    "torch.accelerator": (
+        *("current_device_index", "current_stream", "device_index.__enter__", "set_device_idx"),
+        *("set_device_index", "set_stream", "synchronize"),
+    ),
+    "torch": ("Tensor.pin_memory",),
     "torch.autograd": ("_engine_run_backward",),
-    "torch.cuda": ("_lazy_init", "set_device"),
     "torch.distributed.distributed_c10d": ("init_process_group",),
     "torch.jit._script": ("RecursiveScriptModule.save",),
     "torch.serialization": ("save",),
 }
 """Functions that reach files, devices or other processes in native code, where Python raises no audit event."""
+_DEVICE_CALLS = ("_lazy_init", "set_device")
+"""Where the module of an accelerator, such as ``torch.cuda``, begins to use one. Counting devices takes nothing of them."""
 _USES_OF_A_LIST = (
     *("__add__", "__contains__", "__delitem__", "__eq__", "__getitem__", "__iadd__"),
     *("__iter__", "__len__", "__ne__", "__repr__", "__reversed__", "__setitem__"),
@@ -98,6 +104,7 @@ class Fence:
             self._watch_arguments()
         for module, names in _UNSEEN.items():
             self._imports.after(module, functools.partial(self._watch_calls, names))
+        self._imports.after("torch", self._watch_accelerators)
         signal.signal(signal.SIGVTALRM, self._on_second_used)
         signal.setitimer(signal.ITIMER_VIRTUAL, 1, 1)
         self._gate.on_open.append(lambda: signal.setitimer(signal.ITIMER_VIRTUAL, 0))
@@ -203,6 +210,24 @@ class Fence:
         for dotted in names if self._gate.holds else ():
             kind, _, name = dotted.rpartition(".")
             wrap(getattr(module, kind, None) if kind else module, name, self._before_call)
+
+    def _watch_accelerators(self, torch: Any) -> None:
+        """Those that torch has now, and those that a plugin adds later."""
+        for module in list(vars(torch).values()):
+            self._watch_device_module(module)
+        if self._gate.holds and hasattr(torch, "_register_device_module"):
+            self._replace(torch, "_register_device_module", self._before_plugin)
+
+    def _before_plugin(self, register: Callable[..., Any], device_type: str, module: Any) -> Any:
+        self._watch_device_module(module)
+        return register(device_type, module)
+
+    def _watch_device_module(self, module: Any) -> None:
+        if isinstance(module, type(sys)) and _DEVICE_CALLS[0] in vars(module):
+            self._watch_calls(_DEVICE_CALLS, module)
+            for name, one in list(sys.modules.items()):  # these have imported the functions by name
+                if name.startswith(f"{module.__name__}."):
+                    self._watch_calls(_DEVICE_CALLS, one)
 
     def _before_call(self, function: Callable[..., Any], /, *arguments: Any, **named: Any) -> Any:
         self._gate.wait(f"calls {function.__name__}")

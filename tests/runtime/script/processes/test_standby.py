@@ -12,6 +12,7 @@ import pytest
 from distroml.runtime.script.processes.descendants import send
 from distroml.runtime.script.processes.on_restart import restart_words
 from distroml.runtime.script.processes.program import Launch, Program
+from tests.standin import Host
 
 LATE = {"MASTER_ADDR": "somewhere", "MASTER_PORT": "7"}
 
@@ -30,11 +31,12 @@ class Scene:
         self.root, self.folder, self.site = root, root / "files", root / "site-packages"
         self.folder.mkdir()
         self.site.mkdir()
-        self.programs = []
+        self.programs, self.variables = [], {}
 
     def program(self, source, command=(sys.executable, "train.py"), late_words=False):
         (self.folder / "train.py").write_text(textwrap.dedent(source))
         variables = {**os.environ, "PYTHONPATH": str(self.site), "PYTHONUNBUFFERED": "1"}
+        variables |= self.variables
         program = Program(
             Launch(list(command), variables, self.folder, late_words), self.root / "programs"
         )
@@ -123,6 +125,58 @@ def test_it_waits_before_torch_writes_past_python(scene):
     assert not (scene.folder / "model.pt").exists()
     assert scene.run(program).exit_code() == 0
     assert (scene.folder / "model.pt").exists()
+
+
+USES_OF_ACCELERATORS = """
+import os, sys, types
+import torch
+from gates import stops
+
+plugin = types.ModuleType("plugin")
+plugin._lazy_init = lambda: None
+torch._register_device_module("hpu", plugin)
+for use in (
+    torch.accelerator.current_stream,
+    torch.accelerator.synchronize,
+    lambda: torch.accelerator.set_device_index(0),
+    lambda: torch.accelerator.device_index(0).__enter__(),
+    torch.accelerator.get_memory_info,
+    torch.ones(1).pin_memory,
+    torch.cuda.get_rng_state,
+    torch.xpu.get_rng_state,
+    torch.hpu._lazy_init,
+):
+    assert stops(use), use
+assert torch.accelerator.device_count() == 1
+assert not torch.standin.native.standin_first_user()
+print(torch.ones(1, device="standin").item())
+"""
+STOPS = """
+import sys
+
+def stops(use):
+    # Whether it comes to the gate, at which a process can wait only once.
+    def on_call(frame, event, _):
+        if frame.f_code.co_qualname == "Gate.wait":
+            raise InterruptedError
+    sys.settrace(on_call)
+    try:
+        use()
+    except InterruptedError:
+        return True
+    finally:
+        sys.settrace(None)
+"""
+
+
+@pytest.mark.slow
+def test_it_waits_before_it_uses_any_accelerator(scene, capfd):
+    scene.variables = Host(scene.root / "host", 1).environ(scene.site)
+    (scene.site / "gates.py").write_text(STOPS)
+    program = scene.standing_by(USES_OF_ACCELERATORS)
+    assert program.waits_before == "calls _lazy_init"
+    assert scene.run(program).exit_code() == 0
+    assert capfd.readouterr().out == "1.0\n"
 
 
 @pytest.mark.parametrize(
