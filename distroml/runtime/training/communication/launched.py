@@ -54,11 +54,13 @@ def communicator(backend: str = "auto") -> Communicator:
         torch.accelerator.set_device_index(device)
     if not c10d.is_initialized():
         _initialize(backend)
-    # A group of its own, whose messages cannot mix with those that the program sends through torch.
-    handle = c10d.new_group(backend=_torch_name(backend))
+    # Groups of its own, whose messages cannot mix with those that the program sends through torch.
+    handles = {CPU.type: c10d.new_group(backend="mpi" if backend == "mpi" else "gloo")}
     if device != CPU:
+        handle = c10d.new_group(backend=c10d.get_default_backend_for_device(device))
         c10d.all_reduce(torch.zeros(1, device=device), group=handle)  # NCCL's first call needs all
-    return Communicator(_LaunchedGroup(handle), device, backend)
+        handles[device.type] = handle
+    return Communicator(_LaunchedGroup(handles), device, backend)
 
 
 def choose_backend(wanted: str, environ: Mapping[str, str], *, gpus: int, has_mpi: bool) -> str:
@@ -109,11 +111,11 @@ def _initialize(backend: str) -> None:
 
 
 class _LaunchedGroup(Group):
-    """A group of torch's own. Nothing aborts it: the launcher ends all processes when one fails."""
+    """Groups of torch's own, by type of device. Nothing aborts them: the launcher ends all processes when one fails."""
 
-    def __init__(self, handle: c10d.ProcessGroup) -> None:
-        self._handle = handle
-        self.rank, self.world_size = handle.rank(), handle.size()
+    def __init__(self, handles: Mapping[str, c10d.ProcessGroup]) -> None:
+        self._handles = handles
+        self.rank, self.world_size = c10d.get_rank(), c10d.get_world_size()
 
     def check(self) -> None:
         """It has no generations."""
@@ -126,7 +128,9 @@ class _LaunchedGroup(Group):
 
     def post(self, sends: Messages, receives: Messages, route: Route) -> Request:
         operations = [
-            c10d.P2POp(start, values, rank, self._handle, route.number % MPI_TAGS)
+            c10d.P2POp(
+                start, values, rank, self._handles[values.device.type], route.number % MPI_TAGS
+            )
             for start, messages in ((c10d.irecv, receives), (c10d.isend, sends))
             for values, rank in messages
         ]

@@ -44,7 +44,11 @@ def _check(group: Communicator, rows: int, device: torch.device) -> None:
         assert torch.equal(group.recv(torch.empty_like(total), 0, tag=7), of[0])
 
 
-if __name__ == "__main__":
+def main() -> None:
     everybody = distroml.communicator()
     check_all(everybody)
-    print(f"{everybody.world_size} ranks on {everybody.backend}")
+    print(f"{everybody.world_size} ranks on {everybody.backend}", flush=True)
+
+
+if __name__ == "__main__":
+    main()

@@ -10,11 +10,13 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
-import torch
 import torch.distributed as c10d
 
 from distroml.errors import DistroMLError
 from distroml.runtime.training.communication.launched import choose_backend
+from tests.runtime.training.communication import all_calls
+from tests.standin import Host
+from tests.standin.running import run_on
 
 PROGRAM = [sys.executable, str(Path(__file__).with_name("all_calls.py"))]
 TIMEOUT_S = 240
@@ -58,7 +60,11 @@ def output_of(command: list[str], environ: dict[str, str]) -> str:
 
 
 @pytest.mark.slow
-def test_all_calls_work_with_the_variables_of_torchrun() -> None:
+@pytest.mark.parametrize(("gpus", "backend"), [(0, "gloo"), (2, "nccl")])
+def test_all_calls_work_with_the_variables_of_torchrun(
+    tmp_path: Path, gpus: int, backend: str
+) -> None:
+    host = Host(tmp_path, gpus)
     store = c10d.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
     told = TORCHRUN | {
         "MASTER_ADDR": "127.0.0.1",
@@ -66,10 +72,15 @@ def test_all_calls_work_with_the_variables_of_torchrun() -> None:
         "TORCHELASTIC_USE_AGENT_STORE": "True",
         "GLOO_SOCKET_IFNAME": "lo",
     }
+
+    def said_by(rank: str) -> str:
+        place = told | {"RANK": rank, "LOCAL_RANK": rank}
+        if gpus:
+            return run_on(host, all_calls.__name__, **place)
+        return output_of(PROGRAM, place | {"CUDA_VISIBLE_DEVICES": ""})
+
     with ThreadPoolExecutor() as pool:
-        said = pool.map(lambda r: output_of(PROGRAM, told | {"RANK": r, "LOCAL_RANK": r}), "01")
-    backend = "nccl" if torch.cuda.device_count() >= 2 else "gloo"
-    assert list(said) == [f"2 ranks on {backend}\n"] * 2
+        assert list(pool.map(said_by, "01")) == [f"2 ranks on {backend}\n"] * 2
 
 
 @pytest.mark.skipif(
