@@ -186,7 +186,7 @@ class Member:
             self._keeping = ShardedState(state, saver, FeedbackPieces(state, spec, self._feedback))
 
     def _meet(self) -> None:
-        group, state, launcher = self.group, self._state, self._launcher
+        group, launcher = self.group, self._launcher
         group.patience_s = AWAY_LIMIT_S if reads_registered() else 0.0
         group.patience_s += self._spec.hang_limit_s or 0.0
         group.open()

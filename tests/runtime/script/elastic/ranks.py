@@ -10,10 +10,12 @@ from pathlib import Path
 from typing import Any
 
 from distroml.runtime.control.messages import Join, Rendezvous, RendezvousKeys, Vacate
+from distroml.runtime.script.processes import torchrun_env
 from distroml.runtime.script.relay import Relay
 from distroml.runtime.script.relay_wire import ADDRESS_VARIABLE
 from distroml.spec import convert_spec
-from tests.warm.client import Forked, fork
+from tests.standin import Host
+from tests.warm.client import ROOT, Forked, fork
 
 TIMEOUT_S = 120.0
 LOOK_S = 0.02
@@ -40,11 +42,18 @@ class Seat:
 
 
 class Ranks:
-    """A job of a function of ``scripts``, with further ``fields`` of a specification."""
+    """A job of a function of ``scripts``, with further ``fields`` of a specification.
 
-    def __init__(self, folder: Path, size: int, *script: str, **fields: Any) -> None:
+    Args:
+        on_gpus: each rank has a stand-in for one.
+    """
+
+    def __init__(
+        self, folder: Path, size: int, *script: str, on_gpus: bool = False, **fields: Any
+    ) -> None:
         spec = convert_spec({"script": "python train.py", "resources": {"workers": size}, **fields})
         self.folder, self._script = folder, script
+        self._gpus = Host(folder / "host", size).environ(ROOT) if on_gpus else {}
         self._news = threading.Event()
         self._all = [
             Seat(Relay(self, self._news.set, folder / str(one), spec)) for one in range(size)
@@ -114,6 +123,8 @@ class Ranks:
             "WORLD_SIZE": str(join.world_size),
             "GLOO_SOCKET_IFNAME": "lo",
             ADDRESS_VARIABLE: seat.relay.address,
+            **torchrun_env.defaults(join, None, has_accelerator=bool(self._gpus)),
+            **self._gpus,
         }
         command = [
             "python",

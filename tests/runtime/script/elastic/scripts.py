@@ -11,6 +11,7 @@ import signal
 import sys
 from contextlib import nullcontext, suppress
 from pathlib import Path
+from pkgutil import resolve_name
 from typing import Any
 from unittest.mock import patch
 
@@ -248,7 +249,8 @@ def main() -> None:
     os.chdir(folder)
     _lay_traps_in_the_runtime()
     try:
-        told = {"result": globals()[name](*arguments)}
+        script = resolve_name(name) if ":" in name else globals()[name]
+        told = {"result": script(*arguments)}
     except (Exception, SystemExit) as error:
         sys.excepthook(*sys.exc_info())
         told = {"error": f"{type(error).__name__}: {error}"}

@@ -1,0 +1,114 @@
+"""More ``scripts``, which run on a rank's stand-in for a GPU if there is one, and else on the CPU."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+from collections.abc import Iterable
+from contextlib import nullcontext
+from pathlib import Path
+from typing import Any
+from unittest.mock import Mock, patch
+
+import torch
+from torch import Tensor, nn
+from torch.utils.checkpoint import checkpoint
+
+import distroml
+from distroml.runtime.training.communication.backends import nccl
+from distroml.runtime.training.gradients import buckets
+from distroml.runtime.training.gradients.reduction import OrderedSum
+from tests.runtime.script.elastic.scripts import STEPS, passing, rank_now
+
+WIDTH = 256
+
+
+def _prepare() -> torch.device:
+    """The device, which is not made the current one; a small model gets the many buckets of a large one."""
+    buckets.BUCKET_BYTES = buckets.FIRST_BUCKET_BYTES = 4 * WIDTH * (WIDTH + 1)
+    torch.manual_seed(rank_now())
+    has_gpu = torch.accelerator.is_available()
+    return torch.device("standin", rank_now()) if has_gpu else torch.device("cpu")
+
+
+def _layers(count: int) -> nn.Sequential:
+    return nn.Sequential(*(nn.Linear(WIDTH, WIDTH) for _ in range(count)))
+
+
+def _inputs(step: int) -> Tensor:
+    return torch.randn(4, WIDTH, generator=torch.Generator().manual_seed(10 * step + rank_now()))
+
+
+def _digest(tensors: Iterable[Tensor]) -> str:
+    assert all(one.isfinite().all() for one in tensors)
+    return hashlib.sha256(b"".join(one.cpu().numpy().tobytes() for one in tensors)).hexdigest()
+
+
+def irregular(options: str = "{}", total: str = str(STEPS)) -> Any:
+    """No backward pass is quite as in the step before; gradients last from one step to the next."""
+    device = _prepare()
+    body, rare, norm = _layers(4), _layers(1), nn.BatchNorm1d(WIDTH)
+    model = nn.ModuleList([body, rare, norm]).to(device)
+    optimizer = torch.optim.AdamW(model.parameters(), foreach=False)
+    run = distroml.elastic(model, optimizer, **json.loads(options))
+    for step in run.steps(int(total)):
+        passing(f"start {step}")
+        if step != 3:
+            optimizer.zero_grad(set_to_none=step % 2 == 0)
+        for last in (False, True):
+            early = body[0](_inputs(step).to(device))
+            early.register_hook(lambda _, step=step: passing(f"within {step}"))
+            if (step, run.rank) == (2, 1):  # after it was sent
+                early.register_hook(lambda _: _halve(body[3].weight.grad))
+            hidden = checkpoint(body[1], early, use_reentrant=True) if step == 4 else body[1](early)
+            if step in (1, 3) and run.rank == 0:
+                hidden = rare(hidden)
+            with nullcontext() if last or step == 5 else run.no_sync():
+                body[2:](norm(hidden)).square().mean().backward()
+        assert all(one.grad.isfinite().all() for one in body.parameters()), "NCCL's garbage"
+        optimizer.step()
+        passing(f"end {step}")
+    return _digest(model.state_dict().values())
+
+
+def _halve(gradient: Tensor) -> None:
+    gradient.mul_(0.5)
+
+
+def measured(options: str = "{}") -> Any:
+    """What an ordinary loop costs; ``options`` may also be "ddp"."""
+    device = _prepare()
+    norms = [nn.BatchNorm1d(WIDTH) for _ in range(4)]
+    model = nn.Sequential(*_layers(12), *norms, nn.Dropout()).to(device)
+    optimizer = torch.optim.Adam(model.parameters(), foreach=True)
+    inputs, seen = _inputs(0).to(device), {"early_sums": 0}
+    connect, reduce, sums = nccl.connect, OrderedSum.reduce, []
+
+    def connecting(*arguments: Any) -> Any:
+        seen["error_handling"] = os.environ["TORCH_NCCL_ASYNC_ERROR_HANDLING"]
+        return connect(*arguments)
+
+    patch.object(nccl, "connect", connecting).start()
+    patch.object(OrderedSum, "reduce", lambda *given: sums.append(reduce(*given))).start()
+    model[0].weight.register_hook(lambda _: seen.update(early_sums=len(sums)))
+    forward: nn.Module = model
+    if options == "ddp":
+        torch.accelerator.set_device_index(device)
+        store = Path("store").absolute().as_uri()
+        torch.distributed.init_process_group("standinccl", store, rank=rank_now(), world_size=2)
+        # Its timers, and the rebuilding of buckets that this option turns off, crash on devices that torch does not know.
+        forward = nn.parallel.DistributedDataParallel(model, find_unused_parameters=True)
+        forward.logger, steps = Mock(), range(12)
+    else:
+        steps = distroml.elastic(model, optimizer, save_every=100, **json.loads(options)).steps(12)
+    for step in steps:
+        seen["waits"] = dict(torch.standin.waits) if step == 11 else None
+        torch.standin.count_waits()
+        sums.clear()
+        optimizer.zero_grad()
+        forward(inputs).square().mean().backward()
+        optimizer.step()
+        passing(f"end {step}")
+    peak = torch.accelerator.max_memory_allocated() / sum(one.nbytes for one in model.parameters())
+    return seen | {"peak": peak, "digest": _digest([one.detach() for one in model.parameters()])}
