@@ -44,11 +44,11 @@ NOT_FOR_USERS = {
     "is_concluded is_halfway least_samples roll_back shards waited_s count_units counted describe_part rounds_alike",
     "FrameworkAdapter": "keep_first_values trained_beside",
     "Exchanges": "before_exchange",
-    "Group": "all_gather_parts all_reduce_in_order duplex host on post ranks recv recv_async reduce_scatter send send_async sub transfer",
+    "Group": "all_gather_parts all_reduce_in_order duplex host on post ranks recv recv_async reduce_scatter send send_async sub transfer wait_for",
     "JobSpec": "backend saves",
     "RankGroup": "abort accompany all_gather_async all_gather_into blocked_since_s break_off broken broken_at close enter "
     "generation leave on_abort open store waiting patience_s timeout_s "
-    "bytes_sent count_parts count_ring count_sent device_group duplex is_closed sent_to traffic wait_for_slowest",
+    "bytes_sent count_parts count_ring count_sent device_group duplex is_closed sent_to traffic wait_for wait_for_slowest",
     "TrainState": "become built exchanges_after_moving gradients loss_scale",
     "WorkerPlan": "arithmetic blob_dir control_path datasets environments_dir join run_dir secrets secrets_dir stores",
 }

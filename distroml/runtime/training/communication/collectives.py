@@ -85,6 +85,15 @@ class Group(ABC):
     def post(self, sends: Messages, receives: Messages, route: Route) -> Request:
         """Start messages to and from other ranks; each is a row of bytes, not empty."""
 
+    def wait_for(self, queued: torch.Event | torch.Stream | None) -> None:
+        """Wait on the host for an event, or for what is queued on a stream. None stands for work on the CPU, which is done.
+
+        When this returns, the exchanges before that point have real results: an aborted one ends too, with garbage.
+        """
+        if queued is not None:
+            queued.synchronize()
+        self.check()
+
     def sub(self, ranks: Sequence[int], channel: str = "") -> Group:
         """The group of ``ranks``, numbered in that order. Only they call this, and none of them waits.
 
@@ -227,6 +236,9 @@ class SubGroup(Group):
 
     def waiting(self) -> AbstractContextManager[None]:
         return self._parent.waiting()
+
+    def wait_for(self, queued: torch.Event | torch.Stream | None) -> None:
+        self._parent.wait_for(queued)
 
     def on(self, device: torch.device) -> Group:
         parent = self._parent.on(device)

@@ -39,6 +39,9 @@ COLLECTIVE_TIMEOUT_S = 600.0
 """A backstop only: agents end a generation much earlier when a rank is gone or makes no progress."""
 SLOWEST_TIMEOUT_S = 7 * 24 * 3600.0
 """The same for ranks that take many steps between two meetings."""
+DRAIN_TIMEOUT_S = 10.0
+"""How long a device may take to end the exchanges of an aborted generation."""
+DEVICE_POLL_S = 0.0001
 GLOO_THREADS = 2
 GROUP_NAME = "distroml"
 
@@ -179,6 +182,20 @@ class RankGroup(Group):
             yield
         finally:
             self._waits_s.remove(since_s)
+
+    def wait_for(self, queued: torch.Event | torch.Stream | None) -> None:
+        """It does not count as ``waiting``, since this rank's own device may be what hangs; ``DeviceGroup`` tells which."""
+        if queued is not None:
+            event = queued.record_event() if isinstance(queued, torch.Stream) else queued
+            ends_s = time.monotonic() + self.timeout_s
+            while not event.query():
+                now_s = time.monotonic()
+                if self.broken is not None:  # an aborted kernel still writes to its output
+                    ends_s = min(ends_s, now_s + DRAIN_TIMEOUT_S)
+                if now_s >= ends_s:
+                    raise self.break_off("work on the GPU", f"no end within {self.timeout_s:g} s")
+                time.sleep(DEVICE_POLL_S)
+        self.check()
 
     @property
     def blocked_since_s(self) -> float | None:

@@ -104,6 +104,9 @@ class DeviceGroup(Group):
     def waiting(self) -> AbstractContextManager[None]:
         return self._group.waiting()
 
+    def wait_for(self, queued: torch.Event | torch.Stream | None) -> None:
+        self._group.wait_for(queued)
+
     def on(self, device: torch.device) -> Group:
         return self if device.type == self._device.type else self._group
 
