@@ -231,7 +231,7 @@ class WorkerFact(Struct, frozen=True, gc=False, kw_only=True):
     program_pid: int | None = None
     """Process id of the script that the worker runs."""
     signs_of_life: int = 0
-    """Grows while that script uses CPU time or prints something."""
+    """Grows while that script uses CPU time or prints something, and while an adapter's state is being transferred."""
     program_end: ProgramEnd | None = None
     """How that script failed in the present generation."""
     standby: Standby | None = None

@@ -21,10 +21,19 @@ import uuid
 from importlib.metadata import version
 from importlib.util import find_spec
 from pathlib import Path
+from typing import Literal
 
 HERE = Path(__file__).parent
 GPUS_VARIABLE = "STANDIN_GPUS"
 MODEL = "Stand-in GPU"
+Fault = Literal[
+    "death-in-init",
+    "death-at-first-message",
+    "link-fails",
+    "send-raises",
+    "bit-flips",
+    "abort-hangs",
+]
 _CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "distroml-tests"
 
 
@@ -49,6 +58,10 @@ class Host:
     def break_gpu(self, index: int) -> None:
         """From now on, each wait for it raises an ECC error."""
         (self.directory / f"broken-{self.uuids[index]}").touch()
+
+    def inject(self, fault: Fault) -> None:
+        """It happens once, to the first communicator of this host that comes to that point."""
+        (self.directory / f"fault-{fault}").touch()
 
     def repair_gpu(self, index: int) -> None:
         (self.directory / f"broken-{self.uuids[index]}").unlink()

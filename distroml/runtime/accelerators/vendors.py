@@ -16,18 +16,26 @@ class Vendor:
     """As in ``torch.device``."""
     visibility: str
     """The variable that lists the devices which a process may use."""
+    collectives: str | None
+    """Torch's name of its backend, as in ``ProcessGroupNCCL``. None: a job has one worker."""
+    is_nonblocking: bool = False
+    """Whether that backend has NCCL's option ``blocking``."""
     drivers: tuple[str, ...] = ()
     """Files that exist where its driver is loaded."""
     defaults: Mapping[str, str] = field(default_factory=dict)
     """Variables that a worker sets unless the user has."""
     required: Mapping[str, str] = field(default_factory=dict)
     """Variables that a worker sets in any case: images and job scripts for other runtimes have other values."""
+    unset: tuple[str, ...] = ()
+    """Variables that a worker removes, for the same reason."""
 
     def configure(self, environ: MutableMapping[str, str]) -> None:
         """Set what its libraries read when they first use a device."""
         for name, value in self.defaults.items():
             environ.setdefault(name, value)
         environ.update(self.required)
+        for name in self.unset:
+            environ.pop(name, None)
 
 
 _NO_WATCHDOG: Final = {
@@ -35,29 +43,54 @@ _NO_WATCHDOG: Final = {
     "TORCH_NCCL_ASYNC_ERROR_HANDLING": "0",
     "TORCH_NCCL_BLOCKING_WAIT": "0",
     "TORCH_NCCL_ENABLE_MONITORING": "0",
+    # The watchdog still runs. After an error it sleeps four times this long, with a lock that all collectives need.
+    "TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC": "1",
+    # It would end the process before the thread that trains could report the error of the GPU.
+    "TORCH_NCCL_RETHROW_CUDA_ERRORS": "0",
 }
+_ABORTABLE: Final = {
+    # Seconds, instead of half an hour, that an abandoned communicator waits for a dead rank and keeps its memory.
+    "TORCH_NCCL_NONBLOCKING_TIMEOUT": "120",
+    # Connect rings and trees at once, and not within the first collective that uses them.
+    "NCCL_RUNTIME_CONNECT": "0",
+    # NVIDIA's resiliency extension demands this of processes that outlive a communicator.
+    "NCCL_NVLS_ENABLE": "0",
+}
+_FORCES_BLOCKING: Final = ("NCCL_COMM_BLOCKING",)
 
 NVIDIA: Final = Vendor(
     name="NVIDIA",
     device_type="cuda",
     visibility="CUDA_VISIBLE_DEVICES",
+    collectives="NCCL",
+    is_nonblocking=True,
     drivers=("/dev/nvidiactl",),
-    defaults={"CUBLAS_WORKSPACE_CONFIG": ":4096:8"},  # cuBLAS's manual, "Results reproducibility"
+    # cuBLAS's manual, "Results reproducibility"
+    defaults={"CUBLAS_WORKSPACE_CONFIG": ":4096:8", **_ABORTABLE},
     required=_NO_WATCHDOG,
+    unset=_FORCES_BLOCKING,
 )
 AMD: Final = Vendor(
     name="AMD",
     device_type="cuda",  # ROCm builds of torch keep CUDA's and NCCL's names
     visibility="ROCR_VISIBLE_DEVICES",
+    collectives="NCCL",
+    is_nonblocking=True,
     drivers=("/dev/kfd",),
+    defaults=_ABORTABLE,
     required=_NO_WATCHDOG,
+    unset=_FORCES_BLOCKING,
 )
-INTEL: Final = Vendor(name="Intel", device_type="xpu", visibility="ZE_AFFINITY_MASK")
+INTEL: Final = Vendor(
+    name="Intel", device_type="xpu", visibility="ZE_AFFINITY_MASK", collectives="XCCL"
+)
 VENDORS: Final = (NVIDIA, AMD, INTEL)
+"""Those whose devices a node can tell apart and hand out."""
+APPLE: Final = Vendor(name="Apple", device_type="mps", visibility="", collectives=None)
 
 
 def vendor_of(device_type: str, *, is_rocm: bool = False) -> Vendor:
     """A device that a plugin adds to torch is taken to follow NVIDIA's conventions."""
     if is_rocm:
         return AMD
-    return next((one for one in VENDORS if one.device_type == device_type), NVIDIA)
+    return next((one for one in (*VENDORS, APPLE) if one.device_type == device_type), NVIDIA)

@@ -179,7 +179,7 @@ class Progress(Struct, frozen=True, tag=True, kw_only=True):
     program_pid: int | None = None
     """Process id of the script that it runs."""
     signs_of_life: int = 0
-    """Grows while that script does something."""
+    """Grows while that script does something, and while an adapter's state is being transferred."""
     standby: Standby | None = None
     gpu: str = ""
     """UUID of the GPU that it has claimed."""

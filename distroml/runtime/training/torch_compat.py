@@ -184,9 +184,9 @@ def gloo_options(host: str, timeout_s: float, threads: int) -> Any:
     return options
 
 
-def nccl_options(timeout_s: float) -> Any:
-    """For a ``ProcessGroupNCCL``."""
-    options = c10d.ProcessGroupNCCL.Options()
+def backend_options(kind: Any, timeout_s: float) -> Any:
+    """For a backend of class ``kind``, such as ``ProcessGroupNCCL``."""
+    options = kind.Options()
     setattr(options, _TIMEOUT, timedelta(seconds=timeout_s))
     return options
 

@@ -30,7 +30,7 @@ from distroml.runtime.control.messages import (
 )
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.control.worker_side.error_text import clip, printed, summary_of, traceback_of
-from distroml.runtime.control.worker_side.link import ControlLink, Position, hello_of
+from distroml.runtime.control.worker_side.link import ControlLink, Position, end_process, hello_of
 from distroml.runtime.control.worker_side.user_code import loaded
 from distroml.runtime.datasets.cache.address import variables_of
 from distroml.runtime.script.execs import own_launch, start_exec
@@ -188,6 +188,7 @@ class Worker:
             self.link,
             lambda: self.orders.flags,
             lambda: self.orders.save_request,
+            self._give_up,
         )
         try:
             outcome = membership.live()
@@ -203,6 +204,7 @@ class Worker:
             # A forked child shares these sockets and must leave them alone.
             if os.getpid() == self.pid:
                 membership.close()
+        membership.drain()
         at = group.broken_at or host_time()
         say(f"parked at step {self.step} after generation {group.generation}: {reason}")
         prepared.left_at = at
@@ -217,6 +219,12 @@ class Worker:
             )
         )
         return None
+
+    def _give_up(self, reason: str) -> None:
+        """End at once, from any thread: the one that trains may be blocked for ever. Another rank is to blame."""
+        self._echo = True
+        self.tell(Failed(failure=self.failure(CollectiveBroken(reason)), step=self.step))
+        end_process(reason)
 
     def failure(self, error: BaseException) -> WorkerFailure:
         """What the agent should know of ``error``."""

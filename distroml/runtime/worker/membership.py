@@ -6,6 +6,7 @@ What outlives generations is ``Prepared``: adapter, data, the state and the memo
 from __future__ import annotations
 
 import contextlib
+import time
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
@@ -19,7 +20,7 @@ from distroml.runtime.control.host_clock import host_time
 from distroml.runtime.control.messages import Join
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.control.worker_side.data_waits import WaitMeter
-from distroml.runtime.control.worker_side.link import ControlLink, Position
+from distroml.runtime.control.worker_side.link import ControlLink, Position, end_process
 from distroml.runtime.datasets.reading import waits
 from distroml.runtime.datasets.stores.retrying import AWAY_LIMIT_S
 from distroml.runtime.training.batches.indexed import BatchSource
@@ -43,6 +44,8 @@ from distroml.runtime.worker.sharded_recovery import ShardedRecovery
 
 UNKNOWN_STEPS = 0
 """Sent to the other ranks if the number of steps is known only when the data ends."""
+TRANSFER_REPORT_S = 0.25
+"""How often a rank reports that state is still arriving. Most recoveries are over sooner."""
 
 
 class Membership:
@@ -51,6 +54,7 @@ class Membership:
     Args:
         flags: what this rank requests for the next step boundary.
         save_request: the newest request for a checkpoint that it has received.
+        on_stuck: see ``DeviceGroup``.
     """
 
     def __init__(
@@ -61,17 +65,21 @@ class Membership:
         link: ControlLink,
         flags: Callable[[], int],
         save_request: Callable[[], int] = lambda: 0,
+        on_stuck: Callable[[str], None] = end_process,
     ) -> None:
         self._join, self._group, self._link = join, group, link
         self._prepared, self._flags = prepared, flags
         self._save_request = save_request
+        device = prepared.adapter.device
+        has_line = device != CPU and group.world_size > 1
+        self._line = DeviceGroup(group, device, on_stuck) if has_line else None
         self._spec = prepared.plan.spec
         self._dist = Dist(
             group,
             self._spec.resources.workers,
             meetings=link.meetings,
             local_rank=join.local_rank,
-            device=prepared.adapter.device,
+            device=device,
             owners=join.owners,
         )
         group.patience_s = AWAY_LIMIT_S if prepared.may_wait_for_data else 0.0
@@ -81,7 +89,8 @@ class Membership:
         self._total_steps: int | None = None
         self._layout = layout_of(self._spec, join.nodes or ("",) * join.world_size, join.owners)
         kind = ShardedRecovery if self._layout.holders else StateRecovery
-        self._settlement = kind(join, group, prepared, link, flags)
+        self._settlement = kind(join, group, prepared, link, flags, self._on_transfer)
+        self._transferred_bytes, self._told_s = 0, time.monotonic()
 
     def close(self) -> None:
         """Leave, in whatever state the group is."""
@@ -91,6 +100,11 @@ class Membership:
             self._dist.close()
             self._prepared.strategy.leave()
             HostLine.forget(self._group)
+
+    def drain(self) -> None:
+        """After ``close``, wait until the GPU is fit for another generation. A failure is not held up by this."""
+        if self._line is not None:
+            self._line.drain()
 
     def live(self) -> WorkerOutcome | None:
         """The outcome of the run, or None where the ranks left together for the next generation.
@@ -105,9 +119,10 @@ class Membership:
         self._link.meetings.join(self._group.generation)
         self._tell(WorkerPhase.CONNECTING)
         self._group.open()
-        line = self._device_group()
+        if self._line is not None:
+            self._line.open()
         strategy = self._prepared.strategy
-        strategy.join(RankContext(self._group, self._dist.shards, self._layout, line))
+        strategy.join(RankContext(self._group, self._dist.shards, self._layout, self._line))
         self._mark(met_at=host_time())
         self._tell(WorkerPhase.RESTORING)
         # Not before: a planned change begins once the new ranks are ready to connect, and they would wait here for the others.
@@ -146,20 +161,12 @@ class Membership:
             strategy=self._prepared.strategy,
         )
 
-    def _device_group(self) -> DeviceGroup | None:
-        """The process group for the ranks' GPUs, if there are several ranks and they have GPUs."""
-        device = self._prepared.adapter.device
-        if device == CPU or self._group.world_size == 1:
-            return None
-        line = DeviceGroup(self._group, device)
-        line.open()
-        return line
-
     # --- the state ---------------------------------------------------------------------------------------------
 
     def _settle(self, source: BatchSource) -> Run:
         """Make this rank's state the one that all ranks resume from."""
         prepared, settlement = self._prepared, self._settlement
+        self._told_s = time.monotonic()
         told = settlement.settle(source.digest, self._total_steps or UNKNOWN_STEPS)
         run = prepared.run
         assert run is not None
@@ -251,6 +258,13 @@ class Membership:
         )
 
     # --- reporting----------------------------------------------------------------------------------------------
+
+    def _on_transfer(self, size_bytes: int) -> None:
+        """While this count grows, the generation is not late, however large the state."""
+        self._transferred_bytes += size_bytes
+        if time.monotonic() - self._told_s >= TRANSFER_REPORT_S:
+            self._told_s, position = time.monotonic(), self._position(WorkerPhase.RESTORING)
+            self._link.progress(position._replace(signs_of_life=self._transferred_bytes))
 
     def _mark(self, **marks: object) -> None:
         self._marks = msgspec.structs.replace(self._marks, **marks)

@@ -36,6 +36,7 @@ from distroml.runtime.training.checkpointing.former_names import renamed
 from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.communication.rendezvous import CollectiveBroken, NoStateHolder
 from distroml.runtime.training.loop.run_state import Run
+from distroml.runtime.training.recovery.device_transfer import Delivery
 from distroml.runtime.training.recovery.rank_status import (
     NO_STATE,
     RankStatus,
@@ -63,6 +64,7 @@ class StateRecovery:
 
     Args:
         flags: what this rank requests for the step boundary at which the generation begins.
+        on_progress: as in ``Delivery``.
     """
 
     def __init__(
@@ -72,9 +74,11 @@ class StateRecovery:
         prepared: Prepared,
         link: ControlLink,
         flags: Callable[[], int],
+        on_progress: Callable[[int], None],
     ) -> None:
         self._join, self._group, self._link = join, group, link
         self._prepared, self._flags = prepared, flags
+        self._delivery = Delivery(prepared.adapter.device, on_progress)
         self.busy = self.any_busy = False
         """Whether this rank, and whether any, was still writing a shard when they met."""
         self.wishes = 0
@@ -152,7 +156,7 @@ class StateRecovery:
             # A rank without state gets all records: the ranks that reported them may have died
             # before they were delivered.
             least_done = min(one.position // 2 for one in standings)
-            self._share(Transfer(group, holder, behind), holder, behind, least_done)
+            self._share(holder, behind, least_done)
             return f"rank {holder}"
         self._check_state_held(self._join.steps_done)
         if checkpoint is not None:
@@ -160,7 +164,7 @@ class StateRecovery:
             return f"checkpoint of step {checkpoint.step}"
         everybody_else = list(range(1, group.world_size))
         source = self._start_over()
-        self._share(Transfer(group, 0, everybody_else), 0, everybody_else)
+        self._share(0, everybody_else)
         return source
 
     def _start_over(self) -> str:
@@ -198,16 +202,14 @@ class StateRecovery:
             self._group.barrier()
         return NoStateHolder(reason)
 
-    def _share(
-        self, transfer: Transfer, holder: int, behind: list[int], since_step: int = 0
-    ) -> None:
+    def _share(self, holder: int, behind: list[int], since_step: int = 0) -> None:
         """Send the state of rank ``holder`` to the ranks ``behind`` it, with the records since ``since_step``."""
-        rank = self._group.rank
+        rank, transfer = self._group.rank, Transfer(self._group, holder, behind, self._delivery)
         if rank == holder:
             run = self._begin_run()
             if behind:
                 blob, records = run.blob(self._prepared.strategy), run.records_since(since_step)
-                transfer.send(pack(blob, run.state.step, records))
+                transfer.send(pack(blob, run.state.step, records, self._delivery.device))
         elif rank in behind:
             # Only what has arrived is a state: a transfer that breaks leaves this rank without one, or with the older one.
             arrived = transfer.receive()

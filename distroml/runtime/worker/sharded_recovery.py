@@ -138,7 +138,7 @@ class ShardedRecovery(StateRecovery):
         moves = moves_to(self._layout, version.held)
         pieces = self._pieces_at(step)
         self._free_memory(keeps_pieces=True)
-        arrived = send_pieces(self._group, moves, pieces)
+        arrived = send_pieces(self._group, moves, pieces, self._delivery)
         # A rank that is cut off in the barrier may be the only one that has them: the others may have passed it.
         strategy.kept.setdefault(step, {}).update(arrived)
         self._group.barrier()
@@ -151,7 +151,7 @@ class ShardedRecovery(StateRecovery):
         """The common part of ``step`` for the ranks ``behind``, among which is the holder if it has to go back."""
         rank, strategy = self._group.rank, self._prepared.strategy
         others = [one for one in behind if one != holder]
-        transfer = Transfer(self._group, holder, others)
+        transfer = Transfer(self._group, holder, others, self._delivery)
         if rank in others:
             return transfer.receive()
         if rank != holder:
@@ -162,7 +162,7 @@ class ShardedRecovery(StateRecovery):
         blob = strategy.kept[step][COMMON] if rank in behind else run.blob(strategy)
         records = [one for one in run.records_since(since_step) if one.step <= step]
         if others:
-            transfer.send(pack(blob, step, records))
+            transfer.send(pack(blob, step, records, self._delivery.device))
         return Arrived(blob, step, records) if rank in behind else None
 
     # --- from the beginning ------------------------------------------------------------------------------------
@@ -182,7 +182,7 @@ class ShardedRecovery(StateRecovery):
         common = self._pass_common(0, 0, list(range(1, group.world_size)), 0)
         owned = [layout.owned_by(rank) for rank in range(group.world_size)]
         pieces = {piece: strategy.initial(prepared.fresh, piece) for piece in owned[group.rank]}
-        pieces |= send_pieces(group, moves_to(layout, owned), pieces)
+        pieces |= send_pieces(group, moves_to(layout, owned), pieces, self._delivery)
         self._take(common, pieces)
         return "scratch" if file is None else "a file of weights"
 

@@ -1,13 +1,16 @@
 """Sends the furthest state to the ranks that are behind.
 
 The holder of the furthest state sends it, in a few flat blocks of memory: to all at once, or straight
-to the one rank that is missing it, as after most failures. Only the holder packs what it has.
+to the one rank that is missing it, as after most failures. Only the holder packs what it has. Weights and optimizer state
+that are on GPUs go their own way (``device_transfer``).
 """
 
 from __future__ import annotations
 
+import math
 import struct
-from collections.abc import Iterator, Sequence
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -15,12 +18,20 @@ import msgspec
 import torch
 from torch import Tensor
 
+from distroml.runtime.checkpoint.format.manifest import MODEL_PREFIX, OPTIMIZER_PREFIX
 from distroml.runtime.checkpoint.format.regions import Region
 from distroml.runtime.control.messages import MetricRecord
 from distroml.runtime.training.communication.backends.gloo import RankGroup
+from distroml.runtime.training.communication.device import CPU
+from distroml.runtime.training.recovery.device_transfer import (
+    DEVICE_ROUND_BYTES,
+    THROUGH_THE_HOST,
+    Delivery,
+    relay,
+)
+from distroml.runtime.training.recovery.rounds import in_rounds, joined, staging_buffer
 from distroml.runtime.training.state.serialization import from_store, to_store
 from distroml.runtime.training.state.train_state import StateBlob
-from distroml.runtime.training.state.values.tensor_bytes import flat_bytes
 
 ROUND_BYTES = 16 * 1024 * 1024
 """Sent at once: bounds the memory that a transfer needs beside the state itself."""
@@ -40,6 +51,8 @@ class Tensors(msgspec.Struct, frozen=True):
     values: dict[str, Any]
     records: list[MetricRecord]
     regions: dict[str, Region] = {}
+    streamed: list[str] = []
+    """The names of those that go from device to device."""
 
 
 class Arrived(NamedTuple):
@@ -57,41 +70,86 @@ class PackedState:
 
     header: bytes
     tensors: list[Tensor]
+    """In host memory."""
+    streamed: list[Tensor]
 
     @property
     def size_bytes(self) -> int:
-        """Size of the tensors."""
+        """Size of the tensors in host memory."""
         return sum(tensor.numel() * tensor.element_size() for tensor in self.tensors)
 
 
-def pack(blob: StateBlob, step: int, records: Sequence[MetricRecord] = ()) -> PackedState:
-    """What others need to have this state, without a copy of what is on the CPU.
+class Landing(NamedTuple):
+    """A state whose tensors are yet to be filled: those that come through host memory, and those that are streamed."""
+
+    arrived: Arrived
+    tensors: list[Tensor]
+    streamed: list[Tensor]
+
+
+def pack(
+    blob: StateBlob, step: int, records: Sequence[MetricRecord] = (), device: torch.device = CPU
+) -> PackedState:
+    """What others need to have this state, without a copy of what is on the CPU or is streamed from ``device``.
 
     Raises:
         DistroMLError: something in it cannot be sent; names it.
     """
-    tensors = [tensor.detach().cpu().contiguous() for tensor in blob.tensors.values()]
+    # Other tensors are the adapter's or a strategy's own, which expect them back in host memory, as from a checkpoint.
+    streamed = {
+        name: tensor.detach()
+        for name, tensor in blob.tensors.items()
+        if tensor.device == device != CPU and name.startswith((MODEL_PREFIX, OPTIMIZER_PREFIX))
+    }
+    others = [tensor for name, tensor in blob.tensors.items() if name not in streamed]
     header = Tensors(
         step=step,
         names=list(blob.tensors),
-        dtypes=[_dtype_name(tensor.dtype) for tensor in tensors],
-        shapes=[list(tensor.shape) for tensor in tensors],
+        dtypes=[_dtype_name(tensor.dtype) for tensor in blob.tensors.values()],
+        shapes=[list(tensor.shape) for tensor in blob.tensors.values()],
         values=to_store(blob),
         records=list(records),
         regions=blob.regions,
+        streamed=list(streamed),
     )
-    return PackedState(msgspec.msgpack.encode(header), tensors)
+    tensors = [tensor.detach().cpu().contiguous() for tensor in others]
+    return PackedState(msgspec.msgpack.encode(header), tensors, list(streamed.values()))
 
 
-def allocate(header: bytes) -> Arrived:
-    """What a parcel's header describes, with tensors that are yet to be filled."""
+def allocate(header: bytes, device: torch.device = CPU) -> Landing:
+    """Memory for what a parcel's header describes."""
     described = msgspec.msgpack.decode(header, type=Tensors)
     kinds = zip(described.names, described.shapes, described.dtypes, strict=True)
+    forms = {name: (shape, getattr(torch, dtype)) for name, shape, dtype in kinds}
+    streamed = _where_there_is_room({name: forms[name] for name in described.streamed}, device)
     tensors = {
-        name: torch.empty(shape, dtype=getattr(torch, dtype)) for name, shape, dtype in kinds
+        name: streamed[name] if name in streamed else torch.empty(shape, dtype=dtype)
+        for name, (shape, dtype) in forms.items()
     }
     blob = StateBlob(tensors, from_store(described.values), described.regions)
-    return Arrived(blob, described.step, described.records)
+    others = [tensor for name, tensor in tensors.items() if name not in streamed]
+    return Landing(Arrived(blob, described.step, described.records), others, [*streamed.values()])
+
+
+def _where_there_is_room(
+    forms: Mapping[str, tuple[list[int], torch.dtype]], device: torch.device
+) -> dict[str, Tensor]:
+    """A new process has room on its device. A survivor may not, since it keeps its own state until the other is whole."""
+
+    def on(where: torch.device) -> dict[str, Tensor]:
+        return {
+            name: torch.empty(shape, dtype=dtype, device=where)
+            for name, (shape, dtype) in forms.items()
+        }
+
+    size_bytes = sum(math.prod(shape) * dtype.itemsize for shape, dtype in forms.values())
+    with suppress(torch.OutOfMemoryError):
+        # Held meanwhile, so that there is room left for the messages in both directions.
+        _reserve = torch.empty(
+            2 * min(size_bytes, DEVICE_ROUND_BYTES), dtype=torch.uint8, device=device
+        )
+        return on(device)
+    return on(CPU)
 
 
 class Transfer:
@@ -104,8 +162,15 @@ class Transfer:
         behind: at least one rank, in order.
     """
 
-    def __init__(self, group: RankGroup, source: int, behind: Sequence[int]) -> None:
+    def __init__(
+        self,
+        group: RankGroup,
+        source: int,
+        behind: Sequence[int],
+        delivery: Delivery = THROUGH_THE_HOST,
+    ) -> None:
         self._group, self._source, self._behind = group, source, behind
+        self._delivery = delivery
 
     def send(self, parcel: PackedState) -> None:
         """Send the state, on the rank that holds it."""
@@ -118,6 +183,7 @@ class Transfer:
         staging = staging_buffer(parcel.tensors, ROUND_BYTES)
         for parts in in_rounds(parcel.tensors, ROUND_BYTES):
             self._pass_on(joined(parts, staging))
+        self._stream(parcel.streamed)
 
     def receive(self) -> Arrived:
         """Receive the state, on a rank that is behind."""
@@ -126,14 +192,14 @@ class Transfer:
             rest = torch.empty(header_bytes - len(header), dtype=torch.uint8)
             self._pass_on(rest)
             header += bytes(rest.numpy())
-        arrived = allocate(header)
-        tensors = list(arrived.blob.tensors.values())
+        arrived, tensors, streamed = allocate(header, self._delivery.device)
         staging = staging_buffer(tensors, ROUND_BYTES)
         for parts in in_rounds(tensors, ROUND_BYTES):
             flat = staging[: sum(map(len, parts))]
             self._pass_on(flat)
             for part, came in zip(parts, flat.split([len(part) for part in parts]), strict=True):
                 part.copy_(came)
+        self._stream(streamed)
         return arrived
 
     def attend(self) -> None:
@@ -159,9 +225,13 @@ class Transfer:
     def _direct(self) -> bool:
         return len(self._behind) == 1
 
+    def _stream(self, tensors: Sequence[Tensor]) -> None:
+        relay(self._group, self._delivery, tensors, [self._source, *self._behind])
+
     def _pass_on(self, values: Tensor) -> None:
         """Send the flat ``values`` of the holder to the ranks behind."""
         group = self._group
+        self._delivery.on_progress(len(values))
         if not self._direct:
             group.broadcast(values, self._source)
             return
@@ -175,35 +245,6 @@ class Transfer:
             group.all_to_all(values, nothing, received, nowhere)
         else:
             group.all_to_all(nothing, nothing, nowhere, nowhere)
-
-
-def in_rounds(tensors: Sequence[Tensor], round_bytes: int) -> Iterator[list[Tensor]]:
-    """The tensors' memory as lists of byte views of at most ``round_bytes`` together."""
-    parts: list[Tensor] = []
-    remaining = round_bytes
-    for tensor in tensors:
-        left = flat_bytes(tensor)
-        while len(left):
-            part, left = left[:remaining], left[remaining:]
-            parts.append(part)
-            remaining -= len(part)
-            if remaining == 0:
-                yield parts
-                parts, remaining = [], round_bytes
-    if parts:
-        yield parts
-
-
-def staging_buffer(tensors: Sequence[Tensor], round_bytes: int) -> Tensor:
-    """Memory for all rounds of these tensors. A new block for each round would leave the heap full of holes."""
-    return torch.empty(min(round_bytes, sum(one.nbytes for one in tensors)), dtype=torch.uint8)
-
-
-def joined(parts: list[Tensor], staging: Tensor) -> Tensor:
-    """The bytes of a round as one tensor; in ``staging`` if they have to be copied."""
-    if len(parts) <= 1:
-        return parts[0] if parts else staging[:0]
-    return torch.cat(parts, out=staging[: sum(map(len, parts))])
 
 
 def _dtype_name(dtype: torch.dtype) -> str:

@@ -12,23 +12,22 @@ from torch import Tensor
 from distroml.model.layout.versions import Move
 from distroml.runtime.training import torch_compat
 from distroml.runtime.training.communication.backends.gloo import RankGroup
-from distroml.runtime.training.recovery.state_transfer import (
-    ROUND_BYTES,
-    allocate,
-    in_rounds,
-    joined,
-    pack,
-    staging_buffer,
-)
+from distroml.runtime.training.communication.device import CPU
+from distroml.runtime.training.recovery.device_transfer import THROUGH_THE_HOST, Delivery, exchange
+from distroml.runtime.training.recovery.rounds import in_rounds, joined, staging_buffer
+from distroml.runtime.training.recovery.state_transfer import ROUND_BYTES, allocate, pack
 from distroml.runtime.training.state.train_state import StateBlob
 
 _T = TypeVar("_T")
 
 
 def send_pieces(
-    group: RankGroup, moves: Sequence[Move], own: Mapping[int, StateBlob]
+    group: RankGroup,
+    moves: Sequence[Move],
+    own: Mapping[int, StateBlob],
+    delivery: Delivery = THROUGH_THE_HOST,
 ) -> dict[int, StateBlob]:
-    """Carry out ``moves``, the same on all ranks, and return the pieces that came to this one, in host memory.
+    """Carry out ``moves``, the same on all ranks, and return the pieces that came to this one.
 
     Raises:
         CollectiveBroken: a rank is gone; nothing has changed.
@@ -37,19 +36,29 @@ def send_pieces(
         return {}
     ranks = range(group.world_size)
     leaving = [move for move in moves if move.source == group.rank]
-    parcels = {piece: pack(own[piece], 0) for piece in {move.piece for move in leaving}}
+    parcels = {
+        piece: pack(own[piece], 0, device=delivery.device)
+        for piece in {move.piece for move in leaving}
+    }
     headers: list[dict[int, bytes]] = [{} for _ in ranks]
     outgoing: list[list[Tensor]] = [[] for _ in ranks]
+    streamed_out: list[list[Tensor]] = [[] for _ in ranks]
     for piece, _, target in leaving:
         headers[target][piece] = parcels[piece].header
         outgoing[target] += parcels[piece].tensors
+        streamed_out[target] += parcels[piece].streamed
     arrived: dict[int, StateBlob] = {}
     incoming: list[list[Tensor]] = [[] for _ in ranks]
+    streamed_in: list[list[Tensor]] = [[] for _ in ranks]
     for source, described in enumerate(exchange_values(group, headers, dict[int, bytes])):
         for piece, header in described.items():
-            arrived[piece] = allocate(header).blob
-            incoming[source] += arrived[piece].tensors.values()
-    _exchange_tensors(group, outgoing, incoming)
+            landing = allocate(header, delivery.device)
+            arrived[piece] = landing.arrived.blob
+            incoming[source] += landing.tensors
+            streamed_in[source] += landing.streamed
+    _exchange_tensors(group, delivery, outgoing, incoming)
+    if delivery.device != CPU:
+        exchange(group, delivery, streamed_out, streamed_in)
     return arrived
 
 
@@ -74,7 +83,10 @@ def exchange_values(group: RankGroup, to_each: Sequence[Any], kind: type[_T]) ->
 
 
 def _exchange_tensors(
-    group: RankGroup, outgoing: Sequence[Sequence[Tensor]], incoming: Sequence[Sequence[Tensor]]
+    group: RankGroup,
+    delivery: Delivery,
+    outgoing: Sequence[Sequence[Tensor]],
+    incoming: Sequence[Sequence[Tensor]],
 ) -> None:
     """Fill the ``incoming`` tensors from each rank with its ``outgoing`` ones for this rank."""
     partners = max(1, *(sum(map(bool, side)) for side in (outgoing, incoming)))
@@ -94,6 +106,7 @@ def _exchange_tensors(
         targets, received = _next_round(receiving)
         flat = into[: sum(received)]
         group.duplex.all_to_all(flat, joined(parts, out), received, sent)
+        delivery.on_progress(sum(sent) + sum(received))
         if targets:
             torch_compat.foreach_copy(targets, flat.split([len(one) for one in targets]))
 

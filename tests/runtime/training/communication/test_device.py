@@ -7,7 +7,7 @@ import sys
 import threading
 from collections import Counter, defaultdict, namedtuple
 from pathlib import Path
-from types import MappingProxyType
+from types import MappingProxyType, SimpleNamespace
 from typing import Any
 
 import pytest
@@ -167,6 +167,12 @@ class Handle:
 
     def abort(self) -> None:
         self.aborted.set()
+
+    def all_to_all_single(self, *arguments: Any) -> Any:
+        return SimpleNamespace(wait=lambda: None)
+
+    def _get_backend(self, device: torch.device) -> Any:
+        raise RuntimeError("it does not tell its errors")
 
     def allreduce(self, tensors: list[torch.Tensor]) -> Any:
         raise RuntimeError("NCCL error: remote process exited")

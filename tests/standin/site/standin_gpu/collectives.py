@@ -5,6 +5,16 @@
 - Work whose partner has died never ends. ``abort`` ends it without an error, and leaves NaN in its outputs.
 - Calls within a batch are launched when the thread ends the batch, and never if it does not.
 - It sums in an order of its own, and refuses two ranks on one GPU.
+- A link that fails looks the same, and only ``get_error`` tells.
+
+Made with ``Options``, as ``ProcessGroupNCCL`` is, it also connects as NCCL does under torch:
+
+- A blocking communicator connects in ``eager_connect_single_device``, and cannot be aborted meanwhile. A nonblocking one
+  connects in the background, and its first call waits for that.
+- Two ranks connect at their first message, which blocks the host. An abort waits for such a call, which ends only with
+  ``TORCH_NCCL_NONBLOCKING_TIMEOUT``, and never if the communicator is blocking.
+
+``Host.inject`` makes faults.
 """
 
 from __future__ import annotations
@@ -12,24 +22,29 @@ from __future__ import annotations
 import ctypes
 import functools
 import os
+import signal
 import socket
 import struct
 import threading
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field
+from datetime import timedelta
 from queue import SimpleQueue
 from types import SimpleNamespace
 
 import torch
 import torch.distributed as c10d
 from torch import Tensor
+from torch._C._distributed_c10d import ErrorType
 
 import standin_gpu
 
 STREAM = 15
 """``kCollectiveStream`` of device.cpp."""
+FLIPPED_FROM_BYTES = 1024
+"""Spares the messages by which ranks connect."""
 _NUMBER = struct.Struct("q")
 _REDUCTIONS = {
     c10d.ReduceOp.SUM: lambda parts: parts.sum(0, dtype=parts.dtype),
@@ -69,20 +84,75 @@ class Work(c10d.Work):
 
 
 class Communicator(c10d.ProcessGroup):
-    def __init__(self, store: c10d.Store, rank: int, size: int, timeout=None) -> None:
+    class Options:
+        def __init__(self) -> None:
+            self.config = SimpleNamespace(blocking=1)
+
+    def __init__(
+        self, store: c10d.Store, rank: int, size: int, options: Options | timedelta | None = None
+    ) -> None:
         super().__init__(rank, size)
-        self._rank, self._ranks = rank, range(size)
+        self._store, self._rank, self._ranks = store, rank, range(size)
         self._device = torch.device(standin_gpu.NAME, standin_gpu.current_device())
         self._aborted = threading.Event()
         self._senders = ThreadPoolExecutor(max(1, size - 1), "standinccl-send")
         self._links: dict[int, socket.socket] = {}
-        self._connect(store)
+        self._error = ErrorType.SUCCESS
+        self._connecting = threading.Lock()
+        self._initialized: Future[None] = Future()
+        self._strangers = set(self._ranks) - {rank}
+        self._timeout_s: float | None = None
+        if not isinstance(options, self.Options):
+            self._strangers.clear()
+            self._initialize()
+            self._initialized.result()
+        elif not options.config.blocking:
+            self._timeout_s = float(os.environ.get("TORCH_NCCL_NONBLOCKING_TIMEOUT", 1800))
+
+    def eager_connect_single_device(self, device: torch.device) -> None:
+        if self._timeout_s is None:
+            with self._connecting:
+                self._initialize()
+        else:
+            threading.Thread(target=self._initialize, daemon=True).start()
+
+    def _initialize(self) -> None:
+        try:
+            self._connect(self._store)
+        except (OSError, RuntimeError) as error:
+            self._initialized.set_exception(c10d.DistBackendError(str(error)))
+        else:
+            self._initialized.set_result(None)
+
+    def _meet(self, kernel: _Kernel) -> None:
+        """Connect to those of its ranks with which there has been no message."""
+        with self._connecting:
+            try:
+                self._initialized.result(self._timeout_s)
+            except TimeoutError:
+                raise c10d.DistBackendError("NCCL timeout in waitReady") from None
+            ends = (
+                self._ranks if kernel.reduction else (r for _, r in kernel.sends + kernel.receives)
+            )
+            if not (new := self._strangers.intersection(ends)):
+                return
+            _die_if("death-at-first-message")
+            self._strangers -= new
+            try:
+                for rank in new:
+                    self._links[rank].sendall(_NUMBER.pack(0))
+                for rank in new:
+                    _number_from(self._links[rank])
+            except OSError:
+                threading.Event().wait(self._timeout_s)
+                raise c10d.DistBackendError("NCCL timeout in groupEnd") from None
 
     def _connect(self, store: c10d.Store) -> None:
         uuid = standin_gpu.get_device_properties(self._device).uuid
         with socket.create_server(("127.0.0.1", 0)) as listener:
             store.set(str(self._rank), f"{uuid} {listener.getsockname()[1]}")
             ports = dict(store.get(str(rank)).decode().split() for rank in self._ranks)
+            _die_if("death-in-init")
             if len(ports) < len(self._ranks):
                 raise c10d.DistBackendError("NCCL error: invalid usage. Duplicate GPU detected")
             for rank, port in enumerate(ports.values()):
@@ -99,15 +169,21 @@ class Communicator(c10d.ProcessGroup):
         return standin_gpu.BACKEND
 
     def abort(self) -> None:
-        self._aborted.set()
+        if _happens("abort-hangs"):
+            threading.Event().wait()
+        with self._connecting:
+            self._aborted.set()
         for link in self._links.values():
             with suppress(OSError):
                 link.shutdown(socket.SHUT_RDWR)
 
+    def get_error(self) -> ErrorType:
+        return self._error
+
     # --- calls -------------------------------------------------------------------------------------------------------
 
     def _get_backend(self, device) -> SimpleNamespace:
-        return SimpleNamespace(supports_coalescing=True)
+        return SimpleNamespace(supports_coalescing=True, get_error=self.get_error)
 
     def _start_coalescing(self, device) -> None:
         _batches().append(_Kernel())
@@ -116,6 +192,8 @@ class Communicator(c10d.ProcessGroup):
         return self._launch(_batches().pop())
 
     def send(self, tensors, rank, tag=0) -> Work:
+        if _happens("send-raises"):
+            raise c10d.DistBackendError("NCCL error: unhandled system error")
         return self._launch(_Kernel(sends=[(tensors[0], rank)]))
 
     def recv(self, tensors, rank, tag=0) -> Work:
@@ -163,6 +241,7 @@ class Communicator(c10d.ProcessGroup):
             batches[-1].sends += kernel.sends
             batches[-1].receives += kernel.receives
             return Work(None, outputs)
+        self._meet(kernel)
         caller = torch.accelerator.current_stream()
         stream = torch.Stream(STREAM, self._device.index, caller.device_type)
         with _launching, stream:
@@ -174,6 +253,10 @@ class Communicator(c10d.ProcessGroup):
 
     @torch.inference_mode()
     def _run(self, kernel: _Kernel, aliases: list[Tensor]) -> None:
+        if _happens("link-fails"):
+            self._error = ErrorType.COMM_ERROR
+            self._stand_still(aliases[len(kernel.sends) :])
+            return
         outgoing: dict[int, list[bytes]] = {}
         for values, (_, rank) in zip(aliases, kernel.sends, strict=False):
             outgoing.setdefault(rank, []).append(bytes(_bytes_of(values)))
@@ -192,9 +275,14 @@ class Communicator(c10d.ProcessGroup):
             for one in sending:
                 one.result()
         except OSError:
-            self._aborted.wait()
-            for output in outputs:
-                _bytes_of(output)[:] = b"\xff" * output.nbytes
+            self._stand_still(outputs)
+        if outputs and outputs[0].nbytes >= FLIPPED_FROM_BYTES and _happens("bit-flips"):
+            _bytes_of(outputs[0])[0] ^= 1
+
+    def _stand_still(self, outputs: list[Tensor]) -> None:
+        self._aborted.wait()
+        for output in outputs:
+            _bytes_of(output)[:] = b"\xff" * output.nbytes
 
     def _send(self, rank: int, messages: list[bytes]) -> None:
         for message in messages:
@@ -208,6 +296,20 @@ class Communicator(c10d.ProcessGroup):
         else:
             os.write(2, b"standinccl: %d bytes came for a receive of %d\n" % (size, output.nbytes))
             raise ConnectionError
+
+
+def _happens(fault: str) -> bool:
+    """True for the one process that takes an injected fault."""
+    try:
+        os.unlink(f"{os.environ.get('STANDIN_HOST', os.devnull)}/fault-{fault}")
+    except OSError:
+        return False
+    return True
+
+
+def _die_if(fault: str) -> None:
+    if _happens(fault):
+        os.kill(os.getpid(), signal.SIGKILL)
 
 
 def _batches() -> list[_Kernel]:

@@ -4,29 +4,50 @@ Everything else (who stands where, notes of steps, states for ranks behind) goes
 ``RankGroup`` and so through host memory; this group is opened and aborted with it. The three collectives
 of gradients are put on the current stream and return at once; all others return when they are done.
 
-A collective whose partner died never ends by itself. ``ncclCommAbort`` makes it end, with garbage in its output:
-whoever waits for a stream asks the ``RankGroup`` afterwards whether it is whole, before anything that cannot be undone.
+A collective whose partner died, or whose link failed, never ends by itself. ``ncclCommAbort`` makes it end, with garbage in
+its output: whoever needs a result calls ``wait_for`` before anything that cannot be undone. The host can block behind such a
+collective anywhere, also in the user's ``loss.item()``, so a thread watches for errors on behalf of all.
 """
 
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable
-from contextlib import AbstractContextManager
+import time
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from datetime import timedelta
+from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as c10d
 from torch import Tensor
 
+from distroml.errors import InvalidSpec
+from distroml.runtime.control.worker_side.link import end_process
 from distroml.runtime.training import torch_compat
-from distroml.runtime.training.communication.backends.gloo import RankGroup
+from distroml.runtime.training.communication.backends.gloo import DRAIN_TIMEOUT_S, RankGroup
 from distroml.runtime.training.communication.collectives import Group, Messages, Request, Route
-from distroml.runtime.training.communication.device import CPU, has_finished
+from distroml.runtime.training.communication.device import CPU, vendor
 
 PREFIX = "nccl"
 """Prefix of its keys in the generation's store."""
+WATCH_S = 0.05
+"""Half the period in which torch's watchdog looks for NCCL's errors."""
+DRAIN_POLL_S = 0.001
+LATE_S = 0.25
+"""An exchange that was launched this long ago and has not ended is waiting for another rank, if it has begun."""
+MAX_REMEMBERED = 4096
+"""Exchanges that are remembered as under way; a device's own queue is shorter."""
+CALL_TIMEOUT_S = 1.0
+"""How long an abort lets a call into NCCL finish, whose communicator it is about to free."""
+
+
+class _Exchange(NamedTuple):
+    launched_s: float
+    began: torch.Event
+    ended: torch.Event
 
 
 @dataclass
@@ -40,63 +61,151 @@ class _Request:
 
 
 class DeviceGroup(Group):
-    """The exchange of device memory among the ranks of ``group``, of which there are at least two."""
+    """The exchange of device memory among the ranks of ``group``, of which there are at least two.
 
-    def __init__(self, group: RankGroup, device: torch.device) -> None:
-        self._group, self._device = group, device
+    Args:
+        on_stuck: ends this process, given the reason. Called in any thread if an abort leaves the GPU waiting for ever.
+    """
+
+    def __init__(
+        self, group: RankGroup, device: torch.device, on_stuck: Callable[[str], None] = end_process
+    ) -> None:
+        self._group, self._device, self._on_stuck = group, device, on_stuck
         self.rank, self.world_size, self.host = group.rank, group.world_size, group.host
         self._handle: c10d.ProcessGroup | None = None
-        self._lock = threading.Lock()
-        self._aborted = False
+        self._calling = threading.Lock()
+        self._under_way: deque[_Exchange] = deque(maxlen=MAX_REMEMBERED)
+        self._is_watched = self._is_open = False
+        self._over, self._drained = threading.Event(), threading.Event()
 
     def open(self) -> None:
-        """Connect to the GPUs of the other ranks.
+        """Connect to the GPU of each other rank.
 
         Raises:
             CollectiveBroken: some rank did not come in time, left again, or the group was aborted.
+            InvalidSpec: such GPUs cannot be connected.
         """
         torch_compat.require(torch_compat.Part.GPUS)
         built = threading.Event()
-        failure: list[BaseException] = []
+        refusals: list[InvalidSpec] = []
 
         def build() -> None:
             try:
                 self._build()
-            except BaseException as error:
-                failure.append(error)
+            except InvalidSpec as error:
+                refusals.append(error)
+            except Exception as error:
+                self._group.break_off("connecting GPUs", str(error))
             finally:
                 built.set()
 
-        def abort() -> None:
-            built.set()
-            self.abort()
-
-        self._group.accompany(abort)
-        # In a thread of its own: NCCL's way to connect cannot be interrupted, only abandoned (for
-        # good, if a rank is lost there).
+        self._group.accompany(built.set)
+        self._group.accompany(self._over.set)
+        # In a thread that can be abandoned: while torch waits for a connection, it holds the lock that an abort needs.
         threading.Thread(target=build, name="nccl-build", daemon=True).start()
         with self._group.waiting():
             built.wait()
+        if refusals:
+            raise refusals[0]
         self._group.check()
-        if failure:
-            raise self._group.break_off("connecting GPUs", str(failure[0])) from failure[0]
-        self._group.device_group = self
+        self._is_open, self._group.device_group = True, self
 
     def _build(self) -> None:
-        handle = connect(self._group, self._device)
-        with self._lock:
-            self._handle = handle
-            late = self._aborted
-        if late:
+        self._handle = connect(self._group, self._device)
+        threading.Thread(target=self._watch, name="nccl-watch", daemon=True).start()
+        self._is_watched = True
+        # Two ranks connect at their first message, which would block the training thread if one of them had died.
+        sent, came = torch.zeros(2, self.world_size, device=self._device)
+        self.all_to_all(came, sent, [1] * self.world_size, [1] * self.world_size)
+        self._finish()
+
+    def drain(self) -> None:
+        """Once the group is closed, wait until the GPU is fit for another generation."""
+        if self._is_watched:
+            self._drained.wait()
+
+    # --- watching and aborting ---------------------------------------------------------------------------------
+
+    def _watch(self) -> None:
+        try:
+            if self._device != CPU:
+                torch.accelerator.set_device_index(self._device)
+            self._watch_until_over()
+        except RuntimeError as error:
+            self._group.break_off("watching the GPU", str(error))
+        try:
+            self._abort()
+        finally:
+            self._drained.set()
+
+    def _watch_until_over(self) -> None:
+        with ExitStack() as waiting:
+            awaited = None
+            while not self._over.wait(WATCH_S):
+                if error := self._error():
+                    self._group.break_off("the link between the GPUs", error)
+                if (late := self._late_exchange()) is not awaited:
+                    waiting.close()
+                    if (awaited := late) is not None:
+                        waiting.enter_context(self.waiting())
+
+    def _error(self) -> str:
+        try:
+            kind = torch_compat.backend_of(self._line, self._device).get_error().name
+        except RuntimeError:  # a backend that does not tell
+            return ""
+        return "" if kind == "SUCCESS" else f"{kind}; the log of rank {self.rank} has the details"
+
+    def _late_exchange(self) -> _Exchange | None:
+        """The one in which the GPU waits for other ranks. One that has not begun waits for this rank's own kernels."""
+        while self._under_way and time.monotonic() - self._under_way[0].launched_s >= LATE_S:
+            oldest = self._under_way[0]
+            if not oldest.ended.query():
+                return oldest if oldest.began.query() else None
+            self._under_way.popleft()
+        return None
+
+    def _abort(self) -> None:
+        """Some backends cannot abort, and NCCL's abort has been seen to hang: only the end of the process helps then."""
+        aborting = threading.Thread(target=self._abort_backend, name="nccl-abort", daemon=True)
+        aborting.start()
+        ends_s = time.monotonic() + DRAIN_TIMEOUT_S
+        if self._is_open:  # the next communicator needs its memory
+            aborting.join(DRAIN_TIMEOUT_S)
+        with suppress(RuntimeError):  # a broken GPU is reported by the thread that trains
+            while not all(one.ended.query() for one in self._under_way.copy()):
+                if time.monotonic() >= ends_s:
+                    self._on_stuck(
+                        f"the GPU did not end its exchanges within {DRAIN_TIMEOUT_S:g} s of their abort, "
+                        f"so this worker is replaced ({self._group.broken})"
+                    )
+                    return
+                time.sleep(DRAIN_POLL_S)
+
+    def _abort_backend(self) -> None:
+        """The handle is dropped here too: its destructor waits for torch's watchdog."""
+        is_idle = self._calling.acquire(timeout=CALL_TIMEOUT_S)
+        handle, self._handle = self._line, None
+        if is_idle:
+            self._calling.release()  # later calls find the group broken
+        with suppress(RuntimeError):  # what counts is whether the exchanges end
             handle.abort()
 
-    def abort(self) -> None:
-        """End what is under way, in whichever thread."""
-        with self._lock:
-            self._aborted = True
-            handle = self._handle
-        if handle is not None:
-            handle.abort()
+    @contextmanager
+    def _launching(self, operation: str) -> Iterator[None]:
+        """Around calls into NCCL, which is not made for two threads at once."""
+        with self._calling:
+            self.check()
+            try:
+                began = self._mark()
+                yield
+                if began is not None and (ended := self._mark()) is not None:
+                    self._under_way.append(_Exchange(time.monotonic(), began, ended))
+            except RuntimeError as error:
+                raise self._group.break_off(operation, str(error)) from error
+
+    def _mark(self) -> torch.Event | None:
+        return None if self._device == CPU else torch.accelerator.current_stream().record_event()
 
     def check(self) -> None:
         self._group.check()
@@ -120,31 +229,29 @@ class DeviceGroup(Group):
             return self._through_the_host(sends, receives, route)
         for values, rank in sends:
             self._group.count_sent(rank, values.nbytes)
-        try:
+        with self._launching("a message"):
             for work in self._batch(sends, receives):
-                work.wait()
-        except RuntimeError as error:
-            raise self._group.break_off("a message", str(error)) from error
+                if work is not None:  # else it is on the present stream
+                    work.wait()
         return _Request(self._finish)
 
-    def _batch(self, sends: Messages, receives: Messages) -> list[c10d.Work]:
+    def _batch(self, sends: Messages, receives: Messages) -> list[c10d.Work | None]:
         """As one kernel: one after the other, two ranks that send to each other would wait for ever."""
         line = self._line
         coalesces = torch_compat.backend_of(line, self._device).supports_coalescing
         if coalesces:
             torch_compat.start_coalescing(line, self._device)
-        works = [line.recv([values], rank, 0) for values, rank in receives]
-        works += [line.send([values], rank, 0) for values, rank in sends]
-        return [torch_compat.end_coalescing(line, self._device)] if coalesces else works
+        try:
+            works: list[c10d.Work | None] = [line.recv([one], rank, 0) for one, rank in receives]
+            works += [line.send([one], rank, 0) for one, rank in sends]
+        finally:
+            # NCCL counts open batches by thread, and would launch no later call of this one, on any communicator.
+            if coalesces:
+                works = [torch_compat.end_coalescing(line, self._device)]
+        return works
 
     def _finish(self) -> None:
-        if self._device != CPU:
-            with self.waiting():
-                if not has_finished(torch.accelerator.current_stream(), self._group.timeout_s):
-                    raise self._group.break_off(
-                        "a message", f"no end within {self._group.timeout_s:g} s"
-                    )
-        self.check()
+        self.wait_for(self._mark())
 
     def _through_the_host(self, sends: Messages, receives: Messages, route: Route) -> Request:
         """NCCL knows no tags, and a message that waits for its other end holds up all behind it."""
@@ -189,25 +296,40 @@ class DeviceGroup(Group):
 
     def _put(self, operation: str, begin: Callable[[], c10d.Work]) -> None:
         """Have the present stream wait for a collective; this thread does not."""
-        self._group.check()
-        try:
+        with self._launching(operation):
             begin().wait()
-        except RuntimeError as error:
-            raise self._group.break_off(operation, str(error)) from error
 
 
 def connect(group: RankGroup, device: torch.device) -> c10d.ProcessGroup:
-    """NCCL among the ranks of ``group``, connected when this returns."""
+    """The collectives of the device's vendor among the ranks of ``group``. The first call waits until they are connected.
+
+    Raises:
+        InvalidSpec: it has none.
+    """
+    maker = vendor(device)
+    if maker.collectives is None:
+        raise InvalidSpec(
+            f"Torch cannot connect several of {maker.name}'s GPUs. Set resources.workers to 1.",
+            field="resources.workers",
+        )
     torch.accelerator.set_device_index(device)  # each thread has its own
     torch.accelerator.empty_cache()  # NCCL takes memory that torch does not know of
     store = c10d.PrefixStore(PREFIX, group.store)
-    if create := torch_compat.backend_plugin(c10d.get_default_backend_for_device(device)):
-        return create(store, group.rank, group.world_size, timedelta(seconds=group.timeout_s))
-    options = torch_compat.nccl_options(group.timeout_s)
-    backend = c10d.ProcessGroupNCCL(store, group.rank, group.world_size, options)
+    plugin = torch_compat.backend_plugin(c10d.get_default_backend_for_device(device))
+    kind: Any = plugin or getattr(c10d, f"ProcessGroup{maker.collectives}")
+    if not hasattr(kind, "Options"):  # all that torch asks of a plugin
+        backend = kind(store, group.rank, group.world_size, timedelta(seconds=group.timeout_s))
+    else:
+        options = torch_compat.backend_options(kind, group.timeout_s)
+        if maker.is_nonblocking:
+            options.config.blocking = 0  # NCCL lets another thread abort only such a communicator
+        backend = kind(store, group.rank, group.world_size, options)
+        backend.eager_connect_single_device(device)
+    if isinstance(backend, c10d.ProcessGroup):
+        return backend
     handle = c10d.ProcessGroup(store, group.rank, group.world_size)
+    name = "CUSTOM" if plugin else maker.collectives
     torch_compat.set_backend(
-        handle, torch.device(device.type), c10d.ProcessGroup.BackendType.NCCL, backend
+        handle, torch.device(device.type), getattr(c10d.ProcessGroup.BackendType, name), backend
     )
-    backend.eager_connect_single_device(device)
     return handle

@@ -1,0 +1,164 @@
+"""Streams tensors from GPU to GPU in parts of bounded size, and verifies what has arrived.
+
+An aborted exchange leaves garbage without an error, so tensors arrive in memory of their own, never in a live state. They
+count only once their checksum equals the sender's, which comes through host memory.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from distroml.runtime.training.communication.backends.gloo import RankGroup
+from distroml.runtime.training.communication.device import CPU
+from distroml.runtime.training.recovery.rounds import in_rounds, joined
+
+DEVICE_ROUND_BYTES = 64 * 1024 * 1024
+"""Under way in each direction at once."""
+ROW_BYTES = 4096
+"""Messages are whole rows of this size, which a checksum weights by their place."""
+_MIXER = 0x5851F42D4C957F2D
+"""Odd, so that multiplying by it loses no bit."""
+
+
+class Delivery(NamedTuple):
+    """How a state travels; the same device on all ranks."""
+
+    device: torch.device = CPU
+    """Weights and optimizer state that are on it stay out of host memory."""
+    on_progress: Callable[[int], None] = lambda size_bytes: None
+    """Called for each part that this rank has sent or received."""
+
+
+THROUGH_THE_HOST = Delivery()
+
+
+class _Messages:
+    """The bytes of some tensors as one message after another, in the same memory; for the sender or the receiver."""
+
+    def __init__(self, tensors: Sequence[Tensor], device: torch.device, part_bytes: int) -> None:
+        size_bytes = sum(one.nbytes for one in tensors)
+        self.count = -(-size_bytes // part_bytes)
+        self._rounds = in_rounds(tensors, part_bytes)
+        self._parts: list[Tensor] = []
+        staged_bytes = _whole_rows(min(size_bytes, part_bytes))
+        self._staging = self.message = torch.zeros(staged_bytes, dtype=torch.uint8, device=device)
+        self._checksum = torch.zeros(1, dtype=torch.int64, device=device)
+
+    def advance(self) -> Tensor:
+        """The memory of the next message."""
+        self._parts = next(self._rounds)
+        self.message = self._staging[: _whole_rows(sum(map(len, self._parts)))]
+        return self.message
+
+    def pack(self) -> Tensor:
+        """The next message, filled."""
+        self.advance()
+        flat = joined(self._parts, self.message)
+        if len(self._parts) == 1:
+            self.message[: len(flat)].copy_(flat)
+        self._add_up()
+        return self.message
+
+    def unpack(self) -> None:
+        """Put the message that has arrived into its tensors."""
+        self._add_up()
+        sizes = [len(part) for part in self._parts]
+        for part, came in zip(self._parts, self.message[: sum(sizes)].split(sizes), strict=True):
+            part.copy_(came)
+
+    def checksum(self) -> Tensor:
+        """Of all messages so far, in host memory."""
+        return self._checksum.cpu()
+
+    def _add_up(self) -> None:
+        """Integers wrap around, so the sum is the same in any order and on any GPU."""
+        rows = self.message.view(-1, ROW_BYTES).view(torch.int64).sum(dim=1)
+        weights = torch.arange(1, 2 * len(rows), 2, device=rows.device)
+        self._checksum.mul_(_MIXER).add_((rows * weights).sum())
+
+
+def relay(
+    group: RankGroup, delivery: Delivery, tensors: Sequence[Tensor], chain: Sequence[int]
+) -> None:
+    """Fill the ``tensors`` of the ranks of ``chain`` with those of its first; only they call this.
+
+    Each passes a part on while it receives the next, so that many ranks take hardly longer than one.
+
+    Raises:
+        CollectiveBroken: a rank is gone, or other bytes arrived than were sent.
+    """
+    if not tensors:
+        return
+    line, place = group.on(delivery.device), chain.index(group.rank)
+    messages, after = (
+        _Messages(tensors, delivery.device, DEVICE_ROUND_BYTES),
+        chain[place + 1 :][:1],
+    )
+    onward: list[tuple[Tensor, int]] = []
+    for _ in range(messages.count):
+        if place == 0:
+            line.transfer([(messages.pack(), rank) for rank in after])
+        else:
+            line.transfer(onward, [(messages.advance(), chain[place - 1])])
+            messages.unpack()
+            onward = [(messages.message.clone(), rank) for rank in after]
+        delivery.on_progress(len(messages.message))
+    line.transfer(onward)
+    if place == 0:
+        _verify(group, dict.fromkeys(chain[1:], messages), {})
+    else:
+        _verify(group, {}, {chain[0]: messages})
+
+
+def exchange(
+    group: RankGroup,
+    delivery: Delivery,
+    outgoing: Sequence[Sequence[Tensor]],
+    incoming: Sequence[Sequence[Tensor]],
+) -> None:
+    """Fill the ``incoming`` tensors from each rank with its ``outgoing`` ones for this rank; all ranks call this.
+
+    Raises:
+        CollectiveBroken: as ``relay``.
+    """
+    partners = max(1, *(sum(map(bool, side)) for side in (outgoing, incoming)))
+    partners = int(group.all_gather(torch.tensor(partners)).max())
+    part_bytes, line = _whole_rows(DEVICE_ROUND_BYTES // partners), group.on(delivery.device)
+    sending, receiving = (
+        {rank: _Messages(one, delivery.device, part_bytes) for rank, one in enumerate(side) if one}
+        for side in (outgoing, incoming)
+    )
+    for number in range(
+        max((one.count for one in (*sending.values(), *receiving.values())), default=0)
+    ):
+        sends = [(one.pack(), rank) for rank, one in sending.items() if number < one.count]
+        receives = [(one.advance(), rank) for rank, one in receiving.items() if number < one.count]
+        line.transfer(sends, receives)
+        for _, rank in receives:
+            receiving[rank].unpack()
+        delivery.on_progress(sum(len(message) for message, _ in (*sends, *receives)))
+    _verify(group, sending, receiving)
+
+
+def _verify(
+    group: RankGroup, sent: Mapping[int, _Messages], received: Mapping[int, _Messages]
+) -> None:
+    theirs = {rank: torch.empty(1, dtype=torch.int64) for rank in received}
+    group.sub(group.ranks, "checksums").transfer(
+        [(one.checksum(), rank) for rank, one in sent.items()],
+        [(checksum, rank) for rank, checksum in theirs.items()],
+    )
+    for rank, one in received.items():
+        if not one.checksum().equal(theirs[rank]):
+            raise group.break_off(
+                "the transfer of the state",
+                f"the GPU of rank {group.rank} has other bytes than rank {rank} sent",
+            )
+
+
+def _whole_rows(size_bytes: int) -> int:
+    return -(-size_bytes // ROW_BYTES) * ROW_BYTES

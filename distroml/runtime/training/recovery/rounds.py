@@ -1,0 +1,39 @@
+"""Cuts the memory of tensors into rounds of bounded size."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+import torch
+from torch import Tensor
+
+from distroml.runtime.training.state.values.tensor_bytes import flat_bytes
+
+
+def in_rounds(tensors: Sequence[Tensor], round_bytes: int) -> Iterator[list[Tensor]]:
+    """The tensors' memory as lists of byte views of at most ``round_bytes`` together."""
+    parts: list[Tensor] = []
+    remaining = round_bytes
+    for tensor in tensors:
+        left = flat_bytes(tensor)
+        while len(left):
+            part, left = left[:remaining], left[remaining:]
+            parts.append(part)
+            remaining -= len(part)
+            if remaining == 0:
+                yield parts
+                parts, remaining = [], round_bytes
+    if parts:
+        yield parts
+
+
+def staging_buffer(tensors: Sequence[Tensor], round_bytes: int) -> Tensor:
+    """Memory for all rounds of these tensors. A new block for each round would leave the heap full of holes."""
+    return torch.empty(min(round_bytes, sum(one.nbytes for one in tensors)), dtype=torch.uint8)
+
+
+def joined(parts: list[Tensor], staging: Tensor) -> Tensor:
+    """The bytes of a round as one tensor; in ``staging`` if they have to be copied."""
+    if len(parts) <= 1:
+        return parts[0] if parts else staging[:0]
+    return torch.cat(parts, out=staging[: sum(map(len, parts))])
