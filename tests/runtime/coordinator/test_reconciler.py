@@ -199,6 +199,16 @@ def test_a_late_start_names_the_ranks_and_what_they_do() -> None:
     assert failed.collateral == (0, 1)
 
 
+def test_the_start_deadline_limits_a_standstill_of_a_transfer_and_not_its_size() -> None:
+    scene = Scene("a", "b").starting("a", "b")
+    scene.train(phase=WorkerPhase.RESTORING)
+    for gigabytes in range(1, 60):
+        scene.change(1, signs_of_life=gigabytes << 30)
+        assert scene.turn(after_s=100.0) == []
+    assert scene.turn(after_s=119.0) == []
+    assert only(scene.turn(after_s=2.0), c.FailGeneration).cause.kind is FailureKind.START_TIMEOUT
+
+
 def test_a_new_leader_starts_the_start_deadline_again() -> None:
     scene = Scene("a", "b").starting("a", "b")
     scene.change(1, phase=WorkerPhase.CONNECTING)

@@ -232,6 +232,8 @@ def late_start(turn: Turn, run: Running) -> Blame | None:
     gets_on = turn.now.monotonic_s - sighting.still_since_s < turn.settings.start_deadline_s
     if run.job.spec.script and gets_on and waited_s < turn.settings.script_start_deadline_s:
         return None
+    if not run.job.spec.script and gets_on and any(map(_transfers, run.ranks.values())):
+        return None
     where = [
         f"rank {m.rank} on node {m.node} is {run.ranks[m.rank].phase if m.rank in run.ranks else 'unknown'}"
         for m in late
@@ -240,6 +242,11 @@ def late_start(turn: Turn, run: Running) -> Blame | None:
     came = {m.rank: _startup_stage(run.ranks.get(m.rank)) for m in late}
     behind = [m for m in late if came[m.rank] == min(came.values())]
     return made_up(turn, run, FailureKind.START_TIMEOUT, reason, behind)
+
+
+def _transfers(fact: WorkerFact) -> bool:
+    """Whether an adapter's rank has begun to send or receive state. From then on only a standstill is limited."""
+    return fact.phase is WorkerPhase.RESTORING and fact.signs_of_life > 0
 
 
 def _startup_stage(fact: WorkerFact | None) -> int:

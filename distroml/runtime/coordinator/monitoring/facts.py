@@ -33,7 +33,7 @@ class ReconcilerSettings(Struct, frozen=True, gc=False, kw_only=True):
     """Every wait and limit of the decisions; seconds on the leader's monotonic clock unless said otherwise."""
 
     start_deadline_s: float = 120.0
-    """From the forming of a generation until all its ranks train."""
+    """From the forming of a generation until all its ranks train; once state is being transferred, from its last bytes."""
     script_start_deadline_s: float = 3600.0
     """The same for a script, for as long as packages are installed or files fetched."""
     stop_deadline_s: float = 300.0
