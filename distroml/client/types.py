@@ -88,6 +88,7 @@ class ResultView(TypedDict):
     duration_s: float
     platforms: NotRequired[list[PlatformView]]
     not_finite_step: NotRequired[int | None]
+    deterministic_kernels: NotRequired[bool | None]
 
 
 TrackerStatus = Literal["ABANDONED", "FINISHED", "FOLLOWING", "PENDING", "RETRYING"]

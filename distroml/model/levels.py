@@ -48,7 +48,7 @@ INTRODUCED: Final[dict[int, str]] = {
     10: "changes of voters, backups, selectors, hosts that are set aside, drains with a deadline, turns that large jobs "
     "keep, limits that projects share, more options for reading datasets, and stored files that name their project "
     "and count after their job is removed",
-    11: "GPUs that are assigned by identity, also to scripts, and taken out of use when they are broken or drained",
+    11: "deterministic kernels, and GPUs that are assigned by identity, also to scripts, and taken out of use when they are broken or drained",
 }
 
 COMMANDS: Final[dict[str, int]] = {

@@ -12,6 +12,8 @@ if TYPE_CHECKING:
     from distroml.spec import JobSpec
 
 VISIBLE_GPUS: Final = "CUDA_VISIBLE_DEVICES"
+OTHER_KERNELS: Final = "set resources.deterministic_kernels to false"
+"""The way out that a worker names when torch refuses a kernel, and by which the coordinator knows that error."""
 
 
 def check_gpus(spec: JobSpec) -> None:

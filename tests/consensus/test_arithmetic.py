@@ -11,6 +11,7 @@ from distroml.model import FIRST_ARITHMETIC, Job
 from distroml.model import commands as c
 from distroml.model.commands.pausing import PauseJob, ReleaseSlots, ResumeJob
 from distroml.runtime.agent.assignment import SupervisorSettings, worker_plan
+from distroml.spec import Resources
 from tests.builders import Log, fail, form, members, node, running, submit
 
 
@@ -43,3 +44,18 @@ def test_a_job_that_began_before_keeps_the_first(interruption: str) -> None:
     log.ok(ResumeJob(job_id="job-1") if interruption == "pause" else fail("job-1", 1))
     log.ok(form("job-1", 2, members("a", "b")))
     assert planned(log) == FIRST_ARITHMETIC
+
+
+@pytest.mark.parametrize(("gpus", "began_at", "expected"), [(1, 11, 3), (1, 10, 2), (0, 11, 2)])
+def test_only_a_gpu_job_that_begins_at_level_11_has_the_third(
+    gpus: int, began_at: int, expected: int
+) -> None:
+    log = Log(level=began_at)
+    log.ok(node("a", slots=2))
+    log.ok(submit(resources=Resources(workers=2, gpus_per_worker=gpus)))
+    log.ok(form("job-1", 1, members("a", "a")))
+    if began_at < 11:
+        log.ok(c.RaiseLevel(level=11))
+    log.ok(fail("job-1", 1))
+    log.ok(form("job-1", 2, members("a", "a")))
+    assert planned(log) == expected

@@ -59,7 +59,8 @@ def _form_generation(state: ClusterState, context: Context, command: c.FormGener
     if generation.resume_step < newest:
         raise Refused("conflict", f"step {newest} was committed since this was decided")
     if job.started_at is None and state.level >= 9:
-        job = replace(job, arithmetic=2)
+        has_gpus = job.spec.script is None and job.spec.backend == "nccl"
+        job = replace(job, arithmetic=3 if has_gpus and state.level >= 11 else 2)
     incidents = job.incidents
     if job.status is S.QUEUED:
         state = charged(state, job, len(generation.members))

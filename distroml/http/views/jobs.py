@@ -21,6 +21,7 @@ from distroml.http.views.layouts import LayoutView, layout_view
 from distroml.http.views.pins import PinView, pin_views
 from distroml.http.views.positions import Facts
 from distroml.model import WAITING, WITHOUT_SLOTS, Generation, Job, JobStatus, levels
+from distroml.model.jobs.job import is_strict
 from distroml.model.reports import Standby, StepTiming, WorkerFact, first_not_finite
 from distroml.runtime.history.newest import Newest
 from distroml.spec import JobSpec, tracking
@@ -150,6 +151,12 @@ class ResultView(Struct, frozen=True, omit_defaults=True, kw_only=True):
         Meta(description="what its bitwise result depends on; absent of a script"),
     ] = []
     not_finite_step: NotFiniteStep = None
+    deterministic_kernels: Annotated[
+        bool | None,
+        Meta(
+            description="whether its GPUs ran only deterministic kernels, so that no failure changed its bits; absent of a script and without GPUs"
+        ),
+    ] = None
 
 
 class TrackerView(Struct, frozen=True, kw_only=True):
@@ -419,6 +426,7 @@ def _result_view(job: Job) -> ResultView | None:
     one = job.result
     if one is None:
         return None
+    has_gpus = job.spec.script is None and job.spec.backend == "nccl"
     return ResultView(
         state_digest=one.state_digest,
         sample_digest=one.sample_digest,
@@ -437,6 +445,7 @@ def _result_view(job: Job) -> ResultView | None:
             for use in one.platforms
         ],
         not_finite_step=one.not_finite_step,
+        deterministic_kernels=is_strict(job.spec, job.arithmetic) if has_gpus else None,
     )
 
 

@@ -13,8 +13,7 @@ import socket
 import sys
 import time
 
-import torch
-
+from distroml.model.jobs.job import is_strict
 from distroml.model.reports import CHECKPOINT_ERRORS, WorkerFailure, WorkerPhase, kind_of
 from distroml.runtime.control.host_clock import host_time
 from distroml.runtime.control.messages import (
@@ -47,6 +46,7 @@ from distroml.runtime.worker.membership import Membership
 from distroml.runtime.worker.orders import Orders
 from distroml.runtime.worker.prepared import Prepared, prepare
 from distroml.runtime.worker.program_end import END_LIMIT_S, ProgramEnd
+from distroml.runtime.worker.startup.kernels import configure_torch, explaining_refusals
 from distroml.runtime.workspace.secrets import secrets_of
 from distroml.runtime.workspace.workdir.code import unpack_code
 
@@ -68,14 +68,15 @@ def main(plan: WorkerPlan, heir: socket.socket) -> int:
     Args:
         heir: where the last message is left, in case the process dies while the program ends.
     """
-    configure_torch(plan.threads)
+    strict = is_strict(plan.spec, plan.arithmetic)
+    configure_torch(plan.threads, is_strict=strict)
     stacks.install(os.environ.get("TMPDIR", "/tmp"))
     spill_to(os.path.dirname(plan.log_path))
     worker = Worker(plan)
     last: Finished | Failed
     end = ProgramEnd()
     try:
-        with explaining_ddp_leftovers():
+        with explaining_refusals(is_strict=strict), explaining_ddp_leftovers():
             last = worker.live()
         code, limit_s = 0, MOVE_LIMIT_S if worker.orders.flags & VACATE else END_LIMIT_S
     except BaseException as error:
@@ -92,14 +93,6 @@ def main(plan: WorkerPlan, heir: socket.socket) -> int:
     if worker.link.dropped_metrics:
         say(f"{worker.link.dropped_metrics} metrics were dropped: the agent did not read them")
     return code
-
-
-def configure_torch(threads: int) -> None:
-    """Configure torch for bitwise reproducible results on ``threads`` cores."""
-    torch.set_num_threads(threads)
-    torch.use_deterministic_algorithms(True, warn_only=True)
-    # else each torch.empty is filled, which costs a write of all memory it hands out
-    torch.utils.deterministic.fill_uninitialized_memory = False
 
 
 class Worker:

@@ -70,3 +70,24 @@ def test_nothing_failed_is_said_only_of_a_finite_job(
     node.apply(CancelJob(job_id="job-1", reason="enough"))
     node.reports.clear()
     assert said() == f"{none_lost}The loss was first not finite at step 11.\n"
+
+
+@pytest.mark.parametrize(
+    ("resources", "shown"),
+    [
+        ({}, None),
+        ({"gpus_per_worker": 1}, True),
+        ({"gpus_per_worker": 1, "deterministic_kernels": False}, False),
+    ],
+)
+def test_a_result_says_whether_its_kernels_were_deterministic(
+    node: MemoryNode, resources: dict[str, Any], shown: bool | None
+) -> None:
+    node.run(node.submit(resources=resources))
+    result = Result(state_digest="", step=9, epoch=0, metrics={})
+    node.apply(
+        FinishRun(
+            job_id="job-1", generation=1, status=JobStatus.COMPLETED, reason="", result=result
+        )
+    )
+    assert document(node)["result"].get("deterministic_kernels") is shown

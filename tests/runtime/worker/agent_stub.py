@@ -91,6 +91,8 @@ class StubWorker:
     """By generation."""
     waiting_s: float = 0.0
     evaluating: bool = False
+    signs_of_life: int = 0
+    """The most that it has reported."""
     needs: list[NeedCheckpoint] = field(default_factory=list)
 
     def series(self, name: str) -> dict[int, float]:
@@ -459,6 +461,7 @@ class AgentStub:
                 worker.link.sendall(encode_frame(here))
         elif isinstance(message, Progress):
             worker.waiting_s = message.waiting_s
+            worker.signs_of_life = max(worker.signs_of_life, message.signs_of_life)
             worker.evaluating = message.evaluating
             if message.marks is not None:
                 worker.marks[message.generation] = message.marks

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from distroml.errors import InvalidDataset, InvalidSpec, all_kinds
 from distroml.model import BLAMELESS, Cause, FailureKind, Job
 from distroml.model.datasets.task_jobs import REFUSED_EXIT, runs_the_program
+from distroml.spec.gpus import OTHER_KERNELS
 
 MAX_SAME_IN_A_ROW = 3
 """This many failures in a row with the same error end a run, even if it completes steps in
@@ -85,6 +86,8 @@ def fatal_reason(job: Job, cause: Cause, highest_step: int) -> str | None:
     if cause.kind is not FailureKind.ERROR or not error or not cause.traceback:
         return None
     has_trained = job.total_steps is not None
+    if error.startswith(_WRONG_SPEC) and OTHER_KERNELS in error:
+        return f"{_quoted(cause, MAX_DATA_BYTES)}; no retry can help"
     if error.startswith(_WRONG_SPEC) and not has_trained:
         return f"{_quoted(cause)}; the specification is wrong, so no retry can help"
     if _WRONG_DATA.match(error):

@@ -8,6 +8,7 @@ import pytest
 
 from distroml.model import FailureKind, JobStatus
 from distroml.model.reports import WorkerPhase
+from distroml.spec.gpus import OTHER_KERNELS
 from tests.runtime.coordinator.scenes import Scene, names, reasons
 
 
@@ -180,3 +181,10 @@ def test_a_wrong_specification_ends_the_run_at_its_first_failure(kind: str) -> N
 def test_a_specification_that_has_trained_is_right_and_one_node_is_wrong() -> None:
     scene = again(running(), "InvalidSpec: entrypoint: there is no module 'train'.", step=0)
     assert scene.job().status is JobStatus.RUNNING
+
+
+def test_a_kernel_that_torch_refuses_ends_the_run_at_once() -> None:
+    error = f"InvalidSpec: Torch has no deterministic kernel for put_; {OTHER_KERNELS}."
+    job = again(running(), error).job()
+    assert (job.status, job.failures) == (JobStatus.FAILED, 1)
+    assert OTHER_KERNELS in job.reason

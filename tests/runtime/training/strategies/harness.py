@@ -279,11 +279,14 @@ class _Run:
     def _is_given_up(self) -> bool:
         ranks = self._played.ranks
 
-        def have_left() -> bool:
-            return all(self._generation in (p.generation for p in one.parked) for one in ranks)
+        def left() -> list[bool]:
+            return [self._generation in (p.generation for p in one.parked) for one in ranks]
 
-        self._wait(lambda: have_left() or len(self._restored()) == len(ranks), "ranks to settle")
-        return have_left()
+        self._wait(lambda: any(left()) or len(self._restored()) == len(ranks), "ranks to settle")
+        if any(left()) and self._spec.backend == "nccl":
+            self._agent.abort(ranks, self._generation)
+        self._wait(lambda: all(left()) or len(self._restored()) == len(ranks), "ranks to settle")
+        return all(left())
 
     def _restored(self) -> list[tuple[str, int]]:
         marks = (one.marks.get(self._generation) for one in self._played.ranks)

@@ -116,7 +116,8 @@ class DeviceGroup(Group):
         self._is_watched = True
         # Two ranks connect at their first message, which would block the training thread if one of them had died.
         sent, came = torch.zeros(2, self.world_size, device=self._device)
-        self.all_to_all(came, sent, [1] * self.world_size, [1] * self.world_size)
+        ones = [1] * self.world_size
+        self._put("connecting GPUs", lambda: self._line.all_to_all_single(came, sent, ones, ones))
         self._finish()
 
     def drain(self) -> None:
@@ -152,7 +153,7 @@ class DeviceGroup(Group):
     def _error(self) -> str:
         try:
             kind = torch_compat.backend_of(self._line, self._device).get_error().name
-        except RuntimeError:  # a backend that does not tell
+        except (AttributeError, RuntimeError):  # only NCCL's backend tells
             return ""
         return "" if kind == "SUCCESS" else f"{kind}; the log of rank {self.rank} has the details"
 
