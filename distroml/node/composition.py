@@ -10,6 +10,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import time
 from collections import ChainMap
 from collections.abc import Collection
@@ -25,11 +26,13 @@ from distroml.errors import Unavailable
 from distroml.http.app import HttpServer
 from distroml.model import Event
 from distroml.model.commands import Entry, Outcome, first_entry
+from distroml.model.nodes.gpus import Gpu
 from distroml.model.reports import NodeReport
 from distroml.node.condition import SelfCheck
 from distroml.node.config.checked import (
     NodeConfig,
     detector_settings,
+    gpu_check_command,
     raft_settings,
     reconciler_settings,
 )
@@ -38,6 +41,7 @@ from distroml.node.disaster_recovery.unlisted import Unlisted
 from distroml.node.divergence import Agreement
 from distroml.node.exits import NodeBroken
 from distroml.node.features.accounts import NodeAccounts
+from distroml.node.features.gpus import NodeGpus
 from distroml.node.features.isolation import isolate
 from distroml.node.features.tracking import tracking_sources
 from distroml.node.notices.service import Notices
@@ -46,6 +50,8 @@ from distroml.node.services.api import NodeServices
 from distroml.node.services.checkpoint_files import CheckpointFiles
 from distroml.node.services.datasets import NodeDatasets
 from distroml.node.services.parts import Parts
+from distroml.runtime.accelerators.discovery import GpuDiscovery
+from distroml.runtime.accelerators.health.service import GpuHealth
 from distroml.runtime.agent.assignment import SupervisorSettings
 from distroml.runtime.agent.barrier_relay import BarrierRelay
 from distroml.runtime.agent.history_sink import HistoryWriter
@@ -70,6 +76,7 @@ from distroml.runtime.integrations.webhooks.notifier import Notifier
 from distroml.runtime.storage.blobs.service import Blobs
 from distroml.runtime.storage.stores.opening import Stores
 from distroml.runtime.workspace.environments.inventory import InventoryCache
+from distroml.runtime.workspace.secrets import without_secrets
 from distroml.runtime.workspace.workdir.service import FolderService
 
 if TYPE_CHECKING:
@@ -82,7 +89,10 @@ CONFIRM_TIMEOUT_S = 5.0
 class Composition:
     """The parts of one node, and how they hear of each other."""
 
-    def __init__(self, config: NodeConfig, incarnation: int) -> None:
+    def __init__(
+        self, config: NodeConfig, incarnation: int, discovery: GpuDiscovery | None = None
+    ) -> None:
+        discovery = discovery or GpuDiscovery(os.environ)
         self.config = config
         self.incarnation = incarnation
         self._changed_locally = False
@@ -127,6 +137,22 @@ class Composition:
         )
         self.registration = Registration(
             config, incarnation, raft=self.raft, replica=self.replica, proposer=self.proposer
+        )
+        self.gpus = NodeGpus(
+            discovery,
+            node=config.name,
+            incarnation=incarnation,
+            state=lambda: self.replica.state,
+            proposer=self.proposer,
+        )
+        self.gpu_health = GpuHealth(
+            config.name,
+            discovery,
+            gpus=self._own_gpus,
+            propose=self.proposer.propose,
+            environ=without_secrets(os.environ),
+            limit_s=settings.gpu_probe_timeout_ms / 1000,
+            site_command=gpu_check_command(settings),
         )
         self.observations = Observations(
             name=config.name,
@@ -184,6 +210,7 @@ class Composition:
             stores=config.stores,
             secrets_dir=config.secrets_dir,
             worker_threads=settings.worker_threads,
+            unrequested_gpus=settings.unrequested_gpus,
         )
         stores = Stores(self.copies.store, config.stores)
         self.blobs = Blobs(
@@ -272,7 +299,8 @@ class Composition:
                 workers_since=lambda: self.supervisor.workers_since,
                 state_digest=lambda: self.agreement.comparison.newest,
                 reach=self.doors.reach,
-                inventory=inventory.current,
+                inventory=lambda: self.gpus.counted(inventory.current()),
+                gpus=lambda: discovery.readings,
                 notice_s=self.notices.left_s,
                 data_cache_bytes=config.data_cache_bytes,
                 must_reserve=lambda: must_reserve(
@@ -395,8 +423,12 @@ class Composition:
         self.replica.listen(self.coordinator.on_applied)
         self.raft.on_role(lambda status: self._on_role())
 
+    def _own_gpus(self) -> tuple[Gpu, ...]:
+        node = self.replica.state.nodes.get(self.config.name) if self.registration.done else None
+        return (node and node.gpus) or ()
+
     def _warm(self) -> bool:
-        return self.supervisor.ready or self.config.slots == 0
+        return (self.supervisor.ready and self.gpus.settled) or self.config.slots == 0
 
     # --- wiring: note and wake, never block ---
 
@@ -407,6 +439,8 @@ class Composition:
             return  # a job that has just entered the queue concerns only the coordinator
         self.links.require(self.replica.state.level)
         self.registration.on_applied()
+        self.gpus.check()
+        self.gpu_health.check()
         self.observations.registered(self.replica.state.nodes)
         self.agreement.comparison.keep(self.replica.state.nodes)
         self._converge_due.set()
@@ -431,6 +465,8 @@ class Composition:
     def _on_registered(self) -> None:
         """The state has all that was acknowledged before this node began."""
         self.accounts.kick()
+        self.gpus.check()
+        self.gpu_health.check()
         self.unlisted.history(self.replica.state)
         self.replicator.sweep()
         self._converge_due.set()

@@ -14,6 +14,10 @@ if TYPE_CHECKING:
 VISIBLE_GPUS: Final = "CUDA_VISIBLE_DEVICES"
 OTHER_KERNELS: Final = "set resources.deterministic_kernels to false"
 """The way out that a worker names when torch refuses a kernel, and by which the coordinator knows that error."""
+NO_GPUS_ASKED: Final = (
+    "This job asks for no GPU, so it may see none of the cluster's. Give each worker one with --gpus-per-worker 1, or "
+    "say that it needs none with --gpus-per-worker 0."
+)
 
 
 def check_gpus(spec: JobSpec) -> None:
