@@ -22,6 +22,7 @@ from typing import Any
 
 import torch
 import torch.distributed as c10d
+from torch.overrides import TorchFunctionMode
 
 from distroml.errors import DistroMLError, InvalidSpec
 from distroml.runtime.accelerators.vendors import Vendor, vendor_of
@@ -137,13 +138,53 @@ def _lock(path: Path) -> bool:
 
 def moved(batch: Any, device: torch.device) -> Any:
     """Move everything movable in ``batch`` to ``device``, through tuples, lists and mappings of any
-    depth."""
+    depth.
+
+    The host does not wait: tensors are pinned and travel on a stream of their own, beside what the device still computes.
+    """
     if device == CPU:
         return batch
+    with _Uploads(device):
+        return _moved(batch, device)
+
+
+class _Uploads(TorchFunctionMode):
+    """Takes over ``tensor.to(device)``, also where a batch's own ``to`` calls it."""
+
+    def __init__(self, device: torch.device) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]
+        self._device = device
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        kwargs = kwargs or {}
+        if func is torch.Tensor.to and _can_be_pinned(args[0]):
+            options = {name: one for name, one in kwargs.items() if name != "non_blocking"}
+            given = [*args[1:], *options.values()]
+            if len(given) == 1 and given[0] is self._device:
+                return self._upload(args[0])
+        return func(*args, **kwargs)
+
+    def _upload(self, values: torch.Tensor) -> torch.Tensor:
+        # A copy even of pinned memory: a loader may fill that again while the device reads it.
+        pinned = torch.empty_like(values, pin_memory=True).copy_(values)
+        computing, side = torch.accelerator.current_stream(), _stream_of(self._device, "batches")
+        with _current(side):
+            there = pinned.to(self._device, non_blocking=True)
+        computing.wait_stream(side)
+        there.record_stream(computing)  # or the next upload could get its memory too early
+        return there
+
+
+def _can_be_pinned(values: torch.Tensor) -> bool:
+    is_dense = values.layout == torch.strided and not (values.is_nested or values.is_quantized)
+    return type(values) is torch.Tensor and values.is_cpu and is_dense and not values.requires_grad
+
+
+def _moved(batch: Any, device: torch.device) -> Any:
     if callable(getattr(batch, "to", None)):  # tensors, packed sequences, graphs, encodings
         return batch.to(device)
     if isinstance(batch, Mapping):
-        there = {key: moved(value, device) for key, value in batch.items()}
+        there = {key: _moved(value, device) for key, value in batch.items()}
         if not isinstance(batch, MutableMapping):
             return there
         like = copy.copy(batch)
@@ -151,9 +192,9 @@ def moved(batch: Any, device: torch.device) -> Any:
             like[key] = value
         return like
     if isinstance(batch, tuple) and hasattr(batch, "_fields"):
-        return type(batch)(*(moved(value, device) for value in batch))
+        return type(batch)(*(_moved(value, device) for value in batch))
     if isinstance(batch, (tuple, list)):
-        return type(batch)(moved(value, device) for value in batch)
+        return type(batch)(_moved(value, device) for value in batch)
     return batch
 
 
@@ -165,7 +206,7 @@ class Stream:
 
     def __init__(self, device: torch.device) -> None:
         self._device = device
-        self._stream = None if device == CPU else _stream_of(device)
+        self._stream = None if device == CPU else _stream_of(device, "exchanges")
 
     def enter_thread(self) -> None:
         """To be called first in each thread that uses it: each has its own current device."""
@@ -187,7 +228,7 @@ class Stream:
         if self._stream is None or mark is None:
             yield
             return
-        with self._stream:
+        with _current(self._stream):
             self._stream.wait_event(mark)
             yield
 
@@ -206,6 +247,17 @@ def has_finished(stream: torch.Stream, timeout_s: float) -> bool:
     return True
 
 
+@contextmanager
+def _current(stream: torch.Stream) -> Iterator[None]:
+    """Not ``with stream``: that keeps the former stream in the object, which threads share."""
+    former = torch.accelerator.current_stream()
+    torch.accelerator.set_stream(stream)
+    try:
+        yield
+    finally:
+        torch.accelerator.set_stream(former)
+
+
 @cache
-def _stream_of(device: torch.device) -> torch.Stream:
+def _stream_of(device: torch.device, purpose: str) -> torch.Stream:
     return torch.Stream(device)

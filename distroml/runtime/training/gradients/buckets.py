@@ -6,6 +6,7 @@ gradients of different shards must not be added before those of lower shards on 
 
 from __future__ import annotations
 
+import math
 import sys
 from collections.abc import Iterable
 
@@ -93,12 +94,17 @@ class Bucket:
 
     def mark(self, value: float) -> None:
         """Set the element beyond the gradients, whose sum is ``marked``."""
-        self.arrived[:, self.count - 1] = value
+        self.arrived[:, self.count - 1].fill_(value)
 
     @property
-    def marked(self) -> float:
+    def marked(self) -> Tensor:
         """Sum over all shards of the element after the gradients."""
-        return float(self.rows[0, self.count - 1])
+        return self.rows[0, self.count - 1]
+
+    def largest(self) -> Tensor:
+        """The largest magnitude in the sum; NaN if it has one."""
+        largest: Tensor = torch.linalg.vector_norm(self.rows[0, : self.count], math.inf)
+        return largest
 
     def _view(self, row: Tensor, place: int) -> Tensor:
         parameter, (begin, end) = self.parameters[place], self._spans[place]

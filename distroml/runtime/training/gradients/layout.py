@@ -56,8 +56,9 @@ class GradientLayout:
         self.sum: BucketSum = FastSum(line, shards) if fast else self.ordered
         self.stream = Stream(self.buckets[0].rows.device if self.buckets else CPU)
         small = [bucket for bucket in self.buckets if bucket.size_bytes <= SMALL_BYTES]
-        self.carrier = small[0] if small and carries and shards.world_size > 1 else None
-        """The bucket that carries a step's notes."""
+        carries = carries and shards.world_size > 1 and not self.stream.is_beside
+        self.carrier = small[0] if small and carries else None
+        """The bucket that carries a step's notes; none of an accelerator, which the host would have to wait for."""
         self.parameters = [one for bucket in self.buckets for one in bucket.parameters]
         self.places = [
             (number, place)

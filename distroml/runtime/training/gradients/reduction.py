@@ -89,14 +89,15 @@ class OrderedSum:
         copies = self._memory(bucket, "copies", world * shards.most * width, torch.uint8)
         packed = copies[: shards.most * width].view(-1, width)
         for place in range(len(shards.mine)):
-            packed[place, :note_bytes].copy_(notes[place])
+            if note_bytes:
+                packed[place, :note_bytes].copy_(notes[place])
             row = bucket.rows[place, : bucket.count]
             packed[place, note_bytes:end].copy_(row.view(torch.uint8))
         gathered = self._memory(bucket, "gathered", copies.numel(), torch.uint8)
         self._short_line.all_gather_into(gathered, _first_for_all(copies.view(world, -1)))
         rows = gathered.view(-1, width)
         if not shards.is_one_to_one:
-            rows = rows[shards.padded_rows]
+            rows = _picked(rows, shards.padded_rows)
         values = rows[:, note_bytes:end].view(bucket.rows.dtype)
         bucket.rows[0, : bucket.count].copy_(_add_in_order(values))
         return rows[:, :note_bytes]
@@ -150,6 +151,11 @@ class FastSum:
             self._line.all_reduce(own)
         elif bucket.size_bytes <= BUCKET_BYTES:
             self._of_ranks.reduce(bucket)
+
+
+def _picked(rows: Tensor, indices: list[int]) -> Tensor:
+    """An accelerator would have the host wait while it gets the indices."""
+    return rows[indices] if rows.is_cpu else torch.stack([rows[index] for index in indices])
 
 
 def _first_for_all(rows: Tensor) -> Tensor:

@@ -11,8 +11,10 @@ model, which users freeze, unfreeze and change while they train.
 
 from __future__ import annotations
 
+import math
 import time
-from contextlib import nullcontext
+from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
 
 import torch
@@ -21,6 +23,7 @@ from torch import Tensor, nn
 from distroml.errors import DistroMLError
 from distroml.runtime.training.communication.backends.gloo import COLLECTIVE_TIMEOUT_S, RankGroup
 from distroml.runtime.training.communication.logical_shards import LogicalShards
+from distroml.runtime.training.communication.staging import Readback
 from distroml.runtime.training.gradients.buckets import Bucket
 from distroml.runtime.training.gradients.layout import Compressing, GradientLayout
 from distroml.runtime.training.gradients.reduction import Line
@@ -31,12 +34,21 @@ MAX_LAYOUTS = 4
 """Most layouts that are kept. Two competing networks freeze each other in turn, several times per step."""
 
 
+@dataclass
+class Magnitude:
+    """What the host knows of the newest summed gradients without asking their device."""
+
+    bound: float | None = None
+    """No smaller than their norm; not finite exactly if one of them is not. None: not measured."""
+
+
 class GradientSync:
     """Exchanges the gradients of one model among the ranks of one generation.
 
     Args:
         reduction: ``deterministic`` or ``fast``.
         line: exchanges the buckets; None: the group does, as everything else.
+        magnitude: gets that of the sums on an accelerator, with the wait for them.
     """
 
     def __init__(
@@ -47,10 +59,13 @@ class GradientSync:
         reduction: str,
         line: Line | None = None,
         compressor: Compressing | None = None,
+        magnitude: Magnitude | None = None,
     ) -> None:
         self._trained, self._group, self._shards = trained, group, shards
         self._line: Line = line or group
-        self._compressor = compressor
+        self._compressor, self._magnitude = compressor, magnitude
+        self.wait_for_backward: Callable[[], None] = _wait_for_current_stream
+        """Called on an accelerator once all of the rank's parts are queued; returns when they are computed."""
         self._fast = reduction == "fast"
         self.waited_s = 0.0
         """For how long the step loop has waited for others in all."""
@@ -246,17 +261,16 @@ class GradientSync:
             layout.usual = [max(1, times) for times in self._arrived]
         has_unused = self._has_samples and not all(self._used)
         layout.buckets[-1].mark(float(has_unused))
-        for bucket in layout.buckets[self._next : -1]:
+        for bucket in layout.buckets[self._next : None if layout.stream.is_beside else -1]:
             self._submit(bucket)
         self._next = len(layout.buckets)
         if layout.stream.is_beside:
-            # This rank's own GPU work must not count as waiting.
-            torch.accelerator.current_stream().synchronize()
+            self.wait_for_backward()  # this rank's own work must not count as waiting
         began_s = time.monotonic()
-        with self._group.waiting() if layout.stream.is_beside else nullcontext():
-            self._exchange_the_rest()
-        somewhere = self._used_anywhere() if layout.buckets[-1].marked else None
+        marked = self._wait_for_device() if layout.stream.is_beside else self._exchange_the_rest()
+        # An aborted collective ends with garbage, which must not decide anything or become a gradient.
         self._group.check()
+        somewhere = self._used_anywhere() if marked else None
         self.waited_s += time.monotonic() - began_s
         for index, parameter in enumerate(layout.parameters):
             if somewhere is None or somewhere[index]:
@@ -267,18 +281,37 @@ class GradientSync:
             if gradient is not None:
                 layout.parameters[index].grad = gradient.to_sparse(1)
 
-    def _exchange_the_rest(self) -> None:
+    def _exchange_the_rest(self) -> bool:
+        """Returns whether some rank has parameters without a gradient."""
+        self._drain()
+        last = self._layout.buckets[-1]
+        self._reduce(last, None)  # no computation is left to overlap with
+        return bool(last.marked)
+
+    def _wait_for_device(self) -> bool:
+        """As ``_exchange_the_rest``, where all buckets were submitted: one wait for the sums and what the host needs of them."""
+        buckets, stream = self._layout.buckets, self._layout.stream
+        with self._group.waiting():
+            self._drain()
+            with stream.after(stream.mark()):
+                largest = [one.largest() for one in buckets if self._magnitude is not None]
+                marked, *largest = Readback(buckets[-1].rows.device).request(
+                    [buckets[-1].marked, *largest]
+                )
+            if not stream.finish(self._group.timeout_s):
+                raise self._group.break_off(
+                    "the exchange of gradients", f"timed out after {self._group.timeout_s:g} s"
+                )
+        if self._magnitude is not None:
+            pairs = zip(largest, buckets, strict=True)
+            self._magnitude.bound = sum(float(most) * math.sqrt(one.count) for most, one in pairs)
+        return bool(marked)
+
+    def _drain(self) -> None:
         if self._thread is not None:
             self._thread.drain()
             if self._thread.failure is not None:
                 raise self._thread.failure
-        # No computation is left to overlap with.
-        stream = self._layout.stream
-        self._reduce(self._layout.buckets[-1], stream.mark())
-        if not stream.finish(self._group.timeout_s):
-            raise self._group.break_off(
-                "the exchange of gradients", f"timed out after {self._group.timeout_s:g} s"
-            )
 
     def _submit(self, bucket: Bucket) -> None:
         stream = self._layout.stream
@@ -299,6 +332,10 @@ class GradientSync:
         gathered = self._group.all_gather(torch.tensor(self._used))
         anywhere: list[bool] = gathered.any(dim=0).tolist()
         return anywhere
+
+
+def _wait_for_current_stream() -> None:
+    torch.accelerator.current_stream().synchronize()
 
 
 def checked_gradient(parameter: nn.Parameter, *, expected: bool) -> Tensor:

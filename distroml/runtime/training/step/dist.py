@@ -8,11 +8,14 @@ the rest back.
 A rank may have several parts of a batch to compute: several logical shards (fewer ranks than the job asked for), or one in
 ``accumulate`` parts. ``train_step`` runs once for each: all but the last end at ``backward``, by ``ShardDone``, and the last
 one continues with the gradients of all.
+
+On an accelerator the host queues all parts without looking at their losses, and then reads all that their notes need at once.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
@@ -26,7 +29,9 @@ from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.communication.device import CPU
 from distroml.runtime.training.communication.exchanges import Exchanges
 from distroml.runtime.training.communication.logical_shards import LogicalShards
+from distroml.runtime.training.communication.staging import Readback
 from distroml.runtime.training.gradients.reduction import Line
+from distroml.runtime.training.gradients.sync import GradientSync
 from distroml.runtime.training.gradients.trained_parameters import TrainedParameters
 from distroml.runtime.training.state.changes.places import places_of
 from distroml.runtime.training.state.precision import LossScale, at_full_precision
@@ -34,7 +39,7 @@ from distroml.runtime.training.state.seeding import seed_all
 from distroml.runtime.training.state.train_state import TrainState
 from distroml.runtime.training.step import checks
 from distroml.runtime.training.step.accumulation import KeptGradients
-from distroml.runtime.training.step.metrics import as_metrics
+from distroml.runtime.training.step.metrics import as_metrics, requested
 from distroml.runtime.training.step.notes import BUSY as BUSY
 from distroml.runtime.training.step.notes import ShardNote, StepTotals
 from distroml.runtime.training.step.open_step import CALLED, SKIPPED, NoteRows, OpenStep
@@ -44,13 +49,15 @@ from distroml.runtime.training.step.rules import GradientExchange, StepRules
 from distroml.runtime.training.step.running_stats import RunningStatistics
 from distroml.runtime.training.step.scaled_loss import remember_scaling, unscaled
 from distroml.runtime.training.step.stop_request import EARLY_STOP, StepWithdrawn
-from distroml.runtime.training.step.weighting.shares import OF_A_SUM, Share, by_samples, share_of
-from distroml.runtime.training.step.weighting.units import Weights, has_parts, weight_of
+from distroml.runtime.training.step.weighting.queued import QueuedShare, queue_share, zeroed_if
+from distroml.runtime.training.step.weighting.shares import OF_A_SUM, Share, by_samples
+from distroml.runtime.training.step.weighting.units import Weights, has_parts, weighted
 from distroml.spec import JobSpec
 
 if TYPE_CHECKING:
     from distroml.runtime.control.worker_side.barriers import WorkerBarriers
     from distroml.runtime.training.batches.indexed import LocalBatch
+    from distroml.runtime.training.communication.backends.pending import Pending
 
 STOP, MOVE, VACATE = 1, 2, 4
 """Flags that reach all ranks with the next step: end after it; leave this generation after it; end after it with a
@@ -127,6 +134,8 @@ class Dist(Exchanges):
         self.counted = 0.0
         """What the loss of the last ``backward`` was a mean over."""
         self._remarks: set[str] = set()
+        self._readback = Readback(device)
+        self._sent_notes: Pending | None = None
 
     def attach(
         self,
@@ -158,7 +167,9 @@ class Dist(Exchanges):
         self._may_shrink = spec.resources.fewest < spec.resources.workers
         self._trained = TrainedParameters({"": state.model, **(also or {})})
         self._known = self._trained.modules
-        self._statistics = RunningStatistics(self._trained.modules, places_of(state.model))
+        self._statistics = RunningStatistics(
+            self._trained.modules, places_of(state.model), self._readback
+        )
         self._notes = NoteRows(self.shards, self._statistics)
         self._rules = strategy or StepRules(spec)
         self._watch = OptimizerWatch(knobs.clip_norm, self.device.type, self._rules.clip)
@@ -166,6 +177,8 @@ class Dist(Exchanges):
             state, self._trained, optimizers, self._watch, shared=self.shards.count > 1
         )
         self._sync = self._rules.exchange(self._trained, self._group, self.shards, line)
+        if isinstance(self._sync, GradientSync) and self._readback.defers:
+            self._sync.wait_for_backward = self._after_backward
         self._is_attached = True
 
     def close(self) -> None:
@@ -174,6 +187,7 @@ class Dist(Exchanges):
             return
         self._is_attached = False
         self._current = None  # a broken step refers to the loop: a cycle that has all buckets
+        self._readback.discard()
         self._watch.close()
         self._gradients.close()
         if self._sync is not None:
@@ -223,8 +237,9 @@ class Dist(Exchanges):
                 step.notes[step.place].parameters = self._trained.fingerprint()
         if count is not None and arithmetic.is_first():
             metrics["count"] = count
-        share = share_of(loss, step.count if count is None else count, self.samples, step.batch)
-        self._take_note(float(unscaled(loss)), as_metrics(metrics, "dist.backward"), share)
+        count_of_loss = step.count if count is None else count
+        share = queue_share(loss, count_of_loss, self.samples, step.batch, self._readback)
+        self._take_note(unscaled(loss), metrics, share)
         if step.place == 0 and not step.adding:
             step.kept = self._gradients.set_aside()
         self._rules.before_backward(step.state, loss)
@@ -235,7 +250,7 @@ class Dist(Exchanges):
         totals = self._read_notes(rows)
         excess = self._weights.excess(step.calls - 1, totals.counted, totals.samples)
         self._rules.normalize(self._trained.all, excess if self._has_parts else 1.0)
-        self._remark_on(share, excess)
+        self._remark_on(step.share, excess)
         if self._scale is not None:
             self._rules.scale_down(self._trained.all, self._scale)
         self._gradients.add(step.kept)
@@ -271,6 +286,7 @@ class Dist(Exchanges):
                 the last moment at which it can still be exchanged.
         """
         self.step, self._scale = state.step, state.loss_scale
+        self._readback.discard()
         self._follow_the_model()
         if self._trained.modules is not self._known:
             self._known = self._trained.modules
@@ -326,8 +342,8 @@ class Dist(Exchanges):
         if step.calls > 0:
             return
         step.flags |= SKIPPED
-        share = by_samples(self.samples)
-        self._take_note(0.0 if loss is None else float(loss), {}, share)
+        share = QueuedShare.of(by_samples(self.samples))
+        self._take_note(0.0 if loss is None else loss, {}, share)
         # Do the same exchange as ranks that called backward, or the collectives would be
         # mismatched.
         kept = self._gradients.set_aside()
@@ -382,6 +398,7 @@ class Dist(Exchanges):
     def roll_back(self, state: TrainState) -> None:
         """Undo what a step changed that ended before the optimizer ran."""
         if self._current is not None:
+            self._readback.discard()
             self._undo_forward(state)
             self._gradients.put_back(state)
 
@@ -395,37 +412,61 @@ class Dist(Exchanges):
 
     # --- gradients ---------------------------------------------------------------------------------------------
 
-    def _exchange(self, loss: Tensor | None, step: OpenStep, share: Share) -> Tensor | None:
+    def _exchange(self, loss: Tensor | None, step: OpenStep, share: QueuedShare) -> Tensor | None:
         """Run backward. After the rank's last part, also exchange, and return the notes of all
         shards."""
         if loss is not None and self._scale is not None:
             loss = loss.float() * self._scale.scale
-        packed, call = self._notes.packed, max(0, step.calls - 1)
+        call = max(0, step.calls - 1)
         if self._weights.needs_unit(call):
             self._agree_on_unit(share)
-        unit = self._weights.unit(call) if self._has_parts else None
-        weight = weight_of(share, unit, self.batch_samples)
+        if isinstance(share.is_void, Tensor) and not self._has_parts:
+            self._read_back()  # as in a plain loop, such a batch then has no gradients at all
+            share = QueuedShare.of(share.read())
         if self._sync is None:
-            if loss is not None and not (self.samples and share.is_void):
-                loss.backward()
-            alone = self.shards.count == 1
-            return packed if alone else self._notes.by_shard(self._group.all_gather(packed))
+            return self._backward_alone(None if self.samples and share.is_void else loss)
         riding = step.last and self._sync.carries_notes
-        pending = self._group.all_gather_async(packed) if step.last and not riding else None
-        rows = self._sync.backward(
-            None if loss is None else loss * weight,
-            step.place,
-            silent=loss is None or share.is_void,
-            adding=step.adding,
-            last=step.last,
-            notes=packed if riding else None,
-        )
-        return rows if pending is None else self._notes.by_shard(pending.wait())
+        self._sent_notes = None
+        if riding:
+            self._read_back()
+        elif step.last and not self._readback.defers:
+            self._send_notes()
+        with self._without_void(share, step):
+            rows = self._sync.backward(
+                None if loss is None else self._weighted(loss, share, call),
+                step.place,
+                silent=loss is None or share.is_void is True,
+                adding=step.adding,
+                last=step.last,
+                notes=self._notes.packed if riding else None,
+            )
+        if riding or not step.last:
+            return rows
+        return self._notes.by_shard((self._sent_notes or self._send_notes()).wait())
 
-    def _agree_on_unit(self, share: Share) -> None:
+    def _backward_alone(self, loss: Tensor | None) -> Tensor:
+        if loss is not None:
+            loss.backward()
+        self._read_back()
+        packed, alone = self._notes.packed, self.shards.count == 1
+        return packed if alone else self._notes.by_shard(self._group.all_gather(packed))
+
+    def _weighted(self, loss: Tensor, share: QueuedShare, call: int) -> Tensor:
+        if not self._has_parts:
+            return loss * (self.samples / self.batch_samples)
+        return weighted(loss, share.counted, self._weights.unit(call), self.batch_samples)
+
+    def _without_void(self, share: QueuedShare, step: OpenStep) -> AbstractContextManager[None]:
+        if not isinstance(share.is_void, Tensor):
+            return nullcontext()
+        return zeroed_if(share.is_void, self._trained.all, adding=step.adding)
+
+    def _agree_on_unit(self, share: QueuedShare) -> None:
         if self.before_exchange is not None:
             self.before_exchange()
-        self._weights.agree(share)
+        if isinstance(share.counted, Tensor):
+            self._read_back()
+        self._weights.agree(share.read())
 
     def _remark_on(self, share: Share, excess: float) -> None:
         """Log once what was assumed of the loss, where it makes a difference."""
@@ -454,12 +495,37 @@ class Dist(Exchanges):
             raise RuntimeError("no step is in progress")
         return self._current
 
-    def _take_note(self, loss: float, metrics: dict[str, float], share: Share) -> None:
-        step = self._step()
-        step.count_part(loss, metrics, share)
-        self.counted = share.counted
-        self._notes.write(step, self.waited_s)
-        self.busy = bool(step.flags & BUSY)
+    def _take_note(
+        self, loss: Tensor | float, metrics: Mapping[str, Any], share: QueuedShare
+    ) -> None:
+        """Add the present part to its shard's note, as soon as the host has its numbers."""
+        step, readback = self._step(), self._readback
+        place, last = step.place, step.last
+        loss, metrics = requested({"loss": loss}, readback)["loss"], requested(metrics, readback)
+        self._statistics.end_part()
+        statistics = self._statistics.request()
+
+        def write() -> None:
+            numbers = float(loss), as_metrics(metrics, "dist.backward")
+            step.count_part(place, *numbers, share.read(), last=last)
+            self.counted, self.busy = step.share.counted, bool(step.flags & BUSY)
+            self._notes.write(step, place, statistics, self.waited_s)
+
+        readback.then(write)
+
+    def _read_back(self) -> None:
+        """Complete the notes of all parts so far."""
+        self._readback.wait(self._group.check)
+
+    def _after_backward(self) -> None:
+        """One wait both for the notes and for this rank's own work, while the last gradients are on their way."""
+        self._readback.wait(self._group.check, for_all=True)
+        self._send_notes()
+
+    def _send_notes(self) -> Pending:
+        self._read_back()
+        self._sent_notes = self._group.all_gather_async(self._notes.packed)
+        return self._sent_notes
 
     def _read_notes(self, rows: Tensor | None) -> StepTotals:
         """Compute the step's totals and the model's running statistics from the notes of all shards."""

@@ -5,8 +5,12 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+import torch
+from torch import Tensor
+
 from distroml.errors import DistroMLError
 from distroml.runtime.control.messages import MAX_METRIC_NAME_CHARS
+from distroml.runtime.training.communication.staging import Readback
 
 MAX_SHOWN_CHARS = 100
 
@@ -27,7 +31,7 @@ def as_metrics(values: object, giver: str) -> dict[str, float]:
             f"{giver} must return a dict of metrics, not a {type(values).__name__}."
         )
     metrics = {}
-    for name, value in values.items():
+    for name, value in requested(values, Readback()).items():
         if not isinstance(name, str):
             raise DistroMLError(f"{giver} gave a metric the name {name!r}; names are strings.")
         shown = (
@@ -35,6 +39,22 @@ def as_metrics(values: object, giver: str) -> dict[str, float]:
         )  # it is sent as UTF-8
         metrics[shown] = _as_float(value, name, giver)
     return metrics
+
+
+def requested(values: Mapping[str, Any], readback: Readback) -> Mapping[str, Any]:
+    """``values`` with copies on the host of the tensors that are one number; see ``Readback.request``."""
+    tensors = {
+        name: one
+        for name, one in values.items()
+        if isinstance(one, Tensor) and (readback.defers or not one.is_cpu) and _is_one_number(one)
+    }
+    if not tensors:
+        return values
+    return {**values, **dict(zip(tensors, readback.request([*tensors.values()]), strict=True))}
+
+
+def _is_one_number(value: Tensor) -> bool:
+    return value.numel() == 1 and value.layout == torch.strided and not value.is_meta
 
 
 def first_of(metrics: dict[str, float], count: int) -> dict[str, float]:

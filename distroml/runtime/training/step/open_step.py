@@ -62,17 +62,21 @@ class OpenStep:
     """The present part."""
     count: object = None
     """What the adapter's ``loss_count`` returns for it."""
+    share: Share = Share(0, 0.0)
+    """Of the newest part that was counted."""
 
-    def count_part(self, loss: float, metrics: dict[str, float], share: Share) -> None:
+    def count_part(
+        self, place: int, loss: float, metrics: dict[str, float], share: Share, *, last: bool
+    ) -> None:
         """Add a part to its shard's note. With the last one, ask whether this rank could save after the step."""
-        note = self.notes[self.place]
+        note, self.share = self.notes[place], share
         note.add(loss, metrics, share)
         if set(note.sums) != set(self.notes[0].sums):
             raise DistroMLError(
                 "dist.backward was given different metrics for the shards of a batch: "
                 f"{sorted(note.sums)}, {sorted(self.notes[0].sums)}"
             )
-        if self.last:
+        if last:
             request = self.ready()
             self.flags = self.flags & ~BUSY | BUSY * (request is None)
             self.save_request = request or 0
@@ -86,15 +90,17 @@ class NoteRows:
         self.packed = torch.empty((0, 0), dtype=torch.uint8)
         """This rank's rows."""
 
-    def write(self, step: OpenStep, waited_s: float) -> None:
-        """Pack what the other ranks should know of the present shard."""
-        note = step.notes[step.place]
+    def write(
+        self, step: OpenStep, place: int, statistics: Sequence[Tensor], waited_s: float
+    ) -> None:
+        """Pack what the other ranks should know of the shard at ``place``."""
+        note = step.notes[place]
         note_bytes = step_notes.size_of(note)
         end = note_bytes + self._statistics.size_bytes
         shape = (self._shards.most, -(-end // ALIGNMENT) * ALIGNMENT)
         if self.packed.shape != shape:
             self.packed = torch.zeros(shape, dtype=torch.uint8)
-        row = self.packed[step.place]
+        row = self.packed[place]
         step_notes.write(
             note,
             row[:note_bytes],
@@ -104,8 +110,7 @@ class NoteRows:
             waited_s=waited_s,
             save_request=step.save_request,
         )
-        self._statistics.end_part()
-        self._statistics.pack(row[note_bytes:end])
+        self._statistics.pack(row[note_bytes:end], statistics)
 
     def by_shard(self, gathered: Tensor) -> Tensor:
         """Rows of all ranks, [world_size, most, width], as rows of all shards."""

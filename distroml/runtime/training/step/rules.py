@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable
 from typing import Protocol
 
+import torch
 from torch import Tensor, nn
 
 from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.communication.logical_shards import LogicalShards
 from distroml.runtime.training.gradients.reduction import Line
-from distroml.runtime.training.gradients.sync import GradientSync
+from distroml.runtime.training.gradients.sync import GradientSync, Magnitude
 from distroml.runtime.training.gradients.trained_parameters import TrainedParameters
 from distroml.runtime.training.state.precision import LossScale
 from distroml.runtime.training.state.train_state import TrainState
@@ -48,6 +50,7 @@ class StepRules:
 
     def __init__(self, spec: JobSpec) -> None:
         self.spec = spec
+        self._magnitude = Magnitude()
 
     def exchange(
         self, trained: TrainedParameters, group: RankGroup, shards: LogicalShards, line: Line | None
@@ -55,7 +58,10 @@ class StepRules:
         """What adds up gradients in this generation; None: there is nothing to add."""
         if shards.count == 1 and self.spec.hyperparameters.accumulate == 1:
             return None
-        return GradientSync(trained, group, shards, self.spec.distributed.reduction, line)
+        magnitude = self._magnitude if self.spec.precision == "fp16" else None
+        return GradientSync(
+            trained, group, shards, self.spec.distributed.reduction, line, magnitude=magnitude
+        )
 
     def begin_step(self) -> None:
         """``train_step`` is about to run for the rank's first part of a batch."""
@@ -68,6 +74,8 @@ class StepRules:
         for parameter in parameters if excess != 1 else ():
             if parameter.grad is not None:
                 parameter.grad.div_(excess)
+        if self._magnitude.bound is not None:
+            self._magnitude.bound /= excess
 
     def scale_down(self, parameters: Iterable[nn.Parameter], scale: LossScale) -> None:
         """Undo the scale of the loss; gradients that overflowed are dropped, so that no optimizer uses them."""
@@ -75,11 +83,22 @@ class StepRules:
         gradients = [one.grad for one in with_gradient if one.grad is not None]
         for gradient in gradients:
             gradient.div_(scale.scale)
-        finite = bool(norm_of(gradients).isfinite())
+        finite = self._have_finite_norm(gradients, scale.scale)
         if not finite:
             for parameter in with_gradient:
                 parameter.grad = None
         scale.note(finite=finite)
+
+    def _have_finite_norm(self, gradients: list[Tensor], scale: float) -> bool:
+        """Ask the device only if the exchange has left a doubt. They have been divided by ``scale``."""
+        bound, self._magnitude.bound = self._magnitude.bound, None
+        if bound is not None and gradients:
+            if not math.isfinite(bound):
+                return False
+            limit = min(torch.finfo(dtype).max for dtype in {one.dtype for one in gradients})
+            if max(bound, (bound / scale) * (bound / scale)) < limit / 2:
+                return True
+        return bool(norm_of(gradients).isfinite())
 
     def clip(self, parameters: Iterable[nn.Parameter], norm: float) -> Tensor:
         """Clip the gradients of the model or of one optimizer, without other ranks. Returns their norm before."""

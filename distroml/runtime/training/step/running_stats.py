@@ -3,6 +3,9 @@ not been cut.
 
 Each logical shard's forward pass starts from the values that the step began with. Those of all shards are then merged in shard
 order, each by its rule (``changes``). A step that is cut short puts back what it began with.
+
+Rules look at values, so the host merges. Those of an accelerator are packed there and copied to the host all at once, where they
+are not looked at before the step's ``Readback`` has waited.
 """
 
 from __future__ import annotations
@@ -15,6 +18,7 @@ import torch
 from torch import Tensor, nn
 
 from distroml.runtime.control.worker_side.console import say
+from distroml.runtime.training.communication.staging import Readback, clones, on_device, on_host
 from distroml.runtime.training.state.changes.places import Places
 from distroml.runtime.training.state.changes.rules import Rule
 from distroml.runtime.training.state.changes.shared import Shared, shared_of
@@ -31,14 +35,23 @@ class RunningStatistics:
     Args:
         modules: all modules of a model by name, those inside of others too.
         places: adds attributes, and gives the rules. None: all are merged as those of BatchNorm.
+        readback: that of the step. None: each call waits for the device.
     """
 
-    def __init__(self, modules: Mapping[str, nn.Module], places: Places | None = None) -> None:
-        self._places = places
+    def __init__(
+        self,
+        modules: Mapping[str, nn.Module],
+        places: Places | None = None,
+        readback: Readback | None = None,
+    ) -> None:
+        self._places, self._readback = places, readback or Readback()
         self._follow(modules)
         self._remembered = self._shared
-        self._before = torch.empty(self.size_bytes, dtype=torch.uint8)
+        self._before: list[Tensor] = []
+        """The values of ``_remembered`` when the step began, each on the device that has it."""
         self._extra_before: list[tuple[nn.Module, Any]] = []
+        self._host_before: dict[str, Tensor] = {}
+        """Those of them that merging looks at, on the host, by path."""
         self._starts: dict[str, Tensor] = {}
         """What the parts begin with, by path."""
         self._parts: list[tuple[dict[str, Tensor], int]] = []
@@ -49,6 +62,7 @@ class RunningStatistics:
     def follow(self, modules: Mapping[str, nn.Module]) -> None:
         """Use the buffers that ``modules`` have now, if they have changed."""
         if modules is not self._modules or _counts(modules) != self._counts:
+            self._readback.wait()  # what it still has to do is for the former ones
             self._follow(modules)
 
     def _follow(self, modules: Mapping[str, nn.Module]) -> None:
@@ -71,17 +85,24 @@ class RunningStatistics:
     def remember(self) -> None:
         """Save the values at the start of a step."""
         self._remembered, self._parts = self._shared, []
-        if len(self._before) != self.size_bytes:
-            self._before = torch.empty(self.size_bytes, dtype=torch.uint8)
-        self.pack(self._before)
+        self._before = clones([one.row() for one in self._shared])
         self._extra_before = [(one, copy.deepcopy(one.get_extra_state())) for one in self._extra]
-        self.start_from(self._before)
+        pairs = zip(self._shared, self._before, strict=True)
+        needed = {
+            one.path: row for one, row in pairs if _has_start(one) or one.rule is Rule.UNKNOWN
+        }
+        self._host_before = dict(
+            zip(needed, self._readback.request([*needed.values()]), strict=True)
+        )
+        self._starts = {
+            one.path: self._host_before[one.path] for one in self._shared if _has_start(one)
+        }
 
     def start_from(self, packed: Tensor) -> None:
         """Take these for the values that the shards began with."""
         self._starts, at = {}, 0
         for one in self._shared:
-            if one.rule.needs_start or not one.rule.goes_on:
+            if _has_start(one):
                 self._starts[one.path] = packed[at : at + one.nbytes].clone().view(one.first.dtype)
             at += one.nbytes
 
@@ -89,17 +110,14 @@ class RunningStatistics:
         """Restore the values from the start of the step."""
         for module, extra in self._extra_before:
             module.set_extra_state(copy.deepcopy(extra))
-        self._put(self._remembered, self._before)
+        for one, row in zip(self._remembered, self._before, strict=False):
+            one.put(row)
 
     def put(self, packed: Tensor) -> None:
         """Undo ``pack``."""
-        self._put(self._shared, packed)
-
-    def _put(self, shared: Sequence[Shared], packed: Tensor) -> None:
-        at = 0
-        for one in shared:
-            one.put(packed[at : at + one.nbytes].clone().view(one.first.dtype))
-            at += one.nbytes
+        parts = packed[: self.size_bytes].split([one.nbytes for one in self._shared])
+        pairs = zip(self._shared, parts, strict=True)
+        _put([(one, part.clone().view(one.first.dtype)) for one, part in pairs])
 
     def begin_part(self, samples: int, *, adding: bool) -> None:
         """A part of a shard is about to be computed.
@@ -109,7 +127,7 @@ class RunningStatistics:
         """
         self._samples = samples
         if not adding:
-            self._parts = []
+            self._readback.then(self._forget_parts)
             return
         for one in self._unmerged:
             self._log_once(
@@ -117,28 +135,45 @@ class RunningStatistics:
                 f"'{one.path}' is updated for each part of a batch, so it may depend on hyperparameters.accumulate.",
             )
         if self._anew:
-            self._parts = [(self._of_parts(), sum(count for _, count in self._parts))]
+            self._readback.then(self._join_parts)
+            before = {
+                one.path: row for one, row in zip(self._remembered, self._before, strict=True)
+            }
             for one in self._anew:
-                one.put(self._start_of(one))
+                one.put(before[one.path] if one.path in before else torch.zeros_like(one.row()))
+
+    def _forget_parts(self) -> None:
+        self._parts = []
+
+    def _join_parts(self) -> None:
+        self._parts = [(self._of_parts(), sum(count for _, count in self._parts))]
 
     def end_part(self) -> None:
         """The part's forward pass is over. What a backward pass repeats of it does not count."""
         if self._anew:
-            now = {one.path: one.flat().clone() for one in self._anew}
-            self._parts.append((now, self._samples))
+            rows = self._readback.request(clones([one.row() for one in self._anew]))
+            part = {one.path: row for one, row in zip(self._anew, rows, strict=True)}, self._samples
+            self._readback.then(lambda: self._parts.append(part))
 
     def end_alone(self) -> None:
         """Give the model what the parts have made together, in a job of one shard."""
         parts, self._parts = self._of_parts() if len(self._parts) > 1 else {}, []
-        for one in self._anew if parts else ():
-            one.put(parts[one.path])
+        _put([(one, parts[one.path]) for one in self._anew if parts])
 
-    def pack(self, target: Tensor) -> None:
-        """Copy the present values, merged with those of the shard's earlier parts, to the bytes of ``target``."""
+    def request(self) -> list[Tensor]:
+        """The present values, for a ``pack`` after the readback has waited."""
+        return self._readback.request([one.row() for one in self._shared])
+
+    def pack(self, target: Tensor, rows: Sequence[Tensor] | None = None) -> None:
+        """Copy the present values, merged with those of the shard's earlier parts, to the bytes of ``target``.
+
+        Args:
+            rows: what ``request`` returned, in the place of the present values.
+        """
+        rows = on_host([one.row() for one in self._shared]) if rows is None else rows
         parts, at = self._of_parts() if len(self._parts) > 1 else {}, 0
-        for one in self._shared:
-            values = parts[one.path] if one.path in parts else one.flat()
-            target[at : at + one.nbytes].copy_(values.view(torch.uint8))
+        for one, row in zip(self._shared, rows, strict=True):
+            target[at : at + one.nbytes].copy_(parts.get(one.path, row).view(torch.uint8))
             at += one.nbytes
 
     def combine(
@@ -159,6 +194,7 @@ class RunningStatistics:
         holders = [shard for shard, count in enumerate(samples) if count > 0]
         shares = _shares([samples[shard] for shard in holders])
         held, at, self._parts = packed[holders], 0, []
+        merged = []
         for one in self._shared:
             rows = held
             if of_several_steps and one.rule.accumulates:
@@ -169,17 +205,20 @@ class RunningStatistics:
             part = rows[:, at : at + one.nbytes].clone(memory_format=torch.contiguous_format)
             values = self._merged(one, part.view(one.first.dtype), shares)
             if one.rule is Rule.UNKNOWN and len(holders) > 1 and self._shared is self._remembered:
-                self._tell_if_changed(one, part[0], self._before[at : at + one.nbytes])
-            one.put(values)
+                self._tell_if_changed(one, part[0])
+            merged.append((one, values))
             if one.path in self._starts:  # a step may call dist.backward again
                 self._starts[one.path] = values
             at += one.nbytes
+        _put(merged)
 
-    def _tell_if_changed(self, one: Shared, now: Tensor, before: Tensor) -> None:
+    def _tell_if_changed(self, one: Shared, now: Tensor) -> None:
+        before = self._host_before.get(one.path)
         if (
-            one.place.is_saved_buffer
+            before is not None
+            and one.place.is_saved_buffer
             and not is_torch(type(one.place.owner))
-            and not now.equal(before)
+            and not now.equal(before.view(torch.uint8))
         ):
             self._log_once(
                 one,
@@ -196,7 +235,9 @@ class RunningStatistics:
         shares = _shares([count for _, count in self._parts])
         merged = {}
         for one in self._anew:
-            rows = torch.stack([part.get(one.path, one.flat()) for part, _ in self._parts])
+            rows = torch.stack(
+                [part[one.path] if one.path in part else one.flat() for part, _ in self._parts]
+            )
             merged[one.path] = self._merged(one, rows, shares)
         return merged
 
@@ -210,7 +251,23 @@ class RunningStatistics:
     def _start_of(self, one: Shared) -> Tensor:
         """One that was made in this step counts as having been zero."""
         start = self._starts.get(one.path)
-        return torch.zeros_like(one.flat()) if start is None else start
+        return torch.zeros_like(one.row(), device="cpu") if start is None else start
+
+
+def _has_start(one: Shared) -> bool:
+    return one.rule.needs_start or not one.rule.goes_on
+
+
+def _put(values: Sequence[tuple[Shared, Tensor]]) -> None:
+    """Give the model these values of the host, with one copy for all those of an accelerator."""
+    apart = [(one, row) for one, row in values if not one.first.is_cpu]
+    if apart:
+        rows = on_device([row for _, row in apart], apart[0][0].first.device)
+        for (one, _), row in zip(apart, rows, strict=True):
+            one.put(row)
+    for one, row in values:
+        if one.first.is_cpu:
+            one.put(row)
 
 
 def _shares(samples: Sequence[float]) -> Tensor:

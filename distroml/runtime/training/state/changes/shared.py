@@ -56,7 +56,11 @@ class Shared:
 
     def flat(self) -> Tensor:
         """The same in one row, in host memory."""
-        return self.present().detach().reshape(-1).cpu()
+        return self.row().cpu()
+
+    def row(self) -> Tensor:
+        """The same in one row, wherever it is."""
+        return self.present().detach().reshape(-1)
 
     def put(self, values: Tensor) -> None:
         if self.may_be_cache and self.present() is self.first is not self.place.value:

@@ -68,7 +68,9 @@ def share_of(loss: Tensor, count: object, samples: int, batch: Any) -> Share:
     if arithmetic.is_first() or not samples:
         return by_samples(samples)
     value = float(loss.detach())
-    return _read(loss, value, samples, batch) if count is None else _declared(count, value, samples)
+    if count is not None:
+        return declared_share(count, value, samples)
+    return share_by_terms(terms_of(loss, samples), value, samples, batch)
 
 
 def declared_by(adapter: Any, batch: Any) -> object:
@@ -80,7 +82,8 @@ def by_samples(samples: int) -> Share:
     return Share(samples, float(samples), is_void=samples == 0)
 
 
-def _declared(count: object, loss: float, samples: int) -> Share:
+def declared_share(count: object, loss: float, samples: int) -> Share:
+    """The share of a part whose ``count`` the user's code gave."""
     number = as_metrics({"count": count}, "dist.backward")["count"]
     if not 0 <= number < math.inf:
         raise DistroMLError(
@@ -89,9 +92,8 @@ def _declared(count: object, loss: float, samples: int) -> Share:
     return Share(samples, number, is_void=number == 0 and not math.isfinite(loss))
 
 
-def _read(loss: Tensor, value: float, samples: int, batch: Any) -> Share:
-    """The share that the graph of ``loss`` shows."""
-    terms = terms_of(loss, samples)
+def share_by_terms(terms: list[Term] | None, value: float, samples: int, batch: Any) -> Share:
+    """The share that the graph of a loss shows. ``queued`` has the same rules for a device."""
     if terms is None or (value == 0 and terms and all(_is_empty(one, samples) for one in terms)):
         return Share(samples, 0.0 if value == 0 else float(samples))
     if not terms:
@@ -105,12 +107,15 @@ def _read(loss: Tensor, value: float, samples: int, batch: Any) -> Share:
         ]
     main = _main_term(terms)
     counted, factor = (float(samples), 1.0) if main is None else (main.counted, main.factor)
-    # These are NaN without targets, but their gradients are zeros, which an optimizer treats differently from none.
-    is_safe = math.isfinite(value) or all(
+    is_void = counted == 0 and not (math.isfinite(value) or has_safe_gradients(terms))
+    return Share(samples, counted, _divisors(terms), factor, is_void, _remark(terms, main))
+
+
+def has_safe_gradients(terms: Sequence[Term]) -> bool:
+    """These are NaN without targets, but their gradients are zeros, which an optimizer treats differently from none."""
+    return all(
         one.kind is Kind.TARGETS or (one.kind is Kind.MEAN and one.is_masked_out) for one in terms
     )
-    is_void = counted == 0 and not is_safe
-    return Share(samples, counted, _divisors(terms), factor, is_void, _remark(terms, main))
 
 
 def _is_empty(term: Term, samples: int) -> bool:

@@ -7,15 +7,16 @@ too, such as those that models of Hugging Face return.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from ctypes import c_int64
 from enum import IntEnum
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
 import torch
 from torch import Tensor
 from torch.autograd.graph import Node
 
+from distroml.runtime.training.communication.staging import on_host
 from distroml.runtime.training.torch_compat import saved_by
 
 MAX_DEPTH = 4
@@ -49,6 +50,8 @@ class Kind(IntEnum):
 
 
 class Term(NamedTuple):
+    """In those of ``queued_terms_of``, ``counted`` and ``is_masked_out`` may be tensors of an accelerator."""
+
     kind: Kind
     counted: float = 1.0
     is_of_samples: bool = True
@@ -73,6 +76,28 @@ class _Scaling(NamedTuple):
 
 def terms_of(loss: Tensor, samples: int) -> list[Term] | None:
     """The terms that depend on the batch; None if all of the loss is multiplied by zero, or is a constant."""
+    terms = queued_terms_of(loss, samples)
+    if loss.is_cpu or not terms:
+        return terms
+    return with_values(terms, on_host(tensors_in(terms)))
+
+
+def tensors_in(terms: Sequence[Term]) -> list[Tensor]:
+    """The fields that only the device knows."""
+    return [field for term in terms for field in term if isinstance(field, Tensor)]
+
+
+def with_values(terms: Sequence[Term], copies: Sequence[Tensor]) -> list[Term]:
+    """``terms`` with numbers, from the host's copies of ``tensors_in(terms)``."""
+    numbers = (one.item() for one in copies)
+    return [
+        Term._make(next(numbers) if isinstance(one, Tensor) else one for one in term)
+        for term in terms
+    ]
+
+
+def queued_terms_of(loss: Tensor, samples: int) -> list[Term] | None:
+    """``terms_of`` with counts left on the accelerator. A factor there is read: if it is zero, there is no term."""
     root = loss.grad_fn
     if root is not None and _is_loss(root) and not _is_of_one_sample(root, samples):
         return [_single_term(root, _Scaling())]  # the usual case, in each step
@@ -93,7 +118,7 @@ def _walk(root: Node, samples: int) -> Iterator[Term | None]:
         operand = _scalar_operand(node) if name in ("Mul", "Div") else None
         if name == "Mul" and operand == 0:
             continue
-        if name == "Div" and operand == samples and _means_in(inputs[0]) == samples:
+        if name == "Div" and _is_mean_of_loop(inputs[0], operand, samples):
             yield Term(Kind.MEAN, samples)  # of a loop over the samples
         elif operand is not None:
             waiting.append((inputs[0], scaling.by(name, abs(operand))))
@@ -106,6 +131,11 @@ def _walk(root: Node, samples: int) -> Iterator[Term | None]:
         else:
             scaling = scaling.by("Div", len(scalars)) if name == "Mean" else scaling
             waiting += [(one, scaling) for one in reversed(scalars)]
+
+
+def _is_mean_of_loop(summed: Node, divisor: float | None, samples: int) -> bool:
+    may_fit = isinstance(divisor, Tensor) or divisor == samples
+    return may_fit and _means_in(summed) == samples and bool(divisor == samples)
 
 
 def _term(node: Node, scaling: _Scaling, samples: int) -> Term:
@@ -131,7 +161,7 @@ def _single_term(node: Node, scaling: _Scaling) -> Term:
     factor, divisor = scaling
     more = 1.0 if divisor is None else divisor  # as in x.mean() / mask.mean()
     if name in _CROSS_ENTROPIES and (targets := saved_by(node, "total_weight")) is not None:
-        return Term(Kind.TARGETS, float(targets) * more, factor=factor)
+        return Term(Kind.TARGETS, _number(targets) * more, factor=factor)
     if (name == "Mean" or name in _ELEMENTWISE_LOSSES) and (count := _elements(node)) is not None:
         return Term(Kind.MEAN, count * more, factor=factor, is_masked_out=not count)
     return Term(Kind.UNKNOWN, more, is_of_samples=False)
@@ -141,7 +171,8 @@ def _sum_term(node: Node, scaling: _Scaling) -> Term:
     factor, divisor = scaling
     if divisor is None:
         return Term(Kind.SUM, 0.0 if _elements(node) == 0 else 1 / factor)
-    is_masked_out = divisor <= 1 and _is_masked_out(node)
+    is_small = divisor <= 1
+    is_masked_out = is_small is not False and is_small & _is_masked_out(node)
     return Term(Kind.DIVIDED, divisor, factor=factor, is_masked_out=is_masked_out)
 
 
@@ -166,15 +197,25 @@ def _is_of_one_sample(node: Node, samples: int) -> bool:
 
 def _is_masked_out(node: Node) -> bool:
     """Whether a sum has no elements, or only ones that are ignored or multiplied by zero."""
+    are_ignored = False
     for one in (node, *(before for before, _ in _before(node))):
         if _name(one) in _CROSS_ENTROPIES and (targets := saved_by(one, "target")) is not None:
             # Torch shows a negative index without its sign.
             ignored = c_int64(saved_by(one, "ignore_index")).value
-            if bool((targets == ignored).all()):
-                return True
+            are_ignored = are_ignored | _truth((targets == ignored).all())
         if _name(one) == "Mul" and (mask := _constant_operand(one)) is not None:
-            return not torch.as_tensor(mask).any()
-    return _elements(node) == 0
+            return are_ignored | _truth(~torch.as_tensor(mask).any().bool())
+    return are_ignored | (_elements(node) == 0)
+
+
+def _number(value: Tensor) -> float:
+    """That of an accelerator stays there, and computes like a float."""
+    return float(value) if value.is_cpu else cast(float, value.detach().reshape(()).double())
+
+
+def _truth(value: Tensor) -> bool:
+    """That of an accelerator stays there, for ``&`` and ``|``."""
+    return bool(value) if value.is_cpu else cast(bool, value)
 
 
 def _name(node: Node) -> str:
@@ -199,7 +240,8 @@ def _scalar_operand(node: Node) -> float | None:
     operand = _constant_operand(node)
     if operand is None or (isinstance(operand, Tensor) and operand.numel() != 1):
         return None
-    return float(operand)
+    is_count = isinstance(operand, Tensor) and _name(node) == "Div"
+    return _number(cast(Tensor, operand)) if is_count else float(operand)
 
 
 def _elements(node: Node) -> int | None:

@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 import torch
+from torch import Tensor
 
 from distroml.runtime.training import arithmetic
 from distroml.runtime.training.communication.backends.gloo import RankGroup
@@ -51,6 +52,15 @@ class Unit(NamedTuple):
 def weight_of(share: Share, unit: Unit | None, batch_samples: int) -> float:
     """What a part's loss is multiplied by. Without a unit, parts are weighted by their samples."""
     return (share.samples if unit is None else unit.as_samples(share.counted)) / batch_samples
+
+
+def weighted(loss: Tensor, counted: float | Tensor, unit: Unit, batch_samples: int) -> Tensor:
+    """``loss`` times ``weight_of`` its part, also where only the device knows what it counted."""
+    if not isinstance(counted, Tensor):
+        return loss * (unit.as_samples(counted) / batch_samples)
+    # By a number of the host, a GPU multiplies with its reciprocal, which rounds twice.
+    usual, batch = (torch.full_like(counted, one) for one in (unit.counted, batch_samples))
+    return loss * (counted * unit.samples / usual / batch).to(loss.dtype)
 
 
 def has_parts(spec: JobSpec, shards: LogicalShards) -> bool:

@@ -1,0 +1,74 @@
+"""Adapters with what would make a host wait for its device: buffers, counts and metrics that only the device knows."""
+
+from __future__ import annotations
+
+from collections import UserDict
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.nn import functional
+
+from distroml.runtime.training.adapter.base import FrameworkAdapter
+
+IGNORED = -100
+
+
+class Counting(nn.Module):
+    """Has a sum, a maximum and a constant."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.register_buffer("seen", torch.zeros((), dtype=torch.int64))
+        self.register_buffer("largest", torch.zeros(8))
+        self.register_buffer("mask", torch.arange(8) > 0)
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        if self.training:
+            self.seen += len(inputs)
+            self.largest.copy_(torch.maximum(self.largest, inputs.detach().amax(0)))
+        return inputs * self.mask
+
+
+class Normalized(FrameworkAdapter):
+    """Has 50 BatchNorm layers, and a parameter without a gradient."""
+
+    state_rules = {"0.seen": "sum", "0.largest": "max"}
+
+    def build_model(self, spec: Any) -> nn.Module:
+        model = nn.Sequential(Counting(), *(nn.BatchNorm1d(8) for _ in range(50)), nn.Linear(8, 4))
+        model[0].unused = nn.Parameter(torch.ones(1))
+        return model
+
+    def build_dataset(self, spec: Any) -> Any:
+        inputs = torch.randn(512, 8)
+        return torch.utils.data.TensorDataset(inputs, inputs[:, :4].argmax(1))
+
+
+class Encoding(UserDict[str, Tensor]):
+    """Moves itself, as the batches of Hugging Face do."""
+
+    def to(self, device: torch.device) -> Encoding:
+        return Encoding(
+            {name: one.to(device=device, non_blocking=False) for name, one in self.items()}
+        )
+
+
+class Masked(FrameworkAdapter):
+    """Divides by its number of targets, which is 0 in some parts, and gives ``dist.backward`` metrics."""
+
+    def build_model(self, spec: Any) -> nn.Module:
+        return nn.Sequential(nn.Linear(8, 16), nn.Tanh(), nn.Linear(16, 4))
+
+    def build_dataset(self, spec: Any) -> Any:
+        inputs = torch.randn(512, 8)
+        targets = inputs[:, :4].argmax(1).masked_fill(torch.rand(512) < 0.8, IGNORED)
+        return torch.utils.data.TensorDataset(inputs, targets)
+
+    def train_step(self, state: Any, batch: Any, dist: Any) -> Any:
+        outputs, has_target = state.model(batch[0]), batch[1] != IGNORED
+        each = functional.cross_entropy(outputs, batch[1].clamp(min=0), reduction="none")
+        loss = (each * has_target).sum() / has_target.sum()
+        dist.backward(loss, largest=outputs.max(), targets=has_target.sum())
+        state.optimizer.step()
+        return state, {"loss": loss}
