@@ -116,6 +116,15 @@ class Group(ABC):
 
     def transfer(self, sends: Messages = (), receives: Messages = (), tag: int = 0) -> None:
         """Send and receive all at once, with ranks that call ``transfer`` too. What a rank sends itself is copied."""
+        self._start_transfer(sends, receives, tag).wait()
+
+    def enqueue(self, sends: Messages = (), receives: Messages = (), tag: int = 0) -> None:
+        """As ``transfer``, but for tensors on a GPU only the current stream waits, so an abort leaves garbage unnoticed."""
+        request = self._start_transfer(sends, receives, tag)
+        if self._channel or any(values.is_cpu for values, _ in (*sends, *receives)):
+            request.wait()
+
+    def _start_transfer(self, sends: Messages, receives: Messages, tag: int) -> Request:
         request = self.post(
             self._outside([one for one in sends if one[1] != self.rank]),
             self._outside([one for one in receives if one[1] != self.rank]),
@@ -125,7 +134,7 @@ class Group(ABC):
         targets = [_bytes(values) for values, rank in receives if rank == self.rank]
         for target, source in zip(targets, sources, strict=True):
             target.copy_(source)
-        request.wait()
+        return request
 
     def _outside(self, messages: Messages) -> Messages:
         for _, rank in messages:
