@@ -20,6 +20,7 @@ from distroml.runtime.training.strategies.fsdp.gathering import Gathering
 from distroml.runtime.training.strategies.fsdp.unit import Unit
 from distroml.runtime.training.strategies.sharding.calls import hook_graph
 from distroml.runtime.training.strategies.sharding.reduce_scatter import Bucket, ReduceScatter
+from distroml.runtime.training.strategies.sharding.side_stream import NO_WORK, Ticket
 from distroml.runtime.training.strategies.sharding.sums import Key, Sums
 from distroml.runtime.training.strategies.sharding.transport import Delivery, Read, Shipment
 
@@ -47,6 +48,10 @@ class UnitExchange(ReduceScatter):
     ) -> None:
         super().__init__(trained, shards, sums, summed, advice)
         self._gathering, self._units = gathering, units
+        # A unit's gradients come all at once, and are sent while the next one computes.
+        forms = sums.pieces.forms
+        sizes_bytes = [sum(forms[name].nbytes for name in one.parameters) for one in units[1:]]
+        self._room_bytes = max([self._room_bytes, *sizes_bytes])
         self._shipments: dict[tuple[str, ...], list[Shipment]] = {}
 
     def follow_the_model(self) -> None:
@@ -71,7 +76,7 @@ class UnitExchange(ReduceScatter):
         self._reduce(bucket)
         self.waited_s += time.monotonic() - began_s
 
-    def _ship(self, bucket: Bucket, read: Read) -> None:
+    def _ship(self, bucket: Bucket, read: Read) -> Ticket:
         gathering, sums = self._gathering, self._sums
         gathering.serve_until_done()
         self.waited_s, gathering.waited_s = self.waited_s + gathering.waited_s, 0.0
@@ -83,9 +88,11 @@ class UnitExchange(ReduceScatter):
         names = tuple(bucket.names)
         if names not in self._shipments:
             self._shipments[names] = self._plan_shipments(names)
+        ticket = NO_WORK
         with sums.counted(names):
             for shipment in self._shipments[names]:
-                shipment.run(term, lambda key: sums.target(key[0]))
+                ticket = shipment.start(term, lambda key: sums.target(key[0]))
+        return ticket
 
     def _plan_shipments(self, names: tuple[str, ...]) -> list[Shipment]:
         turns: dict[int, list[Delivery]] = {}

@@ -1,20 +1,23 @@
 """Fetches the parameters of a unit from the holders of their pieces to the ranks that ask for them.
 
 Ranks do not always need the same units: some have more logical shards or more batches to evaluate, and a model may skip layers.
-So each exchange begins with all ranks announcing which unit they want, and one that wants none serves the others.
+So each exchange begins with all ranks announcing which unit they want, and one that wants none serves the others. That is between
+the hosts, and waits for no GPU.
 """
 
 from __future__ import annotations
 
 import time
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
 
 import torch
 from torch import Tensor
 
 from distroml.common.lru import trim
 from distroml.runtime.training.communication.logical_shards import LogicalShards
+from distroml.runtime.training.strategies.sharding.side_stream import NO_WORK, Ticket
 from distroml.runtime.training.strategies.sharding.sums import Sums
 from distroml.runtime.training.strategies.sharding.transport import MAX_PLANS, Delivery, Shipment
 
@@ -36,34 +39,45 @@ class Gathering:
         """Not by ``lru_cache``, whose reference cycle would keep the generation's gradients until a garbage collection."""
         self.waited_s = 0.0
         """For how long this rank has waited in ``fetch`` in all."""
+        self.runs_ahead = False
+        """Whether the host goes on before a unit has arrived; only where all that it does meanwhile can be undone."""
 
-    def fetch(self, unit: int, into: Mapping[str, Tensor]) -> None:
-        """Write the unit's whole parameters ``into`` tensors of their names."""
+    def fetch(self, unit: int, into: Mapping[str, Tensor]) -> Callable[[], None]:
+        """Begin to write the unit's whole parameters ``into`` tensors of their names; see ``unit.Fetch``."""
         began_s = time.monotonic()
-        self._exchange(unit, into)
+        ticket = self._send(self._announce(unit), into)
         self.waited_s += time.monotonic() - began_s
+        return partial(self._transport.side.join, ticket)
 
     def serve_until_done(self) -> None:
         """Return when all ranks have called this."""
-        while max(self._exchange(DONE, {})) > DONE:
-            pass
+        self._serve(DONE)
 
     def serve_until_paused(self) -> None:
         """Return when no rank wants a unit, so that this one may wait for something else."""
-        while max(self._exchange(PAUSED, {})) > PAUSED:
-            pass
+        self._serve(PAUSED)
 
-    def _exchange(self, wanted: int, into: Mapping[str, Tensor]) -> list[int]:
-        held, cut = self._pieces.held, self._pieces.cut
+    def _serve(self, until: int) -> None:
+        while max(wishes := self._announce(until)) > until:
+            self._send(wishes, {})
+
+    def _announce(self, wanted: int) -> tuple[int, ...]:
         with torch.inference_mode(False):  # the transport keeps its memory for training
             request = torch.tensor([wanted], device="cpu")
-            wishes: list[int] = self._transport.all_gather(request).view(-1).tolist()
-            if max(wishes) >= 0:
-                self._shipment_of(tuple(wishes)).run(
-                    lambda key, _: held[key[0]][key[1]],
-                    lambda key: into[key[1]][cut[key[1]][key[0]].index],
-                )
-        return wishes
+            return tuple(self._transport.all_gather(request).view(-1).tolist())
+
+    def _send(self, wishes: tuple[int, ...], into: Mapping[str, Tensor]) -> Ticket:
+        if max(wishes) < 0:
+            return NO_WORK
+        held, cut = self._pieces.held, self._pieces.cut
+        with torch.inference_mode(False):
+            ticket = self._shipment_of(wishes).start(
+                lambda key, _: held[key[0]][key[1]],
+                lambda key: into[key[1]][cut[key[1]][key[0]].index],
+            )
+            if not self.runs_ahead:
+                self._transport.finish()
+        return ticket
 
     def _shipment_of(self, wishes: tuple[int, ...]) -> Shipment:
         known = self._shipments

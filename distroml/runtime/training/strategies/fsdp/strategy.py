@@ -6,7 +6,7 @@ pass has only read them, so there is nothing to undo.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any
@@ -25,9 +25,11 @@ from distroml.runtime.training.state.modules.module_names import parameters_by_n
 from distroml.runtime.training.state.train_state import StateBlob, TrainState, optimizers_of
 from distroml.runtime.training.step.dist import Dist
 from distroml.runtime.training.step.rules import GradientExchange
+from distroml.runtime.training.strategies.fsdp.changes import ChangeCheck
 from distroml.runtime.training.strategies.fsdp.exchange import UnitExchange
 from distroml.runtime.training.strategies.fsdp.flat_memory import Pool
 from distroml.runtime.training.strategies.fsdp.gathering import Gathering
+from distroml.runtime.training.strategies.fsdp.prefetch import Prefetcher
 from distroml.runtime.training.strategies.fsdp.unit import ModuleUnit, Unit
 from distroml.runtime.training.strategies.fsdp.wrapping import default_units, parameters_by_unit
 from distroml.runtime.training.strategies.sharding.base import ShardedStrategy
@@ -48,6 +50,7 @@ class Fsdp(ShardedStrategy):
         """The parameters of each unit. The first is the model itself, with those that are left over."""
         self._units: list[Unit] = []
         self._computation = ExitStack()
+        self._changes, self._prefetcher = ChangeCheck(), Prefetcher()
 
     def new_state(self) -> TrainState:
         state = super().new_state()
@@ -76,13 +79,14 @@ class Fsdp(ShardedStrategy):
 
     def _make_units(self) -> Iterator[Unit]:
         (_, rest), *others = self._names.items()
-        yield Unit(rest, self.pieces, partial(self._fetch, 0))
+        yield Unit(rest, self.pieces, partial(self._fetch, 0), self._changes)
         pool = Pool(self.adapter.device)
         for number, (module, names) in enumerate(others, 1):
-            yield ModuleUnit(names, self.pieces, partial(self._fetch, number), module, pool)
+            fetch = partial(self._fetch, number)
+            yield ModuleUnit(names, self.pieces, fetch, self._changes, module, pool, self._prefetcher)
 
-    def _fetch(self, unit: int, into: Mapping[str, Tensor]) -> None:
-        self._gathering.fetch(unit, into)
+    def _fetch(self, unit: int, into: Mapping[str, Tensor]) -> Callable[[], None]:
+        return self._gathering.fetch(unit, into)
 
     # --- computing ---------------------------------------------------------------------------------------------
 
@@ -102,29 +106,38 @@ class Fsdp(ShardedStrategy):
 
     @contextmanager
     def stepping(self, state: TrainState, dist: Dist) -> Iterator[None]:
-        with super().stepping(state, dist), self._computing(dist):
+        with super().stepping(state, dist), self._computing(dist, runs_ahead=self.transport.on_gpu):
             yield
+
+    def wait_for_gpu(self) -> None:
+        self._changes.conclude(super().wait_for_gpu)
 
     def _summed(self, used: frozenset[str]) -> None:
         self._computation.close()  # nothing after the vote may need another rank
         self.gradients_summed(used, on_buddies=True)
 
     def evaluate(self, state: TrainState, dist: Dist) -> Any:
-        with self._computing(dist):
+        # What an evaluation notes of its results is never undone, so it must not see garbage.
+        with self._computing(dist, runs_ahead=False):
             try:
                 returned = super().evaluate(state, dist)
             except Exception:
                 self.seat.group.check()  # torch may have wrapped what a gather raised
                 raise
             self._gathering.serve_until_done()
+        self.wait_for_gpu()
         return returned
 
     @contextmanager
-    def _computing(self, dist: Dist) -> Iterator[None]:
+    def _computing(self, dist: Dist, *, runs_ahead: bool) -> Iterator[None]:
         """Meanwhile the model can be used as if it were whole."""
+        self._gathering.runs_ahead = runs_ahead
+        self._changes.clear()
         with self._computation as stack:
             stack.callback(setattr, dist, "before_exchange", dist.before_exchange)
             dist.before_exchange = self._gathering.serve_until_paused
             for unit in self._units:
                 stack.enter_context(unit.computing())
+            if runs_ahead:
+                stack.enter_context(self._prefetcher.active())
             yield

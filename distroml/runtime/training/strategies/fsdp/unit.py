@@ -17,7 +17,9 @@ from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.training.state.guards import uses_values
 from distroml.runtime.training.state.modules.meta_parameters import hollow
 from distroml.runtime.training.state.modules.replaced_forward import forwarding
+from distroml.runtime.training.strategies.fsdp.changes import ChangeCheck
 from distroml.runtime.training.strategies.fsdp.flat_memory import FlatMemory, Pool
+from distroml.runtime.training.strategies.fsdp.prefetch import Prefetcher
 from distroml.runtime.training.strategies.sharding.calls import (
     Call,
     in_backward,
@@ -31,15 +33,15 @@ from distroml.runtime.training.torch_compat import (
     tree_map_only,
 )
 
-Fetch = Callable[[Mapping[str, Tensor]], None]
-"""Writes a unit's whole parameters into tensors of their names."""
+Fetch = Callable[[Mapping[str, Tensor]], Callable[[], None]]
+"""Begins to write a unit's whole parameters into tensors of their names. Returns what to call before they are used or freed."""
 
 
 class Unit:
     """Parameters that are whole for all of a step or an evaluation. Making it frees their memory."""
 
-    def __init__(self, names: Sequence[str], pieces: Pieces, fetch: Fetch) -> None:
-        self._pieces, self._fetch = pieces, fetch
+    def __init__(self, names: Sequence[str], pieces: Pieces, fetch: Fetch, changes: ChangeCheck) -> None:
+        self._pieces, self._fetch, self._changes = pieces, fetch, changes
         self.parameters = {name: pieces.parameters[name] for name in names}
         self._classes = {name: type(one) for name, one in self.parameters.items()}
         for parameter in self.parameters.values():
@@ -51,11 +53,7 @@ class Unit:
 
     @contextmanager
     def computing(self) -> Iterator[None]:
-        """Meanwhile the model may use the parameters.
-
-        Raises:
-            DistroMLError: they were changed, which the pieces would never know of.
-        """
+        """Meanwhile the model may use the parameters, but not change them."""
         try:
             self._begin()
             yield
@@ -77,7 +75,8 @@ class Unit:
         with torch.inference_mode(False):
             whole = {name: torch.empty_like(forms[name], device=device) for name in self.parameters}
         if whole:
-            self._fetch(whole)
+            join = self._fetch(whole)
+            join()
         self._point_at(whole)
         self._is_pinned = True
 
@@ -89,12 +88,7 @@ class Unit:
     def _check_unchanged(self) -> None:
         for name, parameter in self.parameters.items():
             for part in self._pieces.parts[name]:
-                now, held = parameter.data[part.region.index], part.values
-                if not (now.equal(held) or now.allclose(held, 0, 0, equal_nan=True)):
-                    raise DistroMLError(
-                        f"The parameter '{name}' was changed by something other than an optimizer. Under fsdp that reaches "
-                        "only a copy, and would be lost. Use distributed.strategy: data_parallel."
-                    )
+                self._changes.compare(name, parameter.data[part.region.index], part.values)
 
 
 class ModuleUnit(Unit):
@@ -105,10 +99,13 @@ class ModuleUnit(Unit):
         names: Sequence[str],
         pieces: Pieces,
         fetch: Fetch,
+        changes: ChangeCheck,
         module: nn.Module,
         pool: Pool,
+        prefetcher: Prefetcher,
     ) -> None:
-        super().__init__(names, pieces, fetch)
+        super().__init__(names, pieces, fetch, changes)
+        self._prefetcher = prefetcher
         self._module, self._inner = module, module.forward
         self._replaced = ExitStack()
         self._absent = {
@@ -118,6 +115,9 @@ class ModuleUnit(Unit):
         self._has_warned = False
         forms = {name: pieces.forms[name] for name in names}
         self._memory = FlatMemory(forms, pool)
+        self._join: Callable[[], None] | None = None
+        """Of the gather into that memory, while it may be under way."""
+        self._is_in_use = False
 
     def __deepcopy__(self, memo: object) -> NoReturn:
         raise DistroMLError("Under fsdp the model cannot be copied. Use its state_dict().")
@@ -132,6 +132,17 @@ class ModuleUnit(Unit):
             )
         self._pin()
 
+    def prefetch(self) -> None:
+        """Begin to gather it."""
+        if not self._is_pinned:
+            self._request()
+
+    def drop_prefetched(self) -> None:
+        """Free its memory, unless it is computing."""
+        if not self._is_in_use:
+            self._await_arrival()
+            self._memory.free()
+
     def _begin(self) -> None:
         self._inner = self._module.forward
         self._replaced.enter_context(forwarding(self._module, self._forward))
@@ -140,14 +151,15 @@ class ModuleUnit(Unit):
     def _end(self) -> None:
         self._replaced.close()
         super()._end()
-        self._memory.free()
+        self._is_in_use = False
+        self.drop_prefetched()
         self.calls.clear()
 
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _forward(self, /, *args: Any, **kwargs: Any) -> Any:
         if self._is_pinned:
             return self._inner(*args, **kwargs)
-        was_gathered, first = self._memory.is_allocated, next_node_number()
+        was_gathered, first = self._is_in_use, next_node_number()
         try:
             self._gather()
             outputs = self._lasting(self._inner(*args, **kwargs))
@@ -171,11 +183,27 @@ class ModuleUnit(Unit):
         return outputs
 
     def _gather(self) -> None:
-        if not self._memory.is_allocated:
-            self._memory.allocate()
-            self._fetch(self._memory.views)
+        if not self._is_in_use:
+            self._request()
+            self._await_arrival()
+            self._is_in_use = True
             if not self._is_pinned:
                 self._point_at(self._memory.views)
+            self._prefetcher.note_use(self)
+
+    def _request(self) -> None:
+        if not self._memory.is_allocated:
+            self._memory.allocate()
+            try:
+                self._join = self._fetch(self._memory.views)
+            except BaseException:
+                self._memory.free()
+                raise
+
+    def _await_arrival(self) -> None:
+        if self._join is not None:
+            self._join()
+            self._join = None
 
     def _gather_for_backward(self, _gradients: object) -> None:
         if torch.is_grad_enabled():
@@ -187,9 +215,11 @@ class ModuleUnit(Unit):
         after_backward(self._free)  # at the latest
 
     def _free(self) -> None:
-        if self._memory.is_allocated and not self._is_pinned:
+        if self._is_in_use and not self._is_pinned:
             self._mark_absent()
-        self._memory.free()
+        self._is_in_use = False
+        if self._prefetcher.expected is not self:  # as the last unit is, for backward
+            self.drop_prefetched()
 
     def _mark_absent(self) -> None:
         self._point_at(self._hollow)

@@ -18,6 +18,7 @@ from distroml.errors import DistroMLError
 from distroml.runtime.checkpoint.format.regions import Region
 from distroml.runtime.training.adapter.base import FrameworkAdapter
 from distroml.runtime.training.batches.indexed import LocalBatch
+from distroml.runtime.training.communication.rendezvous import CollectiveBroken
 from distroml.runtime.training.loop.run_state import Run
 from distroml.runtime.training.loop.strategy import RankContext, Strategy
 from distroml.runtime.training.recovery.vote import (
@@ -106,11 +107,27 @@ class ShardedStrategy(Strategy, ABC):
         try:
             with self._whole.offered(state, dist):
                 yield
+        except Exception as error:
+            if self._may_come_of_garbage(error):
+                dist.roll_back(state)
+                self.seat.group.check()
+            raise
         finally:
+            self.transport.side.join()
             self.end_step()
             self.sums.clear()
             if self.sums_after_passes:
                 self.pieces.gradient_memory.clear()
+
+    def wait_for_gpu(self) -> None:
+        """The one wait of a step for its exchanges."""
+        self.transport.wait()
+
+    def _may_come_of_garbage(self, error: Exception) -> bool:
+        """Whether the passes may have computed with what an aborted exchange has left, such as NaN that the user's code refuses."""
+        runs_ahead = self.transport.on_gpu and not self.keeps_whole_model
+        is_known = isinstance(error, CollectiveBroken) or self._may_update
+        return runs_ahead and not is_known and self.seat.group.broken is not None
 
     # --- generations -------------------------------------------------------------------------------------------
 
@@ -131,7 +148,7 @@ class ShardedStrategy(Strategy, ABC):
     def join(self, seat: RankContext) -> None:
         super().join(seat)
         compression = self.spec.compression if seat.shards.count > 1 else Compression()
-        self.transport = Transport(seat.group, self.adapter.device)
+        self.transport = Transport(seat.group, self.adapter.device, seat.layout.nodes)
         self._generation.callback(self.transport.close)
         self.sums = Sums(self.pieces, self.transport, seat.layout, compression)
         self._weights = Weights(self.pieces, self.transport, seat.layout)
@@ -238,13 +255,17 @@ class ShardedStrategy(Strategy, ABC):
         if self.has_whole_gradients:
             super().scale_down(parameters, scale)
             return
-        finite = bool(self.sums.norm(self.pieces.cut).isfinite())
+        with self.seat.group.waiting():  # on a GPU, for the sums
+            finite = bool(self.sums.norm(self.pieces.cut).isfinite())
         if not finite:
             self.sums.clear()
         scale.note(finite=finite)
 
     def commit(self, state: TrainState) -> None:
         self._pieces_of(state)
+        # Before the vote, since a rank that is cut off within it updates all the same.
+        self.wait_for_gpu()
+        self.transport.confirm()
         self.vote(state)
         self._may_update = True
         self._waiting = set(self.sums.used)

@@ -7,7 +7,7 @@ computes one part of each batch never has the gradients of the whole model, exce
 from __future__ import annotations
 
 import time
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from functools import partial
@@ -18,17 +18,19 @@ from torch.autograd.function import BackwardCFunction
 from torch.utils.hooks import RemovableHandle
 
 from distroml.errors import DistroMLError
-from distroml.runtime.training.communication.device import Stream
 from distroml.runtime.training.communication.logical_shards import LogicalShards
 from distroml.runtime.training.gradients.reduction_thread import ReductionThread
 from distroml.runtime.training.gradients.sync import checked_gradient, extra_gradient_error
 from distroml.runtime.training.gradients.trained_parameters import TrainedParameters
 from distroml.runtime.training.strategies.sharding.calls import nodes_behind
+from distroml.runtime.training.strategies.sharding.side_stream import Ticket
 from distroml.runtime.training.strategies.sharding.sums import Key, Sums
 from distroml.runtime.training.strategies.sharding.transport import Delivery, Read, Shipment
 
 BUCKET_BYTES = 8 * 1024 * 1024
-"""Gradients that are sent together. One bucket is in flight while the next one fills."""
+"""Gradients that are sent together. On the host one bucket is in flight while the next one fills."""
+GPU_BUCKETS_IN_FLIGHT = 4
+"""On a GPU backward goes on while the bytes of so many buckets are in flight, and those of the newest one."""
 
 
 @dataclass
@@ -73,7 +75,11 @@ class ReduceScatter:
         self._trained, self._shards, self._sums = trained, shards, sums
         self._summed, self._advice = summed, advice
         self.waited_s, self.in_step = 0.0, False
-        self._thread = ReductionThread(Stream(sums.pieces.device).enter_thread)
+        self._thread = ReductionThread(lambda: None)
+        """For the host. On a GPU the side stream takes its place."""
+        self._in_flight: deque[tuple[Ticket, int]] = deque()
+        """The buckets on that stream, each with its bytes."""
+        self._room_bytes = GPU_BUCKETS_IN_FLIGHT * BUCKET_BYTES
         self._followed: object = None
         self._hooks: list[RemovableHandle] = []
         self._buckets: list[Bucket] = []
@@ -180,8 +186,11 @@ class ReduceScatter:
     # --- the exchange ------------------------------------------------------------------------------------------
 
     def _start(self, bucket: Bucket) -> None:
-        self._wait_for_lane()
-        self._thread.submit(partial(self._reduce, bucket))
+        if self._sums.transport.on_gpu:
+            self._reduce(bucket)
+        else:
+            self._wait_for_lane()
+            self._thread.submit(partial(self._reduce, bucket))
 
     def _wait_for_lane(self) -> None:
         began_s = time.monotonic()
@@ -196,6 +205,7 @@ class ReduceScatter:
         began_s = time.monotonic()
         for bucket in self._buckets[this.sent :]:
             self._reduce(bucket)
+        self._make_room(0)
         names = list(self._bucket_of)
         here = torch.tensor([name in self._used for name in names], dtype=torch.uint8)
         gathered = self._sums.transport.all_gather(torch.cat([notes.view(-1), here]))
@@ -214,12 +224,19 @@ class ReduceScatter:
             gradient = gradients[name].get(shard)
             return None if gradient is None else gradient[sums.pieces.cut[name][piece].index]
 
-        self._ship(bucket, read)
+        self._make_room(self._room_bytes)
+        self._in_flight.append((self._ship(bucket, read), bucket.size_bytes))
 
-    def _ship(self, bucket: Bucket, read: Read) -> None:
+    def _make_room(self, most_bytes: int) -> None:
+        """Have backward wait for the oldest buckets, which frees their gradients."""
+        in_flight = self._in_flight
+        while in_flight and sum(size_bytes for _, size_bytes in in_flight) >= most_bytes:
+            self._sums.transport.side.join(in_flight.popleft()[0])
+
+    def _ship(self, bucket: Bucket, read: Read) -> Ticket:
         bucket.shipment = bucket.shipment or self._plan(bucket)
         with self._sums.counted(bucket.names):
-            bucket.shipment.run(read, self._sums.target)
+            return bucket.shipment.start(read, self._sums.target)
 
     def _plan(self, bucket: Bucket) -> Shipment:
         sums, holders = self._sums, self._sums.layout.holders

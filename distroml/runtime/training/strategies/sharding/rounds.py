@@ -70,6 +70,11 @@ class Round:
     most_bytes: int = 0
     """The buffer size that the busiest rank needs."""
 
+    @property
+    def own_bytes(self) -> int:
+        """What this rank sends and receives."""
+        return self.sent_bytes.total() + self.received_bytes.total()
+
 
 class _Route:
     """What the deliveries between the same ranks have in common, so that planning one takes no loop over the ranks."""
@@ -101,16 +106,24 @@ def _incoming(rank: int) -> int:
 
 
 def rounds_of(
-    deliveries: Iterable[Delivery], rank: int, world_size: int, limit_bytes: int, *, shared: bool
+    deliveries: Iterable[Delivery],
+    rank: int,
+    world_size: int,
+    limit_bytes: int,
+    *,
+    shared: bool,
+    on_gpu: bool = False,
 ) -> list[Round]:
     """The rounds in which no rank needs more memory than ``limit_bytes``, or than single rows take.
 
     Args:
         shared: ranks read each other's memory, so a term is written once for all targets.
+        on_gpu: each block costs a launch, so blocks are as large as a round allows.
     """
     rounds: list[Round] = []
     planner = None
-    for route, block in _in_turns(deliveries, limit_bytes, shared=shared):
+    block_bytes = limit_bytes if on_gpu else BLOCK_BYTES
+    for route, block in _in_turns(deliveries, limit_bytes, block_bytes, shared=shared):
         while planner is None or not planner.add(route, block):
             planner = _Planner(rank, world_size, limit_bytes, shared=shared)
             rounds.append(planner.round)
@@ -172,7 +185,7 @@ class _Planner:
 
 
 def _in_turns(
-    deliveries: Iterable[Delivery], limit_bytes: int, *, shared: bool
+    deliveries: Iterable[Delivery], limit_bytes: int, block_bytes: int, *, shared: bool
 ) -> Iterator[tuple[_Route, Block]]:
     """Their blocks, mixed, and so small that one of each route fits a round: then all ranks work at the same time."""
     by_ends: dict[tuple[tuple[int, ...], tuple[int, ...]], list[Delivery]] = defaultdict(list)
@@ -182,7 +195,7 @@ def _in_turns(
     queues = []
     for ends, some in by_ends.items():
         route = _route(*ends, shared)
-        most_bytes = min(BLOCK_BYTES, limit_bytes // route.fan)
+        most_bytes = min(block_bytes, limit_bytes // route.fan)
         queues.append([(route, block) for one in some for block in _blocks_of(one, most_bytes)])
     return filter(None, chain.from_iterable(zip_longest(*queues)))
 

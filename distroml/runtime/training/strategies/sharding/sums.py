@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Sequence
 from contextlib import AbstractContextManager
 
 import torch
@@ -20,7 +20,10 @@ Key = tuple[int, str]
 
 
 class Sums:
-    """Manages the ``grad`` of the held tensors during one generation. What exchanges is called by all ranks together."""
+    """Manages the ``grad`` of the held tensors during one generation.
+
+    What exchanges is called by all ranks together, and needs ``Transport.finish`` before an update.
+    """
 
     def __init__(
         self, pieces: Pieces, transport: Transport, layout: Layout, compression: Compression
@@ -78,7 +81,7 @@ class Sums:
     def send_to_buddies(self) -> None:
         """Give all holders of each piece the gradients that its owner has. They have been rounded to the type that travels."""
         with self.counted(self.used):
-            self.transport.planned(self._plan_copies, self.used).run(self._read, self.target)
+            self.transport.planned(self._plan_copies, self.used).enqueue(self._read, self.target)
 
     def measure(self) -> None:
         """Find the norm of each gradient.
@@ -94,15 +97,25 @@ class Sums:
             for name in names
             if self._measurers[name] == rank
         }
-        self.transport.planned(self._plan_assembly, self.used).run(
+        self.transport.planned(self._plan_assembly, self.used).enqueue(
             self._read, lambda key: whole[key[1]][pieces.cut[key[1]][key[0]].index]
         )
-        mine = [float(norm_of([whole[name]])) if name in whole else 0.0 for name in names]
-        norms = self.transport.all_gather(torch.tensor(mine, dtype=torch.float64)).sum(dim=0)
+        norms = self._of_all_ranks([norm_of([whole[one]]) if one in whole else None for one in names])
         self._norms = {
             name: norm.to(pieces.forms[name].dtype.to_real())
-            for name, norm in zip(names, norms.to(pieces.device), strict=True)
+            for name, norm in zip(names, norms, strict=True)
         }
+
+    def _of_all_ranks(self, mine: Sequence[Tensor | None]) -> Tensor:
+        """Numbers of which each is known to one rank. The others add zeros, so the order of the sum does not matter."""
+        transport, device = self.transport, self.pieces.device
+        if not (transport.on_gpu and mine):
+            numbers = [0.0 if one is None else float(one) for one in mine]
+            return transport.all_gather(torch.tensor(numbers, dtype=torch.float64)).sum(dim=0)
+        zero = torch.zeros((), dtype=torch.float64, device=device)
+        values = torch.stack([zero if one is None else one.double() for one in mine])
+        transport.group.on(device).all_reduce(values)
+        return values
 
     def _read(self, key: Key, term: int) -> Tensor | None:
         return self.pieces.held[key[0]][key[1]].grad

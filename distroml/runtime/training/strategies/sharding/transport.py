@@ -2,12 +2,16 @@
 
 Ranks that are all on one host write into memory that the others read, and meet at one barrier in each round. Each has two
 slots and uses them in turns: a slot is written again only behind the next barrier, before which all have read it.
+
+On GPUs the host only launches rounds. An aborted one leaves garbage and raises nothing, so ``finish`` comes before whatever
+cannot be undone.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from itertools import pairwise
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -20,7 +24,9 @@ from distroml.errors import DistroMLError
 from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.communication.backends.same_host import HostLine
 from distroml.runtime.training.communication.backends.shared_memory import share
+from distroml.runtime.training.communication.device import has_finished
 from distroml.runtime.training.gradients.host_sum import add_up
+from distroml.runtime.training.strategies.sharding.relays import PARTIAL_SUM, RESULT, Hop, relayed
 from distroml.runtime.training.strategies.sharding.rounds import (
     ALL_RANKS,
     Block,
@@ -29,9 +35,11 @@ from distroml.runtime.training.strategies.sharding.rounds import (
     rounds_of,
 )
 from distroml.runtime.training.strategies.sharding.rounds import Delivery as Delivery
+from distroml.runtime.training.strategies.sharding.side_stream import SideStream, Ticket
 
 HOST_ROUND_BYTES = 4 * 1024 * 1024
 NETWORK_ROUND_BYTES = 8 * 1024 * 1024
+GPU_ROUND_BYTES = 64 * 1024 * 1024
 ROUND_BYTES_PER_RANK = 256 * 1024
 """Among many ranks a round is larger, or its messages would be tiny."""
 OWN_MESSAGE_BYTES = 256 * 1024
@@ -49,17 +57,52 @@ Write = Callable[[Any], Tensor]
 
 @dataclass(frozen=True)
 class Shipment:
-    """Deliveries that can be carried out again and again."""
+    """Deliveries that can be carried out again and again.
+
+    All ranks make the same call together. If it raises ``CollectiveBroken``, some targets may have been written.
+    """
 
     transport: Transport
     rounds: Sequence[Round]
 
     def run(self, read: Read, write: Write) -> None:
-        """All ranks call it together. If it raises ``CollectiveBroken``, some targets may have been written."""
-        with torch.no_grad():
-            for one in self.rounds:
-                self.transport.carry_out(one, read, write)
+        """The targets are right when this returns."""
+        self.enqueue(read, write)
         self.transport.finish()
+
+    def enqueue(self, read: Read, write: Write) -> None:
+        """As ``run``, but on a GPU only the current stream waits."""
+        self.transport.side.join()  # all rounds use the same scratch memory
+        self.transport.carry_out(self.rounds, read, write)
+
+    def start(self, read: Read, write: Write) -> Ticket:
+        """As ``run``, but on a GPU it goes on beside the current stream, until ``Transport.side`` is joined."""
+        return self.transport.start(self.rounds, read, write)
+
+
+class _Relay:
+    """``Read`` and ``Write`` for hops, made of those for their deliveries."""
+
+    def __init__(self, read: Read, write: Write, device: torch.device) -> None:
+        self._read, self._write, self._device = read, write, device
+        self._partial_sums: dict[int, Tensor] = {}
+
+    def read(self, hop: Hop, place: int) -> Tensor | None:
+        term, key = hop.terms[place], hop.whole.key
+        if term == PARTIAL_SUM:
+            return self._partial_sums[hop.chunk]
+        values = self._write(key) if term == RESULT else self._read(key, term)
+        return values if values is None or hop.rows is None else values[hop.rows]
+
+    def write(self, hop: Hop) -> Tensor:
+        whole, rows = hop.whole, hop.rows
+        if hop.is_result:
+            return self._write(whole.key) if rows is None else self._write(whole.key)[rows]
+        if hop.chunk not in self._partial_sums:
+            shape = whole.shape if rows is None else (rows.stop - rows.start, *whole.shape[1:])
+            memory = torch.empty(shape, dtype=whole.dtype, device=self._device)
+            self._partial_sums[hop.chunk] = memory
+        return self._partial_sums[hop.chunk]
 
 
 class _Views:
@@ -80,10 +123,19 @@ class _Views:
 
 
 class Transport:
-    """The way between the ranks for tensors on ``device``. All ranks make the same calls, one at a time."""
+    """The way between the ranks for tensors on ``device``. All ranks make the same calls, one at a time.
 
-    def __init__(self, group: RankGroup, device: torch.device) -> None:
-        self.group, self._device = group, device
+    Args:
+        nodes: of each rank. GPUs of one node have fast links, so they relay what crosses the network.
+    """
+
+    def __init__(
+        self, group: RankGroup, device: torch.device, nodes: Sequence[Hashable] = ()
+    ) -> None:
+        self.group, self._device, self._nodes = group, device, nodes
+        self.on_gpu = device.type != "cpu"
+        self.side = SideStream(device)
+        self._relays = self.on_gpu and 1 < len(set(nodes)) < len(nodes)
         self._may_share = device.type == "cpu" and group.world_size > 1
         self._slots: list[tuple[Tensor, ...]] = []
         self._headers: list[memoryview] = []
@@ -97,6 +149,14 @@ class Transport:
         """Work out the rounds of ``deliveries``. May wait for other ranks."""
         rank, world_size = self.group.rank, self.group.world_size
         least_bytes = world_size * ROUND_BYTES_PER_RANK
+        if self.on_gpu:
+            phases = relayed(deliveries, self._nodes) if self._relays else [deliveries]
+            limit_bytes = max(GPU_ROUND_BYTES, least_bytes)
+            each = (
+                rounds_of(phase, rank, world_size, limit_bytes, shared=False, on_gpu=True)
+                for phase in phases
+            )
+            return Shipment(self, [one for some in each for one in some])
         shared = self._has_slots_of(max(HOST_ROUND_BYTES, least_bytes))
         limit_bytes = max(HOST_ROUND_BYTES if shared else NETWORK_ROUND_BYTES, least_bytes)
         rounds = rounds_of(deliveries, rank, world_size, limit_bytes, shared=shared)
@@ -126,8 +186,23 @@ class Transport:
         HostLine.of(self.group).all_gather_into(gathered, copies)
         return gathered.view(values.dtype).view(world, *values.shape)
 
-    def carry_out(self, this: Round, read: Read, write: Write) -> None:
-        """One round."""
+    def start(self, rounds: Sequence[Round], read: Read, write: Write) -> Ticket:
+        """``carry_out`` on the side stream."""
+        if self.on_gpu:  # scratch memory belongs to the current stream
+            self._reserve(max((one.own_bytes for one in rounds), default=0))
+        return self.side.start(partial(self.carry_out, rounds, read, write))
+
+    def carry_out(self, rounds: Sequence[Round], read: Read, write: Write) -> None:
+        """The rounds of a shipment; on a GPU they are put on the current stream."""
+        if self._relays:
+            relay = _Relay(read, write, self._device)
+            read, write = relay.read, relay.write
+        with torch.no_grad():
+            for one in rounds:
+                self._round(one, read, write)
+        self.group.check()
+
+    def _round(self, this: Round, read: Read, write: Write) -> None:
         views = (self._on_host if self._slots else self._over_network)(this, read)
         for (block, _), arrived in zip(this.receives, views.incoming, strict=True):
             target = block.of(write(block.delivery.key))
@@ -143,16 +218,36 @@ class Transport:
                 target.copy_(total)
 
     def finish(self) -> None:
-        """Wait for the GPU: an aborted exchange leaves garbage there, and raises nothing."""
-        if self._device.type != "cpu":
+        """Return only if all exchanges so far have left what they should. All ranks call it together."""
+        self.wait()
+        self.confirm()
+
+    def wait(self) -> None:
+        """Wait until this rank's GPU has done all that was launched."""
+        if self.on_gpu:
+            self.side.join()
             with self.group.waiting():
-                torch.accelerator.current_stream(self._device).synchronize()
+                if not has_finished(torch.accelerator.current_stream(), self.group.timeout_s):
+                    raise self.group.break_off("an exchange", "no end in time")
         self.group.check()
+
+    def confirm(self) -> None:
+        """Hear that ``wait`` has returned on all ranks: one that was aborted may have passed garbage on to one that was not."""
+        if self.on_gpu:
+            HostLine.of(self.group).barrier()
 
     def close(self) -> None:
         """Give up its memory, whoever may still refer to it. Only once the group is closed."""
+        self.side.join()
         self._slots, self._headers, self._scratch = [], [], self._scratch.new_empty(0)
         self._views.clear()
+
+    def _reserve(self, size_bytes: int) -> None:
+        if len(self._scratch) < size_bytes:
+            self.side.join()
+            self._views.clear()
+            self._scratch = self._scratch.new_empty(0)  # so that the two never exist together
+            self._scratch = self._scratch.new_zeros(size_bytes)
 
     def _has_slots_of(self, size_bytes: int) -> bool:
         if self._may_share and (not self._slots or len(self._slots[0][0]) < size_bytes):
@@ -187,9 +282,7 @@ class Transport:
         sent = [this.sent_bytes[rank] for rank in ranks]
         received = [this.received_bytes[rank] for rank in ranks]
         sizes = [sum(sent), sum(received)]
-        if len(self._scratch) < sum(sizes):
-            self._views.clear()
-            self._scratch = self._scratch.new_zeros(sum(sizes))
+        self._reserve(sum(sizes))
         outgoing, incoming = self._scratch[: sum(sizes)].split(sizes)
         if this not in self._views:
             to_each = dict(enumerate(outgoing.split(sent)))
@@ -215,7 +308,7 @@ class Transport:
                 sent[place] = own.resolve_conj()
             else:
                 view.copy_(own)
-        self.group.on(self._device).duplex.transfer(
+        self.group.on(self._device).duplex.enqueue(
             [(values, place.rank) for place, values in sent.items()],
             [(values, place.rank) for place, values in views.received.items()],
         )

@@ -1,0 +1,65 @@
+"""``ChangeCheck``: refuses changes to gathered parameters, which the pieces would never know of."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import torch
+from torch import Tensor
+
+from distroml.errors import DistroMLError
+
+_INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
+
+
+class ChangeCheck:
+    """On a GPU the answers stay there until ``conclude``, since reading one makes the host wait."""
+
+    def __init__(self) -> None:
+        self._differs: dict[str, Tensor] = {}
+
+    def compare(self, name: str, now: Tensor, held: Tensor) -> None:
+        """Compare a part of a gathered parameter with the piece's.
+
+        Raises:
+            DistroMLError: they differ, and are on the host.
+        """
+        if not now.is_cpu:
+            differs, before = _bits(now).ne(_bits(held)).any(), self._differs.get(name)
+            self._differs[name] = differs if before is None else before | differs
+        elif not (now.equal(held) or now.allclose(held, 0, 0, equal_nan=True)):
+            raise _changed(name)
+
+    def conclude(self, wait: Callable[[], None]) -> None:
+        """Call ``wait``, which waits for the current stream, and read all answers with it.
+
+        Raises:
+            DistroMLError: a parameter was changed.
+        """
+        differs, self._differs = self._differs, {}
+        if not differs:
+            wait()
+            return
+        answers = torch.empty(len(differs), dtype=torch.bool, device="cpu", pin_memory=True)
+        answers.copy_(torch.stack(list(differs.values())), non_blocking=True)
+        wait()
+        for name, has_changed in zip(differs, answers.tolist(), strict=True):
+            if has_changed:
+                raise _changed(name)
+
+    def clear(self) -> None:
+        """Forget the answers of a computation that was cut short."""
+        self._differs = {}
+
+
+def _bits(values: Tensor) -> Tensor:
+    """In which NaN equals itself."""
+    real = torch.view_as_real(values) if values.is_complex() else values
+    return real.view(_INTEGERS[real.itemsize])
+
+
+def _changed(name: str) -> DistroMLError:
+    return DistroMLError(
+        f"The parameter '{name}' was changed by something other than an optimizer. Under fsdp that reaches only a copy, and "
+        "would be lost. Use distributed.strategy: data_parallel."
+    )

@@ -1,0 +1,59 @@
+"""``Prefetcher``: has the next unit gathered while the present one computes.
+
+The next one is the one that followed last time. A wrong guess costs one gather and changes no result.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Protocol
+
+import torch
+
+from distroml.runtime.training.strategies.sharding.calls import in_backward
+
+
+class Prefetchable(Protocol):
+    """A unit."""
+
+    def prefetch(self) -> None: ...
+
+    def drop_prefetched(self) -> None: ...
+
+
+_Use = tuple[Prefetchable, bool, bool] | None
+"""A unit, whether within backward, and whether with gradients; None: the beginning of a step."""
+
+
+class Prefetcher:
+    """At most one unit has memory without being in use."""
+
+    def __init__(self) -> None:
+        self.expected: Prefetchable | None = None
+        self._successors: dict[_Use, Prefetchable] = {}
+        self._last: _Use = None
+        self._is_active = False
+
+    @contextmanager
+    def active(self) -> Iterator[None]:
+        """Wraps the passes of a step."""
+        self._is_active = True
+        try:
+            self._move_to(None)
+            yield
+        finally:
+            self._is_active, self.expected = False, None
+
+    def note_use(self, unit: Prefetchable) -> None:
+        """The unit has been gathered, and is about to compute."""
+        if self._is_active:
+            self._successors[self._last] = unit
+            self._move_to((unit, in_backward(), torch.is_grad_enabled()))
+
+    def _move_to(self, use: _Use) -> None:
+        before, self.expected, self._last = self.expected, self._successors.get(use), use
+        if before is not None and before is not self.expected:
+            before.drop_prefetched()
+        if self.expected is not None:
+            self.expected.prefetch()
