@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 import torch
 from torch import Tensor
 
 from distroml.errors import DistroMLError
+from distroml.runtime.training.strategies.sharding.transport import Transport
 
 _INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
@@ -30,19 +29,17 @@ class ChangeCheck:
         elif not (now.equal(held) or now.allclose(held, 0, 0, equal_nan=True)):
             raise _changed(name)
 
-    def conclude(self, wait: Callable[[], None]) -> None:
-        """Call ``wait``, which waits for the current stream, and read all answers with it.
+    def conclude(self, transport: Transport) -> None:
+        """Wait for the GPU, and read all answers with that one wait.
 
         Raises:
             DistroMLError: a parameter was changed.
         """
         differs, self._differs = self._differs, {}
         if not differs:
-            wait()
+            transport.wait()
             return
-        answers = torch.empty(len(differs), dtype=torch.bool, device="cpu", pin_memory=True)
-        answers.copy_(torch.stack(list(differs.values())), non_blocking=True)
-        wait()
+        answers = transport.read(torch.stack(list(differs.values())))
         for name, has_changed in zip(differs, answers.tolist(), strict=True):
             if has_changed:
                 raise _changed(name)

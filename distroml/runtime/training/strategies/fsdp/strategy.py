@@ -83,7 +83,9 @@ class Fsdp(ShardedStrategy):
         pool = Pool(self.adapter.device)
         for number, (module, names) in enumerate(others, 1):
             fetch = partial(self._fetch, number)
-            yield ModuleUnit(names, self.pieces, fetch, self._changes, module, pool, self._prefetcher)
+            yield ModuleUnit(
+                names, self.pieces, fetch, self._changes, module, pool, self._prefetcher
+            )
 
     def _fetch(self, unit: int, into: Mapping[str, Tensor]) -> Callable[[], None]:
         return self._gathering.fetch(unit, into)
@@ -110,7 +112,7 @@ class Fsdp(ShardedStrategy):
             yield
 
     def wait_for_gpu(self) -> None:
-        self._changes.conclude(super().wait_for_gpu)
+        self._changes.conclude(self.transport)
 
     def _summed(self, used: frozenset[str]) -> None:
         self._computation.close()  # nothing after the vote may need another rank

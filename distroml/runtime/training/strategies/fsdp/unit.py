@@ -40,7 +40,9 @@ Fetch = Callable[[Mapping[str, Tensor]], Callable[[], None]]
 class Unit:
     """Parameters that are whole for all of a step or an evaluation. Making it frees their memory."""
 
-    def __init__(self, names: Sequence[str], pieces: Pieces, fetch: Fetch, changes: ChangeCheck) -> None:
+    def __init__(
+        self, names: Sequence[str], pieces: Pieces, fetch: Fetch, changes: ChangeCheck
+    ) -> None:
         self._pieces, self._fetch, self._changes = pieces, fetch, changes
         self.parameters = {name: pieces.parameters[name] for name in names}
         self._classes = {name: type(one) for name, one in self.parameters.items()}

@@ -91,6 +91,8 @@ class _Server:
             for caller, team in callers.items():
                 if self._mail.rank in team.ranks_of(stage):
                     self._pass_on(caller, team, stage)
+        if callers:  # what an evaluation notes of its results is never undone
+            self._local.transport.finish()
         return bool(callers)
 
     def _pass_on(self, caller: int, team: Team, stage: int) -> None:

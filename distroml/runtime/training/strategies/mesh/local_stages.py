@@ -6,6 +6,7 @@ micro-batch.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from typing import Any
@@ -36,8 +37,8 @@ class LocalStages:
     ) -> None:
         self.split, self.group = split, seat.group
         self.teams = teams_of(split.mesh, seat.shards.owner_of)
-        self.mail = Mailbox(seat.group, pieces.device)
-        self._pieces, self._layout, self._transport = pieces, seat.layout, transport
+        self.mail = Mailbox(seat.group, pieces.device, transport.side)
+        self._pieces, self._layout, self.transport = pieces, seat.layout, transport
         self._classes = {one: type(one) for one in pieces.parameters.values()}
         self._guards = {one: elsewhere(name) for name, one in pieces.parameters.items()}
         self._constants = Constants(split.model)
@@ -106,7 +107,7 @@ class LocalStages:
     def gather(self) -> None:
         """Bring the weights up to date with the pieces. All ranks call it together."""
         if changed := self._pieces.changed:
-            self._transport.planned(self._plan, frozenset(changed)).run(
+            self.transport.planned(self._plan, frozenset(changed)).run(
                 lambda key, _: self._pieces.held[key[1]][key[0].name],
                 lambda key: self._leaves[key[0]].data[key[0].index(key[1])],
             )
@@ -134,13 +135,15 @@ class LocalStages:
             users, dtype = sorted(self._users(weight)), weight.parameter.dtype
             for piece, part in weight.parts.items():
                 holders = self._layout.holders[piece]
+                targets: dict[int, list[int]] = defaultdict(list)
                 for rank in users:
                     if len(weight.parts) > 1 or rank not in holders:
-                        source = self._nearest(holders, rank)
-                        deliveries.append(
-                            Delivery((weight, piece), part.sizes, dtype, (source,), (rank,))
-                        )
-        return self._transport.plan(deliveries)
+                        targets[self._nearest(holders, rank)].append(rank)
+                deliveries += [
+                    Delivery((weight, piece), part.sizes, dtype, (source,), tuple(ranks))
+                    for source, ranks in targets.items()
+                ]
+        return self.transport.plan(deliveries)
 
     def _nearest(self, holders: tuple[int, ...], rank: int) -> int:
         nodes = self._layout.nodes

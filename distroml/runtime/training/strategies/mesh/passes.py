@@ -10,6 +10,7 @@ from collections import defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import groupby
 from typing import Any
 
 import torch
@@ -149,16 +150,37 @@ class Passes:
     def _run(self, wants_outputs: bool) -> list[Report]:
         awaited = self._deal(wants_outputs)
         try:
-            for action, turn in self._split.timetable.items():
-                for team in self._local.teams_at(action.stage):
-                    # Turns do not last equally long, so this waits only for ranks that are far behind.
-                    self._mail.flush(turn - len(self._split.stages))
-                    self._act(team, action)
+            timetable = self._split.timetable
+            for turn, of_turn in groupby(timetable, timetable.__getitem__):
+                self._take_turn(turn, list(of_turn))
         finally:
             self._start.put_back(self._state)
         reports = [self._mail.take(("report", shard, part), rank) for shard, part, rank in awaited]
         self._mail.finish()
         return reports
+
+    def _take_turn(self, turn: int, actions: Sequence[Action]) -> None:
+        for action in actions:
+            for team in self._local.teams_at(action.stage):
+                # Turns do not last equally long, so this waits only for ranks that are far behind.
+                self._mail.flush(turn - len(self._split.stages))
+                self._act(team, action)
+        if self._local.transport.on_gpu:
+            teams = [team for team in self._local.teams if self._dist.rank in team.ranks]
+            routes = (self._routes(team, action) for team in teams for action in actions)
+            self._mail.deliver(turn, set().union(*routes))
+
+    def _routes(self, team: Team, action: Action) -> set[tuple[int, int]]:
+        """Sender and receiver of each message that an action may hand over."""
+        stage = action.stage
+        if action.kind is not Kind.FORWARD:
+            stages = self._sums.earlier_users(stage) | ({stage - 1} if stage else set())
+        elif stage < self._split.last_stage:
+            stages = {stage + 1}
+        else:
+            reader = list(team.readers.values())[action.micro_batch // self._accumulate]
+            return {(self._local.reporter(team, reader), reader)}
+        return {route for other in stages for route in team.routes(stage, other)}
 
     def _team_of(self, shard: int) -> Team:
         return next(team for team in self._local.teams if shard in team.readers)
@@ -205,7 +227,9 @@ class Passes:
     def _send(self, team: Team, action: Action, stage: int, value: Any) -> None:
         following = action._replace(stage=stage)
         targets = team.targets(self._dist.rank, action.stage, stage)
-        self._mail.send((team.number, *following), value, targets, self._split.timetable[following])
+        self._mail.hand_over(
+            (team.number, *following), value, targets, self._split.timetable[following]
+        )
 
     # --- forward -----------------------------------------------------------------------------------------------
 
@@ -227,7 +251,7 @@ class Passes:
         if stage < self._split.last_stage:
             self._send(team, action, stage + 1, report)
         elif self._local.reporter(team, reader) == self._dist.rank:
-            self._mail.send(("report", one.shard, one.part), report, [reader])
+            self._mail.hand_over(("report", one.shard, one.part), report, [reader])
 
     def _train_step(self, one: _Pass, batch: Any, backward: Callable[..., None]) -> None:
         state, spec, device = self._state, self._adapter.spec, self._dist.device

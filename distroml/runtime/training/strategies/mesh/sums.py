@@ -10,7 +10,7 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from itertools import compress
+from itertools import compress, pairwise
 
 import torch
 from torch import Tensor
@@ -68,6 +68,11 @@ class GradientSums:
         """Whether an earlier stage needs gradients of this one's weights, so that they cannot be put off."""
         return any(stage in weight.stages[1:] for weight in self._tied)
 
+    def earlier_users(self, stage: int) -> set[int]:
+        """The stages to which this one passes gradients of tied weights."""
+        pairs = (pair for weight in self._tied for pair in pairwise(weight.stages))
+        return {earlier for earlier, later in pairs if later == stage}
+
     def add(
         self, team: Team, action: Action, leaves: Mapping[Weight, Tensor], *, ends_shard: bool
     ) -> None:
@@ -104,7 +109,7 @@ class GradientSums:
             return own
         earlier = weight.stages[at - 1]
         due = self._local.split.last_turn(earlier, action.micro_batch)
-        mail.send((*subject, at - 1), own, team.ranks_of(earlier), due)
+        mail.hand_over((*subject, at - 1), own, team.ranks_of(earlier), due)
         return None
 
     # --- the exchange ------------------------------------------------------------------------------------------
@@ -125,7 +130,7 @@ class GradientSums:
         used, sums = self._used(), self._sums
         with sums.counted(used):
             shipment = sums.transport.planned(self._plan, used)
-            shipment.run(self._read, lambda key: sums.target((key[1], key[0].name)))
+            shipment.enqueue(self._read, lambda key: sums.target((key[1], key[0].name)))
         self._terms.clear()
         self._summed(used)
         self.waited_s += time.monotonic() - began_s + self._local.mail.waited_s

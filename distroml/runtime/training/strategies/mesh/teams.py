@@ -39,6 +39,10 @@ class Team:
         """The ranks of the ``other`` stage whose ``source`` is this rank of ``stage``."""
         return {one for one in self.ranks_of(other) if self.source(one, other, stage) == rank}
 
+    def routes(self, stage: int, other: int) -> set[tuple[int, int]]:
+        """Each rank of the ``other`` stage, after its ``source`` in ``stage``."""
+        return {(self.source(one, other, stage), one) for one in self.ranks_of(other)}
+
 
 def teams_of(mesh: Mesh, rank_at: Callable[[int], int]) -> list[Team]:
     """All teams, in the order in which their gradients are added."""

@@ -255,8 +255,7 @@ class ShardedStrategy(Strategy, ABC):
         if self.has_whole_gradients:
             super().scale_down(parameters, scale)
             return
-        with self.seat.group.waiting():  # on a GPU, for the sums
-            finite = bool(self.sums.norm(self.pieces.cut).isfinite())
+        finite = bool(self.transport.read(self.sums.norm(self.pieces.cut).isfinite()))
         if not finite:
             self.sums.clear()
         scale.note(finite=finite)

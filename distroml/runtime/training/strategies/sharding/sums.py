@@ -100,7 +100,9 @@ class Sums:
         self.transport.planned(self._plan_assembly, self.used).enqueue(
             self._read, lambda key: whole[key[1]][pieces.cut[key[1]][key[0]].index]
         )
-        norms = self._of_all_ranks([norm_of([whole[one]]) if one in whole else None for one in names])
+        norms = self._of_all_ranks(
+            [norm_of([whole[one]]) if one in whole else None for one in names]
+        )
         self._norms = {
             name: norm.to(pieces.forms[name].dtype.to_real())
             for name, norm in zip(names, norms, strict=True)

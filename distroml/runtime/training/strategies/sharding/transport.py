@@ -24,7 +24,6 @@ from distroml.errors import DistroMLError
 from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.communication.backends.same_host import HostLine
 from distroml.runtime.training.communication.backends.shared_memory import share
-from distroml.runtime.training.communication.device import has_finished
 from distroml.runtime.training.gradients.host_sum import add_up
 from distroml.runtime.training.strategies.sharding.relays import PARTIAL_SUM, RESULT, Hop, relayed
 from distroml.runtime.training.strategies.sharding.rounds import (
@@ -226,10 +225,16 @@ class Transport:
         """Wait until this rank's GPU has done all that was launched."""
         if self.on_gpu:
             self.side.join()
-            with self.group.waiting():
-                if not has_finished(torch.accelerator.current_stream(), self.group.timeout_s):
-                    raise self.group.break_off("an exchange", "no end in time")
+            self.group.on(self._device).wait_for(torch.accelerator.current_stream())
         self.group.check()
+
+    def read(self, values: Tensor) -> Tensor:
+        """``wait``, and return ``values`` in host memory."""
+        if not values.is_cpu:
+            pinned = torch.empty_like(values, device="cpu", pin_memory=True)
+            values = pinned.copy_(values, non_blocking=True)
+        self.wait()
+        return values
 
     def confirm(self) -> None:
         """Hear that ``wait`` has returned on all ranks: one that was aborted may have passed garbage on to one that was not."""

@@ -17,6 +17,7 @@ from torch import Tensor, nn
 
 from distroml.errors import DistroMLError
 from distroml.runtime.training.communication.backends.gloo import RankGroup
+from distroml.runtime.training.communication.device import CPU
 from distroml.runtime.training.communication.logical_shards import LogicalShards
 from distroml.runtime.training.gradients.buckets import Bucket, make_buckets
 from distroml.runtime.training.gradients.compression.casting import wire_dtype
@@ -51,10 +52,16 @@ class Change(NamedTuple):
 
 
 class Averaging:
-    """Averages over the ranks of one generation, in host memory."""
+    """Averages over the ranks of one generation, on ``device``."""
 
-    def __init__(self, group: RankGroup, shards: LogicalShards, compression: Compression) -> None:
-        self._group, self._shards = group, shards
+    def __init__(
+        self,
+        group: RankGroup,
+        shards: LogicalShards,
+        compression: Compression,
+        device: torch.device = CPU,
+    ) -> None:
+        self._group, self._shards, self._device = group, shards, device
         self._compression = compression if shards.count > 1 else Compression()
         self._forms: dict[str, tuple[torch.Size, torch.dtype]] = {}
         self._buckets: list[tuple[Bucket, list[str]]] = []
@@ -79,7 +86,7 @@ class Averaging:
         """
         names, values = self._compare(start, ends)
         like = next(iter(ends.values())).tensors
-        bases = {name: _base(start.tensors.get(name), like[name]) for name in names}
+        bases = {name: _base(start.tensors.get(name), like[name], self._device) for name in names}
         self._lay_out(bases, trained)
         unit = 2 ** sum(samples).bit_length()  # dividing by a power of two rounds nothing
         scales, changes = self._scales(bases, ends), {}
@@ -98,6 +105,9 @@ class Averaging:
                 delta = bucket.gradient(place).to(bases[name].dtype)
                 mean = delta.div_(sum(samples) / unit * scales[name]) if _has_mean(delta) else delta
                 changes[name] = Change(bases[name], mean)
+        if self._device != CPU:
+            self._group.on(self._device).wait_for(torch.accelerator.current_stream())
+            self._group.barrier()  # a rank that was aborted may have passed garbage on
         return changes, values
 
     def _compare(
@@ -105,13 +115,13 @@ class Averaging:
     ) -> tuple[list[str], dict[str, Any]]:
         """The names of the tensors that any worker has changed, and worker 0's values."""
         names = sorted(next(iter(ends.values())).tensors)
-        changed = [
-            place
+        pairs = [
+            (place, start.tensors.get(name), one.tensors.get(name))
             for place, name in enumerate(names)
-            if not all(
-                _same(start.tensors.get(name), one.tensors.get(name)) for one in ends.values()
-            )
+            for one in ends.values()
         ]
+        differs = _numbers([_differs(before, after) for _, before, after in pairs])
+        changed = sorted({place for (place, _, _), one in zip(pairs, differs, strict=True) if one})
         values = to_store(ends[0]) if 0 in ends else None
         mine = Outline({_forms_digest(one) for one in ends.values()}, changed, values)
         outlines = gather_values(self._group, mine, Outline)
@@ -130,11 +140,13 @@ class Averaging:
         """A power of two for each tensor, by which its changes travel multiplied: fp16 would round small ones to zero."""
         scales = dict.fromkeys(bases, 1.0)
         if names := [name for name, (_, dtype) in self._forms.items() if dtype == torch.float16]:
-            own = [
-                max(_largest_change(bases[name], one.tensors[name]) for one in ends.values())
+            each = [
+                _largest_change(bases[name], one.tensors[name])
+                for one in ends.values()
                 for name in names
             ]
-            of_all = self._group.all_gather(torch.tensor(own)).amax(dim=0).clamp(min=MIN_CHANGE)
+            own = torch.tensor(_numbers(each)).view(len(ends), -1).amax(dim=0)
+            of_all = self._group.all_gather(own).amax(dim=0).clamp(min=MIN_CHANGE)
             for name, largest in zip(names, of_all.tolist(), strict=True):
                 scales[name] = 2.0 ** (FP16_EXPONENT - math.frexp(largest)[1])
         return scales
@@ -151,33 +163,51 @@ class Averaging:
         if forms == self._forms:
             return
         by_type = sorted(forms.items(), key=lambda item: str(item[1][1]))  # a bucket has one type
-        names = {
-            nn.Parameter(torch.empty(shape, dtype=dtype), requires_grad=False): name
-            for name, (shape, dtype) in by_type
-        }
+        names = {_stand_in(shape, dtype, self._device): name for name, (shape, dtype) in by_type}
         buckets = make_buckets(names, len(self._shards.mine), self._shards.count)
         self._buckets = [(one, [names[like] for like in one.parameters]) for one in buckets]
-        self._forms, self._sum = forms, OrderedSum(self._group, self._shards)
+        self._forms, self._sum = forms, OrderedSum(self._group.on(self._device), self._shards)
+
+
+def _stand_in(shape: torch.Size, dtype: torch.dtype, device: torch.device) -> nn.Parameter:
+    """A parameter without memory of its own, by which a bucket is laid out."""
+    return nn.Parameter(
+        torch.empty((), dtype=dtype, device=device).expand(shape), requires_grad=False
+    )
 
 
 def _has_mean(tensor: Tensor) -> bool:
     return tensor.is_floating_point() or tensor.is_complex()
 
 
-def _base(start: Tensor | None, end: Tensor) -> Tensor:
+def _base(start: Tensor | None, end: Tensor, device: torch.device) -> Tensor:
     """What changes are measured from: the value at the start, where there was a finite one."""
     dtype = torch.promote_types(end.dtype, torch.float32) if _has_mean(end) else torch.int64
     if start is None or start.shape != end.shape:
-        return torch.zeros(end.shape, dtype=dtype)
-    return start.to(dtype).nan_to_num(0.0, 0.0, 0.0).contiguous()
+        return torch.zeros(end.shape, dtype=dtype, device=device)
+    return start.to(device, dtype).nan_to_num(0.0, 0.0, 0.0).contiguous()
 
 
-def _largest_change(base: Tensor, end: Tensor) -> float:
-    return float((end.to(base) - base).nan_to_num_(0.0, 0.0, 0.0).abs_().max())
+def _largest_change(base: Tensor, end: Tensor) -> Tensor:
+    return (end.to(base) - base).nan_to_num_(0.0, 0.0, 0.0).abs_().max()
 
 
-def _same(start: Tensor | None, end: Tensor | None) -> bool:
-    return start is not None and end is not None and torch.equal(start, end.cpu())
+def _differs(start: Tensor | None, end: Tensor | None) -> Tensor | bool:
+    if start is None or end is None or start.shape != end.shape:
+        return True
+    return (
+        not torch.equal(start, end.cpu()) if start.is_cpu else start.ne(end.to(start.device)).any()
+    )
+
+
+def _numbers(answers: Sequence[Tensor | bool]) -> list[float]:
+    """With one wait for all those that are on a GPU."""
+    there = {
+        at: one for at, one in enumerate(answers) if isinstance(one, Tensor) and not one.is_cpu
+    }
+    read = torch.stack(list(there.values())).tolist() if there else []
+    known = dict(zip(there, read, strict=True))
+    return [float(known.get(at, one)) for at, one in enumerate(answers)]
 
 
 def _forms_digest(blob: StateBlob) -> bytes:

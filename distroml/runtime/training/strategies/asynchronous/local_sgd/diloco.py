@@ -36,7 +36,7 @@ class DiLoCo(LocalSgd):
     def restore_state(self, state: TrainState, blob: StateBlob) -> TrainState:
         tensors = dict(blob.tensors)
         own = [name for name in tensors if name.startswith(MOMENTUM_PREFIX)]
-        self._momenta = {name: tensors.pop(name).clone() for name in own}
+        self._momenta = {name: tensors.pop(name).to(self.adapter.device, copy=True) for name in own}
         return super().restore_state(state, StateBlob(tensors, blob.values))
 
     def region_of(self, piece: int, name: str, shape: tuple[int, ...]) -> Region | None:

@@ -6,6 +6,7 @@ A worker is a logical shard. At a meeting all have the same model, which is the 
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -90,7 +91,9 @@ class LocalWorkers(DecoupledStrategy):
     def begin(self, run: Run) -> None:
         keep(self.kept, run.state.step, run.blob(self), self.give(run.state) | self._for_others)
         self._for_others = {}
-        self._averaging = Averaging(self.seat.group, self.seat.shards, self.spec.compression)
+        self._averaging = Averaging(
+            self.seat.group, self.seat.shards, self.spec.compression, self.adapter.device
+        )
 
     def after_step(self, run: Run, *, lasting: bool) -> None:
         knobs, step, seat = self.spec.distributed, run.state.step, self.seat
@@ -104,7 +107,7 @@ class LocalWorkers(DecoupledStrategy):
     def begin_round(self, state: TrainState) -> None:
         kept = self.kept.get(state.step, {})
         pieces = {at: kept.get(at) or copy_of(one) for at, one in self.give(state).items()}
-        start = copy_of(self.adapter.serialize_state(state))
+        start = _cloned(self.adapter.serialize_state(state))
         self._round = _Round(start, pieces, Counts(state.model), active=self.seat.shards.mine[0])
 
     @contextmanager
@@ -113,7 +116,7 @@ class LocalWorkers(DecoupledStrategy):
         now = self._round
         if worker != now.active:
             now.resting[now.active] = copy_of(self.adapter.serialize_state(state))
-            model = now.resting.pop(worker) if worker in now.resting else copy_of(now.start)
+            model = now.resting.pop(worker) if worker in now.resting else _cloned(now.start)
             self.adapter.restore_state(state, model)
             now.active = worker
         self._workers[worker].put_into(state)
@@ -145,7 +148,7 @@ class LocalWorkers(DecoupledStrategy):
         tensors = dict(live.tensors)
         for name, (base, delta) in changes.items():
             moved = base.add_(self.outer_step(name, delta) if name in trained else delta)
-            tensors[name] = moved.to(tensors[name].dtype)
+            tensors[name] = moved.to(tensors[name].device, tensors[name].dtype)
         tensors |= {name: tensors[first_names[name]] for name in tied & tensors.keys()}
         self.adapter.restore_state(state, StateBlob(tensors, values))
         now.counts.put()
@@ -155,3 +158,9 @@ class LocalWorkers(DecoupledStrategy):
         self.adapter.restore_state(state, self._round.start)
         self._load(state, self._round.pieces)
         del self._round
+
+
+def _cloned(blob: StateBlob) -> StateBlob:
+    """A copy whose tensors are on the same devices."""
+    tensors = {name: one.detach().clone() for name, one in blob.tensors.items()}
+    return StateBlob(tensors, copy.deepcopy(blob.values), dict(blob.regions))

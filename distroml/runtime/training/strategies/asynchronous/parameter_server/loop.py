@@ -159,7 +159,7 @@ class ServerTraining(DecoupledTraining):
         if applied is None:
             raise CollectiveBroken(self.dist.group.broken)
         pushed, self._last = self._ahead.popleft(), applied
-        self.strategy.pulled.advance(applied.changed, applied.weights)
+        self.strategy.pulled.advance(applied.changed, applied.take_weights())
         waited_s = time.perf_counter() - began_s
         self._accept(pushed.tentative, applied.shards, waited_s, applied.requests)
         return pushed, applied

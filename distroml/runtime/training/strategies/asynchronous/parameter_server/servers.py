@@ -99,7 +99,7 @@ class Servers:
 
     def join(self, seat: RankContext) -> None:
         """The ranks of a generation have met."""
-        transport = Transport(seat.group, self.pieces.device)
+        transport = Transport(seat.group, self.pieces.device, seat.layout.nodes)
         self._seat = seat
         self._sums = Sums(self.pieces, transport, seat.layout, self._compression)
         self._weights = Weights(self.pieces, transport, seat.layout)
@@ -125,12 +125,13 @@ class Servers:
         sums = self._sums
         sums.used = used
         with sums.counted(used):
-            self._to_owners(used).run(read, sums.target)
+            self._to_owners(used).enqueue(read, sums.target)
         sums.send_to_buddies()
         if excess != 1:
             sums.divide(excess)
         if any(isinstance(one, Clip) for push in pushes.values() for one in push.actions):
             sums.measure()
+        sums.transport.finish()
 
     def update(self, actions: Sequence[Clip | Update]) -> set[str]:
         """Use the sums, without other ranks. Returns the parameters that have changed on any server."""

@@ -1,9 +1,12 @@
-"""``Serving``: the thread in which a rank pushes its steps, takes part in the updates and pulls their results, in order."""
+"""``Serving``: the thread in which a rank pushes its steps, takes part in the updates and pulls their results, in order.
+
+On a GPU the thread has a stream of its own, so that its exchanges overlap the steps that the loop computes meanwhile.
+"""
 
 from __future__ import annotations
 
 import zlib
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -30,6 +33,7 @@ from distroml.runtime.training.strategies.asynchronous.reports import (
     combined,
     in_shard_order,
 )
+from distroml.runtime.training.strategies.sharding.side_stream import stream_for
 
 
 @dataclass(frozen=True)
@@ -72,6 +76,13 @@ class Applied:
     changed: set[str]
     weights: dict[str, Tensor] = field(default_factory=dict)
     """The new values of ``changed``, unless the generation broke before they had come."""
+    ready: torch.Event | None = None
+    """On a GPU, when ``weights`` have their values."""
+
+    def take_weights(self) -> dict[str, Tensor]:
+        """``weights``, for use on the current stream."""
+        _take_over(self.weights.values(), self.ready)
+        return self.weights
 
 
 class Serving:
@@ -83,28 +94,41 @@ class Serving:
 
     def __init__(self, servers: Servers, group: RankGroup, vote: Callable[[int], None]) -> None:
         self._servers, self._group, self._vote = servers, group, vote
+        device = servers.pieces.device
+        self._stream = None if device.type == "cpu" else stream_for("serving", device)
         self._thread = ThreadPoolExecutor(1, "parameter-server", self._enter_thread)
         self._has_ended = False
 
     def submit(self, own: Contribution) -> Future[Applied | None]:
         """Its result is None if an earlier step has failed or has called a meeting."""
-        return self._thread.submit(self._serve, own)
+        return self._thread.submit(self._serve, own, self._mark())
 
     def close(self) -> None:
         """An exchange in progress ends with the group."""
         self._thread.shutdown(wait=False, cancel_futures=True)
+        if self._stream is not None:  # the pieces are the loop's again
+            torch.accelerator.current_stream().wait_stream(self._stream)
+
+    def _mark(self) -> torch.Event | None:
+        """The end of what the calling thread has launched."""
+        return None if self._stream is None else torch.accelerator.current_stream().record_event()
 
     def _enter_thread(self) -> None:
-        if self._servers.pieces.device.type != "cpu":
+        if self._stream is not None:
             torch.accelerator.set_device_index(self._servers.pieces.device)
+            torch.accelerator.set_stream(self._stream)
 
-    def _serve(self, own: Contribution) -> Applied | None:
+    def _serve(self, own: Contribution, computed: torch.Event | None) -> Applied | None:
         if self._has_ended:
             return None
         self._has_ended = True
+        _take_over(
+            (one for push in own.pushes.values() for one in push.gradients.values()), computed
+        )
         applied = self._apply(own)
         with suppress(CollectiveBroken):  # the step counts all the same
             applied.weights = self._servers.pull()
+            applied.ready = self._mark()
             self._has_ended = applied.calls_meeting
         return applied
 
@@ -135,6 +159,15 @@ class Serving:
         statistics = in_shard_order(one.statistics for one in reports)
         calls_meeting = ends or requests.save_request > own.answered
         return Applied(shards, statistics, requests, calls_meeting, changed)
+
+
+def _take_over(tensors: Iterable[Tensor], ready: torch.Event | None) -> None:
+    """Let the current stream use tensors of another one, which must not get their memory back before this one is done."""
+    if ready is not None:
+        stream = torch.accelerator.current_stream()
+        stream.wait_event(ready)
+        for tensor in tensors:
+            tensor.record_stream(stream)
 
 
 def _weigh(own: Contribution, shards: Sequence[ShardReport]) -> None:

@@ -1,13 +1,18 @@
 """``Mailbox``: values of any shape between ranks. Sending never waits, and messages can be taken in any order.
 
 A message to oneself is packed like any other, so a stage computes the same wherever its neighbours are.
+
+Tensors on GPUs can go from GPU to GPU. NCCL has no tags, and a message that waits for its other end holds up all behind it. So
+only what describes them is sent at once. They follow in ``deliver``, which both ends call at the same point among all their
+exchanges.
 """
 
 from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -15,7 +20,8 @@ import torch
 from torch import Tensor
 
 from distroml.runtime.training.communication.collectives import Group
-from distroml.runtime.training.strategies.mesh.pipeline.packing import Outline, pack, unpack
+from distroml.runtime.training.strategies.mesh.pipeline.packing import Outline, Packed, pack, unpack
+from distroml.runtime.training.strategies.sharding.side_stream import SideStream, Ticket
 
 Subject = tuple[str | int, ...]
 _HEADER = msgspec.msgpack.Decoder(tuple[Subject, Outline])
@@ -26,14 +32,23 @@ class Mailbox:
 
     Args:
         device: where tensors go that were on the sender's accelerator.
+        side: on which they travel.
     """
 
-    def __init__(self, group: Group, device: torch.device) -> None:
+    def __init__(self, group: Group, device: torch.device, side: SideStream) -> None:
         self.rank = group.rank
         self.waited_s = 0.0
         self._group = group.sub(range(group.world_size), channel="mailbox")
-        self._device = device
-        self._arrived: dict[Subject, tuple[Outline, Tensor]] = {}
+        self._world, self._device, self._side = group, device, side
+        self._gpu = None if device.type == "cpu" else device
+        self._arrived: dict[Subject, Packed] = {}
+        self._outgoing: list[tuple[Tensor, int]] = []
+        self._incoming: list[tuple[Tensor, int]] = []
+        """The bytes on GPUs that the next ``deliver`` carries, each with the rank at the other end."""
+        self._announced: list[Subject] = []
+        """Of those that it brings."""
+        self._tickets: dict[Subject, Ticket] = {}
+        """Of those that may still be arriving."""
         self._under_way: list[tuple[float, Callable[[], object]]] = []
 
     def send(self, subject: Subject, value: Any, to: Iterable[int], due: float = math.inf) -> None:
@@ -42,16 +57,47 @@ class Mailbox:
         Args:
             due: the turn by which they will have; see ``flush``.
         """
-        outline, data = pack(value)
+        self._send(subject, pack(value), to, due)
+
+    def hand_over(
+        self, subject: Subject, value: Any, to: Iterable[int], due: float = math.inf
+    ) -> None:
+        """As ``send``, but tensors on a GPU stay off the host. It can be taken after the next ``deliver``."""
+        self._send(subject, pack(value, self._gpu), to, due)
+
+    def deliver(self, turn: int, routes: Collection[tuple[int, int]]) -> None:
+        """Start the tensors that have been handed over. Ranks on GPUs call it for the same turns, in order.
+
+        Args:
+            routes: the pairs of sender and receiver that may have a message; the same on all ranks.
+        """
+        rank = self.rank
+        receivers = [to for source, to in routes if source == rank != to]
+        self.send(("end of turn", turn, rank), None, receivers, turn)
+        for source in sorted({source for source, to in routes if to == rank != source}):
+            self.take(("end of turn", turn, source), source)  # all its headers come before
+        outgoing, incoming, announced = self._outgoing, self._incoming, self._announced
+        self._outgoing, self._incoming, self._announced = [], [], []
+        if outgoing or incoming:
+            ticket = self._side.start(
+                partial(self._world.on(self._device).enqueue, outgoing, incoming)
+            )
+            self._tickets |= dict.fromkeys(announced, ticket)
+            self._under_way.append((turn, partial(self._side.join, ticket)))
+
+    def _send(self, subject: Subject, packed: Packed, to: Iterable[int], due: float) -> None:
+        outline, data, on_gpu = packed
         header = bytearray(msgspec.msgpack.encode((subject, outline)))
         sizes = torch.tensor([len(header), len(data)])
         parts = sizes, torch.frombuffer(header, dtype=torch.uint8), data
         for rank in set(to):
             if rank == self.rank:
-                self._arrived[subject] = outline, data
+                self._arrived[subject] = packed
             else:
                 sent = [self._group.send_async(part, rank) for part in parts if len(part)]
                 self._under_way += [(due, one.wait) for one in sent]
+                if on_gpu is not None:
+                    self._outgoing.append((on_gpu, rank))
 
     def take(self, subject: Subject, source: int) -> Any:
         """Wait for a message, and remove it."""
@@ -68,9 +114,20 @@ class Mailbox:
             header, data = (torch.empty(size, dtype=torch.uint8) for size in sizes.tolist())
             self._group.transfer([], [(part, source) for part in (header, data) if len(part)])
             about, outline = _HEADER.decode(header.numpy().data)
-            self._arrived[about] = outline, data
+            self._arrived[about] = Packed(outline, data, self._expect(about, outline, source))
         self.waited_s += time.monotonic() - began_s
-        return unpack(*self._arrived[subject], self._device)
+        if subject in self._tickets:
+            self._side.join(self._tickets.pop(subject))
+        return unpack(self._arrived[subject], self._device)
+
+    def _expect(self, subject: Subject, outline: Outline, source: int) -> Tensor | None:
+        """Memory for the bytes of a message that follow on the GPU."""
+        if not outline.gpu_bytes:
+            return None
+        memory = torch.empty(outline.gpu_bytes, dtype=torch.uint8, device=self._device)
+        self._incoming.append((memory, source))
+        self._announced.append(subject)
+        return memory
 
     def flush(self, turn: float) -> None:
         """Wait until the messages that were due by ``turn`` have been received, and free their memory."""

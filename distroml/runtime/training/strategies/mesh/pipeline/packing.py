@@ -10,7 +10,7 @@ import dataclasses
 import sys
 from collections import UserDict, defaultdict
 from functools import reduce
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 import torch
@@ -42,37 +42,57 @@ class Outline(msgspec.Struct, array_like=True):
 
     structure: Any
     forms: dict[str, Form]
+    gpu_bytes: int = 0
+    """How many bytes have stayed on a GPU. If any have, they are those of all tensors that are not ``is_on_host``."""
 
 
-def pack(value: Any) -> tuple[Outline, Tensor]:
-    """A copy of ``value``, with the bytes of all its tensors in one on the host."""
+class Packed(NamedTuple):
+    """A value as it travels."""
+
+    outline: Outline
+    on_host: Tensor
+    on_gpu: Tensor | None = None
+
+
+def pack(value: Any, gpu: torch.device | None = None) -> Packed:
+    """A copy of ``value``, with the bytes of all its tensors in one on the host.
+
+    Args:
+        gpu: where those of tensors that are not on the host stay instead.
+    """
     structure, tensors = flatten(value)
-    forms, size_bytes = {}, 0
+    forms, sizes_bytes = {}, {True: 0, False: 0}
     for name, one in tensors.items():
         dtype = str(one.dtype).removeprefix("torch.")
-        forms[name] = Form(
-            size_bytes, dtype, tuple(one.shape), kept_strides(one), one.is_cpu, one.requires_grad
-        )
-        size_bytes += -(-one.nbytes // ALIGNMENT) * ALIGNMENT
-    data = torch.zeros(size_bytes, dtype=torch.uint8)
+        stays = gpu is not None and not one.is_cpu
+        at, strides = sizes_bytes[stays], kept_strides(one)
+        forms[name] = Form(at, dtype, tuple(one.shape), strides, one.is_cpu, one.requires_grad)
+        sizes_bytes[stays] += -(-one.nbytes // ALIGNMENT) * ALIGNMENT
+    gpu_bytes = sizes_bytes[True]
+    packed = Packed(
+        Outline(structure, forms, gpu_bytes),
+        torch.zeros(sizes_bytes[False], dtype=torch.uint8),
+        torch.zeros(gpu_bytes, dtype=torch.uint8, device=gpu) if gpu_bytes else None,
+    )
     for name, one in tensors.items():
-        _within(data, forms[name]).copy_(one.detach())
-    return Outline(structure, forms), data
+        _within(packed, forms[name]).copy_(one.detach())
+    return packed
 
 
-def unpack(outline: Outline, data: Tensor, device: torch.device) -> Any:
+def unpack(packed: Packed, device: torch.device) -> Any:
     """A new copy of what was packed. Tensors that needed gradients are leaves that do."""
     tensors = {}
-    for name, form in outline.forms.items():
-        values = _within(data, form)
-        where = data.device if form.is_on_host else device
+    for name, form in packed.outline.forms.items():
+        values = _within(packed, form)
+        where = packed.on_host.device if form.is_on_host else device
         tensor = torch.empty_strided(form.shape, form.strides, dtype=values.dtype, device=where)
         once(tensor).copy_(once(values, form.strides))
         tensors[name] = tensor.requires_grad_(form.requires_grad)
-    return unflatten(outline.structure, tensors)
+    return unflatten(packed.outline.structure, tensors)
 
 
-def _within(data: Tensor, form: Form) -> Tensor:
+def _within(packed: Packed, form: Form) -> Tensor:
+    data = packed.on_host if form.is_on_host or packed.on_gpu is None else packed.on_gpu
     elements = data[form.at :].view(getattr(torch, form.dtype))
     return elements[: torch.Size(form.shape).numel()].view(form.shape)
 

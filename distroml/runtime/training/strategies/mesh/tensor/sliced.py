@@ -93,7 +93,7 @@ class SliceGroup:
             for t, width in enumerate(widths)
         ]
         others = sorted(set(self.ranks) - {self.group.rank})
-        self.group.transfer(
+        self.group.enqueue(
             sends=[(part, rank) for part in own.values() for rank in others],
             receives=[(every[t], rank) for t, rank in enumerate(self.ranks) if t not in own],
             tag=TAG,

@@ -15,6 +15,7 @@ import torch
 from distroml.errors import DistroMLError
 from distroml.runtime.training.strategies.mesh.pipeline.packing import (
     Outline,
+    Packed,
     pack,
     unflatten,
     unpack,
@@ -28,9 +29,9 @@ class Sample:
 
 
 def sent(value: Any) -> Any:
-    outline, data = pack(value)
+    outline, data, _ = pack(value)
     read = msgspec.msgpack.decode(msgspec.msgpack.encode(outline), type=Outline)
-    return unpack(read, data, torch.device("cpu"))
+    return unpack(Packed(read, data), torch.device("cpu"))
 
 
 def test_containers_keep_their_types() -> None:
