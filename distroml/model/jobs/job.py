@@ -21,8 +21,16 @@ ENDURANCE_S = 300.0
 MAX_ENDURED_RESTARTS = 50
 """After this many restarts that no longer counts: the script may fail at the same place
 each time."""
-FIRST_ARITHMETIC, NEWEST_ARITHMETIC = 1, 2
+FIRST_ARITHMETIC, NEWEST_ARITHMETIC = 1, 3
 """Versions of how the runtime computes an adapter's steps."""
+STRICT_ARITHMETIC = 3
+"""The second, and a GPU refuses kernels that are not deterministic. The log gives it only to jobs with GPUs."""
+
+
+def is_strict(spec: JobSpec, arithmetic: int) -> bool:
+    """Whether torch refuses that job a kernel that is not deterministic."""
+    is_wanted = spec.backend == "nccl" and spec.resources.deterministic_kernels
+    return is_wanted and arithmetic >= STRICT_ARITHMETIC
 
 
 class Result(Struct, frozen=True, gc=False, kw_only=True):
@@ -151,6 +159,8 @@ class Job(Struct, frozen=True, gc=False, kw_only=True):
     """The datasets that its code, or that of the job from which it resumes, has asked for: ``wiki@3`` by ``wiki`` or ``wiki@3``."""
     lineage: tuple[tuple[DatasetVersion, ...], ...] = ()
     """What the jobs trained on from which it has its weights, the first one first. They say what its labels mean."""
+    gpu_model: str = ""
+    """That of the GPUs which it was given first, if they had one. It gets no other, which would compute other bits."""
 
     @property
     def needs(self) -> str | None:
