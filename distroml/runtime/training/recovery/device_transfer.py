@@ -6,7 +6,7 @@ count only once their checksum equals the sender's, which comes through host mem
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 import torch
@@ -31,6 +31,19 @@ class Delivery(NamedTuple):
     """Weights and optimizer state that are on it stay out of host memory."""
     on_progress: Callable[[int], None] = lambda size_bytes: None
     """Called for each part that this rank has sent or received."""
+    is_on_host: bool = False
+    """Whether the state is a copy in host memory at both ends, all of which only passes through the device."""
+    most_bytes: int = DEVICE_ROUND_BYTES
+    """Lowers the size of a part, and with it the memory that the device needs."""
+
+    @property
+    def target(self) -> torch.device:
+        """Where what is streamed ends up."""
+        return CPU if self.is_on_host else self.device
+
+    @property
+    def round_bytes(self) -> int:
+        return min(DEVICE_ROUND_BYTES, self.most_bytes)
 
 
 THROUGH_THE_HOST = Delivery()
@@ -57,18 +70,23 @@ class _Messages:
     def pack(self) -> Tensor:
         """The next message, filled."""
         self.advance()
-        flat = joined(self._parts, self.message)
-        if len(self._parts) == 1:
-            self.message[: len(flat)].copy_(flat)
+        if len(self._parts) > 1 and self._parts[0].device == self.message.device:
+            joined(self._parts, self.message)
+        else:
+            for part, place in self._places():
+                place.copy_(part)
         self._add_up()
         return self.message
 
     def unpack(self) -> None:
         """Put the message that has arrived into its tensors."""
         self._add_up()
-        sizes = [len(part) for part in self._parts]
-        for part, came in zip(self._parts, self.message[: sum(sizes)].split(sizes), strict=True):
+        for part, came in self._places():
             part.copy_(came)
+
+    def _places(self) -> Iterator[tuple[Tensor, Tensor]]:
+        sizes = [len(part) for part in self._parts]
+        return zip(self._parts, self.message[: sum(sizes)].split(sizes), strict=True)
 
     def checksum(self) -> Tensor:
         """Of all messages so far, in host memory."""
@@ -95,7 +113,7 @@ def relay(
         return
     line, place = group.on(delivery.device), chain.index(group.rank)
     messages, after = (
-        _Messages(tensors, delivery.device, DEVICE_ROUND_BYTES),
+        _Messages(tensors, delivery.device, delivery.round_bytes),
         chain[place + 1 :][:1],
     )
     onward: list[tuple[Tensor, int]] = []
@@ -127,7 +145,7 @@ def exchange(
     """
     partners = max(1, *(sum(map(bool, side)) for side in (outgoing, incoming)))
     partners = int(group.all_gather(torch.tensor(partners)).max())
-    part_bytes, line = _whole_rows(DEVICE_ROUND_BYTES // partners), group.on(delivery.device)
+    part_bytes, line = _whole_rows(delivery.round_bytes // partners), group.on(delivery.device)
     sending, receiving = (
         {rank: _Messages(one, delivery.device, part_bytes) for rank, one in enumerate(side) if one}
         for side in (outgoing, incoming)

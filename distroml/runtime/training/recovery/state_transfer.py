@@ -88,9 +88,17 @@ class Landing(NamedTuple):
 
 
 def pack(
-    blob: StateBlob, step: int, records: Sequence[MetricRecord] = (), device: torch.device = CPU
+    blob: StateBlob,
+    step: int,
+    records: Sequence[MetricRecord] = (),
+    device: torch.device = CPU,
+    *,
+    is_on_host: bool = False,
 ) -> PackedState:
     """What others need to have this state, without a copy of what is on the CPU or is streamed from ``device``.
+
+    Args:
+        is_on_host: see ``Delivery``.
 
     Raises:
         DistroMLError: something in it cannot be sent; names it.
@@ -99,7 +107,11 @@ def pack(
     streamed = {
         name: tensor.detach()
         for name, tensor in blob.tensors.items()
-        if tensor.device == device != CPU and name.startswith((MODEL_PREFIX, OPTIMIZER_PREFIX))
+        if device != CPU
+        and (
+            is_on_host
+            or (tensor.device == device and name.startswith((MODEL_PREFIX, OPTIMIZER_PREFIX)))
+        )
     }
     others = [tensor for name, tensor in blob.tensors.items() if name not in streamed]
     header = Tensors(
@@ -192,7 +204,7 @@ class Transfer:
             rest = torch.empty(header_bytes - len(header), dtype=torch.uint8)
             self._pass_on(rest)
             header += bytes(rest.numpy())
-        arrived, tensors, streamed = allocate(header, self._delivery.device)
+        arrived, tensors, streamed = allocate(header, self._delivery.target)
         staging = staging_buffer(tensors, ROUND_BYTES)
         for parts in in_rounds(tensors, ROUND_BYTES):
             flat = staging[: sum(map(len, parts))]

@@ -37,7 +37,7 @@ def send_pieces(
     ranks = range(group.world_size)
     leaving = [move for move in moves if move.source == group.rank]
     parcels = {
-        piece: pack(own[piece], 0, device=delivery.device)
+        piece: pack(own[piece], 0, device=delivery.device, is_on_host=delivery.is_on_host)
         for piece in {move.piece for move in leaving}
     }
     headers: list[dict[int, bytes]] = [{} for _ in ranks]
@@ -52,7 +52,7 @@ def send_pieces(
     streamed_in: list[list[Tensor]] = [[] for _ in ranks]
     for source, described in enumerate(exchange_values(group, headers, dict[int, bytes])):
         for piece, header in described.items():
-            landing = allocate(header, delivery.device)
+            landing = allocate(header, delivery.target)
             arrived[piece] = landing.arrived.blob
             incoming[source] += landing.tensors
             streamed_in[source] += landing.streamed
