@@ -15,7 +15,6 @@ from torch import Tensor, nn
 from distroml.runtime.script.elastic.gradients import OCCASION, GradientMean, Places
 from distroml.runtime.script.elastic.peers import gather
 from distroml.runtime.training.communication.backends.gloo import RankGroup
-from distroml.runtime.training.communication.backends.nccl import DeviceGroup
 from distroml.runtime.training.communication.device import Stream
 from distroml.runtime.training.gradients.buckets import Bucket
 from distroml.runtime.training.gradients.compression.feedback import ErrorFeedback
@@ -29,7 +28,7 @@ _Version = tuple[Tensor | None, int]
 
 
 class DeviceMean(GradientMean):
-    """For two ranks or more."""
+    """For two ranks or more, whose devices are connected."""
 
     def __init__(
         self,
@@ -39,9 +38,7 @@ class DeviceMean(GradientMean):
         compression: Compression,
         feedback: ErrorFeedback,
     ) -> None:
-        self._line = DeviceGroup(group, device)
-        self._line.open()
-        super().__init__(group, parameters, compression, feedback, self._line)
+        super().__init__(group, parameters, compression, feedback, group.on(device))
         self._device, self._beside = device, Stream(device)
         self._computing = torch.accelerator.current_stream(device)
         # Error feedback depends on the loss scale, which is read at the end of the pass.
@@ -83,7 +80,8 @@ class DeviceMean(GradientMean):
                 if not all(one in self._sent and one not in outdated for one in places.values()):
                     self._reduce(bucket, places)
             self._join()
-            self._await_sums()
+            # The one wait of a pass: NCCL leaves garbage when it is aborted, which the script must not see.
+            self._group.wait_for(torch.accelerator.current_stream(self._device))
             for bucket, places in needed.items():
                 self._deliver(bucket, places, used)
             self._accept(used)
@@ -105,17 +103,16 @@ class DeviceMean(GradientMean):
         return self._unsent
 
     def _reduce(self, bucket: Bucket, places: Places) -> None:
-        with self._group.waiting():  # a full queue blocks whoever launches kernels
-            if not (memory := bucket.rows.untyped_storage()).nbytes():
-                memory.resize_(bucket.rows.nbytes)
-                bucket.rows.zero_()
-            self._fill(bucket, places)
-            self._sent |= {one: _version(one) for one in places.values()}
-            with self._beside.after(self._beside.mark()):
-                try:
-                    self._sum.reduce(bucket)
-                finally:
-                    self._summed = self._beside.mark()
+        if not (memory := bucket.rows.untyped_storage()).nbytes():
+            memory.resize_(bucket.rows.nbytes)
+            bucket.rows.zero_()
+        self._fill(bucket, places)
+        self._sent |= {one: _version(one) for one in places.values()}
+        with self._beside.after(self._beside.mark()):
+            try:
+                self._sum.reduce(bucket)
+            finally:
+                self._summed = self._beside.mark()
 
     def _outdated(self) -> set[nn.Parameter]:
         """Those whose gradients have changed since they were sent."""
@@ -130,12 +127,6 @@ class DeviceMean(GradientMean):
         if self._summed is not None:
             torch.accelerator.current_stream(self._device).wait_event(self._summed)
             self._summed = None
-
-    def _await_sums(self) -> None:
-        """The one wait of a pass: NCCL leaves garbage when it is aborted, which the script must not see."""
-        with self._group.waiting():
-            torch.accelerator.current_stream(self._device).synchronize()
-        self._group.check()
 
 
 def _version(parameter: nn.Parameter) -> _Version:

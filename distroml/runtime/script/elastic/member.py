@@ -45,11 +45,13 @@ from distroml.runtime.script.elastic.snapshots.saving import Saver
 from distroml.runtime.script.log import log
 from distroml.runtime.script.relay_wire import Waiting
 from distroml.runtime.training.communication.backends.gloo import RankGroup
+from distroml.runtime.training.communication.backends.nccl import DeviceGroup
 from distroml.runtime.training.communication.device import CPU
 from distroml.runtime.training.communication.rendezvous import CollectiveBroken
 from distroml.runtime.training.gradients.compression.feedback import ErrorFeedback
 from distroml.runtime.training.loop.timing import StepClock
 from distroml.runtime.training.loop.traffic_meter import TrafficMeter
+from distroml.runtime.training.recovery.device_transfer import Delivery
 from distroml.spec import JobSpec
 
 STOPPED_EXIT = 128 + signal.SIGTERM
@@ -58,6 +60,7 @@ ORDER_TIMEOUT_S = 10.0
 """How long a rank that is about to end waits for its own worker to learn why."""
 COMPARE_EVERY = 100
 """Steps between two checks that all ranks have the same parameters; the first and the last one are checked too."""
+LEAST_PART_BYTES = 2**20
 _STOP, _SAVE, _BUFFERS, _PARAMETERS = "#stop", "#save", "#buffers", "#parameters"
 _DATA_WAIT = "#data_wait"
 
@@ -90,6 +93,8 @@ class Member:
         self.syncs = True
         """Whether a backward pass ends with the mean of all ranks."""
         self.group = RankGroup(0, 0, 1, "", lambda key, value: None)
+        self._devices: DeviceGroup | None = None
+        self._transferred_bytes = 0
         self._spec, self._feedback = options, ErrorFeedback()
         self._watch = BackwardWatch(state.parameters, self._on_gradient, self._after_backward)
         self._keeping = ReplicatedState(state, saver)
@@ -169,6 +174,8 @@ class Member:
         old = self.group
         waiting, left_at = Waiting(reason=old.broken or "", pinned=self._is_pinned()), old.broken_at
         old.close()
+        if self._devices is not None:
+            self._devices.drain()
         group = self._launcher.next_group(waiting)
         if group is None:
             self._hand_over("its rank or the world size changes, which it may have in a variable")
@@ -193,7 +200,9 @@ class Member:
         self._gradients = self._connect_gradients()
         met_at = host_time()
         nodes = launcher.nodes or ("",) * group.world_size
-        meeting = Meeting(self._total_steps, self._spec, nodes, launcher.handover_path)
+        meeting = Meeting(
+            self._total_steps, self._spec, nodes, launcher.handover_path, self._delivery()
+        )
         self.step, source = self._keeping.resume(group, meeting)
         if source != SCRATCH:
             say(f"distroml: rank {group.rank} resumes after step {self.step}, from {source}")
@@ -203,7 +212,19 @@ class Member:
         group, state, compression = self.group, self._state, self._spec.compression
         if state.device == CPU or group.world_size == 1:
             return GradientMean(group, state.parameters, compression, self._feedback, group)
+        self._devices = DeviceGroup(group, state.device)
+        self._devices.open()
         return DeviceMean(group, state.parameters, state.device, compression, self._feedback)
+
+    def _delivery(self) -> Delivery:
+        """Snapshots take the links between the devices, which are the fast ones, in parts that are small beside the model."""
+
+        def count(size_bytes: int) -> None:
+            self._transferred_bytes += size_bytes
+
+        state = self._state
+        most_bytes = max(LEAST_PART_BYTES, sum(one.nbytes for one in state.parameters) // 4)
+        return Delivery(state.device, count, is_on_host=True, most_bytes=most_bytes)
 
     def _hand_over(self, why: str) -> NoReturn:
         """Leave the snapshot to the next process of this worker, and wait to be killed."""
@@ -314,6 +335,7 @@ class Member:
             epoch=0,
             total_steps=self._total_steps,
             marks=marks,
+            signs_of_life=self._transferred_bytes,
             timing=self._timing,
             waiting_s=0.0 if blocked_s is None else time.monotonic() - blocked_s,
         )

@@ -67,7 +67,7 @@ class Status:
             timing=progress.with_waits(loop.timing) if loop else progress.timing,
             evaluating=observer.evaluating,
             program_pid=observer.pid,
-            signs_of_life=observer.signs_of_life,
+            signs_of_life=observer.signs_of_life + (loop.signs_of_life if loop else 0),
             standby=standby,
         )
         self._tell(position, marks, observer.records())

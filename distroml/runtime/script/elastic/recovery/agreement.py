@@ -13,6 +13,7 @@ from distroml.runtime.script.elastic.recovery.state import State
 from distroml.runtime.script.elastic.snapshots import snapshot as files
 from distroml.runtime.script.elastic.snapshots.snapshot import Snapshot
 from distroml.runtime.training.communication.backends.gloo import RankGroup
+from distroml.runtime.training.recovery.device_transfer import Delivery
 from distroml.runtime.training.recovery.rank_status import (
     NO_STATE,
     RankStatus,
@@ -33,6 +34,7 @@ class Meeting(NamedTuple):
     """Strategy and compression."""
     nodes: Sequence[str]
     handover_path: Path | None
+    delivery: Delivery
 
 
 class Holdings(NamedTuple):
@@ -69,7 +71,7 @@ def settle(
         origin = SAVED
         if group.rank == source:
             snapshot = read_fitting(saved[max(saved)], state)
-    return share(group, snapshot, source, ranks_behind(standings, source)), origin
+    return share(group, snapshot, source, ranks_behind(standings, source), meeting.delivery), origin
 
 
 def agreed_standings(
@@ -130,15 +132,17 @@ def read_fitting(path: Path, state: State) -> Snapshot:
     return snapshot
 
 
-def share(group: RankGroup, mine: Snapshot | None, source: int, behind: list[int]) -> Snapshot:
+def share(
+    group: RankGroup, mine: Snapshot | None, source: int, behind: list[int], delivery: Delivery
+) -> Snapshot:
     """Send the snapshot of ``source`` to the ranks ``behind``."""
-    transfer = Transfer(group, source, behind)
+    transfer = Transfer(group, source, behind, delivery)
     if group.rank in behind:
         arrived = transfer.receive()
         return Snapshot.of_blob(arrived.blob, arrived.step)
     assert mine is not None
     if behind and group.rank == source:
-        transfer.send(pack(mine.as_blob(), mine.step))
+        transfer.send(pack(mine.as_blob(), mine.step, device=delivery.device, is_on_host=True))
     elif behind:
         transfer.attend()
     return mine

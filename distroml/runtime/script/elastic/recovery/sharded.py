@@ -32,6 +32,7 @@ from distroml.runtime.script.elastic.snapshots.saving import Saver
 from distroml.runtime.script.elastic.snapshots.snapshot import ByRank, Snapshot
 from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.communication.rendezvous import CollectiveBroken
+from distroml.runtime.training.recovery.device_transfer import Delivery
 from distroml.runtime.training.recovery.rank_status import NO_STATE, RankStatus, choose_source
 from distroml.runtime.training.recovery.transfer import gather_values, send_pieces
 from distroml.runtime.training.recovery.vote import all_will_update
@@ -64,7 +65,7 @@ class ShardedState(ReplicatedState):
         standings = agreed_standings(group, self._state, meeting, saved_step, self._settled_in)
         self._pieces.join(group, meeting.nodes)
         version, mine, origin = self._find(group, standings)
-        snapshot = self._spread(group, version, mine)
+        snapshot = self._spread(group, version, mine, meeting.delivery)
         held = self._pieces.restore(snapshot)
         self._snapshot = replace(snapshot, pieces=held, began=(group.generation, snapshot.step))
         self._spare, self._settled_in = None, group.generation
@@ -103,13 +104,15 @@ class ShardedState(ReplicatedState):
         mine = self._pieces.split(whole) if whole and group.rank == source else None
         return Version(saved_step, held), mine, origin
 
-    def _spread(self, group: RankGroup, version: Version, mine: Snapshot | None) -> Snapshot:
+    def _spread(
+        self, group: RankGroup, version: Version, mine: Snapshot | None, delivery: Delivery
+    ) -> Snapshot:
         """Send the common part to all ranks, and each piece to its holders."""
         behind = [rank for rank, held in enumerate(version.held) if not held]
         source = next(rank for rank, held in enumerate(version.held) if held)
-        common = share(group, mine and replace(mine, pieces={}), source, behind)
+        common = share(group, mine and replace(mine, pieces={}), source, behind, delivery)
         own = mine.pieces if mine else {}
-        arrived = send_pieces(group, moves_to(self._pieces.layout, version.held), own)
+        arrived = send_pieces(group, moves_to(self._pieces.layout, version.held), own, delivery)
         # Ranks that pass the barrier let go of what they have sent, also if this one is cut off in it.
         others = [one for one in self._versions().values() if mine and one.step != version.step]
         self._snapshot = replace(common, pieces=own | arrived)
