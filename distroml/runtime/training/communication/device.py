@@ -144,7 +144,7 @@ def moved(batch: Any, device: torch.device) -> Any:
     """
     if device == CPU:
         return batch
-    with _Uploads(device):
+    with contextlib.nullcontext() if device.type == "meta" else _Uploads(device):
         return _moved(batch, device)
 
 
