@@ -5,7 +5,8 @@
 - Work whose partner has died never ends. ``abort`` ends it without an error, and leaves NaN in its outputs.
 - Calls within a batch are launched when the thread ends the batch, and never if it does not.
 - It sums in an order of its own, and refuses two ranks on one GPU.
-- A link that fails looks the same, and only ``get_error`` tells.
+- A link that fails looks the same, and only ``get_error`` tells. When its kernels are then aborted, they let their
+  partners go on, with NaN and without an error.
 
 Made with ``Options``, as ``ProcessGroupNCCL`` is, it also connects as NCCL does under torch:
 
@@ -173,6 +174,8 @@ class Communicator(c10d.ProcessGroup):
             threading.Event().wait()
         with self._connecting:
             self._aborted.set()
+        if self._error != ErrorType.SUCCESS:
+            return  # its kernels use the links once more
         for link in self._links.values():
             with suppress(OSError):
                 link.shutdown(socket.SHUT_RDWR)
@@ -255,7 +258,11 @@ class Communicator(c10d.ProcessGroup):
     def _run(self, kernel: _Kernel, aliases: list[Tensor]) -> None:
         if _happens("link-fails"):
             self._error = ErrorType.COMM_ERROR
+        if self._error != ErrorType.SUCCESS:
             self._stand_still(aliases[len(kernel.sends) :])
+            for values, (_, rank) in zip(aliases, kernel.sends, strict=False):
+                if rank != self._rank:
+                    self._senders.submit(self._send, rank, [b"\xff" * values.nbytes])
             return
         outgoing: dict[int, list[bytes]] = {}
         for values, (_, rank) in zip(aliases, kernel.sends, strict=False):

@@ -19,6 +19,8 @@ GPUS = {"gpus_per_worker": 1}
 KILLS = (Kill(1, step=3), Kill(0, step=7, exchange=2))
 """Between two steps, and then a survivor of that while the other's GPU waits for it."""
 MESHES = {"hsdp": {"replica": 2, "shard": 2}, "hybrid": {"shard": 2, "pipeline": 2}}
+LOCAL = ("local_sgd", "diloco")
+"""Their digest covers a description of each worker's own tensors, which says whether they are on a device."""
 
 
 def as_on_the_cpu(agent: AgentStub, *events: Kill | Resize, **fields: Any) -> Played:
@@ -28,12 +30,18 @@ def as_on_the_cpu(agent: AgentStub, *events: Kill | Resize, **fields: Any) -> Pl
 
 
 @pytest.mark.quick("data_parallel")
-@pytest.mark.parametrize("strategy", STRATEGIES)
+@pytest.mark.parametrize("strategy", [one for one in STRATEGIES if one not in LOCAL])
 def test_each_strategy_keeps_its_bits_over_kills(gpu_agent: AgentStub, strategy: str) -> None:
     mesh = MESHES.get(strategy)
     as_on_the_cpu(
         gpu_agent, *KILLS, strategy=strategy, workers=4 if mesh else 2, distributed={"mesh": mesh}
     )
+
+
+@pytest.mark.parametrize("strategy", LOCAL)
+def test_so_do_those_with_local_steps(gpu_agent: AgentStub, strategy: str) -> None:
+    spec = job(strategy, 2, resources=GPUS)
+    assert play(gpu_agent, spec, *KILLS).digest == undisturbed(gpu_agent, spec).digest
 
 
 @pytest.mark.parametrize("method", METHODS)

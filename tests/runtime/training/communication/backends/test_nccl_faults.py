@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from unittest import mock
+
 import pytest
 
 from distroml.spec import JobSpec
@@ -67,9 +69,26 @@ def test_an_error_of_the_link_ends_the_generation_and_no_rank(
     go_on(gpu_agent, spec, list(ranks))
 
 
+@pytest.mark.parametrize("strategy", ["data_parallel", "zero", "local_sgd"])
+def test_the_garbage_that_an_aborted_rank_passes_on_gets_into_no_state(
+    gpu_agent: AgentStub, strategy: str
+) -> None:
+    entrypoint = "tests.runtime.training.communication.backends.faulty:Cutting"
+    spec = job(strategy, 2, resources=GPUS, entrypoint=entrypoint)
+    with mock.patch.object(gpu_agent, "env", {"CUT": "1"}):
+        ranks = start(gpu_agent, spec)
+    gpu_agent.pump(
+        lambda: any(one.parked for one in ranks) and all(one.parked or one.waiting_s for one in ranks),
+        "one rank to abort, and the other to go as far as it can",
+    )
+    gpu_agent.abort(ranks, 1)
+    reasons_of(gpu_agent, ranks)
+    go_on(gpu_agent, spec, list(ranks))
+
+
 def stuck_in_a_read(agent: AgentStub) -> list[StubWorker]:
     """Rank 0 reads the result of an exchange, to which rank 1 does not come."""
-    entrypoint = "tests.runtime.training.communication.backends.stuck:Adapter"
+    entrypoint = "tests.runtime.training.communication.backends.faulty:Stuck"
     ranks = start(agent, job(workers=2, resources=GPUS, entrypoint=entrypoint))
     agent.pump(lambda: bool(ranks[0].phases), "rank 0 to begin")
     agent.wait_for_log(ranks[0], "reads")
