@@ -11,10 +11,12 @@ import pkgutil
 import signal
 import sys
 import time
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 from distroml.runtime.training.communication.backends.gloo import RankGroup
+from distroml.runtime.training.communication.backends.nccl import DeviceGroup
 from distroml.runtime.training.step.dist import Dist
 
 POLL_S = 0.01
@@ -22,7 +24,7 @@ SLOWED_STEP_S = 0.1
 """Keeps a released rank from finishing its run before another thread has read what the test sent."""
 
 _told = json.loads(os.environ["TRIPWIRE"])
-_begin_step, _begin_exchange = Dist.begin_step, RankGroup.enter
+_begin_step = Dist.begin_step
 _exchanges_left: int | None = None
 
 
@@ -45,15 +47,20 @@ def _hold(directory: Path, generation: int, rank: int) -> None:
     time.sleep(SLOWED_STEP_S)
 
 
-def _exchange(*arguments: Any, **options: Any) -> Any:
-    global _exchanges_left
-    if _exchanges_left is not None:
-        _exchanges_left -= 1
-        if _exchanges_left <= 0:
-            os.kill(os.getpid(), signal.SIGKILL)
-    return _begin_exchange(*arguments, **options)
+def _counted(begin: Callable[..., Any]) -> Callable[..., Any]:
+    def exchange(*arguments: Any, **options: Any) -> Any:
+        global _exchanges_left
+        if _exchanges_left is not None:
+            _exchanges_left -= 1
+            if _exchanges_left <= 0:
+                os.kill(os.getpid(), signal.SIGKILL)
+        return begin(*arguments, **options)
+
+    return exchange
 
 
-Dist.begin_step, RankGroup.enter = _step, _exchange  # type: ignore[assignment, method-assign]
+Dist.begin_step = _step  # type: ignore[assignment, method-assign]
+RankGroup.enter = _counted(RankGroup.enter)  # type: ignore[method-assign]
+DeviceGroup.post = _counted(DeviceGroup.post)  # type: ignore[method-assign]
 sys.path.append(str(Path(__file__).parents[3]))
 Adapter = pkgutil.resolve_name(_told["entrypoint"])

@@ -10,7 +10,7 @@ from collections import defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import groupby
+from itertools import chain, groupby
 from typing import Any
 
 import torch
@@ -20,17 +20,19 @@ from distroml.runtime.training import arithmetic
 from distroml.runtime.training.adapter.base import FrameworkAdapter
 from distroml.runtime.training.batches.indexed import LocalBatch
 from distroml.runtime.training.communication.device import moved
+from distroml.runtime.training.communication.staging import Readback
 from distroml.runtime.training.loop.take_step import parts_in, seed_part
 from distroml.runtime.training.state.precision import computing_in
 from distroml.runtime.training.state.seeding import seed_all
 from distroml.runtime.training.state.train_state import TrainState
 from distroml.runtime.training.step.checks import check_loss
 from distroml.runtime.training.step.dist import Dist
-from distroml.runtime.training.step.metrics import as_metrics
+from distroml.runtime.training.step.metrics import as_metrics, requested
 from distroml.runtime.training.step.rollback import StepStart
 from distroml.runtime.training.step.scaled_loss import unscaled
-from distroml.runtime.training.step.weighting.shares import Share, declared_by, share_of
-from distroml.runtime.training.step.weighting.units import Unit, first_unit, has_parts, weight_of
+from distroml.runtime.training.step.weighting.queued import queue_share
+from distroml.runtime.training.step.weighting.shares import Share, declared_by
+from distroml.runtime.training.step.weighting.units import Unit, first_unit, has_parts, weighted
 from distroml.runtime.training.strategies.mesh.local_stages import LocalStages
 from distroml.runtime.training.strategies.mesh.pipeline import calls
 from distroml.runtime.training.strategies.mesh.pipeline.backward import Backward
@@ -105,6 +107,8 @@ class Passes:
         self._open: dict[tuple[int, int, int], _Pass] = {}
         """By team, stage and micro-batch."""
         self._shards = shards
+        self._readback = Readback(dist.device)
+        """On a GPU reports wait in it for their numbers, until the timetable has been launched."""
         self._weighs = has_parts(adapter.spec, dist.shards) and not arithmetic.is_first()
         self._unit = Unit(*dist.count_units[0]) if self._weighs and dist.count_units else None
         """None: parts are weighted by samples."""
@@ -153,6 +157,7 @@ class Passes:
             timetable = self._split.timetable
             for turn, of_turn in groupby(timetable, timetable.__getitem__):
                 self._take_turn(turn, list(of_turn))
+            self._deliver_reports(max(timetable.values()) + 1)
         finally:
             self._start.put_back(self._state)
         reports = [self._mail.take(("report", shard, part), rank) for shard, part, rank in awaited]
@@ -166,21 +171,33 @@ class Passes:
                 self._mail.flush(turn - len(self._split.stages))
                 self._act(team, action)
         if self._local.transport.on_gpu:
-            teams = [team for team in self._local.teams if self._dist.rank in team.ranks]
-            routes = (self._routes(team, action) for team in teams for action in actions)
-            self._mail.deliver(turn, set().union(*routes))
+            routes = (
+                team.routes(action.stage, stage)
+                for action in actions
+                for stage in self._stages_after(action)
+                for team in self._local.teams
+                if self._dist.rank in team.ranks
+            )
+            self._mail.deliver(turn, set(chain.from_iterable(routes)))
 
-    def _routes(self, team: Team, action: Action) -> set[tuple[int, int]]:
-        """Sender and receiver of each message that an action may hand over."""
+    def _stages_after(self, action: Action) -> set[int]:
+        """Those to which it may hand something over."""
         stage = action.stage
-        if action.kind is not Kind.FORWARD:
-            stages = self._sums.earlier_users(stage) | ({stage - 1} if stage else set())
-        elif stage < self._split.last_stage:
-            stages = {stage + 1}
-        else:
-            reader = list(team.readers.values())[action.micro_batch // self._accumulate]
-            return {(self._local.reporter(team, reader), reader)}
-        return {route for other in stages for route in team.routes(stage, other)}
+        if action.kind is Kind.FORWARD:
+            return {stage + 1} if stage < self._split.last_stage else set()
+        return {stage - 1, *self._sums.earlier_users(stage)} if stage else set()
+
+    def _deliver_reports(self, turn: int) -> None:
+        if self._local.transport.on_gpu:
+            self._read_back()
+            local = self._local
+            routes = {
+                (local.reporter(team, one), one) for team in local.teams for one in team.ranks
+            }
+            self._mail.deliver(turn, routes)
+
+    def _read_back(self) -> None:
+        self._readback.wait(self._local.group.check)
 
     def _team_of(self, shard: int) -> Team:
         return next(team for team in self._local.teams if shard in team.readers)
@@ -251,7 +268,8 @@ class Passes:
         if stage < self._split.last_stage:
             self._send(team, action, stage + 1, report)
         elif self._local.reporter(team, reader) == self._dist.rank:
-            self._mail.hand_over(("report", one.shard, one.part), report, [reader])
+            subject = "report", one.shard, one.part
+            self._readback.then(partial(self._mail.hand_over, subject, report, [reader]))
 
     def _train_step(self, one: _Pass, batch: Any, backward: Callable[..., None]) -> None:
         state, spec, device = self._state, self._adapter.spec, self._dist.device
@@ -312,16 +330,30 @@ class Passes:
             raise calls.needs_one_pass("does not call the model itself")
         check_loss(loss)
         declared = declared_by(self._adapter, batch) if count is None else count
-        report.share = share = share_of(loss, declared, one.samples, batch)
-        report.loss, report.metrics = float(unscaled(loss)), as_metrics(metrics, "dist.backward")
-        if not arithmetic.is_first():
-            report.metrics = {**report.metrics, "count": share}
-        elif count is not None:
-            report.metrics |= as_metrics({"count": count}, "dist.backward")
+        readback = self._readback
+        share = queue_share(loss, declared, one.samples, batch, readback)
+        if count is not None and arithmetic.is_first():
+            metrics["count"] = count
+        value, numbers = requested({"loss": unscaled(loss)}, readback), requested(metrics, readback)
+
+        def fill_in() -> None:
+            report.share, report.loss = share.read(), float(value["loss"])
+            report.metrics = as_metrics(numbers, "dist.backward")
+            if not arithmetic.is_first():
+                report.metrics = {**report.metrics, "count": report.share}
+
+        readback.then(fill_in)
+        if isinstance(is_void := share.is_void, Tensor):  # it decides whether backward runs
+            self._read_back()
+            is_void = share.read().is_void
         if self._state.loss_scale is not None:
             loss = loss.float() * self._state.loss_scale.scale
-        weight = weight_of(share, self._unit, self._batch_samples)
-        one.outputs = [] if share.is_void else [loss * weight]
+        if is_void:
+            one.outputs = []
+        elif self._unit is None:
+            one.outputs = [loss * (one.samples / self._batch_samples)]
+        else:
+            one.outputs = [weighted(loss, share.counted, self._unit, self._batch_samples)]
         raise calls.StageDone
 
     # --- backward ----------------------------------------------------------------------------------------------

@@ -62,8 +62,6 @@ class ReduceScatter:
         advice: ends errors about models that need whole gradients.
     """
 
-    carries_notes = True
-
     def __init__(
         self,
         trained: TrainedParameters,
@@ -75,6 +73,8 @@ class ReduceScatter:
         self._trained, self._shards, self._sums = trained, shards, sums
         self._summed, self._advice = summed, advice
         self.waited_s, self.in_step = 0.0, False
+        self.carries_notes = not sums.transport.on_gpu
+        """A GPU would have to be waited for before backward, since the notes have the loss."""
         self._thread = ReductionThread(lambda: None)
         """For the host. On a GPU the side stream takes its place."""
         self._in_flight: deque[tuple[Ticket, int]] = deque()
@@ -147,7 +147,7 @@ class ReduceScatter:
                     self._usual = Counter()
                 loss.backward()
                 self._usual = self._usual or this.arrived
-            return None if notes is None else self._finish(this, notes)
+            return self._finish(this, notes) if last else None
         except RuntimeError:
             self._sums.transport.group.check()  # autograd may have wrapped what its hook raised
             raise
@@ -199,8 +199,8 @@ class ReduceScatter:
         if self._thread.failure is not None:
             raise self._thread.failure
 
-    def _finish(self, this: _Pass, notes: Tensor) -> Tensor:
-        """Send what is left, and return the notes of all shards."""
+    def _finish(self, this: _Pass, notes: Tensor | None) -> Tensor | None:
+        """Send what is left, and return the notes of all shards if it carries them."""
         self._wait_for_lane()
         began_s = time.monotonic()
         for bucket in self._buckets[this.sent :]:
@@ -208,12 +208,13 @@ class ReduceScatter:
         self._make_room(0)
         names = list(self._bucket_of)
         here = torch.tensor([name in self._used for name in names], dtype=torch.uint8)
-        gathered = self._sums.transport.all_gather(torch.cat([notes.view(-1), here]))
-        rows, used = gathered.split([notes.numel(), len(names)], dim=1)
+        own = here[:0] if notes is None else notes.view(-1)
+        gathered = self._sums.transport.all_gather(torch.cat([own, here]))
+        rows, used = gathered.split([len(own), len(names)], dim=1)
         anywhere = zip(names, used.any(dim=0).tolist(), strict=True)
         self._summed(frozenset(name for name, is_used in anywhere if is_used))
         self.waited_s += time.monotonic() - began_s
-        return rows.reshape(-1, notes.shape[1])[self._shards.padded_rows]
+        return None if notes is None else rows.reshape(-1, notes.shape[1])[self._shards.padded_rows]
 
     def _reduce(self, bucket: Bucket) -> None:
         sums = self._sums

@@ -1,0 +1,152 @@
+"""The strategies on the stand-in for GPUs: the bits of the CPU, with few waits of the host, whenever a rank is lost."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from distroml.spec import JobSpec
+from tests.runtime.training.strategies import gpu_adapters, test_fsdp, test_pipeline
+from tests.runtime.training.strategies.harness import Kill, RankFailed, job, play, undisturbed
+from tests.runtime.worker.agent_stub import AgentStub
+from tests.standin.counting import counted
+
+pytestmark = pytest.mark.slow
+
+MAX_WAITS = 4
+UNSAVED: dict[str, Any] = {"steps": 5, "checkpointing": {"enabled": False}}
+TWO_BY_TWO = {"mesh": {"replica": 2, "shard": 2}}
+
+
+def on_gpus(strategy: str, workers: int = 2, **fields: Any) -> JobSpec:
+    return job(strategy, workers, resources={"gpus_per_worker": 1}, **fields)
+
+
+def own(name: str, **fields: Any) -> dict[str, Any]:
+    return {"entrypoint": f"{gpu_adapters.__name__}:{name}", **fields}
+
+
+@pytest.mark.quick("fsdp")
+@pytest.mark.parametrize(
+    ("strategy", "fields"),
+    [
+        pytest.param("fsdp", test_fsdp.GPT, id="fsdp"),
+        pytest.param(
+            "fsdp", {"precision": "fp16", "hyperparameters": {"accumulate": 3}}, id="fp16"
+        ),
+        pytest.param("zero", test_fsdp.GPT, id="zero"),
+        pytest.param("pipeline", test_pipeline.GPT, id="pipeline"),
+        pytest.param("tensor", {}, id="tensor"),
+        pytest.param("parameter_server", {}, id="parameter_server"),
+    ],
+)
+def test_the_host_seldom_waits(
+    agent: AgentStub, gpu_agent: AgentStub, strategy: str, fields: dict[str, Any]
+) -> None:
+    counts = counted(gpu_agent, on_gpus(strategy, **fields | UNSAVED))
+    assert counts.most_waits <= MAX_WAITS, counts.callers
+    assert counts.digest == play(agent, job(strategy, 2, **fields | UNSAVED)).digest
+
+
+def test_prefetching_keeps_few_units_on_the_gpu(gpu_agent: AgentStub) -> None:
+    plain = {"optimizer": "sgd", "momentum": 0.0}
+    fields = own("Wide", distributed={"copies": 1}, hyperparameters=plain, **UNSAVED)
+    counts = counted(gpu_agent, on_gpus("fsdp", **fields))
+    assert counts.most_waits <= MAX_WAITS, counts.callers
+    unit_bytes = 4 * gpu_adapters.Wide.hidden**2
+    # Half of the weights and half of their gradients; two units, their gradients, scratch memory and activations.
+    assert counts.peak_bytes / unit_bytes < gpu_adapters.Wide.layers + 7
+
+
+def traced(agent: AgentStub, directory: Path, strategy: str, **fields: Any) -> dict[str, Any]:
+    file = directory / "trace.json"
+    fields = own("Traced", model_options={"trace": str(file)}, steps=3, **fields)
+    play(agent, on_gpus(strategy, **fields))
+    return json.loads(file.read_text())
+
+
+def test_gathers_and_sums_are_in_flight_while_units_compute(
+    gpu_agent: AgentStub, tmp_path: Path
+) -> None:
+    trace = traced(gpu_agent, tmp_path, "fsdp")
+    assert trace["in_flight"] == {
+        "forward 1": ["gather 2"],
+        "forward 2": ["gather 3"],
+        "forward 3": ["gather 4"],
+        "forward 4": [],  # it stays for backward
+        "backward 4": ["gather 3"],
+        "backward 3": ["sum", "gather 2"],
+        "backward 2": ["sum", "gather 1"],
+        "backward 1": ["sum"],
+    }
+    assert set(trace["computing"]).isdisjoint(trace["exchanging"])
+
+
+def test_zero_adds_up_during_backward(gpu_agent: AgentStub, tmp_path: Path) -> None:
+    assert traced(gpu_agent, tmp_path, "zero")["in_flight"]["backward 1"] == ["sum"] * 3
+
+
+@pytest.mark.parametrize(
+    ("strategy", "fields"),
+    [("parameter_server", {}), ("diloco", {"distributed": {"sync_every_n_steps": 1}})],
+)
+def test_workers_that_step_by_themselves_exchange_between_their_gpus(
+    agent: AgentStub, gpu_agent: AgentStub, tmp_path: Path, strategy: str, fields: dict[str, Any]
+) -> None:
+    fields = fields | {"steps": 6}
+    played = play(gpu_agent, on_gpus(strategy, **fields), Kill(1, step=3, exchange=3))
+    assert played.outcome.metrics == play(agent, job(strategy, 2, **fields)).outcome.metrics
+
+
+def test_a_parameter_server_has_a_stream_of_its_own(gpu_agent: AgentStub, tmp_path: Path) -> None:
+    trace = traced(gpu_agent, tmp_path, "parameter_server")
+    assert trace["exchanging"][-1] not in trace["computing"]
+
+
+@pytest.mark.parametrize(("strategy", "exchanges"), [("fsdp", 16), ("zero", 7), ("pipeline", 0)])
+def test_no_update_is_made_of_an_aborted_exchange(
+    agent: AgentStub, gpu_agent: AgentStub, strategy: str, exchanges: int
+) -> None:
+    """The ranks take turns, so each next one starts from the copies that its buddy has kept."""
+    places = range(1, exchanges + 1) if exchanges else range(2, 60, 7)
+    kills = [Kill(n % 2, step=1 + 2 * n, exchange=at) for n, at in enumerate(places)]
+    fields = own("Wary", steps=2 * len(kills) + 4, hyperparameters={"clip_norm": 0.1})
+    played = play(gpu_agent, on_gpus(strategy, **fields), *kills)
+    assert played.digest == undisturbed(agent, job(workers=2, **fields)).digest
+    assert not any(played.steps_lost)
+
+
+@pytest.mark.parametrize(("strategy", "distributed"), [("fsdp", {}), ("hsdp", TWO_BY_TWO)])
+def test_what_is_relayed_between_nodes_keeps_its_bits(
+    agent: AgentStub, gpu_agent: AgentStub, strategy: str, distributed: dict[str, Any]
+) -> None:
+    fields = test_fsdp.own("OnMeta", steps=6)
+    spec = on_gpus(strategy, 4, distributed=distributed, **fields)
+    played = play(gpu_agent, spec, Kill(2, step=3, exchange=9, replace=False), nodes="aabb")
+    assert played.digest == undisturbed(agent, job(**fields)).digest
+
+
+@pytest.mark.parametrize("name", ["Tangled", "Adversarial"])
+def test_a_wrong_guess_of_the_next_unit_changes_nothing(
+    agent: AgentStub, gpu_agent: AgentStub, name: str
+) -> None:
+    fields = test_fsdp.own(name, steps=6)
+    played = play(gpu_agent, on_gpus("fsdp", **fields))
+    assert played.digest == play(agent, job(workers=2, **fields)).digest
+
+
+def test_a_changed_parameter_is_still_refused(gpu_agent: AgentStub) -> None:
+    with pytest.raises(RankFailed, match=r"'0\.weight' was changed by something other"):
+        play(gpu_agent, on_gpus("fsdp", **test_fsdp.own("Clamps", steps=2)))
+
+
+@pytest.mark.parametrize("schedule", ["gpipe", "interleaved", "zero_bubble"])
+def test_stages_meet_in_one_order_under_each_schedule(
+    agent: AgentStub, gpu_agent: AgentStub, schedule: str
+) -> None:
+    spec = on_gpus("pipeline", 3, distributed={"schedule": schedule}, **test_pipeline.GPT)
+    played = play(gpu_agent, spec, Kill(1, step=2, replace=False))
+    assert played.digest == undisturbed(agent, job(workers=3, **test_pipeline.GPT)).digest
