@@ -47,7 +47,7 @@ def _hold(directory: Path, generation: int, rank: int) -> None:
     time.sleep(SLOWED_STEP_S)
 
 
-def _counting(begin: Callable[..., Any]) -> Callable[..., Any]:
+def _counted(begin: Callable[..., Any]) -> Callable[..., Any]:
     def exchange(*arguments: Any, **options: Any) -> Any:
         global _exchanges_left
         if _exchanges_left is not None:
@@ -60,7 +60,7 @@ def _counting(begin: Callable[..., Any]) -> Callable[..., Any]:
 
 
 Dist.begin_step = _step  # type: ignore[assignment, method-assign]
-RankGroup.enter = _counting(RankGroup.enter)  # type: ignore[method-assign]
-DeviceGroup._launching = _counting(DeviceGroup._launching)  # type: ignore[method-assign]
+RankGroup.enter = _counted(RankGroup.enter)  # type: ignore[method-assign]
+DeviceGroup._launching = _counted(DeviceGroup._launching)  # type: ignore[method-assign]
 sys.path.append(str(Path(__file__).parents[3]))
 Adapter = pkgutil.resolve_name(_told["entrypoint"])
