@@ -226,7 +226,9 @@ struct PinnedMemory final : c10::Allocator {
   static bool has(const void* address) {
     Lock lock(timeline.mutex);
     auto found = sizes.upper_bound(static_cast<const char*>(address));
-    return found-- != sizes.begin() && address <= found->first + found->second;
+    if (found == sizes.begin()) return false;
+    found--;
+    return address <= found->first + found->second;
   }
   void copy_data(void* to, const void* from, size_t size) const override { default_copy_data(to, from, size); }
 } pinned_memory;
