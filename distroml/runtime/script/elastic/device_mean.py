@@ -73,15 +73,14 @@ class DeviceMean(GradientMean):
             unsent = self._begin()
             while unsent:  # other ranks may have sent them
                 self._reduce(*unsent.popleft())
+            self._await_sums()
             used, outdated = self._agree(touched, self._outdated())
             needed = self._places_of(used)
-            self._join()
             for bucket, places in needed.items():
                 if not all(one in self._sent and one not in outdated for one in places.values()):
                     self._reduce(bucket, places)
-            self._join()
-            # The one wait of a pass: NCCL leaves garbage when it is aborted, which the script must not see.
-            self._group.wait_for(torch.accelerator.current_stream(self._device))
+            if self._await_sums():
+                self._group.barrier()
             for bucket, places in needed.items():
                 self._deliver(bucket, places, used)
             self._accept(used)
@@ -121,6 +120,18 @@ class DeviceMean(GradientMean):
             for one, (gradient, version) in self._sent.items()
             if one.grad is not gradient or _version(one)[1] != version
         }
+
+    def _await_sums(self) -> bool:
+        """Wait for those that are under way; False if there are none.
+
+        An aborted sum leaves garbage, also on ranks that do not know of the abort yet, and the script must not see that. So
+        the hosts meet between this and any use of the sums.
+        """
+        if self._summed is None:
+            return False
+        self._join()
+        self._group.wait_for(torch.accelerator.current_stream(self._device))
+        return True
 
     def _join(self) -> None:
         """Let the present stream use the buckets again."""
