@@ -25,7 +25,7 @@ from distroml.runtime.coordinator.decisions import (
     at_work,
     running,
 )
-from distroml.runtime.coordinator.gpu_allocation.pools import GpuNeed, need_of
+from distroml.runtime.coordinator.gpu_allocation.pools import GpuNeed, names_of, need_of
 from distroml.runtime.coordinator.lifecycle.completion import finish
 from distroml.runtime.coordinator.lifecycle.failure_cause import MAX_REASON_BYTES, clip
 from distroml.runtime.coordinator.lifecycle.resizing import unusable_gpus
@@ -82,6 +82,7 @@ def request_of(
         held_if_short=_held_if_short(job, facts, now, settings, seen),
         project=job.project,
         gpus=takes_gpus(job.spec),
+        named_gpus=names_of(job),
         admitted=usage_of(job).slots,
         nominated=nominated,
         barred=barred.nodes,
@@ -357,14 +358,14 @@ def change(turn: Turn, run: Running) -> list[Decision]:
     before, after = len(run.generation.members), len(placement.members)
     verb = "moves to" if after == before else "grows to" if after > before else "shrinks to"
     owned = _ownership(turn, job, placement, planned=True)
-    remarks = _remarks(job, owned) + _gpus_left(turn, run.generation, placement)
+    remarks = _remarks(job, owned) + _gpus_left(turn, run, placement)
     return [_plan(turn, run, owned, f"{verb} {describe(placement.members)}{remarks}")]
 
 
-def _gpus_left(turn: Turn, generation: Generation, placement: Placement) -> str:
-    pairs = zip(generation.members, generation.gpus, strict=False)
-    left = (one for one, uuid in pairs if uuid not in placement.gpus)
-    names = unusable_gpus(turn.survey, generation, left)
+def _gpus_left(turn: Turn, run: Running, placement: Placement) -> str:
+    members, survey = run.generation.members, turn.survey
+    left = (one for one in members if survey.gpu_of(run.job, one) not in placement.gpus)
+    names = unusable_gpus(survey, run.job, left)
     return f"; it leaves {names}" if names else ""
 
 
