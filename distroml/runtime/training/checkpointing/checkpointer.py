@@ -44,10 +44,10 @@ from distroml.runtime.training.state.initialization.spilled import (
 from distroml.runtime.training.state.modules.module_names import fitted
 from distroml.runtime.training.state.serialization import from_store, to_store, with_model
 from distroml.runtime.training.state.train_state import StateBlob
+from distroml.runtime.training.state.values.pinned import PinnedMemory, by_memory, copies_to_write
 from distroml.runtime.training.state.values.tensor_bytes import (
     as_tensor,
     buffer_bytes,
-    copy_into,
     dtype_of,
     tensor_view,
 )
@@ -87,6 +87,7 @@ class Checkpointer:
             base=self._base if saving.delta else None,
             scattered=plan.store_for(saving.store) == LOCAL,
         )
+        self._pinned = PinnedMemory("checkpoints")
         self._identity: ShardIdentity | None = None
         self._newest: int | None = None
         self._committed: int | None = None
@@ -102,6 +103,7 @@ class Checkpointer:
         spec = self._plan.spec
         if self._identity is not None and self._identity.world_size != join.world_size:
             self._writer.drop_buffer()  # its share and its memory are others now
+            self._pinned.close()
             self._room_bytes = None
         self._identity = ShardIdentity(
             job_id=self._plan.job_id,
@@ -134,7 +136,9 @@ class Checkpointer:
         assert me is not None
         to_store(blob)
         in_memory, _ = self._split(me, _shard_of(me, blob, pieces).tensors, is_sharded=bool(pieces))
-        self._writer.make_room(buffer_bytes(in_memory))
+        on_host, apart = by_memory(in_memory)
+        self._writer.make_room(buffer_bytes(on_host))
+        self._pinned.make_room([*apart.values()])
 
     def _split(
         self, me: ShardIdentity, tensors: dict[str, Tensor], *, is_sharded: bool
@@ -177,7 +181,7 @@ class Checkpointer:
         shard = _shard_of(me, blob, pieces)
         in_memory, others = self._split(me, shard.tensors, is_sharded=bool(pieces))
         on_disk = spilled(others)
-        buffered = copy_into(self._writer.buffer(buffer_bytes(in_memory)), in_memory)
+        buffered = copies_to_write(in_memory, self._writer.buffer, self._pinned)
         by_name = {one.name: one for one in (*buffered, *on_disk.tensors)}
         copies = [by_name[name] for name in shard.tensors]
         values = _frozen(blob) if me.rank == 0 else None

@@ -40,12 +40,11 @@ from distroml.runtime.storage.stores.interface import Buffer
 from distroml.runtime.storage.stores.opening import open_place
 from distroml.runtime.training.checkpointing.checkpointer import read_checkpoint, share_of
 from distroml.runtime.training.state.train_state import StateBlob
+from distroml.runtime.training.state.values.pinned import PinnedMemory, copies_to_write
 from distroml.runtime.training.state.values.plain_values import Aside, from_plain, to_plain
 from distroml.runtime.training.state.values.tensor_bytes import (
     all_as_stored,
     all_from_stored,
-    buffer_bytes,
-    copy_into,
 )
 
 RUN = "run"
@@ -103,6 +102,7 @@ class CheckpointManager:
             )
         self._store = open_place(place)
         self._name = name
+        self._pinned = PinnedMemory("checkpoints")
         self._writer = ShardWriter(self._store, self._durable, self._abandoned)
         self._failure = ""
         self._rank, self._world_size, self._group = 0, 1, None
@@ -159,7 +159,7 @@ class CheckpointManager:
             raise DistroMLError(f"The state cannot be saved: {aside.problems[0]}.")
         tensors, dtypes = all_as_stored(aside.tensors)
         share = share_of(StateBlob(tensors, {}), self._rank, self._world_size)
-        copies = copy_into(self._writer.buffer(buffer_bytes(share)), share)
+        copies = copies_to_write(share, self._writer.buffer, self._pinned)
         me = ShardIdentity(
             job_id=self._name,
             run_id=RUN,

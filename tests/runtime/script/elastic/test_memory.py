@@ -7,7 +7,7 @@ from itertools import pairwise
 from hypothesis import given
 from hypothesis import strategies as st
 
-from distroml.runtime.script.elastic.snapshots.memory import pack
+from distroml.runtime.training.state.values.pinned import pack
 
 SIZES = st.lists(st.integers(0, 2**33), max_size=20)
 

@@ -1,0 +1,120 @@
+"""Copies of an accelerator's tensors in pinned host memory, which it fills at full speed and without a wait for each."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+
+import torch
+from torch import Tensor
+
+from distroml.runtime.checkpoint.format.shard_file import TensorBytes
+from distroml.runtime.control.worker_side.console import say
+from distroml.runtime.training.state.values.tensor_bytes import (
+    ALIGNMENT,
+    buffer_bytes,
+    copy_into,
+    dtype_name,
+    tensor_view,
+)
+
+BLOCK_BYTES = 2**32
+"""The most that is pinned at once, unless one tensor is larger."""
+
+
+class PinnedMemory:
+    """Memory for one set of copies at a time: each overwrites the one before.
+
+    Args:
+        slower: what the user is told is slower if memory cannot be pinned.
+    """
+
+    def __init__(self, slower: str) -> None:
+        self._slower = slower
+        self._blocks: list[Tensor] = []
+        self._pins = True
+        self._forms: list[tuple[torch.Size, torch.dtype]] = []
+        self._views: list[Tensor] = []
+        """Of the blocks, one for each form."""
+
+    def make_room(self, tensors: Sequence[Tensor]) -> None:
+        """Pin what ``copy`` will need, which takes far longer than the copies."""
+        forms = [(one.shape, one.dtype) for one in tensors]
+        if forms == self._forms:
+            return
+        sizes = [one.nbytes for one in tensors]
+        block_sizes, places = pack(sizes, [len(block) for block in self._blocks])
+        self._blocks += map(self._new_block, block_sizes[len(self._blocks) :])
+        self._forms, self._views = (
+            forms,
+            [
+                self._blocks[block][at : at + size].view(dtype).view(shape)
+                for (shape, dtype), size, (block, at) in zip(forms, sizes, places, strict=True)
+            ],
+        )
+
+    def copy(self, tensors: Sequence[Tensor]) -> list[Tensor]:
+        """Contiguous copies that are complete on return, after one wait for each device."""
+        self.make_room(tensors)
+        for view, one in zip(self._views, tensors, strict=True):
+            view.copy_(one.detach(), non_blocking=True)
+        # Not a group's wait, which a failure ends early. No exchange is queued between steps.
+        for device in {one.device for one in tensors}:
+            torch.accelerator.current_stream(device).synchronize()
+        return list(self._views)
+
+    def close(self) -> None:
+        """Let go of the memory; copies that are in use keep theirs."""
+        self._blocks, self._forms, self._views = [], [], []
+
+    def _new_block(self, size_bytes: int) -> Tensor:
+        if self._pins:
+            try:
+                return torch.empty(size_bytes, dtype=torch.uint8, device="cpu", pin_memory=True)
+            except RuntimeError as error:
+                self._pins = False
+                say(
+                    f"distroml: {self._slower} are slower, since {size_bytes} bytes of host memory cannot be pinned for the copy "
+                    f"of the state: {error}"
+                )
+        return torch.empty(size_bytes, dtype=torch.uint8, device="cpu")
+
+
+def by_memory(tensors: Mapping[str, Tensor]) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
+    """Those of the host, and those of accelerators."""
+    on_host = {name: one for name, one in tensors.items() if one.is_cpu}
+    return on_host, {name: one for name, one in tensors.items() if name not in on_host}
+
+
+def copies_to_write(
+    tensors: Mapping[str, Tensor], buffer: Callable[[int], memoryview], pinned: PinnedMemory
+) -> list[TensorBytes]:
+    """Copies in the same order: the host's tensors in a ``buffer`` of the size that they need, the others in ``pinned``."""
+    on_host, apart = by_memory(tensors)
+    copies = {one.name: one for one in copy_into(buffer(buffer_bytes(on_host)), on_host)}
+    for name, one in zip(apart, pinned.copy([*apart.values()]), strict=True):
+        copies[name] = TensorBytes(name, dtype_name(one.dtype), tuple(one.shape), tensor_view(one))
+    return [copies[name] for name in tensors]
+
+
+def pack(sizes: Sequence[int], blocks: Sequence[int]) -> tuple[list[int], list[tuple[int, int]]]:
+    """Place tensors of these sizes in ``blocks`` and as many more as it takes; all in bytes.
+
+    Torch rounds pinned memory up to a power of two and keeps what is freed. So blocks have such sizes, are shared, and stay.
+
+    Returns:
+        The sizes of all blocks, and each tensor's block and offset.
+    """
+    aligned = [max(1, -(-size // ALIGNMENT)) * ALIGNMENT for size in sizes]
+    blocks, used, left = list(blocks), [0] * len(blocks), sum(aligned)
+    places = [(0, 0)] * len(sizes)
+    for index, size in sorted(enumerate(aligned), key=lambda one: -one[1]):
+        fitting = (block for block, room in enumerate(blocks) if used[block] + size <= room)
+        block = next(fitting, len(blocks))
+        if block == len(blocks):
+            filled = min(BLOCK_BYTES, 1 << (left.bit_length() - 1))
+            blocks.append(max(filled, 1 << (size - 1).bit_length()))
+            used.append(0)
+        places[index] = block, used[block]
+        used[block] += size
+        left -= size
+    return blocks, places
