@@ -19,15 +19,24 @@ class Readback:
     """Values that the host needs of its device, and what it will do with them: all after one wait.
 
     On the CPU there is nothing to wait for, and everything is done at once.
+
+    Args:
+        wait_for: a group's, where exchanges may be queued before the copies. None: the event's own wait.
     """
 
-    def __init__(self, device: torch.device = CPU) -> None:
+    def __init__(
+        self, device: torch.device = CPU, wait_for: Callable[[torch.Event], None] | None = None
+    ) -> None:
         self.defers = device != CPU
+        self._wait_for = wait_for or torch.Event.synchronize
         self._actions: deque[Callable[[], object]] = deque()
         self._copied: torch.Event | None = None
 
     def request(self, tensors: Sequence[Tensor]) -> list[Tensor]:
-        """The present values of ``tensors`` in host memory, to be read after ``wait`` or in ``then``."""
+        """The present values of ``tensors`` in host memory, to be read after ``wait`` or in ``then``.
+
+        Only the newest request is waited for, so its stream must have waited for those of earlier ones.
+        """
         if all(one.is_cpu for one in tensors):
             return [one.detach().clone() for one in tensors] if self.defers else list(tensors)
         copies = _copies(tensors, _to_host)
@@ -44,18 +53,15 @@ class Readback:
         else:
             action()
 
-    def wait(self, check: Callable[[], None] = lambda: None, *, for_all: bool = False) -> None:
+    def wait(self, check: Callable[[], None] = lambda: None) -> None:
         """Wait for the copies, if there are any, and call the actions.
 
         Args:
             check: raises if the values may come from an aborted collective.
-            for_all: wait for all that is queued on the current stream.
         """
         copied, self._copied = self._copied, None
-        if for_all:
-            torch.accelerator.current_stream().synchronize()
-        elif copied is not None:
-            copied.synchronize()
+        if copied is not None:
+            self._wait_for(copied)
         check()
         while self._actions:
             self._actions.popleft()()

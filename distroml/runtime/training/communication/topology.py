@@ -48,6 +48,11 @@ class Topology:
         parts = sum((sizes[rank] + 1) * (world - len(host)) for host in self.hosts for rank in host)
         return parts * size_bytes // world
 
+    def ring_bytes(self, size_bytes: int) -> int:
+        """Bytes between hosts of an all-reduce along a ring that enters each host once; it promises no order."""
+        world, hosts = self.shards.world_size, len(self.hosts)
+        return 0 if hosts == 1 else hosts * 2 * (world - 1) * size_bytes // world
+
     def hierarchical_bytes(self, size_bytes: int, running_bytes: int) -> int:
         """Bytes between hosts along ``way``. The running sum may have a wider type than the result."""
         return self.last_adding * running_bytes + (len(self.hosts) - 1) * size_bytes

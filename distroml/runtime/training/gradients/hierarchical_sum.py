@@ -2,7 +2,7 @@
 
 Sums of hosts that are added afterwards would round differently. So one running sum goes from host to host, each adds its
 shards to it, and the result goes back. It is cut into stripes, so that all ranks of a host share the work, and these into
-blocks, so that all links are busy at once.
+blocks, so that all links are busy at once. On an accelerator all of it is only queued on the current stream.
 """
 
 from __future__ import annotations
@@ -73,7 +73,7 @@ class HierarchicalSum:
             stripe: {shard: self._memory(stripe, shard, cut[stripe][0]) for shard in owners}
             for stripe in self._mine
         }
-        self._group.transfer(
+        self._group.enqueue(
             [(row, rank) for stripe, rank in enumerate(self._adders) for row in cut[stripe]],
             [(came[stripe][shard], rank) for stripe in came for shard, rank in owners.items()],
             TAG,
@@ -95,7 +95,7 @@ class HierarchicalSum:
                 if block + 1 in blocks and stop > 0:
                     source = _adder(way[stop - 1].ranks, stripe.number)
                     receives.append((self._leaving(stripe, stop - 1)[block + 1], source))
-        self._group.transfer(sends, receives, TAG)
+        self._group.enqueue(sends, receives, TAG)
 
     def _add(self, stripe: _Stripe, stop: int, block: int) -> None:
         running = stripe.running[block]
@@ -112,7 +112,7 @@ class HierarchicalSum:
 
     def _spread(self, totals: tuple[Tensor, ...]) -> None:
         others = [rank for rank in self._topology.neighbours if rank != self._group.rank]
-        self._group.transfer(
+        self._group.enqueue(
             [(totals[stripe], rank) for stripe in self._mine for rank in others],
             [(totals[stripe], rank) for stripe, rank in enumerate(self._adders) if rank in others],
             TAG,

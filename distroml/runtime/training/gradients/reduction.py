@@ -21,7 +21,7 @@ from distroml.runtime.training.communication.collectives import Group, summing_d
 from distroml.runtime.training.communication.logical_shards import LogicalShards
 from distroml.runtime.training.gradients.buckets import BUCKET_BYTES, Bucket
 from distroml.runtime.training.gradients.host_sum import HostSum
-from distroml.runtime.training.gradients.sum_choice import SumChoice
+from distroml.runtime.training.gradients.sum_choice import DeviceSumChoice, SumChoice
 
 SMALL_BYTES = 256 * 1024
 """For buckets up to this size latency matters, not bandwidth."""
@@ -38,12 +38,14 @@ class OrderedSum:
     def __init__(self, line: Line, shards: LogicalShards) -> None:
         self._line, self._shards = line, shards
         self._short_line = HostLine.of(line) if isinstance(line, RankGroup) else line
-        self._scratch: dict[tuple[int, str], Tensor] = {}
+        self._scratch: dict[tuple[int | torch.dtype, str], Tensor] = {}
+        """By small bucket or, for all large ones, by type; and by use."""
         self._on_host: dict[int, HostSum] = {}
         """The sums of the buckets that go through shared memory."""
         self._is_apart = not isinstance(line, RankGroup)
         """Whether the ranks are known to share no memory."""
         self._between_hosts = SumChoice(line, shards)
+        self._between_devices = DeviceSumChoice(line, shards)
 
     def reduce(self, bucket: Bucket) -> None:
         """Leave the sum in the first row of ``bucket``.
@@ -53,8 +55,12 @@ class OrderedSum:
         """
         if self._shards.world_size == 1:
             _add_in_order(bucket.rows[: len(self._shards.mine), : bucket.count])
+        elif not bucket.rows.is_cpu and self._between_devices.spans_hosts:
+            self._between_devices.reduce(bucket, self._reduce_large)
         elif bucket.size_bytes <= SMALL_BYTES:
             self._reduce_small(bucket)
+        elif not bucket.rows.is_cpu:
+            self._reduce_large(bucket)
         elif not self.reduce_on_host(bucket):
             self._between_hosts.reduce(bucket, self._reduce_large)
 
@@ -110,14 +116,13 @@ class OrderedSum:
         shards, line = self._shards, self._line.duplex
         world, own = shards.world_size, len(shards.mine)
         part = -(-bucket.count // world)
-        dtype = bucket.rows.dtype
         if own == 1:
             sent = bucket.rows[0, : part * world]
         else:  # by destination first
-            sent = self._memory(bucket, "sent", own * part * world, dtype)
+            sent = self._common_memory(bucket, "sent", own * part * world)
             by_rank = bucket.rows[:own, : part * world].view(own, world, part).transpose(0, 1)
             sent.view(world, own, part).copy_(by_rank)
-        received = self._memory(bucket, "received", shards.count * part, dtype)
+        received = self._common_memory(bucket, "received", shards.count * part)
         line.all_to_all(
             received, sent, [size * part for size in shards.sizes], [own * part] * world
         )
@@ -134,6 +139,14 @@ class OrderedSum:
         if key not in self._scratch or self._scratch[key].numel() != size:
             self._scratch[key] = torch.zeros(size, dtype=dtype, device=bucket.rows.device)
         return self._scratch[key]
+
+    def _common_memory(self, bucket: Bucket, use: str, size: int) -> Tensor:
+        """Buckets are reduced one after the other, on one stream, so the largest one's is enough for all."""
+        key = (bucket.rows.dtype, use)
+        if key not in self._scratch or len(self._scratch[key]) < size:
+            self._scratch.pop(key, None)  # before the larger one is allocated
+            self._scratch[key] = bucket.rows.new_zeros(size)
+        return self._scratch[key][:size]
 
 
 class FastSum:

@@ -1,7 +1,8 @@
-"""Chooses between the flat and the hierarchical sum for ranks on several hosts, by measuring both.
+"""Chooses between the flat and the hierarchical sum for ranks on several hosts.
 
-Both give bitwise identical results. So they are timed on the job's own gradients, with no traffic for probes, and the choice may differ
-from one generation to the next.
+Both give bitwise identical results, so the choice may differ from one generation to the next. On the CPU they are timed on the job's
+own gradients, with no traffic for probes. Accelerators take the one with fewer bytes between hosts from the first step on: their
+links within a host are far faster than the network, and timing would make the host wait.
 """
 
 from __future__ import annotations
@@ -9,12 +10,14 @@ from __future__ import annotations
 import time
 import zlib
 from collections.abc import Callable
+from functools import cached_property
 from typing import NamedTuple
 
 import torch
 
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.training.communication.collectives import Group, summing_dtype
+from distroml.runtime.training.communication.device import CPU
 from distroml.runtime.training.communication.logical_shards import LogicalShards
 from distroml.runtime.training.communication.topology import Topology
 from distroml.runtime.training.gradients.buckets import Bucket
@@ -49,8 +52,57 @@ def choose(flat: Cost, hierarchical: Cost) -> tuple[bool, str]:
     return False, f"the largest bucket takes {flat}; hierarchically, it takes {hierarchical}"
 
 
+def choose_by_bytes(topology: Topology, dtype: torch.dtype) -> tuple[bool, str]:
+    """Whether to sum gradients of ``dtype`` hierarchically, and why."""
+    elements = topology.shards.world_size  # so that all parts are whole
+    size_bytes = elements * dtype.itemsize
+    flat, ring = topology.flat_bytes(size_bytes), topology.ring_bytes(size_bytes)
+    hierarchical = topology.hierarchical_bytes(size_bytes, elements * summing_dtype(dtype).itemsize)
+    return hierarchical < flat, (
+        f"for {str(dtype).removeprefix('torch.')}, hierarchical ones send {hierarchical / ring:.2f} times the bytes of a ring, "
+        f"flat ones {flat / ring:.2f} times"
+    )
+
+
+class DeviceSumChoice:
+    """Reduces the buckets of an accelerator in the way that sends fewer bytes between hosts."""
+
+    def __init__(self, group: Group, shards: LogicalShards) -> None:
+        self._group, self._shards = group, shards
+        self._is_hierarchical: dict[torch.dtype, bool] = {}
+
+    @cached_property
+    def _topology(self) -> Topology:
+        # On a channel of its own, since this may be a thread beside the step's other exchanges.
+        hosts = self._group.on(CPU).sub(range(self._group.world_size), "hosts")
+        own = torch.tensor(zlib.crc32(self._group.on(CPU).host.encode()), device=CPU)
+        return Topology(hosts.all_gather(own).tolist(), self._shards)
+
+    @cached_property
+    def _hierarchical(self) -> HierarchicalSum:
+        return HierarchicalSum(self._group, self._topology)
+
+    @property
+    def spans_hosts(self) -> bool:
+        """All ranks first ask this at the same bucket."""
+        return len(self._topology.hosts) > 1
+
+    def reduce(self, bucket: Bucket, flat: Reduce) -> None:
+        """Leave the sum in the first row of ``bucket``, as ``flat`` does."""
+        dtype = bucket.rows.dtype
+        if dtype not in self._is_hierarchical:
+            self._is_hierarchical[dtype], reason = choose_by_bytes(self._topology, dtype)
+            _tell(self._group, self._is_hierarchical[dtype], reason)
+        (self._hierarchical.reduce if self._is_hierarchical[dtype] else flat)(bucket)
+
+
+def _tell(group: Group, is_hierarchical: bool, reason: str) -> None:
+    if group.rank == 0:
+        say(f"Sums between hosts are {'hierarchical' if is_hierarchical else 'flat'}: {reason}.")
+
+
 class SumChoice:
-    """Reduces large buckets in the better way. All ranks see the same buckets and measurements, and so choose alike."""
+    """Reduces large buckets of the CPU in the better way. All ranks see the same buckets and measurements, and so choose alike."""
 
     def __init__(self, group: Group, shards: LogicalShards) -> None:
         self._group, self._shards = group, shards
@@ -87,7 +139,7 @@ class SumChoice:
         return self._sums
 
     def _find_hosts(self, bucket: Bucket) -> None:
-        gathered = self._gather(bucket, [zlib.crc32(self._group.host.encode())])
+        gathered = self._gather([zlib.crc32(self._group.host.encode())])
         topology = Topology([host for (host,) in gathered], self._shards)
         running_bytes = bucket.count * summing_dtype(bucket.rows.dtype).itemsize
         self._bytes = flat, hierarchical = (
@@ -103,13 +155,13 @@ class SumChoice:
             self._make(False, f"with {where}, hierarchical ones would save no bytes")
 
     def _time(self, bucket: Bucket, reduce: Reduce) -> None:
-        self._gather(bucket, [0])  # ranks that are still computing must not count
+        self._gather([0])  # ranks that are still computing must not count
         began_s = time.monotonic()
         reduce(bucket)
-        self._gather(bucket, [0])
+        self._gather([0])
         self._times_s.append(time.monotonic() - began_s)
         if len(self._times_s) == 2 * TRIALS:
-            times_s = self._gather(bucket, self._times_s)[0]
+            times_s = self._gather(self._times_s)[0]
             flat_bytes, hierarchical_bytes = self._bytes
             flat = Cost(min(times_s[0::2]), flat_bytes)
             self._make(*choose(flat, Cost(min(times_s[1::2]), hierarchical_bytes)))
@@ -118,12 +170,8 @@ class SumChoice:
         self._is_made = True
         if not is_hierarchical:
             self._hierarchical = None
-        if self._group.rank == 0:
-            say(
-                f"Sums between hosts are {'hierarchical' if is_hierarchical else 'flat'}: {reason}."
-            )
+        _tell(self._group, is_hierarchical, reason)
 
-    def _gather(self, bucket: Bucket, values: list[float]) -> list[list[float]]:
-        """On the bucket's device, so that it also waits for what is queued there."""
-        own = torch.tensor(values, dtype=torch.float64, device=bucket.rows.device)
+    def _gather(self, values: list[float]) -> list[list[float]]:
+        own = torch.tensor(values, dtype=torch.float64, device=CPU)
         return self._group.all_gather(own).tolist()

@@ -3,7 +3,8 @@
 Autograd reports each gradient as it is ready. It is copied into its bucket, and once the rank's
 last shard has filled a bucket it is reduced in a thread, overlapping the rest of backward; the last
 bucket has nothing to overlap with and is reduced inline. Buckets are exchanged in a fixed order,
-since all ranks must do the same.
+since all ranks must do the same. On an accelerator the thread only queues
+all of them on a stream of their own, and the host waits once, at the end.
 
 The model is not wrapped: nothing has to be rebuilt when the ranks change, only the rows of the buckets. They follow the
 model, which users freeze, unfreeze and change while they train.
@@ -64,8 +65,8 @@ class GradientSync:
         self._trained, self._group, self._shards = trained, group, shards
         self._line: Line = line or group
         self._compressor, self._magnitude = compressor, magnitude
-        self.wait_for_backward: Callable[[], None] = _wait_for_current_stream
-        """Called on an accelerator once all of the rank's parts are queued; returns when they are computed."""
+        self._readback: Readback | None = None
+        self._confirm: Callable[[], object] = group.barrier
         self._fast = reduction == "fast"
         self.waited_s = 0.0
         """For how long the step loop has waited for others in all."""
@@ -93,6 +94,14 @@ class GradientSync:
         """By the parameters in them, the one that was used last at the end."""
         self._followed = trained.names
         self._layout = self._layout_of_now()
+
+    def share_wait(self, readback: Readback, exchange_notes: Callable[[], object]) -> None:
+        """On an accelerator, let the wait for the sums serve ``readback`` too, and the step's notes confirm them.
+
+        Args:
+            exchange_notes: returns once all ranks have called it.
+        """
+        self._readback, self._confirm = readback, exchange_notes
 
     def follow_the_model(self) -> None:
         """To be called after ``trained`` was refreshed, before a step's notes and gradients are exchanged."""
@@ -264,14 +273,9 @@ class GradientSync:
         for bucket in layout.buckets[self._next : None if layout.stream.is_beside else -1]:
             self._submit(bucket)
         self._next = len(layout.buckets)
-        if layout.stream.is_beside:
-            self.wait_for_backward()  # this rank's own work must not count as waiting
-        began_s = time.monotonic()
         marked = self._wait_for_device() if layout.stream.is_beside else self._exchange_the_rest()
-        # An aborted collective ends with garbage, which must not decide anything or become a gradient.
-        self._group.check()
         somewhere = self._used_anywhere() if marked else None
-        self.waited_s += time.monotonic() - began_s
+        self._group.check()
         for index, parameter in enumerate(layout.parameters):
             if somewhere is None or somewhere[index]:
                 number, place = layout.places[index]
@@ -283,25 +287,30 @@ class GradientSync:
 
     def _exchange_the_rest(self) -> bool:
         """Returns whether some rank has parameters without a gradient."""
+        began_s = time.monotonic()
         self._drain()
         last = self._layout.buckets[-1]
         self._reduce(last, None)  # no computation is left to overlap with
+        self.waited_s += time.monotonic() - began_s
         return bool(last.marked)
 
     def _wait_for_device(self) -> bool:
         """As ``_exchange_the_rest``, where all buckets were submitted: one wait for the sums and what the host needs of them."""
         buckets, stream = self._layout.buckets, self._layout.stream
-        with self._group.waiting():
-            self._drain()
-            with stream.after(stream.mark()):
-                largest = [one.largest() for one in buckets if self._magnitude is not None]
-                marked, *largest = Readback(buckets[-1].rows.device).request(
-                    [buckets[-1].marked, *largest]
-                )
-            if not stream.finish(self._group.timeout_s):
-                raise self._group.break_off(
-                    "the exchange of gradients", f"timed out after {self._group.timeout_s:g} s"
-                )
+        device = buckets[-1].rows.device
+        readback = self._readback or Readback(device, self._group.wait_for)
+        computed = _timed_event(device)  # this rank's own work must not count as waiting
+        self._drain()
+        with stream.after(computed):
+            summed = _timed_event(device)
+            largest = [one.largest() for one in buckets if self._magnitude is not None]
+            marked, *largest = readback.request([buckets[-1].marked, *largest])
+        readback.wait(self._group.check)
+        # An aborted kernel stops waiting for its inputs, and may hand garbage to a rank whose own group is still whole. So the
+        # sums count only once each rank has said that its kernels ended before any abort.
+        began_s = time.monotonic()
+        self._confirm()
+        self.waited_s += _seconds_between(computed, summed) + time.monotonic() - began_s
         if self._magnitude is not None:
             pairs = zip(largest, buckets, strict=True)
             self._magnitude.bound = sum(float(most) * math.sqrt(one.count) for most, one in pairs)
@@ -334,8 +343,15 @@ class GradientSync:
         return anywhere
 
 
-def _wait_for_current_stream() -> None:
-    torch.accelerator.current_stream().synchronize()
+def _timed_event(device: torch.device) -> torch.Event:
+    event = torch.Event(device, enable_timing=True)
+    event.record(torch.accelerator.current_stream())
+    return event
+
+
+def _seconds_between(earlier: torch.Event, later: torch.Event) -> float:
+    """Of events that have ended."""
+    return earlier.elapsed_time(later) / 1000
 
 
 def checked_gradient(parameter: nn.Parameter, *, expected: bool) -> Tensor:

@@ -19,8 +19,9 @@ from typing import Any
 from distroml.errors import DistroMLError
 from distroml.runtime.control.messages import MAX_METRIC_NAMES
 from distroml.runtime.training.communication.rendezvous import CollectiveBroken
+from distroml.runtime.training.communication.staging import Readback
 from distroml.runtime.training.step.dist import Dist
-from distroml.runtime.training.step.metrics import as_metrics, first_of
+from distroml.runtime.training.step.metrics import as_metrics, first_of, requested
 from distroml.runtime.training.step.notes import StepTotals
 
 MAX_METRICS_OF_STEP = MAX_METRIC_NAMES - 4
@@ -64,14 +65,17 @@ class StepMetrics:
             CollectiveBroken: a rank is gone, and the means with it.
             DistroMLError: something returned is no metric, or other ranks returned others; the message names it.
         """
-        further = {name: value for name, value in self._returned.items() if name != "loss"}
+        due = self._whole and (own_loss is None or self._step % CHECK_EVERY_N_STEPS == 0)
+        if not (due or own_loss or self._returned.keys() - {"loss"}):
+            return own_loss
+        returned = requested(self._returned, Readback())  # one wait for all that a device has
+        further = {name: value for name, value in returned.items() if name != "loss"}
         further = first_of(
             as_metrics(further, "train_step"), MAX_METRIC_NAMES - len(self.values) - 3
         )
-        due = self._whole and (own_loss is None or self._step % CHECK_EVERY_N_STEPS == 0)
         if not (further or due or own_loss):
             return own_loss
-        row = _row(further, samples, loss_in(self._returned), dist.counted)
+        row = _row(further, samples, loss_in(returned), dist.counted)
         try:
             rows = dist.all_gather(row)
         except CollectiveBroken:

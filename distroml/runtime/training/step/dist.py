@@ -134,7 +134,7 @@ class Dist(Exchanges):
         self.counted = 0.0
         """What the loss of the last ``backward`` was a mean over."""
         self._remarks: set[str] = set()
-        self._readback = Readback(device)
+        self._readback = Readback(device, group.wait_for)
         self._sent_notes: Pending | None = None
 
     def attach(
@@ -177,8 +177,8 @@ class Dist(Exchanges):
             state, self._trained, optimizers, self._watch, shared=self.shards.count > 1
         )
         self._sync = self._rules.exchange(self._trained, self._group, self.shards, line)
-        if isinstance(self._sync, GradientSync) and self._readback.defers:
-            self._sync.wait_for_backward = self._after_backward
+        if isinstance(self._sync, GradientSync):
+            self._sync.share_wait(self._readback, lambda: self._send_notes().wait())
         self._is_attached = True
 
     def close(self) -> None:
@@ -447,6 +447,8 @@ class Dist(Exchanges):
     def _backward_alone(self, loss: Tensor | None) -> Tensor:
         if loss is not None:
             loss.backward()
+        if self._scale is not None and self._readback.defers:
+            self._rules.measure(self._trained.all, self._readback)
         self._read_back()
         packed, alone = self._notes.packed, self.shards.count == 1
         return packed if alone else self._notes.by_shard(self._group.all_gather(packed))
@@ -516,11 +518,6 @@ class Dist(Exchanges):
     def _read_back(self) -> None:
         """Complete the notes of all parts so far."""
         self._readback.wait(self._group.check)
-
-    def _after_backward(self) -> None:
-        """One wait both for the notes and for this rank's own work, while the last gradients are on their way."""
-        self._readback.wait(self._group.check, for_all=True)
-        self._send_notes()
 
     def _send_notes(self) -> Pending:
         self._read_back()

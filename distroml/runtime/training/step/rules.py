@@ -11,6 +11,7 @@ from torch import Tensor, nn
 
 from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.communication.logical_shards import LogicalShards
+from distroml.runtime.training.communication.staging import Readback
 from distroml.runtime.training.gradients.reduction import Line
 from distroml.runtime.training.gradients.sync import GradientSync, Magnitude
 from distroml.runtime.training.gradients.trained_parameters import TrainedParameters
@@ -68,6 +69,19 @@ class StepRules:
 
     def before_backward(self, state: TrainState, loss: Tensor) -> None:
         """``dist.backward`` was given this loss."""
+
+    def measure(self, parameters: Iterable[nn.Parameter], readback: Readback) -> None:
+        """Let the step's wait for the device serve ``scale_down`` too, where there is no exchange that does."""
+        gradients = [one.grad for one in parameters if one.grad is not None and one.numel()]
+        if not gradients or any(one.is_sparse for one in gradients):
+            return
+        (largest,) = readback.request([nn.utils.get_total_norm(gradients, math.inf)])
+        elements = sum(one.numel() for one in gradients)
+
+        def note() -> None:
+            self._magnitude.bound = float(largest) * math.sqrt(elements)
+
+        readback.then(note)
 
     def normalize(self, parameters: Iterable[nn.Parameter], excess: float) -> None:
         """Divide the summed gradients by ``excess`` (``weighting.units``). May wait for other ranks."""

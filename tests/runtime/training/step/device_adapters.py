@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections import UserDict
+import os
+import signal
 from typing import Any
 
 import torch
@@ -10,8 +11,12 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from distroml.runtime.training.adapter.base import FrameworkAdapter
+from distroml.runtime.training.adapter.builtin.adapter import BuiltinAdapter
+from distroml.runtime.training.gradients import buckets
 
 IGNORED = -100
+BUCKET_BYTES = 300 * 1024
+GARBAGE_STEP = 3
 
 
 class Counting(nn.Module):
@@ -45,17 +50,8 @@ class Normalized(FrameworkAdapter):
         return torch.utils.data.TensorDataset(inputs, inputs[:, :4].argmax(1))
 
 
-class Encoding(UserDict[str, Tensor]):
-    """Moves itself, as the batches of Hugging Face do."""
-
-    def to(self, device: torch.device) -> Encoding:
-        return Encoding(
-            {name: one.to(device=device, non_blocking=False) for name, one in self.items()}
-        )
-
-
 class Masked(FrameworkAdapter):
-    """Divides by its number of targets, which is 0 in some parts, and gives ``dist.backward`` metrics."""
+    """Divides by its number of targets, which is 0 in some parts, and has metrics of both kinds."""
 
     def build_model(self, spec: Any) -> nn.Module:
         return nn.Sequential(nn.Linear(8, 16), nn.Tanh(), nn.Linear(16, 4))
@@ -71,4 +67,34 @@ class Masked(FrameworkAdapter):
         loss = (each * has_target).sum() / has_target.sum()
         dist.backward(loss, largest=outputs.max(), targets=has_target.sum())
         state.optimizer.step()
-        return state, {"loss": loss}
+        return state, {"loss": loss, "least": outputs.min(), "mean": outputs.mean()}
+
+
+class SmallBuckets(BuiltinAdapter):
+    def set_up(self, dist: Any) -> None:
+        buckets.BUCKET_BYTES = buckets.FIRST_BUCKET_BYTES = BUCKET_BYTES
+
+
+class OnHosts(SmallBuckets):
+    """Its workers believe that each node is a host."""
+
+    def init_distributed(self, plan: Any) -> None:
+        self.node = plan.join.nodes[plan.join.rank]
+
+    def set_up(self, dist: Any) -> None:
+        super().set_up(dist)
+        dist._group.host = self.node
+
+
+class Garbage(BuiltinAdapter):
+    """Rank 1 once sends NaN and is gone when its kernels have ended, as one whose communicator was aborted."""
+
+    def train_step(self, state: Any, batch: Any, dist: Any) -> Any:
+        if (dist.rank, dist.step, dist._group.generation) != (1, GARBAGE_STEP, 1):
+            return super().train_step(state, batch, dist)
+        wait_for = dist._readback._wait_for
+        dist._readback._wait_for = lambda event: (
+            wait_for(event),
+            os.kill(os.getpid(), signal.SIGKILL),
+        )
+        return super().train_step(state, (batch[0] * torch.nan, batch[1]), dist)
