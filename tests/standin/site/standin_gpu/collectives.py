@@ -6,7 +6,7 @@
 - Calls within a batch are launched when the thread ends the batch, and never if it does not.
 - It sums in an order of its own, and refuses two ranks on one GPU.
 - A link that fails looks the same, and only ``get_error`` tells. When its kernels are then aborted, they let their
-  partners go on, with NaN and without an error.
+  partners go on, with zeros and without an error.
 
 Made with ``Options``, as ``ProcessGroupNCCL`` is, it also connects as NCCL does under torch:
 
@@ -262,7 +262,7 @@ class Communicator(c10d.ProcessGroup):
             self._stand_still(aliases[len(kernel.sends) :])
             for values, (_, rank) in zip(aliases, kernel.sends, strict=False):
                 if rank != self._rank:
-                    self._senders.submit(self._send, rank, [b"\xff" * values.nbytes])
+                    self._senders.submit(self._send, rank, [bytes(values.nbytes)])
             return
         outgoing: dict[int, list[bytes]] = {}
         for values, (_, rank) in zip(aliases, kernel.sends, strict=False):
