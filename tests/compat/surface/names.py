@@ -46,7 +46,7 @@ NOT_FOR_USERS = {
     "Exchanges": "before_exchange",
     "Group": "all_gather_parts all_reduce_in_order duplex host on post ranks recv recv_async reduce_scatter send send_async sub transfer wait_for",
     "JobSpec": "backend saves",
-    "RankGroup": "abort accompany all_gather_async all_gather_into blocked_since_s break_off broken broken_at close enter "
+    "RankGroup": "abort accompany all_gather_async all_gather_into blocked_since_s break_off broken broken_at close confirm enter "
     "generation leave on_abort open store waiting patience_s timeout_s "
     "bytes_sent count_parts count_ring count_sent device_group duplex is_closed sent_to traffic wait_for wait_for_slowest",
     "TrainState": "become built exchanges_after_moving gradients loss_scale",

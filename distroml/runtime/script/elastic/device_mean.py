@@ -133,9 +133,8 @@ class DeviceMean(GradientMean):
 
     def _await_sums(self) -> None:
         """The one wait of a pass: NCCL leaves garbage when it is aborted, which the script must not see."""
-        with self._group.waiting():
-            torch.accelerator.current_stream(self._device).synchronize()
-        self._group.check()
+        self._group.wait_for(torch.accelerator.current_stream(self._device))
+        self._group.confirm()
 
 
 def _version(parameter: nn.Parameter) -> _Version:

@@ -88,7 +88,7 @@ class Group(ABC):
     def wait_for(self, queued: torch.Event | torch.Stream | None) -> None:
         """Wait on the host for an event, or for what is queued on a stream. None stands for work on the CPU, which is done.
 
-        When this returns, the exchanges before that point have real results: an aborted one ends too, with garbage.
+        It raises if this rank was aborted meanwhile, which ends exchanges with garbage; see also ``RankGroup.confirm``.
         """
         if queued is not None:
             queued.synchronize()

@@ -298,10 +298,9 @@ class GradientSync:
                 marked, *largest = Readback(buckets[-1].rows.device).request(
                     [buckets[-1].marked, *largest]
                 )
-            if not stream.finish(self._group.timeout_s):
-                raise self._group.break_off(
-                    "the exchange of gradients", f"timed out after {self._group.timeout_s:g} s"
-                )
+                summed = stream.mark()
+        self._group.wait_for(summed)
+        self._group.confirm()
         if self._magnitude is not None:
             pairs = zip(largest, buckets, strict=True)
             self._magnitude.bound = sum(float(most) * math.sqrt(one.count) for most, one in pairs)

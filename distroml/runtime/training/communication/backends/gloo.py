@@ -197,6 +197,15 @@ class RankGroup(Group):
                 time.sleep(DEVICE_POLL_S)
         self.check()
 
+    def confirm(self) -> None:
+        """After ``wait_for``, hear that it has returned on all ranks; they all call this before an update.
+
+        An aborted kernel skips its copies but still tells its partners to go on (NCCL's ``prims_simple.h``). So one rank's
+        abort can end another's exchange with garbage before that one knows of any failure.
+        """
+        if self.device_group is not None:
+            self.barrier()
+
     @property
     def blocked_since_s(self) -> float | None:
         """Since when (monotonic) this rank waits for others, if it does."""

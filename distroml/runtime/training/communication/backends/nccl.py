@@ -5,7 +5,7 @@ Everything else (who stands where, notes of steps, states for ranks behind) goes
 of gradients are put on the current stream and return at once; all others return when they are done.
 
 A collective whose partner died, or whose link failed, never ends by itself. ``ncclCommAbort`` makes it end, with garbage in
-its output: whoever needs a result calls ``wait_for`` before anything that cannot be undone. The host can block behind such a
+its output: ``wait_for`` and ``confirm`` come before anything that cannot be undone. The host can block behind such a
 collective anywhere, also in the user's ``loss.item()``, so a thread watches for errors on behalf of all.
 """
 
