@@ -15,7 +15,7 @@ import torch
 import torch.distributed as c10d
 from torch.nn.utils.rnn import pack_sequence
 
-from distroml.errors import DistroMLError
+from distroml.errors import DistroMLError, InvalidSpec
 from distroml.runtime.accelerators.locks import claim
 from distroml.runtime.accelerators.vendors import NVIDIA
 from distroml.runtime.training.communication.backends import nccl
@@ -27,6 +27,7 @@ from distroml.runtime.training.communication.device import (
     prepare_device,
 )
 from distroml.runtime.training.communication.rendezvous import CollectiveBroken
+from distroml.runtime.training.torch_compat import gloo_options
 from tests.runtime.training.gradients.test_sync import UNEVEN, equal, train
 from tests.runtime.training.strategies.harness import job
 from tests.runtime.worker.agent_stub import AgentStub
@@ -77,7 +78,9 @@ def test_each_process_has_a_gpu_of_its_own_until_it_dies(tmp_path: Path) -> None
 
 def test_what_the_node_was_started_with_does_not_decide_about_failures() -> None:
     environ = {"TORCH_NCCL_ASYNC_ERROR_HANDLING": "1", "CUBLAS_WORKSPACE_CONFIG": ":16:8"}
+    environ["NCCL_COMM_BLOCKING"] = "1"
     NVIDIA.configure(environ)
+    assert "NCCL_COMM_BLOCKING" not in environ
     assert environ["TORCH_NCCL_ASYNC_ERROR_HANDLING"] == "0"
     assert environ["CUBLAS_WORKSPACE_CONFIG"] == ":16:8"
 
@@ -223,3 +226,27 @@ def test_a_line_that_cannot_be_had_breaks_the_group(monkeypatch: pytest.MonkeyPa
     with pytest.raises(CollectiveBroken, match=r"connecting GPUs .* duplicate GPU"):
         DeviceGroup(group, CPU).open()
     assert group.broken
+
+
+@pytest.mark.parametrize(("kind", "name", "blocking"), [("cuda", "NCCL", 0), ("xpu", "XCCL", 1)])
+def test_each_vendor_gets_its_own_backend(
+    monkeypatch: pytest.MonkeyPatch, kind: str, name: str, blocking: int
+) -> None:
+    options = SimpleNamespace(config=SimpleNamespace(blocking=1))
+
+    def make(store: c10d.Store, rank: int, size: int, given: object) -> c10d.ProcessGroupGloo:
+        assert given is options
+        return c10d.ProcessGroupGloo(store, rank, size, gloo_options("127.0.0.1", 20, 1))
+
+    make.Options = lambda: options
+    monkeypatch.setattr(c10d, f"ProcessGroup{name}", make, raising=False)
+    for call in ("set_device_index", "empty_cache"):
+        monkeypatch.setattr(torch.accelerator, call, lambda *_: None)
+    alone = RankGroup(1, 0, 1, "127.0.0.1", lambda key, value: None)
+    handle = nccl.connect(alone, torch.device(kind, 0))
+    assert (handle.name(), options.config.blocking) == (name.lower(), blocking)
+
+
+def test_apples_gpus_cannot_be_connected() -> None:
+    with pytest.raises(InvalidSpec, match=r"resources\.workers to 1"):
+        DeviceGroup(a_group(), torch.device("mps")).open()

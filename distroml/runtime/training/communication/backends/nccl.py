@@ -322,6 +322,7 @@ def connect(group: RankGroup, device: torch.device) -> c10d.ProcessGroup:
         backend = kind(store, group.rank, group.world_size, timedelta(seconds=group.timeout_s))
     else:
         options = torch_compat.backend_options(kind, group.timeout_s)
+        options.global_ranks_in_group = list(group.ranks)
         if maker.is_nonblocking:
             options.config.blocking = 0  # NCCL lets another thread abort only such a communicator
         backend = kind(store, group.rank, group.world_size, options)

@@ -78,7 +78,9 @@ def test_the_garbage_that_an_aborted_rank_passes_on_gets_into_no_state(
     with mock.patch.object(gpu_agent, "env", {"CUT": "1"}):
         ranks = start(gpu_agent, spec)
     gpu_agent.pump(
-        lambda: any(one.parked for one in ranks) and all(one.parked or one.waiting_s for one in ranks),
+        lambda: (
+            any(one.parked for one in ranks) and all(one.parked or one.waiting_s for one in ranks)
+        ),
         "one rank to abort, and the other to go as far as it can",
     )
     gpu_agent.abort(ranks, 1)
