@@ -102,7 +102,8 @@ class Tangled(Plain):
         with torch.inference_mode():
             found = super().evaluate(state, dist)
             if dist.rank == 0:
-                found["sample"] = float(state.model.eval()(torch.ones(1, WIDTH)).sum())
+                sample = torch.ones(1, WIDTH, device=dist.device)
+                found["sample"] = float(state.model.eval()(sample).sum())
                 found["weights"] = sum(float(w.sum()) for w in state.model.state_dict().values())
         return found
 

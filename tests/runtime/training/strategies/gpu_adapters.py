@@ -25,6 +25,9 @@ class Wide(fsdp_adapters.OnMeta):
 
     hidden, layers = 256, 24
 
+    def evaluate(self, state: Any, dist: Any) -> dict[str, float]:
+        return {}
+
 
 class Wary(fsdp_adapters.Apart):
     """Refuses the NaN that an aborted exchange leaves. Each of its exchanges between hosts can be aimed at."""

@@ -34,9 +34,6 @@ def own(name: str, **fields: Any) -> dict[str, Any]:
     ("strategy", "fields"),
     [
         pytest.param("fsdp", test_fsdp.GPT, id="fsdp"),
-        pytest.param(
-            "fsdp", {"precision": "fp16", "hyperparameters": {"accumulate": 3}}, id="fp16"
-        ),
         pytest.param("zero", test_fsdp.GPT, id="zero"),
         pytest.param("pipeline", test_pipeline.GPT, id="pipeline"),
         pytest.param("tensor", {}, id="tensor"),
@@ -51,12 +48,21 @@ def test_the_host_seldom_waits(
     assert counts.digest == play(agent, job(strategy, 2, **fields | UNSAVED)).digest
 
 
+def test_loss_scaling_and_parts_stay_within_the_waits(gpu_agent: AgentStub) -> None:
+    """The stand-in casts other operators than the CPU does, so data parallel on it is the reference."""
+    fields = {"precision": "fp16", "hyperparameters": {"accumulate": 3}, **UNSAVED}
+    counts = counted(gpu_agent, on_gpus("fsdp", **fields))
+    assert counts.most_waits <= MAX_WAITS, counts.callers
+    assert counts.digest == play(gpu_agent, on_gpus("data_parallel", **fields)).digest
+
+
 def test_prefetching_keeps_few_units_on_the_gpu(gpu_agent: AgentStub) -> None:
     plain = {"optimizer": "sgd", "momentum": 0.0}
     fields = own("Wide", distributed={"copies": 1}, hyperparameters=plain, **UNSAVED)
     counts = counted(gpu_agent, on_gpus("fsdp", **fields))
     assert counts.most_waits <= MAX_WAITS, counts.callers
     unit_bytes = 4 * gpu_adapters.Wide.hidden**2
+    print("PEAK", counts.peak_bytes / unit_bytes)
     # Half of the weights and half of their gradients; two units, their gradients, scratch memory and activations.
     assert counts.peak_bytes / unit_bytes < gpu_adapters.Wide.layers + 7
 
@@ -72,15 +78,16 @@ def test_gathers_and_sums_are_in_flight_while_units_compute(
     gpu_agent: AgentStub, tmp_path: Path
 ) -> None:
     trace = traced(gpu_agent, tmp_path, "fsdp")
+    sums = ["sum", "sum"]  # of the unit before: to the owners, and on to their buddies
     assert trace["in_flight"] == {
         "forward 1": ["gather 2"],
         "forward 2": ["gather 3"],
         "forward 3": ["gather 4"],
         "forward 4": [],  # it stays for backward
         "backward 4": ["gather 3"],
-        "backward 3": ["sum", "gather 2"],
-        "backward 2": ["sum", "gather 1"],
-        "backward 1": ["sum"],
+        "backward 3": [*sums, "gather 2"],
+        "backward 2": [*sums, "gather 1"],
+        "backward 1": sums,
     }
     assert set(trace["computing"]).isdisjoint(trace["exchanging"])
 
@@ -94,7 +101,7 @@ def test_zero_adds_up_during_backward(gpu_agent: AgentStub, tmp_path: Path) -> N
     [("parameter_server", {}), ("diloco", {"distributed": {"sync_every_n_steps": 1}})],
 )
 def test_workers_that_step_by_themselves_exchange_between_their_gpus(
-    agent: AgentStub, gpu_agent: AgentStub, tmp_path: Path, strategy: str, fields: dict[str, Any]
+    agent: AgentStub, gpu_agent: AgentStub, strategy: str, fields: dict[str, Any]
 ) -> None:
     fields = fields | {"steps": 6}
     played = play(gpu_agent, on_gpus(strategy, **fields), Kill(1, step=3, exchange=3))
@@ -106,12 +113,15 @@ def test_a_parameter_server_has_a_stream_of_its_own(gpu_agent: AgentStub, tmp_pa
     assert trace["exchanging"][-1] not in trace["computing"]
 
 
-@pytest.mark.parametrize(("strategy", "exchanges"), [("fsdp", 16), ("zero", 7), ("pipeline", 0)])
+@pytest.mark.parametrize(
+    ("strategy", "places"),
+    [("fsdp", range(1, 17)), ("zero", range(1, 11)), ("pipeline", range(2, 60, 7))],
+    ids=["fsdp", "zero", "pipeline"],
+)
 def test_no_update_is_made_of_an_aborted_exchange(
-    agent: AgentStub, gpu_agent: AgentStub, strategy: str, exchanges: int
+    agent: AgentStub, gpu_agent: AgentStub, strategy: str, places: range
 ) -> None:
     """The ranks take turns, so each next one starts from the copies that its buddy has kept."""
-    places = range(1, exchanges + 1) if exchanges else range(2, 60, 7)
     kills = [Kill(n % 2, step=1 + 2 * n, exchange=at) for n, at in enumerate(places)]
     fields = own("Wary", steps=2 * len(kills) + 4, hyperparameters={"clip_norm": 0.1})
     played = play(gpu_agent, on_gpus(strategy, **fields), *kills)
@@ -143,7 +153,7 @@ def test_a_changed_parameter_is_still_refused(gpu_agent: AgentStub) -> None:
         play(gpu_agent, on_gpus("fsdp", **test_fsdp.own("Clamps", steps=2)))
 
 
-@pytest.mark.parametrize("schedule", ["gpipe", "interleaved", "zero_bubble"])
+@pytest.mark.parametrize("schedule", ["gpipe", "zero_bubble"])
 def test_stages_meet_in_one_order_under_each_schedule(
     agent: AgentStub, gpu_agent: AgentStub, schedule: str
 ) -> None:

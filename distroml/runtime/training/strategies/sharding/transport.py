@@ -42,7 +42,8 @@ GPU_ROUND_BYTES = 64 * 1024 * 1024
 ROUND_BYTES_PER_RANK = 256 * 1024
 """Among many ranks a round is larger, or its messages would be tiny."""
 OWN_MESSAGE_BYTES = 256 * 1024
-"""From this size on, a message of its own costs a block less than a copy into a larger one."""
+"""From this size on, a message of its own costs a block less than a copy into a larger one. Not on GPUs, where a round has one
+message for each rank: NCCL can hang in a batch of hundreds (pytorch/pytorch#174288)."""
 HEADER_BYTES = 64
 """Holds the number of the round that is in each of a rank's slots."""
 MAX_PLANS = 4
@@ -293,9 +294,11 @@ class Transport:
             to_each = dict(enumerate(outgoing.split(sent)))
             from_each = dict(enumerate(incoming.split(received)))
             made = _Views(this, to_each, from_each)
-            made.sent = _messages(to_each, [(block, at) for block, _, at in this.sends])
+            sends = [(block, at) for block, _, at in this.sends]
+            receives = [(block, at) for block, places in this.receives for at in places if at]
+            made.sent = _messages(to_each, [one for one in sends if self._goes_alone(one[0])])
             made.received = _messages(
-                from_each, [(block, at) for block, places in this.receives for at in places if at]
+                from_each, [one for one in receives if self._goes_alone(one[0])]
             )
             self._views[this] = {0: made}
         views = self._views[this][0]
@@ -303,13 +306,16 @@ class Transport:
             self._send(this, views, read)
         return views
 
+    def _goes_alone(self, block: Block) -> bool:
+        return not self.on_gpu and block.size_bytes >= OWN_MESSAGE_BYTES
+
     def _send(self, this: Round, views: _Views, read: Read) -> None:
         """Large terms leave from where they are. None arrives in its target: a broken exchange may write on for a while."""
         sent = dict(views.sent)
         for (block, term, place), view in zip(this.sends, views.outgoing, strict=True):
             own = self._own_term(block, term, read)
             is_ready = own.is_contiguous() and (own.dtype, own.device) == (view.dtype, view.device)
-            if is_ready and block.size_bytes >= OWN_MESSAGE_BYTES:
+            if is_ready and self._goes_alone(block):
                 sent[place] = own.resolve_conj()
             else:
                 view.copy_(own)
@@ -332,11 +338,10 @@ class Transport:
 def _messages(
     memory: Mapping[int, Tensor], placed: Iterable[tuple[Block, Place]]
 ) -> dict[Place, Tensor]:
-    """Each rank's memory, cut around its large blocks. Sender and receiver make the same cuts."""
+    """Each rank's memory, cut around these blocks. Sender and receiver make the same cuts."""
     cuts = {rank: {0, len(one)} for rank, one in memory.items()}
     for block, (rank, offset_bytes) in placed:
-        if block.size_bytes >= OWN_MESSAGE_BYTES:
-            cuts[rank] |= {offset_bytes, offset_bytes + block.size_bytes}
+        cuts[rank] |= {offset_bytes, offset_bytes + block.size_bytes}
     return {
         Place(rank, begin): memory[rank][begin:end]
         for rank, offsets in cuts.items()
