@@ -49,13 +49,8 @@ class Unit(NamedTuple):
         return self if fits else Unit(samples, counted)
 
 
-def weight_of(share: Share, unit: Unit | None, batch_samples: int) -> float:
-    """What a part's loss is multiplied by. Without a unit, parts are weighted by their samples."""
-    return (share.samples if unit is None else unit.as_samples(share.counted)) / batch_samples
-
-
 def weighted(loss: Tensor, counted: float | Tensor, unit: Unit, batch_samples: int) -> Tensor:
-    """``loss`` times ``weight_of`` its part, also where only the device knows what it counted."""
+    """``loss`` times its part's weight, also where only the device knows what it counted."""
     if not isinstance(counted, Tensor):
         return loss * (unit.as_samples(counted) / batch_samples)
     # By a number of the host, a GPU multiplies with its reciprocal, which rounds twice.
