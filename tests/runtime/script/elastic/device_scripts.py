@@ -29,7 +29,9 @@ def _prepare() -> torch.device:
     buckets.BUCKET_BYTES = buckets.FIRST_BUCKET_BYTES = 4 * WIDTH * (WIDTH + 1)
     torch.manual_seed(rank_now())
     has_gpu = torch.accelerator.is_available()
-    return torch.device("standin", rank_now()) if has_gpu else torch.device("cpu")
+    return (
+        torch.device("standin", int(os.environ["LOCAL_RANK"])) if has_gpu else torch.device("cpu")
+    )
 
 
 def _layers(count: int) -> nn.Sequential:

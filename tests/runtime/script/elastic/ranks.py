@@ -120,6 +120,7 @@ class Ranks:
         self.started += 1
         told = {
             "RANK": str(join.rank),
+            "LOCAL_RANK": str(join.local_rank),
             "WORLD_SIZE": str(join.world_size),
             "GLOO_SOCKET_IFNAME": "lo",
             ADDRESS_VARIABLE: seat.relay.address,
