@@ -10,7 +10,7 @@ import copy
 import os
 import time
 from collections.abc import Iterator, Mapping, MutableMapping
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from functools import cache
 from types import ModuleType
 from typing import Any
@@ -108,7 +108,7 @@ def moved(batch: Any, device: torch.device) -> Any:
     """
     if device == CPU:
         return batch
-    with contextlib.nullcontext() if device.type == "meta" else _Uploads(device):
+    with nullcontext() if device.type == "meta" else _Uploads(device):
         return _moved(batch, device)
 
 
@@ -116,7 +116,7 @@ class _Uploads(TorchFunctionMode):
     """Takes over ``tensor.to(device)``, also where a batch's own ``to`` calls it."""
 
     def __init__(self, device: torch.device) -> None:
-        super().__init__()  # type: ignore[no-untyped-call]
+        super().__init__()
         self._device = device
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
