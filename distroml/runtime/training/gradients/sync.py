@@ -66,7 +66,7 @@ class GradientSync:
         self._line: Line = line or group
         self._compressor, self._magnitude = compressor, magnitude
         self._readback: Readback | None = None
-        self._confirm: Callable[[], object] = group.barrier
+        self._confirm: Callable[[], object] = group.confirm
         self._fast = reduction == "fast"
         self.waited_s = 0.0
         """For how long the step loop has waited for others in all."""
@@ -99,7 +99,7 @@ class GradientSync:
         """On an accelerator, let the wait for the sums serve ``readback`` too, and the step's notes confirm them.
 
         Args:
-            exchange_notes: returns once all ranks have called it.
+            exchange_notes: returns once all ranks have called it, as ``RankGroup.confirm``.
         """
         self._readback, self._confirm = readback, exchange_notes
 
@@ -306,10 +306,8 @@ class GradientSync:
             largest = [one.largest() for one in buckets if self._magnitude is not None]
             marked, *largest = readback.request([buckets[-1].marked, *largest])
         readback.wait(self._group.check)
-        # An aborted kernel stops waiting for its inputs, and may hand garbage to a rank whose own group is still whole. So the
-        # sums count only once each rank has said that its kernels ended before any abort.
         began_s = time.monotonic()
-        self._confirm()
+        self._confirm()  # another rank's abort may have left garbage here
         self.waited_s += _seconds_between(computed, summed) + time.monotonic() - began_s
         if self._magnitude is not None:
             pairs = zip(largest, buckets, strict=True)

@@ -5,7 +5,7 @@ Everything else (who stands where, notes of steps, states for ranks behind) goes
 of gradients are put on the current stream and return at once; all others return when they are done.
 
 A collective whose partner died, or whose link failed, never ends by itself. ``ncclCommAbort`` makes it end, with garbage in
-its output: whoever needs a result calls ``wait_for`` before anything that cannot be undone. The host can block behind such a
+its output: ``wait_for`` and ``confirm`` come before anything that cannot be undone. The host can block behind such a
 collective anywhere, also in the user's ``loss.item()``, so a thread watches for errors on behalf of all.
 """
 
@@ -322,6 +322,7 @@ def connect(group: RankGroup, device: torch.device) -> c10d.ProcessGroup:
         backend = kind(store, group.rank, group.world_size, timedelta(seconds=group.timeout_s))
     else:
         options = torch_compat.backend_options(kind, group.timeout_s)
+        options.global_ranks_in_group = list(group.ranks)
         if maker.is_nonblocking:
             options.config.blocking = 0  # NCCL lets another thread abort only such a communicator
         backend = kind(store, group.rank, group.world_size, options)
