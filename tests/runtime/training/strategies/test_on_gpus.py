@@ -139,6 +139,21 @@ def test_what_is_relayed_between_nodes_keeps_its_bits(
     assert played.digest == undisturbed(agent, job(**fields)).digest
 
 
+def test_a_step_sends_no_more_between_nodes_than_rings_would(gpu_agent: AgentStub) -> None:
+    nodes, fields = "aabb", own("Wide", distributed={"copies": 1}, **UNSAVED | {"steps": 4})
+    sent_to = counted(gpu_agent, on_gpus("fsdp", 4, **fields), nodes=nodes).sent_to
+    crossing_bytes = sum(
+        size_bytes
+        for node, row in zip(nodes, sent_to, strict=True)
+        for other, size_bytes in zip(nodes, row, strict=True)
+        if other != node
+    )
+    model_bytes = 4 * gpu_adapters.Wide.layers * gpu_adapters.Wide.hidden**2
+    # Two gathers and a sum, for each of which three quarters of the model leave each of the two nodes.
+    print("RING", crossing_bytes / (3 * 2 * 0.75 * model_bytes))
+    assert crossing_bytes <= 3 * 2 * 0.75 * model_bytes
+
+
 @pytest.mark.parametrize("name", ["Tangled", "Adversarial"])
 def test_a_wrong_guess_of_the_next_unit_changes_nothing(
     agent: AgentStub, gpu_agent: AgentStub, name: str
