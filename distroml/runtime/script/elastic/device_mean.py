@@ -15,7 +15,6 @@ from torch import Tensor, nn
 from distroml.runtime.script.elastic.gradients import OCCASION, GradientMean, Places
 from distroml.runtime.script.elastic.peers import gather
 from distroml.runtime.training.communication.backends.gloo import RankGroup
-from distroml.runtime.training.communication.backends.nccl import DeviceGroup
 from distroml.runtime.training.communication.device import Stream
 from distroml.runtime.training.gradients.buckets import Bucket
 from distroml.runtime.training.gradients.compression.feedback import ErrorFeedback
@@ -29,7 +28,7 @@ _Version = tuple[Tensor | None, int]
 
 
 class DeviceMean(GradientMean):
-    """For two ranks or more."""
+    """For two ranks or more, whose devices are connected."""
 
     def __init__(
         self,
@@ -39,9 +38,7 @@ class DeviceMean(GradientMean):
         compression: Compression,
         feedback: ErrorFeedback,
     ) -> None:
-        self._line = DeviceGroup(group, device)
-        self._line.open()
-        super().__init__(group, parameters, compression, feedback, self._line)
+        super().__init__(group, parameters, compression, feedback, group.on(device))
         self._device, self._beside = device, Stream(device)
         self._computing = torch.accelerator.current_stream(device)
         # Error feedback depends on the loss scale, which is read at the end of the pass.
@@ -76,14 +73,14 @@ class DeviceMean(GradientMean):
             unsent = self._begin()
             while unsent:  # other ranks may have sent them
                 self._reduce(*unsent.popleft())
+            self._await_sums()
             used, outdated = self._agree(touched, self._outdated())
             needed = self._places_of(used)
-            self._join()
             for bucket, places in needed.items():
                 if not all(one in self._sent and one not in outdated for one in places.values()):
                     self._reduce(bucket, places)
-            self._join()
-            self._await_sums()
+            if self._await_sums():
+                self._group.barrier()
             for bucket, places in needed.items():
                 self._deliver(bucket, places, used)
             self._accept(used)
@@ -105,17 +102,16 @@ class DeviceMean(GradientMean):
         return self._unsent
 
     def _reduce(self, bucket: Bucket, places: Places) -> None:
-        with self._group.waiting():  # a full queue blocks whoever launches kernels
-            if not (memory := bucket.rows.untyped_storage()).nbytes():
-                memory.resize_(bucket.rows.nbytes)
-                bucket.rows.zero_()
-            self._fill(bucket, places)
-            self._sent |= {one: _version(one) for one in places.values()}
-            with self._beside.after(self._beside.mark()):
-                try:
-                    self._sum.reduce(bucket)
-                finally:
-                    self._summed = self._beside.mark()
+        if not (memory := bucket.rows.untyped_storage()).nbytes():
+            memory.resize_(bucket.rows.nbytes)
+            bucket.rows.zero_()
+        self._fill(bucket, places)
+        self._sent |= {one: _version(one) for one in places.values()}
+        with self._beside.after(self._beside.mark()):
+            try:
+                self._sum.reduce(bucket)
+            finally:
+                self._summed = self._beside.mark()
 
     def _outdated(self) -> set[nn.Parameter]:
         """Those whose gradients have changed since they were sent."""
@@ -125,16 +121,23 @@ class DeviceMean(GradientMean):
             if one.grad is not gradient or _version(one)[1] != version
         }
 
+    def _await_sums(self) -> bool:
+        """Wait for those that are under way; False if there are none.
+
+        An aborted sum leaves garbage, also on ranks that do not know of the abort yet, and the script must not see that. So
+        the hosts meet between this and any use of the sums.
+        """
+        if self._summed is None:
+            return False
+        self._join()
+        self._group.wait_for(torch.accelerator.current_stream(self._device))
+        return True
+
     def _join(self) -> None:
         """Let the present stream use the buckets again."""
         if self._summed is not None:
             torch.accelerator.current_stream(self._device).wait_event(self._summed)
             self._summed = None
-
-    def _await_sums(self) -> None:
-        """The one wait of a pass: NCCL leaves garbage when it is aborted, which the script must not see."""
-        self._group.wait_for(torch.accelerator.current_stream(self._device))
-        self._group.confirm()
 
 
 def _version(parameter: nn.Parameter) -> _Version:
