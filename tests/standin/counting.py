@@ -26,6 +26,9 @@ if TYPE_CHECKING:
 VARIABLE = "STANDIN_COUNTING"
 WARM_UP_STEPS = 2
 """The first steps of a process make buffers, and agree on what later ones rely on."""
+NO_WAITS = ("nccl.py:_late_exchange (poll)", "sync.py:_seconds_between (poll)")
+"""The stand-in counts each query of an event. These hold up no step: one is of the thread that watches NCCL, the other is torch's
+check that timed events have ended, after the wait for them."""
 
 
 @dataclass
@@ -89,7 +92,9 @@ def _count_steps(directory: Path) -> None:
                 "generation": group.generation,
                 "step": state.step,
                 "rank": group.rank,
-                "waits": torch.standin.waits,
+                "waits": {
+                    why: n for why, n in dict(torch.standin.waits).items() if why not in NO_WAITS
+                },
                 "peak_bytes": torch.accelerator.max_memory_allocated(),
                 "sent_to": [
                     now - then for now, then in zip(group.sent_to, sent_before, strict=True)
