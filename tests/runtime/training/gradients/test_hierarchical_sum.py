@@ -14,7 +14,13 @@ from distroml.runtime.training.gradients import hierarchical_sum, sum_choice
 from distroml.runtime.training.gradients.buckets import Bucket
 from distroml.runtime.training.gradients.hierarchical_sum import HierarchicalSum
 from distroml.runtime.training.gradients.reduction import OrderedSum
-from distroml.runtime.training.gradients.sum_choice import MEASURE_AFTER, TRIALS, Cost, choose
+from distroml.runtime.training.gradients.sum_choice import (
+    MEASURE_AFTER,
+    TRIALS,
+    Cost,
+    choose,
+    choose_by_bytes,
+)
 from tests.runtime.training.strategies.harness import Kill, job, play
 from tests.runtime.worker.agent_stub import AgentStub
 from tests.runtime.worker.rank_threads import run_ranks
@@ -116,6 +122,54 @@ def test_all_ranks_choose_alike_after_their_first_steps(
 @pytest.mark.parametrize(("time_s", "is_chosen"), [(0.5, True), (1.05, True), (1.5, False)])
 def test_fewer_bytes_win_unless_they_are_clearly_slower(time_s: float, is_chosen: bool) -> None:
     assert choose(Cost(1.0, 200), Cost(time_s, 100))[0] is is_chosen
+
+
+def times_a_ring(hosts: str, dtype: torch.dtype, owners: tuple[int, ...] = ()) -> float:
+    """The bytes between hosts of the sum that accelerators choose."""
+    topology = Topology(hosts, LogicalShards(len(owners or hosts), 0, len(hosts), owners))
+    elements = 100 * len(hosts)
+    size_bytes = elements * dtype.itemsize
+    sent = topology.flat_bytes(size_bytes)
+    if choose_by_bytes(topology, dtype)[0]:
+        sent = topology.hierarchical_bytes(size_bytes, 4 * elements)
+    return sent / topology.ring_bytes(size_bytes)
+
+
+def in_order(hosts: int, ranks: int) -> str:
+    return "".join(chr(ord("a") + host) * ranks for host in range(hosts))
+
+
+@pytest.mark.parametrize("ranks", [1, 2, 4, 8])
+def test_accelerators_send_little_more_than_a_ring_between_hosts(ranks: int) -> None:
+    assert all(times_a_ring(in_order(hosts, ranks), torch.float32) <= 1 for hosts in range(2, 33))
+    assert all(times_a_ring(in_order(hosts, ranks), torch.bfloat16) <= 1.3 for hosts in range(2, 5))
+    assert times_a_ring(in_order(32, ranks), torch.bfloat16) < 1.5
+
+
+@pytest.mark.parametrize(
+    ("hosts", "owners", "dtype", "times"),
+    [
+        (in_order(4, 8), (), torch.float32, 0.77),
+        (in_order(4, 8), (), torch.bfloat16, 1.16),
+        (in_order(8, 8), (), torch.bfloat16, 1.33),
+        # The ranks of the second host are gone, and the others compute their shards.
+        (
+            in_order(3, 8),
+            (*range(8), 0, 1, 2, 8, 9, 10, 16, 17, *range(8, 24)),
+            torch.float32,
+            1.04,
+        ),
+        # A rank in the middle of a host was replaced on another host; then two of them.
+        ("aaadaaaa" + in_order(4, 8)[8:], (), torch.float32, 1.03),
+        ("aaadaaaabbbdbbbb" + in_order(4, 8)[16:], (), torch.float32, 1.29),
+        ("aaadaaaa" + in_order(4, 8)[8:], (), torch.bfloat16, 1.68),
+        ("abcd" * 8, (), torch.float32, 4.39),
+    ],
+)
+def test_half_precision_and_scattered_shards_cost_more(
+    hosts: str, owners: tuple[int, ...], dtype: torch.dtype, times: float
+) -> None:
+    assert times_a_ring(hosts, dtype, owners) == pytest.approx(times, abs=0.005)
 
 
 @pytest.mark.slow

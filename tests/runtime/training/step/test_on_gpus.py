@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -14,7 +15,9 @@ from tests.runtime.training.step import device_adapters
 from tests.runtime.training.strategies.harness import BUILTIN, Kill, job, play
 from tests.runtime.worker.agent_stub import AgentStub
 from tests.runtime.worker.test_in_place_recovery import MODELS
+from tests.standin import Host
 from tests.standin.counting import counted
+from tests.standin.running import run_on
 
 pytestmark = pytest.mark.slow
 
@@ -53,6 +56,10 @@ def test_the_host_waits_at_most_twice_in_a_step(gpu_agent: AgentStub, case: str)
     if "precision" not in fields:  # each kind of device has its own rules of autocast
         on_cpu = job(workers=shards, resources={"min_workers": 1}, **fields)
         assert counts.digest == play(gpu_agent, on_cpu, nodes=nodes).digest
+
+
+def test_batches_and_the_weights_of_losses_need_no_wait(tmp_path: Path) -> None:
+    assert "all hold" in run_on(Host(tmp_path, 1), "tests.runtime.training.step.without_waits")
 
 
 def test_a_checkpoint_costs_one_wait(gpu_agent: AgentStub) -> None:

@@ -73,7 +73,7 @@ class Snapshot:
             undo()
         for tensor, memory, values in self._tensors:
             tensor.data = memory
-            if not is_lazy_copy(memory) and not memory.equal(values):
+            if not is_lazy_copy(memory) and _may_differ(memory, values):
                 memory.copy_(values)
 
     def release_tensors(self) -> None:
@@ -160,6 +160,11 @@ def _is_kept(place: Place | None) -> bool:
     if place is None or place.is_reset_late:
         return True
     return not (place.rule.goes_on or (place.is_shared and not place.holds_number))
+
+
+def _may_differ(memory: Tensor, values: Tensor) -> bool:
+    """On an accelerator a copy is cheaper than the wait for a comparison, but an expanded tensor cannot take one."""
+    return (not memory.is_cpu and 0 not in memory.stride()) or not memory.equal(values)
 
 
 def _copied_on_write(tensor: Tensor) -> Tensor:
