@@ -64,15 +64,22 @@ class DeviceMean(GradientMean):
             self._reduce(*unsent.popleft())
         self._came.add(self._parameters[index])
 
+    @property
+    def is_awaited(self) -> bool:
+        return bool(self._unsent)
+
+    def flush(self) -> None:
+        while self._unsent:
+            self._reduce(*self._unsent.popleft())
+
     def end_step(self) -> None:
         del self._expected[self._passes :]
         self._passes = 0
 
     def average(self, touched: set[int]) -> None:
         try:
-            unsent = self._begin()
-            while unsent:  # other ranks may have sent them
-                self._reduce(*unsent.popleft())
+            self._begin()
+            self.flush()
             self._await_sums()
             used, outdated = self._agree(touched, self._outdated())
             needed = self._places_of(used)

@@ -119,6 +119,14 @@ class GradientMean:
     def arrived(self, index: int) -> None:
         """A parameter has got a gradient, in a backward pass that will end with ``average``."""
 
+    @property
+    def is_awaited(self) -> bool:
+        """Whether other ranks wait for gradients of a pass that has not ended here, and come to no other exchange."""
+        return False
+
+    def flush(self) -> None:
+        """Send those as they are now."""
+
     def end_step(self) -> None:
         """The next backward pass is the first of a step."""
 

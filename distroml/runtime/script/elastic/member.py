@@ -35,7 +35,7 @@ from distroml.runtime.script.elastic.batches import reads_registered
 from distroml.runtime.script.elastic.device_mean import DeviceMean
 from distroml.runtime.script.elastic.gradients import BackwardWatch, GradientMean
 from distroml.runtime.script.elastic.launchers import Standalone, Worker
-from distroml.runtime.script.elastic.peers import compare
+from distroml.runtime.script.elastic.peers import compare, gather
 from distroml.runtime.script.elastic.recovery.agreement import SCRATCH, Meeting
 from distroml.runtime.script.elastic.recovery.pieces import FeedbackPieces, ShardedOptimizers
 from distroml.runtime.script.elastic.recovery.replicated import ReplicatedState
@@ -74,8 +74,6 @@ class Member:
         options: the strategy and compression that the script asks for.
     """
 
-    _gradients: GradientMean
-
     def __init__(
         self,
         state: State,
@@ -96,6 +94,7 @@ class Member:
         self._devices: DeviceGroup | None = None
         self._transferred_bytes = 0
         self._spec, self._feedback = options, ErrorFeedback()
+        self._gradients = self._connect_gradients()
         self._watch = BackwardWatch(state.parameters, self._on_gradient, self._after_backward)
         self._keeping = ReplicatedState(state, saver)
         self._marks = Marks()
@@ -157,12 +156,22 @@ class Member:
             raise
         self._waited_s += time.monotonic() - began_s
 
+    def gather(self, occasion: str, data: bytes) -> list[bytes]:
+        """The ``data`` of each rank, for the loop's body; after a failure only this rank's."""
+        rows = [data]
+        with self.exchanging(), torch.no_grad():
+            self._gradients.flush()  # the script may have caught an error within backward
+            rows[:] = gather(self.group, occasion, data)
+        return rows
+
     def waited_for_data(self, seconds: float) -> None:
         self._data_wait_s = (self._data_wait_s or 0.0) + seconds
 
     def _save_on_leaving(self) -> None:
         if self._has_threads():
-            self._keeping.save_on_leaving(self.group, self.step, can_exchange=self._can_exchange)
+            # An error within backward, such as a lack of memory, leaves the others waiting for its gradients.
+            can_exchange = self._can_exchange and not self._gradients.is_awaited
+            self._keeping.save_on_leaving(self.group, self.step, can_exchange=can_exchange)
 
     def _has_threads(self) -> bool:
         """A forked child and an interpreter that exits close the loop too; there, locks of other threads stay held."""

@@ -23,7 +23,6 @@ from distroml.runtime.script.elastic.batches import Batches, is_registered
 from distroml.runtime.script.elastic.launchers import place_in_environment
 from distroml.runtime.script.elastic.member import Member
 from distroml.runtime.script.elastic.options import as_spec, is_option
-from distroml.runtime.script.elastic.peers import gather
 from distroml.runtime.script.elastic.recovery.state import State
 from distroml.runtime.script.elastic.registry import (
     Registry,
@@ -272,9 +271,7 @@ class Run:
         """The mean of a number over the ranks, which all call this. In a step that is ``interrupted``, the number itself."""
         member = self._begun("run.mean()")
         own = float(value.detach() if isinstance(value, Tensor) else value)
-        rows = [_NUMBER.pack(own)]
-        with member.exchanging():
-            rows = gather(member.group, "run.mean()", rows[0])
+        rows = member.gather("run.mean()", _NUMBER.pack(own))
         return sum(_NUMBER.unpack(row)[0] for row in rows) / len(rows)
 
     def _loop(self, state: State, total: int) -> Iterator[int]:

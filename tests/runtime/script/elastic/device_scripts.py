@@ -19,7 +19,7 @@ import distroml
 from distroml.runtime.training.communication.backends import nccl
 from distroml.runtime.training.gradients import buckets
 from distroml.runtime.training.gradients.reduction import OrderedSum
-from tests.runtime.script.elastic.scripts import STEPS, passing, rank_now
+from tests.runtime.script.elastic.scripts import STEPS, passing, rank_now, springs
 
 WIDTH = 256
 
@@ -60,7 +60,7 @@ def irregular(options: str = "{}", total: str = str(STEPS)) -> Any:
             optimizer.zero_grad(set_to_none=step % 2 == 0)
         for last in (False, True):
             early = body[0](_inputs(step).to(device))
-            early.register_hook(lambda _, step=step: passing(f"within {step}"))
+            early.register_hook(lambda _, step=step: _within_backward(step))
             if (step, run.rank) == (2, 1):  # after it was sent
                 early.register_hook(lambda _: _halve(body[3].weight.grad))
             hidden = checkpoint(body[1], early, use_reentrant=True) if step == 4 else body[1](early)
@@ -72,6 +72,12 @@ def irregular(options: str = "{}", total: str = str(STEPS)) -> Any:
         optimizer.step()
         passing(f"end {step}")
     return _digest(model.state_dict().values())
+
+
+def _within_backward(step: int) -> None:
+    passing(f"within {step}")
+    if springs(f"error {step}"):
+        raise torch.OutOfMemoryError("no room")
 
 
 def _halve(gradient: Tensor) -> None:
@@ -105,7 +111,9 @@ def measured(options: str = "{}") -> Any:
     else:
         steps = distroml.elastic(model, optimizer, save_every=100, **json.loads(options)).steps(12)
     for step in steps:
-        seen["waits"] = dict(torch.standin.waits) if step == 11 else None
+        # Without those of the thread that watches for NCCL's errors, which hold up nothing.
+        waits = dict(torch.standin.waits).items()
+        seen["waits"] = {caller: count for caller, count in waits if "_late_exchange" not in caller}
         torch.standin.count_waits()
         sums.clear()
         optimizer.zero_grad()

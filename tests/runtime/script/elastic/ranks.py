@@ -146,7 +146,9 @@ class Ranks:
         return all(seat.relay.attached or not seat.alive for seat in self.seats)
 
     def _is_over(self) -> bool:
-        killed = any(not seat.alive and not self._end_of(seat) for seat in self.seats)
+        ends = [self._end_of(seat) for seat in self.seats if not seat.alive]
+        # On GPUs the others learn of an error only from their agents.
+        killed = any(not end or (self._gpus and "error" in end) for end in ends)
         return killed or all(seat.relay.broken or not seat.alive for seat in self.seats)
 
     def _await(self, what: str, condition: Any) -> None:

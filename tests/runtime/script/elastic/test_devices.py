@@ -47,6 +47,16 @@ def test_a_rank_in_doubt_keeps_both_versions(start: Start, undisturbed: Undistur
     assert job.finish() == undisturbed(3, IRREGULAR, options)
 
 
+def test_an_error_within_backward_is_reported_although_others_wait_for_its_gradients(
+    start: Start, undisturbed: Undisturbed
+) -> None:
+    options = json.dumps(OPTIONS["zero"])
+    job = start(3, IRREGULAR, options, on_gpus=True)
+    job.trap(1, "error 5")
+    assert job.live_a_generation() == [{}, {"error": "OutOfMemoryError: no room"}, {}]
+    assert job.finish() == undisturbed(3, IRREGULAR, options)
+
+
 @pytest.mark.parametrize("saved_on_gpus", [False, True])
 def test_a_file_opens_on_another_device(
     start: Start, undisturbed: Undisturbed, saved_on_gpus: bool

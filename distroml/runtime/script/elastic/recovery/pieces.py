@@ -18,6 +18,7 @@ from distroml.runtime.script.elastic.recovery.state import State
 from distroml.runtime.script.elastic.snapshots.memory import host_copies
 from distroml.runtime.script.elastic.snapshots.snapshot import ByPiece, Snapshot
 from distroml.runtime.training.communication.backends.gloo import RankGroup
+from distroml.runtime.training.communication.device import CPU
 from distroml.runtime.training.gradients.compression.feedback import ErrorFeedback
 from distroml.runtime.training.recovery.transfer import send_pieces
 from distroml.runtime.training.state.modules.module_names import parameters_by_name
@@ -106,6 +107,8 @@ class ShardedOptimizers(PieceState):
 
     def restore(self, snapshot: Snapshot) -> ByPiece:
         pieces, rank = self._pieces, self._group.rank
+        if pieces.held and pieces.device != CPU:
+            pieces.take({})  # or the device holds the old and the new state at once
         with pieces.set_aside():
             self._state.restore(snapshot, rank)
         # Copies: parts that were cut out of whole tensors would keep those in memory.
