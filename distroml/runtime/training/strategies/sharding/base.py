@@ -264,7 +264,7 @@ class ShardedStrategy(Strategy, ABC):
         self._pieces_of(state)
         # Before the vote, since a rank that is cut off within it updates all the same.
         self.wait_for_gpu()
-        self.transport.confirm()
+        self.seat.group.confirm()
         self.vote(state)
         self._may_update = True
         self._waiting = set(self.sums.used)

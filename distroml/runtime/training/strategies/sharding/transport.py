@@ -220,7 +220,7 @@ class Transport:
     def finish(self) -> None:
         """Return only if all exchanges so far have left what they should. All ranks call it together."""
         self.wait()
-        self.confirm()
+        self.group.confirm()
 
     def wait(self) -> None:
         """Wait until this rank's GPU has done all that was launched."""
@@ -236,11 +236,6 @@ class Transport:
             values = pinned.copy_(values, non_blocking=True)
         self.wait()
         return values
-
-    def confirm(self) -> None:
-        """Hear that ``wait`` has returned on all ranks: one that was aborted may have passed garbage on to one that was not."""
-        if self.on_gpu:
-            HostLine.of(self.group).barrier()
 
     def close(self) -> None:
         """Give up its memory, whoever may still refer to it. Only once the group is closed."""

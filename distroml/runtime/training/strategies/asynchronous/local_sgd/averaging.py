@@ -107,7 +107,7 @@ class Averaging:
                 changes[name] = Change(bases[name], mean)
         if self._device != CPU:
             self._group.on(self._device).wait_for(torch.accelerator.current_stream())
-            self._group.barrier()  # a rank that was aborted may have passed garbage on
+            self._group.confirm()
         return changes, values
 
     def _compare(
