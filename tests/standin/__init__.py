@@ -24,10 +24,19 @@ import uuid
 from importlib.metadata import version
 from importlib.util import find_spec
 from pathlib import Path
+from typing import Literal
 
 HERE = Path(__file__).parent
 GPUS_VARIABLE = "STANDIN_GPUS"
 MODEL = "Stand-in GPU"
+Fault = Literal[
+    "death-in-init",
+    "death-at-first-message",
+    "link-fails",
+    "send-raises",
+    "bit-flips",
+    "abort-hangs",
+]
 _CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "distroml-tests"
 
 
@@ -76,6 +85,10 @@ class Host:
     def ask_for_reset(self, index: int) -> None:
         """The driver's recovery action for it is ``Reset``."""
         self._mark(index, "reset")
+
+    def inject(self, fault: Fault) -> None:
+        """It happens once, to the first communicator of this host that comes to that point."""
+        (self.directory / f"fault-{fault}").touch()
 
     def repair_gpu(self, index: int) -> None:
         for kind in ("broken", "silent", "lost", "reset"):

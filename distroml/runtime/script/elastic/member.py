@@ -32,9 +32,10 @@ from distroml.runtime.control.worker_side.data_waits import DATA_WAIT
 from distroml.runtime.control.worker_side.link import end_process
 from distroml.runtime.datasets.stores.retrying import AWAY_LIMIT_S
 from distroml.runtime.script.elastic.batches import reads_registered
+from distroml.runtime.script.elastic.device_mean import DeviceMean
 from distroml.runtime.script.elastic.gradients import BackwardWatch, GradientMean
 from distroml.runtime.script.elastic.launchers import Standalone, Worker
-from distroml.runtime.script.elastic.peers import compare
+from distroml.runtime.script.elastic.peers import compare, gather
 from distroml.runtime.script.elastic.recovery.agreement import SCRATCH, Meeting
 from distroml.runtime.script.elastic.recovery.pieces import FeedbackPieces, ShardedOptimizers
 from distroml.runtime.script.elastic.recovery.replicated import ReplicatedState
@@ -44,10 +45,13 @@ from distroml.runtime.script.elastic.snapshots.saving import Saver
 from distroml.runtime.script.log import log
 from distroml.runtime.script.relay_wire import Waiting
 from distroml.runtime.training.communication.backends.gloo import RankGroup
+from distroml.runtime.training.communication.backends.nccl import DeviceGroup
+from distroml.runtime.training.communication.device import CPU
 from distroml.runtime.training.communication.rendezvous import CollectiveBroken
 from distroml.runtime.training.gradients.compression.feedback import ErrorFeedback
 from distroml.runtime.training.loop.timing import StepClock
 from distroml.runtime.training.loop.traffic_meter import TrafficMeter
+from distroml.runtime.training.recovery.device_transfer import Delivery
 from distroml.spec import JobSpec
 
 STOPPED_EXIT = 128 + signal.SIGTERM
@@ -56,6 +60,7 @@ ORDER_TIMEOUT_S = 10.0
 """How long a rank that is about to end waits for its own worker to learn why."""
 COMPARE_EVERY = 100
 """Steps between two checks that all ranks have the same parameters; the first and the last one are checked too."""
+LEAST_PART_BYTES = 2**20
 _STOP, _SAVE, _BUFFERS, _PARAMETERS = "#stop", "#save", "#buffers", "#parameters"
 _DATA_WAIT = "#data_wait"
 
@@ -68,8 +73,6 @@ class Member:
         is_pinned: whether the script may have its rank in a variable.
         options: the strategy and compression that the script asks for.
     """
-
-    _gradients: GradientMean
 
     def __init__(
         self,
@@ -88,8 +91,11 @@ class Member:
         self.syncs = True
         """Whether a backward pass ends with the mean of all ranks."""
         self.group = RankGroup(0, 0, 1, "", lambda key, value: None)
+        self._devices: DeviceGroup | None = None
+        self._transferred_bytes = 0
         self._spec, self._feedback = options, ErrorFeedback()
-        self._watch = BackwardWatch(state.parameters, self._after_backward)
+        self._gradients = self._connect_gradients()
+        self._watch = BackwardWatch(state.parameters, self._on_gradient, self._after_backward)
         self._keeping = ReplicatedState(state, saver)
         self._marks = Marks()
         self._timing: StepTiming | None = None
@@ -150,12 +156,22 @@ class Member:
             raise
         self._waited_s += time.monotonic() - began_s
 
+    def gather(self, occasion: str, data: bytes) -> list[bytes]:
+        """The ``data`` of each rank, for the loop's body; after a failure only this rank's."""
+        rows = [data]
+        with self.exchanging(), torch.no_grad():
+            self._gradients.flush()  # the script may have caught an error within backward
+            rows[:] = gather(self.group, occasion, data)
+        return rows
+
     def waited_for_data(self, seconds: float) -> None:
         self._data_wait_s = (self._data_wait_s or 0.0) + seconds
 
     def _save_on_leaving(self) -> None:
         if self._has_threads():
-            self._keeping.save_on_leaving(self.group, self.step, can_exchange=self._can_exchange)
+            # An error within backward, such as a lack of memory, leaves the others waiting for its gradients.
+            can_exchange = self._can_exchange and not self._gradients.is_awaited
+            self._keeping.save_on_leaving(self.group, self.step, can_exchange=can_exchange)
 
     def _has_threads(self) -> bool:
         """A forked child and an interpreter that exits close the loop too; there, locks of other threads stay held."""
@@ -167,6 +183,8 @@ class Member:
         old = self.group
         waiting, left_at = Waiting(reason=old.broken or "", pinned=self._is_pinned()), old.broken_at
         old.close()
+        if self._devices is not None:
+            self._devices.drain()
         group = self._launcher.next_group(waiting)
         if group is None:
             self._hand_over("its rank or the world size changes, which it may have in a variable")
@@ -184,20 +202,38 @@ class Member:
             self._keeping = ShardedState(state, saver, FeedbackPieces(state, spec, self._feedback))
 
     def _meet(self) -> None:
-        group, state, launcher = self.group, self._state, self._launcher
+        group, launcher = self.group, self._launcher
         group.patience_s = AWAY_LIMIT_S if reads_registered() else 0.0
         group.patience_s += self._spec.hang_limit_s or 0.0
         group.open()
-        self._gradients = GradientMean(
-            group, state.parameters, state.device, self._spec.compression, self._feedback
-        )
+        self._gradients = self._connect_gradients()
         met_at = host_time()
         nodes = launcher.nodes or ("",) * group.world_size
-        meeting = Meeting(self._total_steps, self._spec, nodes, launcher.handover_path)
+        meeting = Meeting(
+            self._total_steps, self._spec, nodes, launcher.handover_path, self._delivery()
+        )
         self.step, source = self._keeping.resume(group, meeting)
         if source != SCRATCH:
             say(f"distroml: rank {group.rank} resumes after step {self.step}, from {source}")
         self._mark(met_at=met_at, restored_at=host_time(), resume_step=self.step, source=source)
+
+    def _connect_gradients(self) -> GradientMean:
+        group, state, compression = self.group, self._state, self._spec.compression
+        if state.device == CPU or group.world_size == 1:
+            return GradientMean(group, state.parameters, compression, self._feedback, group)
+        self._devices = DeviceGroup(group, state.device)
+        self._devices.open()
+        return DeviceMean(group, state.parameters, state.device, compression, self._feedback)
+
+    def _delivery(self) -> Delivery:
+        """Snapshots take the links between the devices, which are the fast ones, in parts that are small beside the model."""
+
+        def count(size_bytes: int) -> None:
+            self._transferred_bytes += size_bytes
+
+        state = self._state
+        most_bytes = max(LEAST_PART_BYTES, sum(one.nbytes for one in state.parameters) // 4)
+        return Delivery(state.device, count, is_on_host=True, most_bytes=most_bytes)
 
     def _hand_over(self, why: str) -> NoReturn:
         """Leave the snapshot to the next process of this worker, and wait to be killed."""
@@ -223,6 +259,7 @@ class Member:
             finally:
                 self.in_step = False
             self._average()  # gradients left by no_sync would be lost with their rank
+            self._gradients.end_step()
             stop = self._commit()
             meter.step()
             clock.add(time.monotonic() - began_s, 0.0, self._waited_s, self._waited_s)
@@ -234,6 +271,11 @@ class Member:
         self.group.barrier()  # nobody gives up the snapshot before the file has it
         if stop and self.step < self._total_steps:
             self._launcher.stop.wait(ORDER_TIMEOUT_S)
+
+    def _on_gradient(self, index: int) -> None:
+        if self.in_step and self.syncs and self._gradients.overlaps:
+            with self.exchanging(), torch.no_grad():
+                self._gradients.arrived(index)
 
     def _after_backward(self) -> None:
         if self.syncs:
@@ -302,6 +344,7 @@ class Member:
             epoch=0,
             total_steps=self._total_steps,
             marks=marks,
+            signs_of_life=self._transferred_bytes,
             timing=self._timing,
             waiting_s=0.0 if blocked_s is None else time.monotonic() - blocked_s,
         )

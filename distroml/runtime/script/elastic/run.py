@@ -12,6 +12,7 @@ from numbers import Integral
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, SupportsFloat, overload
 
+import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
@@ -22,7 +23,6 @@ from distroml.runtime.script.elastic.batches import Batches, is_registered
 from distroml.runtime.script.elastic.launchers import place_in_environment
 from distroml.runtime.script.elastic.member import Member
 from distroml.runtime.script.elastic.options import as_spec, is_option
-from distroml.runtime.script.elastic.peers import gather
 from distroml.runtime.script.elastic.recovery.state import State
 from distroml.runtime.script.elastic.registry import (
     Registry,
@@ -33,6 +33,7 @@ from distroml.runtime.script.elastic.snapshots.saving import STATE_FILE, Saver
 from distroml.runtime.script.log import count_steps
 from distroml.runtime.script.relay_wire import ADDRESS_VARIABLE
 from distroml.runtime.training import torch_compat
+from distroml.runtime.training.communication.device import CPU, vendor
 from distroml.runtime.training.state.user_generators import GENERATORS
 from distroml.runtime.training.torch_compat import Part
 from distroml.spec import JobSpec
@@ -250,7 +251,9 @@ class Run:
         generators = {name: one for name, one in variables.items() if isinstance(one, GENERATORS)}
         state = State(self._registry, generators)
         # A GPU was chosen by the local rank.
-        self._remembers_place |= reads_rank_variables(caller) or state.device.type != "cpu"
+        self._remembers_place |= reads_rank_variables(caller) or state.device != CPU
+        if state.device != CPU:
+            _adopt(state.device)
         self._has_loop = True
         return self._loop(state, total)
 
@@ -268,9 +271,7 @@ class Run:
         """The mean of a number over the ranks, which all call this. In a step that is ``interrupted``, the number itself."""
         member = self._begun("run.mean()")
         own = float(value.detach() if isinstance(value, Tensor) else value)
-        rows = [_NUMBER.pack(own)]
-        with member.exchanging():
-            rows = gather(member.group, "run.mean()", rows[0])
+        rows = member.gather("run.mean()", _NUMBER.pack(own))
         return sum(_NUMBER.unpack(row)[0] for row in rows) / len(rows)
 
     def _loop(self, state: State, total: int) -> Iterator[int]:
@@ -308,6 +309,14 @@ class Run:
         """Whether the script may have cached its rank. In doubt assume so: a restart costs seconds,
         but two processes with the same rank ruin the run."""
         return self._remembers_place or not self._asks_for_place
+
+
+def _adopt(device: torch.device) -> None:
+    """Prepare the process for the accelerator that the script has chosen."""
+    # Scripts start with torchrun's settings, under which NCCL's watchdog ends the survivors of a failure.
+    vendor(device).configure(os.environ)
+    # ``model.to(device)`` alone leaves the first one current, whose generator would be kept in its place.
+    torch.accelerator.set_device_index(device)
 
 
 def _whole(number: object, name: str, *, least: int) -> int:

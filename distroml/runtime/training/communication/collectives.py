@@ -85,6 +85,15 @@ class Group(ABC):
     def post(self, sends: Messages, receives: Messages, route: Route) -> Request:
         """Start messages to and from other ranks; each is a row of bytes, not empty."""
 
+    def wait_for(self, queued: torch.Event | torch.Stream | None) -> None:
+        """Wait on the host for an event, or for what is queued on a stream. None stands for work on the CPU, which is done.
+
+        It raises if this rank was aborted meanwhile, which ends exchanges with garbage; see also ``RankGroup.confirm``.
+        """
+        if queued is not None:
+            queued.synchronize()
+        self.check()
+
     def sub(self, ranks: Sequence[int], channel: str = "") -> Group:
         """The group of ``ranks``, numbered in that order. Only they call this, and none of them waits.
 
@@ -116,6 +125,15 @@ class Group(ABC):
 
     def transfer(self, sends: Messages = (), receives: Messages = (), tag: int = 0) -> None:
         """Send and receive all at once, with ranks that call ``transfer`` too. What a rank sends itself is copied."""
+        self._start_transfer(sends, receives, tag).wait()
+
+    def enqueue(self, sends: Messages = (), receives: Messages = (), tag: int = 0) -> None:
+        """As ``transfer``, but for tensors on a GPU only the current stream waits, so an abort leaves garbage unnoticed."""
+        request = self._start_transfer(sends, receives, tag)
+        if self._channel or any(values.is_cpu for values, _ in (*sends, *receives)):
+            request.wait()
+
+    def _start_transfer(self, sends: Messages, receives: Messages, tag: int) -> Request:
         request = self.post(
             self._outside([one for one in sends if one[1] != self.rank]),
             self._outside([one for one in receives if one[1] != self.rank]),
@@ -125,7 +143,7 @@ class Group(ABC):
         targets = [_bytes(values) for values, rank in receives if rank == self.rank]
         for target, source in zip(targets, sources, strict=True):
             target.copy_(source)
-        request.wait()
+        return request
 
     def _outside(self, messages: Messages) -> Messages:
         for _, rank in messages:
@@ -227,6 +245,9 @@ class SubGroup(Group):
 
     def waiting(self) -> AbstractContextManager[None]:
         return self._parent.waiting()
+
+    def wait_for(self, queued: torch.Event | torch.Stream | None) -> None:
+        self._parent.wait_for(queued)
 
     def on(self, device: torch.device) -> Group:
         parent = self._parent.on(device)
