@@ -9,6 +9,7 @@ import logging
 import os
 import time
 
+from distroml.common.wakeups import wait_and_clear
 from distroml.node.composition import Composition
 from distroml.node.config.api_security import certificate_warning
 from distroml.node.exits import (
@@ -21,7 +22,6 @@ from distroml.node.exits import (
 )
 from distroml.node.features.tracing import start_tracing
 from distroml.node.registration import DEREGISTER_TIMEOUT_S, MOVE_TIMEOUT_S, SAVE_TIMEOUT_S
-from distroml.runtime.wakeups import wait_and_clear
 
 CONVERGE_S = 1.0
 """Local workers are compared with the assignment at least this often."""

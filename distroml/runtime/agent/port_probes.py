@@ -18,11 +18,11 @@ from collections.abc import Callable, Mapping
 from typing import Protocol
 
 from distroml.common.tasks import cancel_all
+from distroml.common.wakeups import wait_and_clear
 from distroml.consensus.transport.frames import Address
 from distroml.model import GONE, Node
 from distroml.model.reports import NodeReport, Reach
 from distroml.runtime.agent.reachability import RETRY, Other, ReachTable, names_of
-from distroml.runtime.wakeups import wait_and_clear
 
 TRY_TIMEOUT_S = 2.0
 POLL_S = 0.6

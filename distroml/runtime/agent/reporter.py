@@ -14,6 +14,7 @@ from distroml import __version__
 from distroml.common.host.capacity import capacity
 from distroml.common.host.usage import Usage
 from distroml.common.tasks import cancel_all
+from distroml.common.wakeups import wait_and_clear
 from distroml.consensus.transport.peers import Channel
 from distroml.model import levels
 from distroml.model.nodes.gpus import GpuReadings
@@ -22,7 +23,6 @@ from distroml.model.reports import Condition, NodeReport, Reach, WorkerFact
 from distroml.runtime.control.host_clock import host_time
 from distroml.runtime.control.protocol import WORKER_PROTOCOL
 from distroml.runtime.coordinator.monitoring.worker_versions import for_others
-from distroml.runtime.wakeups import wait_and_clear
 
 GATHER_S = 0.001
 """How long a report waits for what belongs to the same change: workers that were killed together, a rank's keys."""

@@ -21,6 +21,7 @@ from pathlib import Path
 import msgspec
 
 from distroml.common.tasks import cancel_all
+from distroml.common.wakeups import pause
 from distroml.consensus.state import ClusterState
 from distroml.model import CheckpointStatus, Job
 from distroml.model.reports import NodeReport, ProgramEnd, WorkerFact, WorkerPhase
@@ -50,7 +51,6 @@ from distroml.runtime.control.forkserver_messages import Running
 from distroml.runtime.control.messages import FromWorker, Join
 from distroml.runtime.control.protocol import forkserver_name
 from distroml.runtime.control.sockets import socket_path
-from distroml.runtime.wakeups import pause
 from distroml.runtime.workspace.isolation.sandboxes import Sandboxes
 from distroml.runtime.workspace.workdir.service import FolderService
 

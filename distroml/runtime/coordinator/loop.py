@@ -20,6 +20,7 @@ from typing import Protocol
 from msgspec import Struct
 
 from distroml.common.tasks import cancel_all
+from distroml.common.wakeups import wait_and_clear
 from distroml.consensus.replica import Replica
 from distroml.consensus.state import ClusterState
 from distroml.errors import DistroMLError
@@ -55,7 +56,6 @@ from distroml.runtime.coordinator.monitoring.steady import is_steady
 from distroml.runtime.coordinator.reconciler import reconcile, waiting_reasons
 from distroml.runtime.coordinator.scheduling.queue_window import PresentPart, only_queues
 from distroml.runtime.storage.stores.opening import Stores
-from distroml.runtime.wakeups import wait_and_clear
 
 TURN_S = 0.1
 """Longest pause between two turns. Reports and applied entries start a turn at once."""

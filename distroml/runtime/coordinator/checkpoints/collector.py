@@ -29,6 +29,7 @@ from msgspec.structs import replace
 
 from distroml.common.backoff import Backoff
 from distroml.common.tasks import cancel_all
+from distroml.common.wakeups import wait_and_clear
 from distroml.consensus.state import ClusterState
 from distroml.errors import DistroMLError, OutcomeUnknown, StoreError, TooManyRequests, Unavailable
 from distroml.model import Event, Job
@@ -47,7 +48,6 @@ from distroml.runtime.coordinator.checkpoints.garbage import (
 from distroml.runtime.storage.stores.interface import ORPHAN_AGE_S, CheckpointStore
 from distroml.runtime.storage.stores.opening import LOCAL, Stores
 from distroml.runtime.storage.stores.threads import StoreThreads
-from distroml.runtime.wakeups import wait_and_clear
 
 POLL_S = 2.0
 """Pause between two rounds; a retirement starts one at once."""

@@ -13,6 +13,7 @@ from collections.abc import Awaitable, Callable
 
 import msgspec
 
+from distroml.common.wakeups import pause
 from distroml.consensus.raft.driver import RaftNode
 from distroml.consensus.raft.types import NotLeader
 from distroml.consensus.state import ClusterState
@@ -20,7 +21,6 @@ from distroml.consensus.transport.peers import Channel, PeerLinks
 from distroml.errors import UNDECODABLE, DistroMLError, Unavailable
 from distroml.model.commands import AnyCommand, Outcome
 from distroml.runtime.coordinator.worker_groups.expiry import Heartbeat, HeartbeatAges, abandoned
-from distroml.runtime.wakeups import pause
 
 TICK_S = 0.5
 LOG_TIMEOUT_S = 2.0

@@ -17,6 +17,7 @@ from collections.abc import Callable, Collection, Iterator
 from itertools import islice
 from typing import Protocol
 
+from distroml.common.wakeups import wait_and_clear
 from distroml.consensus.transport.frames import Channel
 from distroml.runtime.history.replication import sync
 from distroml.runtime.history.replication.catching_up import CatchingUp
@@ -37,7 +38,6 @@ from distroml.runtime.history.replication.sync import (
 from distroml.runtime.history.storage.store import HistoryStore
 from distroml.runtime.history.storage.subscriptions import Written
 from distroml.runtime.history.storage.writeback import EAGER_S
-from distroml.runtime.wakeups import wait_and_clear
 
 log = logging.getLogger(__name__)
 

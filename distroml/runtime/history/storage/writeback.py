@@ -18,11 +18,11 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import NamedTuple
 
+from distroml.common.wakeups import aligned_s
 from distroml.runtime.history.records import StreamKey
 from distroml.runtime.history.storage.downsampling import fold
 from distroml.runtime.history.storage.segments import write_at
 from distroml.runtime.history.storage.streams import Stream, StreamWrite
-from distroml.runtime.wakeups import aligned_s
 
 log = logging.getLogger(__name__)
 

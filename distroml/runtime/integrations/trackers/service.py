@@ -7,8 +7,8 @@ from collections import Counter
 from collections.abc import Callable
 from typing import NamedTuple
 
+from distroml.common.wakeups import pause
 from distroml.runtime.integrations.trackers.follower import Follower, Sources
-from distroml.runtime.wakeups import pause
 
 POLL_INTERVAL_S = 0.5
 JOBS_PER_TURN = 500

@@ -13,6 +13,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Iterator
 from itertools import islice
 
+from distroml.common.wakeups import pause
 from distroml.consensus.state import ClusterState
 from distroml.errors import DistroMLError
 from distroml.model.commands import AnyCommand, Outcome
@@ -21,7 +22,6 @@ from distroml.model.webhooks import ANSWER_TIMEOUT_S, LEASE_S, Delivery, Deliver
 from distroml.runtime.integrations.webhooks.destinations import shown
 from distroml.runtime.integrations.webhooks.message import new_secret
 from distroml.runtime.integrations.webhooks.posting import post
-from distroml.runtime.wakeups import pause
 
 POLL_INTERVAL_S = 0.5
 MAX_SENDING = 64

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from distroml.runtime.wakeups import aligned_s
+from distroml.common.wakeups import aligned_s
 
 
 @given(st.sampled_from([(0.1, 0.1), (0.2, 0.2), (0.5, 0.1), (2.0, 0.2)]), st.floats(0, 1e7))
