@@ -17,6 +17,7 @@ from distroml.runtime.training.communication.launched import choose_backend
 from tests.runtime.training.communication import all_calls
 from tests.standin import Host
 from tests.standin.running import run_on
+from tests.warm import client
 
 PROGRAM = [sys.executable, str(Path(__file__).with_name("all_calls.py"))]
 TIMEOUT_S = 240
@@ -65,6 +66,8 @@ def test_all_calls_work_with_the_variables_of_torchrun(
     tmp_path: Path, gpus: int, backend: str
 ) -> None:
     host = Host(tmp_path, gpus)
+    if gpus:  # or both threads would start the process from which they fork
+        client.name(host.environ())
     store = c10d.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
     told = TORCHRUN | {
         "MASTER_ADDR": "127.0.0.1",
