@@ -134,6 +134,11 @@ class _LaunchedGroup(Group):
             for start, messages in ((c10d.irecv, receives), (c10d.isend, sends))
             for values, rank in messages
         ]
+        if operations and not operations[0].tensor.is_cpu:
+            # Torch batches only for its own backends. One after the other, both ends must take messages in the same order.
+            operations.sort(
+                key=lambda one: (one.peer, (one.op is c10d.isend) == (one.peer < self.rank))
+            )
         with _as_broken():
             return _Works(c10d.batch_isend_irecv(operations) if operations else [])
 
