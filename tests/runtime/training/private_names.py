@@ -15,7 +15,7 @@ from types import FunctionType
 COMPAT = "distroml.runtime.training.torch_compat"
 _DOTTED = re.compile(r"[\w.:]+")
 _PRIVATE = re.compile(r"(^|[.:])_+[a-zA-Z]\w*(?<!__)($|[.:])")
-_DECLARING = {"_object", "_late", "_attribute"}
+_DECLARING = {"_object", "_late", "_method", "_attribute"}
 
 
 def private_names(source: str, *, may_declare: bool = False) -> set[str]:

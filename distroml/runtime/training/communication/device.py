@@ -12,7 +12,6 @@ import time
 from collections.abc import Iterator, Mapping, MutableMapping
 from contextlib import contextmanager, nullcontext
 from functools import cache
-from types import ModuleType
 from typing import Any
 
 import torch
@@ -76,13 +75,6 @@ def usable_gpus() -> int:
 def vendor(device: torch.device) -> Vendor:
     """Of a device that is not the CPU."""
     return vendor_of(device.type, is_rocm=torch.version.hip is not None)
-
-
-def accelerator_in_use() -> ModuleType | None:
-    """The module of this process's accelerator, such as ``torch.cuda``, once the process has used it."""
-    kind = torch.accelerator.current_accelerator()
-    module = None if kind is None else torch.get_device_module(kind)
-    return module if getattr(module, "is_initialized", bool)() else None
 
 
 @cache

@@ -12,16 +12,23 @@ from __future__ import annotations
 
 import hashlib
 import random
+from types import ModuleType
 
 import numpy as np
 import torch
 from numpy.random import bit_generator
 
-from distroml.runtime.training.communication.device import accelerator_in_use
 from distroml.runtime.training.state.user_generators import OwnGenerators
 
 _kept = OwnGenerators()
 """Those of the user's adapter, modules and data."""
+
+
+def accelerator_in_use() -> ModuleType | None:
+    """The module of this process's accelerator, such as ``torch.cuda``, once the process has used it."""
+    kind = torch.accelerator.current_accelerator()
+    module = None if kind is None else torch.get_device_module(kind)
+    return module if getattr(module, "is_initialized", bool)() else None
 
 
 def seed_all(*words: int | str) -> None:

@@ -11,8 +11,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from distroml.runtime.training.communication.device import accelerator_in_use
-from distroml.runtime.training.state.seeding import seed_all
+from distroml.runtime.training.state.seeding import accelerator_in_use, seed_all
 from distroml.runtime.training.state.user_generators import OwnGenerators, generators_in
 
 

@@ -91,8 +91,7 @@ def with_values(terms: Sequence[Term], copies: Sequence[Tensor]) -> list[Term]:
     """``terms`` with numbers, from the host's copies of ``tensors_in(terms)``."""
     numbers = (one.item() for one in copies)
     return [
-        Term._make(next(numbers) if isinstance(one, Tensor) else one for one in term)
-        for term in terms
+        Term(*(next(numbers) if isinstance(one, Tensor) else one for one in term)) for term in terms
     ]
 
 
