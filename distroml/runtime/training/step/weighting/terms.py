@@ -10,7 +10,7 @@ import math
 from collections.abc import Iterator, Sequence
 from ctypes import c_int64
 from enum import IntEnum
-from typing import NamedTuple, cast
+from typing import Any, NamedTuple, cast
 
 import torch
 from torch import Tensor
@@ -90,10 +90,11 @@ def tensors_in(terms: Sequence[Term]) -> list[Tensor]:
 def with_values(terms: Sequence[Term], copies: Sequence[Tensor]) -> list[Term]:
     """``terms`` with numbers, from the host's copies of ``tensors_in(terms)``."""
     numbers = (one.item() for one in copies)
-    return [
-        Term._make(next(numbers) if isinstance(one, Tensor) else one for one in term)
-        for term in terms
-    ]
+
+    def known(field: object) -> Any:
+        return next(numbers) if isinstance(field, Tensor) else field
+
+    return [Term(*map(known, term)) for term in terms]
 
 
 def queued_terms_of(loss: Tensor, samples: int) -> list[Term] | None:
