@@ -173,3 +173,15 @@ def test_stages_meet_in_one_order_under_each_schedule(
     spec = on_gpus("pipeline", 3, distributed={"schedule": schedule}, **test_pipeline.GPT)
     played = play(gpu_agent, spec, Kill(1, step=2, replace=False))
     assert played.digest == undisturbed(agent, job(workers=3, **test_pipeline.GPT)).digest
+
+
+def test_running_statistics_and_empty_shards_pass_through_stages(gpu_agent: AgentStub) -> None:
+    fields: dict[str, Any] = {
+        "model": "cnn",
+        "model_options": {"channels": 2, "dropout": 0.1},
+        "dataset_options": {"samples": 66, "features": 16, "classes": 4},
+        "hyperparameters": {"accumulate": 2},
+        "steps": 4,
+    }
+    played = play(gpu_agent, on_gpus("pipeline", 3, **fields))
+    assert played.digest == play(gpu_agent, on_gpus("data_parallel", 3, **fields)).digest

@@ -107,7 +107,7 @@ class Passes:
         self._open: dict[tuple[int, int, int], _Pass] = {}
         """By team, stage and micro-batch."""
         self._shards = shards
-        self._readback = Readback(dist.device)
+        self._readback = Readback(dist.device, local.group.wait_for)
         """On a GPU reports wait in it for their numbers, until the timetable has been launched."""
         self._weighs = has_parts(adapter.spec, dist.shards) and not arithmetic.is_first()
         self._unit = Unit(*dist.count_units[0]) if self._weighs and dist.count_units else None
