@@ -120,11 +120,11 @@ def test_a_parameter_server_has_a_stream_of_its_own(gpu_agent: AgentStub, tmp_pa
 def test_no_update_is_made_of_an_aborted_exchange(
     agent: AgentStub, gpu_agent: AgentStub, strategy: str, places: range
 ) -> None:
-    """The ranks take turns, so each next one starts from the copies that its buddy has kept."""
-    kills = [Kill(n % 2, step=1 + 2 * n, exchange=at) for n, at in enumerate(places)]
+    """Of three ranks none holds all pieces. They take turns, so each starts anew from the copies that its buddies have kept."""
+    kills = [Kill(n % 3, step=1 + 2 * n, exchange=at) for n, at in enumerate(places)]
     fields = own("Wary", steps=2 * len(kills) + 4, hyperparameters={"clip_norm": 0.1})
-    played = play(gpu_agent, on_gpus(strategy, **fields), *kills)
-    assert played.digest == undisturbed(agent, job(workers=2, **fields)).digest
+    played = play(gpu_agent, on_gpus(strategy, 3, **fields), *kills)
+    assert played.digest == undisturbed(agent, job(workers=3, **fields)).digest
     assert not any(played.steps_lost)
 
 
