@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -12,9 +13,11 @@ import torch
 from torch import Tensor, nn
 
 from distroml.runtime.training.communication.backends.nccl import DeviceGroup
+from distroml.runtime.training.communication.rendezvous import CollectiveBroken
 from distroml.runtime.training.strategies.fsdp.gathering import Gathering
 from distroml.runtime.training.strategies.sharding import reduce_scatter
 from distroml.runtime.training.strategies.sharding.side_stream import SideStream
+from distroml.runtime.training.strategies.sharding.transport import Transport
 from distroml.spec import JobSpec
 from tests.runtime.training.strategies import fsdp_adapters
 from tests.runtime.training.strategies.fsdp_adapters import WIDTH
@@ -31,6 +34,17 @@ class Wide(fsdp_adapters.OnMeta):
 
 class Wary(fsdp_adapters.Apart):
     """Refuses the NaN that an aborted exchange leaves. Each of its exchanges between hosts can be aimed at."""
+
+    def init_distributed(self, plan: Any) -> None:
+        """The stand-in's kernels hold up their host, which so hears of an abort at once. A GPU's host has long gone on."""
+        super().init_distributed(plan)
+        carry_out = Transport.carry_out
+
+        def unaware(transport: Transport, *arguments: Any) -> None:
+            with suppress(CollectiveBroken):
+                carry_out(transport, *arguments)
+
+        patch.object(Transport, "carry_out", unaware).start()
 
     def loss(self, outputs: Any, batch: Any) -> Tensor:
         assert outputs.isfinite().all()

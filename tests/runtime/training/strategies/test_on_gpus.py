@@ -185,3 +185,10 @@ def test_running_statistics_and_empty_shards_pass_through_stages(gpu_agent: Agen
     }
     played = play(gpu_agent, on_gpus("pipeline", 3, **fields))
     assert played.digest == play(gpu_agent, on_gpus("data_parallel", 3, **fields)).digest
+
+
+def test_an_error_that_garbage_causes_fails_no_survivor(gpu_agent: AgentStub) -> None:
+    """Each rank dies as it launches the gather of the last unit, which no exchange between hosts follows before the loss."""
+    kills = [Kill(rank, step=1 + 2 * rank, exchange=2) for rank in range(3)]
+    played = play(gpu_agent, on_gpus("fsdp", 3, **own("Wary", steps=8)), *kills)
+    assert not any(played.steps_lost)
