@@ -8,7 +8,7 @@
 from __future__ import annotations
 
 import argparse
-from typing import Annotated
+from typing import Annotated, Literal
 
 import msgspec
 from msgspec import Meta, Struct
@@ -175,12 +175,41 @@ class NodeSettings(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
             description="maximum number of workers on this node; 0: only vote and serve the API",
         ),
     ] = -1
+    gpu_poll_ms: Annotated[
+        int,
+        Meta(
+            ge=50,
+            le=600_000,
+            description="how often nvidia-smi is asked for the use and health of the GPUs",
+        ),
+    ] = 5000
+    gpu_check_command: Annotated[
+        str,
+        Meta(
+            description="command that tests a suspect GPU, named in DISTROML_GPU_UUID, after the built-in probe; an exit "
+            "code from 1 to 125 quarantines it"
+        ),
+    ] = ""
+    gpu_probe_timeout_ms: Annotated[
+        int,
+        Meta(
+            ge=1000,
+            le=300_000,
+            description="time limit for the probe of a suspect GPU, and for --gpu-check-command, ms",
+        ),
+    ] = 60_000
     labels: Annotated[
         str | dict[str, str | bool | int],
         Meta(
             description="labels of this node, matched by a job's node_selector: NAME=VALUE,...; the TOML file also accepts a table"
         ),
     ] = ""
+    unrequested_gpus: Annotated[
+        Literal["free", "none", "all"],
+        Meta(
+            description="which GPUs a job sees that asks for none: free, those that no other job has when it starts; none; or all"
+        ),
+    ] = "free"
     worker_threads: Annotated[int, Meta(ge=1, le=256, description="torch threads per worker")] = 1
     cluster_id: Annotated[
         str, Meta(description="id of the cluster; nodes with a different id are rejected")

@@ -1,0 +1,58 @@
+"""Which GPUs of a node are taken: by the log's assignments, by processes that have yet to end, and by jobs that choose their own."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+
+from distroml.consensus.accounting.usage import takes_gpus
+from distroml.model import ASSIGNED, Generation, Job, JobStatus, Member
+from distroml.model.nodes.gpus import Gpu
+from distroml.model.reports import WorkerFact
+from distroml.runtime.coordinator.gpu_allocation.pools import GpuPool, named, names_of
+from distroml.spec.gpus import VISIBLE_GPUS
+
+Rank = tuple[Job, Generation, Member]
+
+
+def ranks_by_node(jobs: Iterable[Job]) -> dict[str, list[Rank]]:
+    """The ranks that may use GPUs. One of an outgoing generation has its GPU until the planned change is made."""
+    found: defaultdict[str, list[Rank]] = defaultdict(list)
+    for job in jobs:
+        if job.status in ASSIGNED and takes_gpus(job.spec):
+            for generation in filter(None, (job.generation, job.outgoing)):
+                for member in generation.members:
+                    found[member.node].append((job, generation, member))
+    return found
+
+
+def pool_of(
+    gpus: tuple[Gpu, ...],
+    ranks: Sequence[Rank],
+    alive: Sequence[WorkerFact],
+    waiting: Iterable[WorkerFact],
+) -> GpuPool:
+    """A node's pool, from its ``ranks`` and its processes: those that keep their GPUs until they end, and the others."""
+    holders = {(fact.run_id, fact.rank) for fact in alive if fact.gpu}
+    busy = {fact.gpu for fact in alive if fact.gpu}
+    claiming = set()
+    for job, generation, member in ranks:
+        if uuid := generation.gpu_of(member):
+            busy.add(uuid)
+        elif (job.run_id, member.rank) in holders:
+            continue
+        elif job.spec.names_gpus:
+            busy.update(named(gpus, names_of(job)))
+        elif job.spec.script is not None:  # it sees all, and takes that of its local rank
+            busy.update(one.uuid for one in gpus[member.local_rank : member.local_rank + 1])
+        else:
+            claiming.add((job.run_id, member.rank))
+    # Adapters without assignments claim the first that they find unlocked, and report it with their first step.
+    busy.update([one.uuid for one in gpus if one.uuid not in busy][: len(claiming)])
+    reserved = frozenset(fact.gpu for fact in waiting if fact.gpu)
+    return GpuPool(gpus=gpus, busy=frozenset(busy), reserved=reserved)
+
+
+def gives_way(fact: WorkerFact, jobs: Mapping[str, Job]) -> bool:
+    """Whether a process that is to stay is a spare or a survivor, which its agent ends if another job gets its GPU."""
+    return fact.generation == 0 or jobs[fact.job_id].status is JobStatus.RECOVERING
