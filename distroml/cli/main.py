@@ -34,7 +34,7 @@ _NOT_ON_WINDOWS = frozenset({"up", "down", "slurm"})
 EPILOGUE = """Exit codes:
   0    done; a job that was followed is COMPLETED
   1    a job that was followed is FAILED, CANCELLED or STOPPED,
-       a dataset operation failed, or doctor found an error
+       a dataset operation failed, or doctor or selftest found an error
   2    invalid usage, or an invalid job specification
   3    no such job, project or other resource
   4    the job's state does not allow it
@@ -116,6 +116,7 @@ _GROUPS = {
         "cluster:nodes": "List the nodes and their resources.",
         "gpus:gpus": "List the GPUs with their state, use and jobs.",
         "doctor:doctor": "Check the cluster's health and suggest fixes.",
+        "selftest:selftest": "Qualify the cluster's hardware with ordinary jobs.",
         "cluster:leader": "Show the leader, or transfer leadership to another node.",
         "voters:voter": "List the voters, add one or remove one.",
         "cluster:drain": "Move a node's workers elsewhere at a step boundary.",

@@ -1,0 +1,67 @@
+"""``distroml selftest``: whether a cluster's hardware keeps the promises."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import msgspec
+
+from distroml.cli.context import Ctx
+from distroml.cli.terminal import note, say
+from distroml.client.transport.target import default_project
+from distroml.errors import InvalidRequest, StoreError
+from distroml.sdk.selftest import running
+from distroml.sdk.selftest.report import Report, markdown
+
+
+def selftest(
+    *,
+    quick: bool = False,
+    report: Path | None = None,
+    only: list[str] | None = None,
+    project: str | None = None,
+    ctx: Ctx,
+) -> int:
+    """Qualify the cluster with ordinary jobs, on its free GPUs or slots, in about ten minutes.
+
+    It kills only its own ranks, and removes its jobs except those that failed. The exit code is 1 if a check fails.
+
+    Args:
+        quick: fewer strategies, ranks and kills; about two minutes.
+        report: write a report without names, addresses or paths to this file: JSON if it ends in .json, else Markdown.
+        only: run this check after the inventory: bits, bandwidth, strategies, kills, scripts or speed. May be repeated.
+        project: the project of its jobs; default: DISTROML_PROJECT.
+    """
+    if report is not None:
+        _check_writable(report)
+    result = ctx.run(
+        lambda client: running.run(
+            client,
+            note if ctx.json else say,
+            quick=quick,
+            only=only or (),
+            project=project or default_project(),
+        )
+    )
+    if report is not None:
+        _write(report, result)
+    ctx.show(result, "", result.summary)
+    return int(not result.held)
+
+
+def _check_writable(file: Path) -> None:
+    """Before ten minutes are spent."""
+    is_possible = file.parent.is_dir() and not file.is_dir()
+    if not is_possible or not os.access(file if file.exists() else file.parent, os.W_OK):
+        raise InvalidRequest(
+            f"--report: {file} cannot be written; name a file in a directory that you may write to."
+        )
+
+
+def _write(file: Path, result: Report) -> None:
+    as_json = msgspec.json.format(msgspec.json.encode(result)) + b"\n"
+    try:
+        file.write_bytes(as_json if file.suffix == ".json" else markdown(result).encode())
+    except OSError as error:
+        raise StoreError(f"--report: {file} cannot be written: {error.strerror}.") from None

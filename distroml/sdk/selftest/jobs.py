@@ -1,0 +1,136 @@
+"""The jobs of one self-test: submitted, awaited within limits, and removed."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import secrets
+import time
+from collections.abc import Callable, Collection, Sequence
+from importlib import resources
+from typing import TYPE_CHECKING, Final
+
+from distroml.client.asynchronous import AsyncClient, Json
+from distroml.client.calls.jobs import TERMINAL_NAMES
+from distroml.client.code.package import Package
+from distroml.client.submission import Submission
+from distroml.errors import Conflict, NotFound
+from distroml.sdk.selftest.hardware import Place
+from distroml.sdk.selftest.records import Outcome, Record, record_in
+from distroml.spec.node_labels import NAME_LABEL
+
+if TYPE_CHECKING:
+    from distroml.client import types
+
+POLL_S: Final = 0.2
+QUEUE_TIMEOUT_S: Final = 60.0
+RUN_TIMEOUT_S: Final = 420.0
+"""Longer than a generation may take to start, so that the cluster's own reason comes first."""
+END_TIMEOUT_S: Final = 30.0
+ORPHAN_LIMIT_S: Final = 1800
+"""After this the cluster ends a job whose client was killed."""
+LOWEST_PRIORITY: Final = -1000
+MAX_LINES: Final = 10_000
+
+
+class NoRoom(Exception):
+    """A job did not get its slots. The text is the cluster's reason."""
+
+
+class Jobs:
+    """All of them are in one group, by which even one is found whose submission was interrupted."""
+
+    def __init__(self, client: AsyncClient, project: str | None) -> None:
+        self._client, self._project = client, project
+        self._package = _programs()
+        self.group = f"selftest-{secrets.token_hex(4)}"
+        self.names: set[str] = set()
+        """Of the user and the project, once a job was accepted."""
+
+    async def submit(self, name: str, on: Sequence[Place], workers: int, fields: Json) -> str:
+        """``fields`` are those of a specification; ``on`` are places of one model."""
+        gpus = {"gpus_per_worker": 1, "gpu_model": on[0].model[:63]} if on[0].model else {}
+        document = {
+            "name": f"selftest-{name}",
+            "group": self.group,
+            "priority": LOWEST_PRIORITY,
+            "time_limit_s": ORPHAN_LIMIT_S,
+            "node_selector": f"{NAME_LABEL} in ({','.join(one.name for one in on)})",
+            "max_restarts": 0,
+            **({"project": self._project} if self._project else {}),
+            **({"standby": False} if "script" in fields else {}),
+            **fields,
+            "resources": {"workers": workers, **gpus, **fields.get("resources", {})},
+        }
+        job = await Submission(document, self._package).send(self._client)
+        self.names |= {job["project"], job["submitted_by"]}
+        return job["job_id"]
+
+    async def run(self, name: str, on: Sequence[Place], workers: int, fields: Json) -> Outcome:
+        return await self.outcome(await self.submit(name, on, workers, fields))
+
+    async def outcome(
+        self, job_id: str, enough: Callable[[Outcome], bool] | None = None
+    ) -> Outcome:
+        """Wait for its end, or until it runs and has recorded ``enough``.
+
+        Raises:
+            NoRoom: it was queued for too long.
+        """
+        began = last_unqueued = time.monotonic()
+        while (job := await self._client.job(job_id))["status"] not in TERMINAL_NAMES:
+            now = time.monotonic()
+            if job["status"] != "QUEUED":
+                last_unqueued = now
+            if now - last_unqueued > QUEUE_TIMEOUT_S:
+                raise NoRoom(job["reason"])
+            if now - began > RUN_TIMEOUT_S:
+                late = f"still {job['status']} after {RUN_TIMEOUT_S:g} s: {job['reason']}"
+                return await self._read(job, late)
+            if enough and job["status"] == "RUNNING" and enough(seen := await self._read(job, "")):
+                return seen
+            await asyncio.sleep(POLL_S)
+        # The last lines may reach a node after the job's end does; its stream ends once they are there.
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(END_TIMEOUT_S):
+                async for _ in self._client.stream(job_id, "now", types=("state",)):
+                    pass
+        is_complete = job["status"] == "COMPLETED"
+        return await self._read(job, "" if is_complete else f"{job['status']}: {job['reason']}")
+
+    async def _read(self, job: types.JobView, problem: str) -> Outcome:
+        lines = (await self._client.logs(job["job_id"], tail=MAX_LINES))["lines"]
+        records: list[Record | None] = [record_in(one["line"], one["rank"]) for one in lines]
+        return Outcome(
+            job_id=job["job_id"],
+            problem=problem,
+            digest=job["result"]["state_digest"] if job["result"] else "",
+            failures=job["incidents"],
+            records=tuple(filter(None, records)),
+        )
+
+    async def end(self, job_id: str) -> None:
+        with contextlib.suppress(Conflict, NotFound):  # it has just ended
+            await self._client.cancel(job_id)
+
+    async def clear(self, keep: Collection[str]) -> None:
+        """End all of them, and remove those that are not to be kept."""
+        jobs, cursor = [], None
+        while True:
+            page = await self._client.jobs(group=self.group, project=self._project, cursor=cursor)
+            jobs += page["jobs"]
+            if not (cursor := page["next_cursor"]):
+                break
+        for job in jobs:
+            if job["status"] not in TERMINAL_NAMES:
+                await self.end(job["job_id"])
+        for job in jobs:
+            if job["job_id"] not in keep and job["status"] != "FAILED":
+                with contextlib.suppress(NotFound):
+                    await self._client.remove(job["job_id"])
+
+
+def _programs() -> Package:
+    folder = resources.files(__package__) / "programs"
+    sources = (one for one in folder.iterdir() if one.name.endswith(".py"))
+    return Package().adding({f"selftest/{one.name}": one.read_bytes() for one in sources})

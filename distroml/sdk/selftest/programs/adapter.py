@@ -1,0 +1,84 @@
+"""The adapters. Their options are ``width`` and ``context``; ``Training`` also has ``kills`` and ``kill_every``."""
+
+from __future__ import annotations
+
+import os
+from typing import Any
+
+import torch
+from torch import nn
+from torch.utils.data import TensorDataset
+
+import distroml
+
+from . import model, process
+
+BATCHES = 16
+KILL_CYCLE = 4
+"""Of so many kills, one comes before the ranks meet and one before their first exchange."""
+
+
+class _Base(distroml.FrameworkAdapter):
+    def build_model(self, spec: distroml.JobSpec) -> nn.Module:
+        return model.transformer(int(spec.model_options["width"]))
+
+    def build_dataset(self, spec: distroml.JobSpec) -> TensorDataset:
+        count = BATCHES * spec.hyperparameters.batch_size
+        return TensorDataset(*model.samples(count, int(spec.model_options["context"])))
+
+    def tensor_plan(self, model: nn.Module) -> dict[str, str]:
+        return {"*.qkv": "colwise", "*.project": "rowwise", "*.up": "colwise", "*.down": "rowwise"}
+
+
+class Training(_Base):
+    """In each of the first ``kills`` generations the last rank kills itself, so no one needs access to its host."""
+
+    def init_distributed(self, plan: Any) -> None:
+        join = plan.join
+        if join and self._moment(join.generation, join.rank, join.world_size) == "meeting":
+            _die("meeting")
+
+    def set_up(self, dist: Any) -> None:
+        if self._moment(dist.group.generation, dist.rank, dist.world_size) == "connecting":
+            _die("connecting")
+        if dist.rank == 0:
+            process.record("generation", ranks=dist.world_size)
+
+    def train_step(self, state: Any, batch: Any, dist: Any) -> Any:
+        generation, every = dist.group.generation, int(self.spec.model_options.get("kill_every", 0))
+        if every and dist.step == generation * every - 1:
+            held = process.holdings(self.device)
+            process.record("holdings", process=_identity(), generation=generation, held=held)
+        is_victim = self._moment(generation, dist.rank, dist.world_size) is not None
+        if is_victim and dist.step >= generation * every:
+            _die("training")
+        return super().train_step(state, batch, dist)
+
+    def _moment(self, generation: int, rank: int, ranks: int) -> str | None:
+        if rank != ranks - 1 or generation > int(self.spec.model_options.get("kills", 0)):
+            return None
+        return {2: "meeting", 0: "connecting"}.get(generation % KILL_CYCLE, "training")
+
+
+class Timed(_Base):
+    """Measures as ``scripts.ddp`` does: from the start of one step to that of the next."""
+
+    def build_optimizer(self, spec: distroml.JobSpec, model: nn.Module) -> Any:
+        return torch.optim.AdamW(model.parameters(), fused=True)
+
+    def train_step(self, state: Any, batch: Any, dist: Any) -> Any:
+        if dist.rank == 0:
+            _lap(dist.step + 1 == self.spec.steps, self.device)
+        return super().train_step(state, batch, dist)
+
+
+_lap = process.stopwatch()
+
+
+def _identity() -> str:
+    return f"{os.uname().nodename}/{os.getpid()}"
+
+
+def _die(moment: str) -> None:
+    process.record("kill", moment=moment)
+    process.die()

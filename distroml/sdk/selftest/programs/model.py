@@ -1,0 +1,43 @@
+"""A small transformer that every strategy can cut, and its data."""
+
+from __future__ import annotations
+
+import torch
+from torch import Tensor, nn
+from torch.nn import functional
+
+VOCABULARY, HEADS, LAYERS = 64, 4, 4
+
+
+class Block(nn.Module):
+    def __init__(self, width: int) -> None:
+        super().__init__()
+        self.norm_attention, self.norm_mlp = nn.LayerNorm(width), nn.LayerNorm(width)
+        self.qkv, self.project = nn.Linear(width, 3 * width), nn.Linear(width, width)
+        self.up, self.down = nn.Linear(width, 4 * width), nn.Linear(4 * width, width)
+
+    def forward(self, x: Tensor) -> Tensor:
+        qkv = self.qkv(self.norm_attention(x)).unflatten(-1, (3, HEADS, -1))
+        attended = functional.scaled_dot_product_attention(
+            *qkv.permute(2, 0, 3, 1, 4), is_causal=True
+        )
+        x = x + self.project(attended.transpose(1, 2).flatten(2))
+        hidden = functional.gelu(self.up(self.norm_mlp(x)))
+        return x + functional.dropout(self.down(hidden), 0.1, self.training)
+
+
+def transformer(width: int) -> nn.Sequential:
+    """Tokens int64 [n, context] to the scores of the next ones, [n, context, VOCABULARY]."""
+    blocks = (Block(width) for _ in range(LAYERS))
+    return nn.Sequential(nn.Embedding(VOCABULARY, width), *blocks, nn.Linear(width, VOCABULARY))
+
+
+def samples(count: int, context: int, seed: int = 0) -> tuple[Tensor, Tensor]:
+    """Tokens int64 [count, context], and the one that follows each."""
+    generator = torch.Generator().manual_seed(seed)
+    tokens = torch.randint(VOCABULARY, (count, context + 1), generator=generator)
+    return tokens[:, :-1], tokens[:, 1:]
+
+
+def loss_of(scores: Tensor, targets: Tensor) -> Tensor:
+    return functional.cross_entropy(scores.flatten(0, -2), targets.flatten())

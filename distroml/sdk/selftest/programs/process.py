@@ -1,0 +1,103 @@
+"""What all programs do with their own process: choose its device, measure it, print a record, and kill it."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+import resource
+import signal
+import statistics
+import sys
+import time
+from collections.abc import Callable, Iterable
+from pathlib import Path
+
+import torch
+import torch.distributed as c10d
+from torch import Tensor
+
+MARK = "selftest-record "
+CPU = torch.device("cpu")
+
+
+def record(kind: str, **values: object) -> None:
+    """One write, so that the line stays whole."""
+    sys.stdout.write(f"\n{MARK}{json.dumps({'kind': kind, **values})}\n")
+    sys.stdout.flush()
+
+
+def die() -> None:
+    """As the kernel's out-of-memory killer would end it."""
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
+def script_device(wanted: str) -> torch.device:
+    """The device of a script's rank, with the kernels that an adapter gets. ``wanted`` is ``cpu`` or ``gpu``."""
+    os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
+    torch.set_num_threads(1)
+    torch.use_deterministic_algorithms(True)
+    torch.utils.deterministic.fill_uninitialized_memory = False
+    if wanted == "cpu":
+        return CPU
+    kind = torch.accelerator.current_accelerator(check_available=True)
+    if kind is None:
+        raise RuntimeError(f"torch {torch.__version__} finds no GPU")
+    device = torch.device(kind.type, int(os.environ["LOCAL_RANK"]))
+    torch.accelerator.set_device_index(device)
+    return device
+
+
+def connect(device: torch.device) -> None:
+    """Make torch's own process group."""
+    c10d.init_process_group(c10d.get_default_backend_for_device(device))
+
+
+def finish(device: torch.device) -> None:
+    """Wait for what is queued on the device."""
+    if device != CPU:
+        torch.accelerator.synchronize()
+
+
+def digest(tensors: Iterable[Tensor]) -> str:
+    hashed = hashlib.sha256()
+    for one in tensors:
+        hashed.update(one.detach().cpu().contiguous().flatten().view(torch.uint8).numpy())
+    return hashed.hexdigest()[:16]
+
+
+def peak_bytes(device: torch.device) -> int:
+    """Of torch's tensors on a GPU; on the CPU, of the whole process."""
+    if device != CPU:
+        return int(torch.accelerator.max_memory_allocated())
+    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024
+
+
+def holdings(device: torch.device) -> dict[str, int]:
+    """What would grow if a recovery leaked."""
+    resident_pages = int(Path("/proc/self/statm").read_text().split()[1])
+    held = {
+        "host_bytes": resident_pages * resource.getpagesize(),
+        "files": len(os.listdir("/proc/self/fd")),
+        "threads": len(os.listdir("/proc/self/task")),
+    }
+    if device != CPU:
+        held["tensor_bytes"] = torch.accelerator.memory_allocated()
+        # NCCL's buffers are not torch's, so only the driver counts them.
+        if ask := getattr(torch.get_device_module(device), "mem_get_info", None):
+            free, total = ask(device)
+            held["gpu_bytes"] = total - free
+    return held
+
+
+def stopwatch() -> Callable[[bool, torch.device], None]:
+    """A function for the start of each step. At the last one it records the median of the later half."""
+    starts: list[float] = []
+
+    def lap(is_last: bool, device: torch.device) -> None:
+        starts.append(time.perf_counter())
+        if is_last and len(starts) > 2:
+            steps = [starts[at] - starts[at - 1] for at in range(len(starts) // 2, len(starts))]
+            record("speed", step_s=statistics.median(steps), peak_bytes=peak_bytes(device))
+
+    return lap

@@ -1,0 +1,85 @@
+"""``scripts NAME DEVICE NUMBER...``: the scripts whose ranks work together."""
+
+from __future__ import annotations
+
+import os
+import statistics
+import sys
+import time
+from collections.abc import Callable
+
+import torch
+import torch.distributed as c10d
+from torch import Tensor
+from torch.nn.parallel import DistributedDataParallel
+
+import distroml
+
+from . import model, process
+
+REPEATS = 5
+
+
+def bandwidth(device: torch.device, size_bytes: int) -> None:
+    """Times torch's all-reduce and the sum in rank order, and compares each result with what it must be."""
+    world = distroml.communicator("gloo" if device == process.CPU else "nccl")
+    pattern = (torch.arange(size_bytes // 4) % 251).float().to(device)
+    expected = pattern * sum(range(1, world.world_size + 1))  # small integers add up exactly
+    sums: dict[str, Callable[[Tensor], object]] = {
+        "all-reduce": c10d.all_reduce,
+        "ordered sum": world.all_reduce,
+    }
+    for name, add in sums.items():
+        times, is_right = [], True
+        for _ in range(1 + REPEATS):
+            values = pattern * (world.rank + 1)
+            world.all_reduce(torch.zeros(1, device=device))  # all start together
+            process.finish(device)
+            start = time.perf_counter()
+            add(values)
+            process.finish(device)
+            times.append(time.perf_counter() - start)
+            is_right &= torch.equal(values, expected)
+        process.record("sum", name=name, seconds=statistics.median(times[1:]), is_right=is_right)
+
+
+def elastic(device: torch.device, steps: int, kill_step: int) -> None:
+    """The last rank kills itself once, in ``kill_step``, if the run comes to that."""
+    torch.manual_seed(0)
+    module = model.transformer(32).to(device)
+    optimizer = torch.optim.AdamW(module.parameters())
+    run = distroml.elastic(module, optimizer)
+    for step in run.steps(steps):
+        tokens, targets = model.samples(2, 16, seed=step * run.world_size + run.rank)
+        optimizer.zero_grad()
+        loss = model.loss_of(module(tokens.to(device)), targets.to(device))
+        if (step, run.generation, run.rank) == (kill_step, 1, run.world_size - 1):
+            process.record("kill", moment="training")
+            process.die()
+        loss.backward()
+        optimizer.step()
+    process.record("weights", digest=process.digest(module.parameters()))
+
+
+def ddp(device: torch.device, steps: int, width: int, context: int, batch: int) -> None:
+    """What ``adapter.Timed`` does, with torch alone. ``batch`` is one rank's."""
+    process.connect(device)
+    module = DistributedDataParallel(model.transformer(width).to(device))
+    optimizer = torch.optim.AdamW(module.parameters(), fused=True)
+    tokens, targets = model.samples(batch, context)
+    lap = process.stopwatch()
+    for step in range(steps):
+        if os.environ["RANK"] == "0":
+            lap(step + 1 == steps, device)
+        optimizer.zero_grad()
+        loss = model.loss_of(module(tokens.to(device)), targets.to(device))
+        loss.backward()
+        optimizer.step()
+        loss.item()  # an adapter reports it too
+    c10d.destroy_process_group()
+
+
+SCRIPTS: dict[str, Callable[..., None]] = {"bandwidth": bandwidth, "elastic": elastic, "ddp": ddp}
+
+if __name__ == "__main__":
+    SCRIPTS[sys.argv[1]](process.script_device(sys.argv[2]), *map(int, sys.argv[3:]))

@@ -1,0 +1,121 @@
+"""Runs the checks in order, and leaves the cluster as it was."""
+
+from __future__ import annotations
+
+import contextlib
+import getpass
+import platform
+import time
+from collections.abc import AsyncIterator, Callable, Collection
+from urllib.parse import urlsplit
+
+from msgspec.structs import replace
+
+from distroml import __version__
+from distroml.client.asynchronous import AsyncClient
+from distroml.errors import DistroMLError, InvalidRequest, NotBuilt
+from distroml.model.nodes.gpus import GPU_LEVEL
+from distroml.sdk.selftest.checks import CHECKS, Selftest, TooSmall
+from distroml.sdk.selftest.findings import Check, Finding, Status, worst
+from distroml.sdk.selftest.hardware import aliases
+from distroml.sdk.selftest.jobs import Jobs, NoRoom
+from distroml.sdk.selftest.privacy import scrubbed
+from distroml.sdk.selftest.report import Report, report_of
+from distroml.sdk.selftest.verdicts import failed, faults, skipped
+
+
+async def run(
+    client: AsyncClient,
+    tell: Callable[[str], None],
+    *,
+    quick: bool = False,
+    only: Collection[str] = (),
+    project: str | None = None,
+) -> Report:
+    """Qualify the cluster. Only what goes to ``tell`` has real names.
+
+    Args:
+        only: the checks to run after the first; all by default.
+
+    Raises:
+        DistroMLError: it could not begin, as when the caller may not submit jobs.
+    """
+    if unknown := [name for name in only if name not in CHECKS]:
+        raise InvalidRequest(f"There is no check {unknown[0]!r}; use: {', '.join(CHECKS)}.")
+    if (level := (await client.cluster())["level"]) < GPU_LEVEL:
+        raise NotBuilt(
+            f"A self-test needs level {GPU_LEVEL}, and the cluster works at {level}. Upgrade all nodes, and run "
+            "'distroml upgrade finish'."
+        )
+    nodes, gpus = (await client.nodes())["nodes"], await client.gpus()
+    test = Selftest(client, Jobs(client, project), quick, nodes, gpus)
+    tell("Nodes: " + ", ".join(f"{alias} is {name}" for name, alias in aliases(nodes).items()))
+    names = [name for name in CHECKS if not only or name in ("inventory", *only)]
+    checks: list[Check] = []
+    kept: set[str] = set()
+    try:
+        for number, name in enumerate(names, 1):
+            tell(f"[{number}/{len(names)}] {name}: {CHECKS[name][0]}")
+            began, findings = time.monotonic(), []
+            async for one in _findings(test, name):
+                kept.update(one.jobs)
+                findings.append(one)
+                tell(f"  {one.status:8}{one.text}" + (f": {one.error}" if one.error else ""))
+            kept.update(job for one in faults(test.devices).values() for job in one.jobs)
+            with contextlib.suppress(DistroMLError):  # tried again at the end
+                await test.jobs.clear(kept)
+            status = worst(one.status for one in findings)
+            seconds = round(time.monotonic() - began, 1)
+            checks.append(Check(name, CHECKS[name][0], status, seconds, findings))
+    finally:
+        await _leave(test.jobs, kept, tell)
+    private = _private_words(test)
+    shareable = [
+        replace(check, findings=[_shareable(one, test, private) for one in check.findings])
+        for check in checks
+    ]
+    return report_of(shareable, version=__version__, quick=quick)
+
+
+async def _findings(test: Selftest, name: str) -> AsyncIterator[Finding]:
+    """Those of one check, and why it ended early."""
+    try:
+        async for finding in CHECKS[name][1](test):
+            yield finding
+    except TooSmall as error:
+        yield skipped(str(error))
+    except NoRoom as error:
+        yield skipped("the rest, since a job did not get its slots", str(error))
+    except DistroMLError as error:
+        if not test.jobs.names:
+            raise
+        yield failed("a request to the cluster failed", error.detail)
+
+
+async def _leave(jobs: Jobs, kept: set[str], tell: Callable[[str], None]) -> None:
+    listing = f"'distroml jobs --group {jobs.group}'"
+    try:
+        await jobs.clear(kept)
+    except DistroMLError as error:
+        tell(f"Some jobs may be left; see {listing}. {error.detail}")
+    else:
+        if kept:
+            tell(f"The jobs of what failed are kept; see {listing}.")
+
+
+def _private_words(test: Selftest) -> set[str]:
+    addresses = [*test.client.urls, *(one["http"] for one in test.nodes)]
+    hosts = {urlsplit(one if "//" in one else f"//{one}").hostname or "" for one in addresses}
+    hosts |= {platform.node(), *(word for one in test.devices for word in one.probe.private)}
+    words = hosts | test.jobs.names
+    words |= {one.partition(".")[0] for one in hosts if one[:1].isalpha()}
+    with contextlib.suppress(KeyError, OSError, ImportError):  # this user has no name
+        words.add(getpass.getuser())
+    return words
+
+
+def _shareable(finding: Finding, test: Selftest, private: set[str]) -> Finding:
+    # Why a job waits may name other people's jobs and projects, which no pattern could find.
+    is_others = finding.status is Status.SKIPPED
+    error = "" if is_others else scrubbed(finding.error, aliases(test.nodes), private)
+    return replace(finding, error=error)

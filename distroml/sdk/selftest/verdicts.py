@@ -1,0 +1,286 @@
+"""From what was seen to what it means. Pure."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING, Final
+
+from msgspec import Struct
+
+from distroml.common.text.sizes import size
+from distroml.sdk.selftest.findings import Finding, Status
+from distroml.sdk.selftest.hardware import Place, aliases, likeness
+from distroml.sdk.selftest.records import (
+    Generation,
+    Holdings,
+    Kill,
+    Outcome,
+    Probe,
+    Speed,
+    Sum,
+    Weights,
+)
+
+if TYPE_CHECKING:
+    from distroml.client import types
+
+MIB: Final = 1024**2
+LEAST_SHARED_BYTES: Final = 512 * MIB
+"""Free in /dev/shm. Docker gives 64 MiB; NCCL's guide suggests 1 GiB."""
+MAX_RELATIVE_ERROR: Final = 1e-2
+"""Far above rounding, also that of TF32, in which cuDNN convolves."""
+GROWTH_PER_KILL: Final = {
+    "host_bytes": ("host memory", 4 * MIB),
+    "tensor_bytes": ("tensors on the GPU", MIB // 16),
+    "gpu_bytes": ("GPU memory", 4 * MIB),
+    "files": ("open files", 0.9),
+    "threads": ("threads", 0.9),
+}
+"""What a survivor may gain on average. A leaked communicator costs more than each of these."""
+LEAST_SAMPLES: Final = 4
+
+
+class Device(Struct, frozen=True):
+    """A GPU, or the processor of a node without any, and its probe."""
+
+    label: str
+    place: Place
+    probe: Probe
+    job_id: str
+
+
+def passed(text: str) -> Finding:
+    return Finding(Status.PASSED, text)
+
+
+def skipped(text: str, error: str = "") -> Finding:
+    return Finding(Status.SKIPPED, text, error)
+
+
+def failed(text: str, error: str = "", *jobs: str) -> Finding:
+    return Finding(Status.FAILED, text, error, jobs)
+
+
+def unfinished(what: str, *outcomes: Outcome) -> Finding | None:
+    """For the first job that did not complete."""
+    for one in outcomes:
+        if one.problem:
+            return failed(f"{what}: the job did not complete", one.problem, one.job_id)
+    return None
+
+
+def inventory(nodes: Sequence[types.NodeView], gpus: types.GpuList) -> Iterator[Finding]:
+    """What the cluster itself knows to be wrong."""
+    alias = aliases(nodes)
+    for node in nodes:
+        name = alias[node["name"]]
+        if node["status"] == "LOST":
+            yield failed(f"{name} is lost", node["reason"])
+        elif unfit := node.get("unfit"):
+            yield failed(f"{name} cannot run workers", unfit)
+        elif node["status"] == "DRAINING":
+            yield skipped(f"{name} is drained")
+    for driver in gpus["nodes"]:
+        if problem := driver["misfit"] or driver["problem"]:
+            yield failed(f"{alias[driver['name']]} cannot use its GPUs", problem)
+    for gpu in gpus["gpus"]:
+        name = f"GPU {gpu['index']} of {alias[gpu['node']]}"
+        if gpu["drained"]:
+            yield skipped(f"{name} is drained")
+        elif gpu["missing"] or gpu["state"] != "HEALTHY":
+            state = "missing" if gpu["missing"] else gpu["state"].lower()
+            yield failed(f"{name} is {state}", gpu["reason"])
+
+
+def host(place: Place, probe: Probe, gpus: types.GpuList) -> Iterator[Finding]:
+    """Versions, and shared and locked memory."""
+    count = sum((one["node"], one["model"]) == (place.name, place.model) for one in gpus["gpus"])
+    driver = next((one for one in gpus["nodes"] if one["name"] == place.name), None)
+    locked = "unlimited" if probe.locked_bytes is None else size(probe.locked_bytes)
+    facts = [
+        f"{count} x {place.model}" if place.model else "no GPU",
+        probe.processor,
+        driver and driver["driver_version"] and f"driver {driver['driver_version']}",
+        probe.nccl and f"NCCL {probe.nccl}",
+        f"torch {probe.torch}",
+        f"Python {probe.python}",
+        f"shared memory {size(probe.shared_bytes)} free",
+        f"locked memory {locked}",
+    ]
+    yield passed(f"{place.alias}: {', '.join(filter(None, facts))}")
+    if probe.shared_bytes < LEAST_SHARED_BYTES:
+        yield Finding(
+            Status.WARNING,
+            f"{place.alias} has little shared memory, which NCCL and loaders need; give its container --shm-size 1g",
+        )
+    if probe.has_rdma and probe.locked_bytes is not None:
+        yield Finding(
+            Status.WARNING,
+            f"{place.alias} has RDMA devices but limits locked memory; start it with 'ulimit -l unlimited'",
+        )
+
+
+def versions(probes: Iterable[Probe]) -> Iterator[Finding]:
+    if len(found := sorted({one.torch for one in probes})) > 1:
+        yield Finding(
+            Status.WARNING,
+            f"nodes differ in torch ({', '.join(found)}), so a job's bits can change when it moves",
+        )
+
+
+def faults(devices: Sequence[Device]) -> dict[str, Finding]:
+    """The devices that are wrong, by label: by themselves, or beside the others of their kind."""
+    found = {one.label: fault for one in devices if (fault := _fault(one))}
+    for kind, alike in _by_kind(one for one in devices if one.label not in found).items():
+        votes = Counter(tuple(one.probe.digests.items()) for one in alike).most_common(2)
+        is_tie = len(votes) > 1 and votes[0][1] == votes[1][1]
+        for one in alike:
+            own = tuple(one.probe.digests.items())
+            if is_tie or own != votes[0][0]:
+                other = dict(next(digests for digests, _ in votes if digests != own))
+                kernels = ", ".join(name for name, digest in own if other.get(name) != digest)
+                text = f"{one.label} computes other bits than {'another' if is_tie else 'most'} of {kind}: {kernels}"
+                found[one.label] = failed(text, "", one.job_id)
+    return found
+
+
+def bits(devices: Sequence[Device]) -> Iterator[Finding]:
+    wrong = faults(devices)
+    yield from wrong.values()
+    for kind, alike in _by_kind(one for one in devices if one.label not in wrong).items():
+        if len(alike) == 1:
+            yield skipped(f"{alike[0].label} has no other {kind} to be compared with")
+        else:
+            kernels = len(alike[0].probe.digests)
+            yield passed(
+                f"{len(alike)} x {kind}: the same bits from {kernels} kernels and their gradients"
+            )
+
+
+def _fault(device: Device) -> Finding | None:
+    probe = device.probe
+    if probe.error:
+        return failed(f"{device.label} cannot compute", probe.error, device.job_id)
+    if wrong := [name for name, error in probe.errors.items() if error > MAX_RELATIVE_ERROR]:
+        return failed(f"{device.label} has wrong results: {', '.join(wrong)}", "", device.job_id)
+    if probe.unstable:
+        text = f"{device.label} computes other bits the second time: {', '.join(probe.unstable)}"
+        return failed(text, "", device.job_id)
+    return None
+
+
+def _by_kind(devices: Iterable[Device]) -> dict[str, list[Device]]:
+    kinds = defaultdict(list)
+    for one in devices:
+        kinds[likeness(one.place, one.probe)].append(one)
+    return kinds
+
+
+def bandwidth(where: str, outcome: Outcome, ranks: int, size_bytes: int) -> Finding:
+    """Sums must be right. Speed is only reported, as the bus bandwidth of nccl-tests."""
+    if problem := unfinished(where, outcome):
+        return problem
+    sums = outcome.all(Sum)
+    if wrong := sorted({one.name for one in sums if not one.is_right}):
+        return failed(f"{where}: wrong results of {' and '.join(wrong)}", "", outcome.job_id)
+    if len(sums) != 2 * ranks:
+        return failed(f"{where}: not all ranks have reported", "", outcome.job_id)
+    slowest = {one.name: one.seconds for one in sorted(sums, key=lambda one: one.seconds)}
+    bus_gb = 2 * (ranks - 1) / ranks * size_bytes / 1e9
+    speeds = ", ".join(f"{name} {bus_gb / slowest[name]:.3g} GB/s" for name in sorted(slowest))
+    return passed(f"{where}, {ranks} ranks, {size(size_bytes)}: {speeds}")
+
+
+def same_end(what: str, undisturbed: Outcome, others: Mapping[str, Outcome]) -> Finding:
+    """Each of ``others`` must end as the undisturbed job did, and none may have failed unless it was killed."""
+    for name, one in {"undisturbed": undisturbed, **others}.items():
+        if problem := unfinished(f"{what}, {name}", one):
+            return problem
+        kills = len(one.all(Kill))
+        if name == "killed" and not kills:
+            return failed(f"{what}: no rank was killed", "", one.job_id)
+        if one.failures > kills:
+            text = f"{what}, {name}: {one.failures} failures after {kills} kills"
+            return failed(text, "", one.job_id)
+        if len(_digests(one)) != 1 or _digests(one) != _digests(undisturbed):
+            text = f"{what}, {name}: it ends with other bits"
+            return failed(text, "", *dict.fromkeys((undisturbed.job_id, one.job_id)))
+    return passed(f"{what}: the same bits {', '.join(['undisturbed', *others])}")
+
+
+def _digests(outcome: Outcome) -> set[str]:
+    """A script's ranks print theirs."""
+    return {one.digest for one in outcome.all(Weights)} or {outcome.digest} - {""}
+
+
+def has_shrunk(outcome: Outcome, workers: int) -> bool:
+    """False if other jobs have made room for all its workers."""
+    return bool(outcome.problem) or any(one.ranks < workers for one in outcome.all(Generation))
+
+
+def kills(undisturbed: Outcome, killed: Outcome, planned: int) -> Iterator[Finding]:
+    moments = [one.moment for one in killed.all(Kill)]
+    connecting = sum(one != "training" for one in moments)
+    what = f"{len(moments)} kills, {connecting} of them while connecting"
+    yield same_end(what, undisturbed, {"killed": killed})
+    if not killed.problem:
+        if len(moments) < planned:
+            yield failed(f"only {len(moments)} of {planned} kills happened", "", killed.job_id)
+        yield _growth(killed)
+
+
+def _growth(killed: Outcome) -> Finding:
+    """In the later half of the longest life: caches fill in the first recoveries."""
+    lives = defaultdict(list)
+    for one in killed.all(Holdings):
+        lives[one.process].append(one)
+    life = max(lives.values(), key=len, default=[])
+    if len(life) < LEAST_SAMPLES:
+        return skipped("growth: no process lived through enough recoveries")
+    first, last = life[(len(life) - 1) // 2], life[-1]
+    recoveries = last.generation - first.generation
+    changes, leaks = [], []
+    for key, (name, limit) in GROWTH_PER_KILL.items():
+        if key in first.held:
+            before, after = first.held[key], last.held[key]
+            shown = size if key.endswith("_bytes") else str
+            changes.append(f"{name} {shown(before)} to {shown(after)}")
+            if after - before > limit * recoveries:
+                leaks.append(changes[-1])
+    if leaks:
+        text = f"a survivor grows over {recoveries} recoveries: {', '.join(leaks)}"
+        return failed(text, "", killed.job_id)
+    return passed(f"a survivor over its last {recoveries} recoveries: {', '.join(changes)}")
+
+
+def side_by_side(outcomes: Sequence[Outcome]) -> Finding:
+    """Of scripts that were running at the same time."""
+    what, jobs = "two scripts side by side", [one.job_id for one in outcomes]
+    if problem := unfinished(what, *outcomes):
+        return problem
+    probes = [probe for one in outcomes for probe in one.all(Probe)]
+    if len(probes) != len(outcomes) or any(one.error for one in probes):
+        return failed(f"{what}: one cannot compute", "".join(one.error for one in probes), *jobs)
+    first, second = probes
+    if first.gpu and first.gpu == second.gpu:
+        return failed(f"{what}: both have the same GPU", "", *jobs)
+    if first.digests != second.digests:
+        return failed(f"{what}: they compute other bits", "", *jobs)
+    return passed(f"{what}: the same bits{', each on its own GPU' if first.gpu else ''}")
+
+
+def speed(ours: Outcome, ddp: Outcome, ranks: int, memory: str) -> Finding:
+    """Only reported: what is fast enough depends on the model."""
+    measured = []
+    for name, outcome in (("data_parallel", ours), ("DDP", ddp)):
+        if problem := unfinished(name, outcome):
+            return problem
+        if not (found := outcome.all(Speed)):
+            return failed(f"{name}: rank 0 has not reported", "", outcome.job_id)
+        measured.append(found[-1])
+    own, theirs = measured
+    return passed(
+        f"{ranks} ranks: a step takes {own.step_s * 1000:.1f} ms, with DDP {theirs.step_s * 1000:.1f} ms "
+        f"({own.step_s / theirs.step_s:.2f} times); peak {memory} {size(own.peak_bytes)}, with DDP {size(theirs.peak_bytes)}"
+    )
