@@ -121,6 +121,7 @@ async def test_nonsense_is_a_failed_query(tmp_path: Path, script: str, problem: 
     discovery = scripted(tmp_path, script)
     assert problem in (await discovery.refresh()).problem
     assert discovery.devices is None
+    await asyncio.wait_for(discovery._smi._child.wait(), 60)
 
 
 async def test_mig_instances_take_the_place_of_their_gpu_and_share_its_faults(
@@ -192,8 +193,8 @@ def test_links_and_versions_are_read_among_other_columns() -> None:
     )
     assert smi_output.nvlinks(matrix) == {0: (1,), 1: (0,), 2: ()}
     assert smi_output.nvlinks("Failed to run topology matrix") == {}
-    assert smi_output.cuda_version("| KMD Version: 610.43.02   CUDA UMD Version: 13.3 |") == "13.3"
-    assert smi_output.cuda_version("| Driver Version: 535.54.03   CUDA Version: N/A |") == ""
+    assert smi_output.cuda_version("KMD Version   : 610.43.02\nCUDA UMD Version   : 13.3") == "13.3"
+    assert smi_output.cuda_version("CUDA Version   : Not Found") == ""
 
 
 def devices(*models: str) -> list[GpuDevice]:
