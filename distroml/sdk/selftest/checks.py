@@ -121,7 +121,9 @@ async def bits(test: Selftest) -> Findings:
     for finding in verdicts.bits(test.devices):
         yield finding
     if left_out := len(test.gpus["gpus"]) - sum(bool(one.place.model) for one in test.devices):
-        yield skipped(f"{left_out} GPUs were not probed: in use, out of use, or without a slot")
+        yield skipped(
+            f"{left_out} GPUs were not probed: in use, out of use, without a slot, or MIG"
+        )
     elif not test.devices:
         yield skipped("no node was probed")
 
@@ -203,8 +205,10 @@ async def kills(test: Selftest) -> Findings:
     steps, workers = (planned + 2) * KILL_EVERY, test.ranks(pool)
     plain = _training("data_parallel", steps)
     disturbed = _training("data_parallel", steps, kills=planned, kill_every=KILL_EVERY)
-    undisturbed = await test.jobs.run("unkilled", pool.places, workers, plain)
-    killed = await test.jobs.run("kills", pool.places, workers, disturbed)
+    # Kills in a row count against a host if the job then completes without it, and could set it aside.
+    on = pool.fewest_for(workers)
+    undisturbed = await test.jobs.run("unkilled", on, workers, plain)
+    killed = await test.jobs.run("kills", on, workers, disturbed)
     for finding in verdicts.kills(undisturbed, killed, planned):
         yield finding
 
@@ -212,7 +216,7 @@ async def kills(test: Selftest) -> Findings:
 async def scripts(test: Selftest) -> Findings:
     pool = await test.pool(2)
     # Only on one node could they get the same GPU.
-    on = pool.places[:1] if pool.places[0].room > 1 else pool.places
+    on = pool.fewest_for(2)
     holding = _probe(pool.device, ORPHAN_LIMIT_S)
     pair = [await test.jobs.submit("neighbour", on, 1, holding) for _ in range(2)]
     seen = [await test.jobs.outcome(one, lambda now: bool(now.all(Probe))) for one in pair]
@@ -228,7 +232,7 @@ async def scripts(test: Selftest) -> Findings:
 async def speed(test: Selftest) -> Findings:
     pool = await test.pool(2)
     # Adapters and scripts are spread differently, so both get one node, or just as many as they fill.
-    on = pool.places[:1] if pool.places[0].room > 1 else pool.places[:2]
+    on = pool.fewest_for(2)
     ranks = min(sum(one.room for one in on), 2 if test.quick else MAX_RANKS)
     # A GPU must be kept busy, or only Python is measured.
     is_large = bool(pool.model) and not test.quick

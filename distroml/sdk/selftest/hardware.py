@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Final
@@ -26,6 +27,8 @@ class Place(Struct, frozen=True, kw_only=True):
     """How many workers can start now; with a GPU each, if it has GPUs."""
     model: str = ""
     """Of these GPUs; empty for a node without any. A node with several models is several places."""
+    is_mig: bool = False
+    """NCCL cannot connect these, so a job gets only one."""
 
     @property
     def device(self) -> str:
@@ -40,6 +43,11 @@ class Pool(Struct, frozen=True):
     @property
     def room(self) -> int:
         return sum(one.room for one in self.places)
+
+    def fewest_for(self, ranks: int) -> tuple[Place, ...]:
+        """Places of which a job with so many ranks needs every one."""
+        rooms = itertools.accumulate(one.room for one in self.places)
+        return self.places[: 1 + sum(room < ranks for room in rooms)]
 
     @property
     def model(self) -> str:
@@ -67,8 +75,9 @@ def places(nodes: Sequence[types.NodeView], gpus: Sequence[types.GpuView]) -> li
         own = [one for one in gpus if one["node"] == name]
         for model in sorted({one["model"] for one in own}) or [""]:
             idle = sum(one["model"] == model and is_free(one) for one in own)
-            room = min(free, idle if model else free)
-            found.append(Place(name=name, alias=alias[name], room=room, model=model))
+            is_mig = any(one["model"] == model and one["mig"] for one in own)
+            room = min(free, idle if model else free, 1 if is_mig else free)
+            found.append(Place(name=name, alias=alias[name], room=room, model=model, is_mig=is_mig))
     return found
 
 
@@ -88,7 +97,7 @@ def largest_pool(now: Sequence[Place], probes: Mapping[Place, Probe]) -> Pool:
     alike = defaultdict(list)
     for place in sorted(now, key=lambda one: -one.room):
         kind = kinds.get((place.name, place.model))
-        if kind and place.room and bool(place.model) == has_gpus:
+        if kind and place.room and not place.is_mig and bool(place.model) == has_gpus:
             alike[kind].append(place)
     pools = (Pool(tuple(one[:MAX_POOL_NODES])) for one in alike.values())
     return max(pools, key=lambda one: one.room, default=Pool())

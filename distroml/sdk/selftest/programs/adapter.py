@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from types import SimpleNamespace
 from typing import Any
 
 import torch
@@ -16,6 +17,9 @@ from . import model, process
 BATCHES = 16
 KILL_CYCLE = 4
 """Of so many kills, one comes before the ranks meet and one before their first exchange."""
+
+_now = SimpleNamespace(generation=0, moment=None)
+"""Of this process. In an attribute of the adapter it would be part of the training state."""
 
 
 class _Base(distroml.FrameworkAdapter):
@@ -39,18 +43,19 @@ class Training(_Base):
             _die("meeting")
 
     def set_up(self, dist: Any) -> None:
-        if self._moment(dist.group.generation, dist.rank, dist.world_size) == "connecting":
+        _now.generation = dist.group.generation
+        _now.moment = self._moment(_now.generation, dist.rank, dist.world_size)
+        if _now.moment == "connecting":
             _die("connecting")
         if dist.rank == 0:
             process.record("generation", ranks=dist.world_size)
 
     def train_step(self, state: Any, batch: Any, dist: Any) -> Any:
-        generation, every = dist.group.generation, int(self.spec.model_options.get("kill_every", 0))
-        if every and dist.step == generation * every - 1:
+        kill_step = _now.generation * int(self.spec.model_options.get("kill_every", 0))
+        if dist.step == kill_step - 1:
             held = process.holdings(self.device)
-            process.record("holdings", process=_identity(), generation=generation, held=held)
-        is_victim = self._moment(generation, dist.rank, dist.world_size) is not None
-        if is_victim and dist.step >= generation * every:
+            process.record("holdings", process=_identity(), generation=_now.generation, held=held)
+        if _now.moment and dist.step >= kill_step:
             _die("training")
         return super().train_step(state, batch, dist)
 
