@@ -134,6 +134,11 @@ class _LaunchedGroup(Group):
             for start, messages in ((c10d.irecv, receives), (c10d.isend, sends))
             for values, rank in messages
         ]
+        if any(one.tensor.device != CPU for one in operations):
+            # A backend that cannot coalesce runs them in order, so both ends must agree on who sends first.
+            operations.sort(
+                key=lambda one: (one.peer, (one.op is c10d.isend) == (one.peer < self.rank))
+            )
         with _as_broken():
             return _Works(c10d.batch_isend_irecv(operations) if operations else [])
 
