@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
+import signal
+import sys
 from pathlib import Path
 
 import msgspec
 
 from distroml.cli.context import Ctx
 from distroml.cli.terminal import note, say
+from distroml.client import AsyncClient
 from distroml.client.transport.target import default_project
 from distroml.errors import InvalidRequest, StoreError
 from distroml.sdk.selftest import running
@@ -35,19 +39,27 @@ def selftest(
     """
     if report is not None:
         _check_writable(report)
-    result = ctx.run(
-        lambda client: running.run(
-            client,
-            note if ctx.json else say,
-            quick=quick,
-            only=only or (),
-            project=project or default_project(),
-        )
-    )
+    tell, project = note if ctx.json else say, project or default_project()
+
+    async def work(client: AsyncClient) -> Report:
+        _cancel_on_sigterm()
+        return await running.run(client, tell, quick=quick, only=only or (), project=project)
+
+    try:
+        result = ctx.run(work)
+    except asyncio.CancelledError:
+        raise KeyboardInterrupt from None
     if report is not None:
         _write(report, result)
     ctx.show(result, "", result.summary)
     return int(not result.held)
+
+
+def _cancel_on_sigterm() -> None:
+    """As Ctrl-C does, so that the jobs are removed when a CI system or ``timeout`` ends the command."""
+    task = asyncio.current_task()
+    if task and sys.platform != "win32":
+        asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
 
 
 def _check_writable(file: Path) -> None:
