@@ -12,7 +12,7 @@ from distroml.sdk.selftest import hardware, verdicts
 from distroml.sdk.selftest.findings import Finding
 from distroml.sdk.selftest.hardware import Place, Pool
 from distroml.sdk.selftest.jobs import ORPHAN_LIMIT_S, Jobs, NoRoom
-from distroml.sdk.selftest.records import Outcome, Probe
+from distroml.sdk.selftest.records import Outcome, Probe, Sum
 from distroml.sdk.selftest.verdicts import MIB, Device, skipped
 from distroml.spec.strategies import STRATEGIES
 
@@ -142,14 +142,12 @@ async def bandwidth(test: Selftest) -> Findings:
     if (ranks := len(spread)) < 2:
         yield skipped("between nodes: only one has room")
         return
-    names = {one.name for one in spread}
-    machines = {one.probe.machine for one in test.devices if one.place.name in names}
-    outcome = await test.jobs.run(
-        "bandwidth", spread, ranks, script | {"resources": {"nodes": ranks}}
-    )
-    where = "between hosts" if len(machines) > 1 else "between nodes of one host"
+    apart = script | {"resources": {"nodes": ranks}}
+    outcome = await test.jobs.run("bandwidth", spread, ranks, apart)
+    is_one_host = len({one.machine for one in outcome.all(Sum)}) == 1
+    where = "between nodes of one host" if is_one_host else "between hosts"
     yield verdicts.bandwidth(where, outcome, ranks, size_bytes)
-    if len(machines) == 1:
+    if is_one_host:
         yield skipped("between hosts: these nodes share one")
 
 

@@ -72,7 +72,7 @@ class Jobs:
     async def outcome(
         self, job_id: str, enough: Callable[[Outcome], bool] | None = None
     ) -> Outcome:
-        """Wait for its end, or until it runs and has recorded ``enough``.
+        """Wait for its end, or until it runs and has recorded ``enough``. One that takes too long is cancelled.
 
         Raises:
             NoRoom: it was queued for too long.
@@ -86,6 +86,7 @@ class Jobs:
                 raise NoRoom(job["reason"])
             if now - began > RUN_TIMEOUT_S:
                 late = f"still {job['status']} after {RUN_TIMEOUT_S:g} s: {job['reason']}"
+                await self.end(job_id)  # the next one needs its slots
                 return await self._read(job, late)
             if enough and job["status"] == "RUNNING" and enough(seen := await self._read(job, "")):
                 return seen

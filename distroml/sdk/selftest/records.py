@@ -18,7 +18,6 @@ class Record(Struct, frozen=True, kw_only=True, tag_field="kind", tag=str.lower)
 class Probe(Record, frozen=True, kw_only=True):
     private: tuple[str, ...] = ()
     """Names of its host and user, which error texts may have."""
-    machine: str = ""
     processor: str = ""
     python: str = ""
     torch: str = ""
@@ -40,6 +39,7 @@ class Sum(Record, frozen=True, kw_only=True):
     name: str
     seconds: float
     is_right: bool
+    machine: str = ""
 
 
 class Generation(Record, frozen=True, kw_only=True):

@@ -9,6 +9,10 @@ from torch.nn import functional
 VOCABULARY, HEADS, LAYERS = 64, 4, 4
 
 
+def attention(query: Tensor, key: Tensor, value: Tensor) -> Tensor:
+    return functional.scaled_dot_product_attention(query, key, value, is_causal=True)
+
+
 class Block(nn.Module):
     def __init__(self, width: int) -> None:
         super().__init__()
@@ -18,9 +22,7 @@ class Block(nn.Module):
 
     def forward(self, x: Tensor) -> Tensor:
         qkv = self.qkv(self.norm_attention(x)).unflatten(-1, (3, HEADS, -1))
-        attended = functional.scaled_dot_product_attention(
-            *qkv.permute(2, 0, 3, 1, 4), is_causal=True
-        )
+        attended = attention(*qkv.permute(2, 0, 3, 1, 4))
         x = x + self.project(attended.transpose(1, 2).flatten(2))
         hidden = functional.gelu(self.up(self.norm_mlp(x)))
         return x + functional.dropout(self.down(hidden), 0.1, self.training)

@@ -18,7 +18,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from . import process
+from . import model, process
 
 Kernel = tuple[Callable[..., Tensor], list[tuple[int, ...]]]
 
@@ -28,10 +28,7 @@ def kernels(size: int) -> dict[str, Kernel]:
     return {
         "matmul": (torch.matmul, [(size, size)] * 2),
         "convolution": (functional.conv2d, [(4, 16, size // 8, size // 8), (16, 16, 3, 3)]),
-        "attention": (
-            lambda *qkv: functional.scaled_dot_product_attention(*qkv, is_causal=True),
-            [(1, 2, size, 64)] * 3,
-        ),
+        "attention": (model.attention, [(1, 2, size, 64)] * 3),
         "reduction": (lambda x: (x.softmax(0) * x).sum(0), [(size, size)]),
     }
 
@@ -69,14 +66,13 @@ def results(device: torch.device) -> dict[str, object]:
 
 
 def host() -> dict[str, object]:
-    named = re.search(r"^model name\s*: (.*)", _read("/proc/cpuinfo"), re.MULTILINE)
+    named = re.search(r"^model name\s*: (.*)", process.read("/proc/cpuinfo"), re.MULTILINE)
     private = [platform.node()]
     with contextlib.suppress(KeyError, OSError):  # a container's user may have no name
         private.append(getpass.getuser())
     locked = resource.getrlimit(resource.RLIMIT_MEMLOCK)[0]
     return {
         "private": private,
-        "machine": _read("/proc/sys/kernel/random/boot_id").strip(),
         "processor": f"{named[1] if named else platform.machine()} ({torch.backends.cpu.get_cpu_capability()})",
         "python": platform.python_version(),
         "torch": str(torch.__version__),
@@ -92,13 +88,6 @@ def gpu(device: torch.device) -> dict[str, object]:
     module = torch.get_device_module(device)
     nccl = ".".join(map(str, module.nccl.version())) if hasattr(module, "nccl") else ""
     return {"gpu": f"GPU-{module.get_device_properties(device).uuid}", "nccl": nccl}
-
-
-def _read(path: str) -> str:
-    try:
-        return Path(path).read_text()
-    except OSError:
-        return ""
 
 
 def main(wanted: str, hold_s: str = "0") -> None:

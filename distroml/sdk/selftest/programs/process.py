@@ -27,6 +27,19 @@ def record(kind: str, **values: object) -> None:
     sys.stdout.flush()
 
 
+def read(path: str) -> str:
+    """Empty if a sandbox hides it."""
+    try:
+        return Path(path).read_text()
+    except OSError:
+        return ""
+
+
+def machine() -> str:
+    """The same for all containers of a host."""
+    return read("/proc/sys/kernel/random/boot_id").strip() or os.uname().nodename
+
+
 def die() -> None:
     """As the kernel's out-of-memory killer would end it."""
     os.kill(os.getpid(), signal.SIGKILL)

@@ -40,7 +40,8 @@ def bandwidth(device: torch.device, size_bytes: int) -> None:
             process.finish(device)
             times.append(time.perf_counter() - start)
             is_right &= torch.equal(values, expected)
-        process.record("sum", name=name, seconds=statistics.median(times[1:]), is_right=is_right)
+        seconds, machine = statistics.median(times[1:]), process.machine()
+        process.record("sum", name=name, seconds=seconds, is_right=is_right, machine=machine)
 
 
 def elastic(device: torch.device, steps: int, kill_step: int) -> None:
