@@ -90,7 +90,8 @@ async def test_a_member_of_a_project_qualifies_a_cluster_beside_another_job(
             )
             process.send_signal(signal.SIGINT)
             assert (await ended(process)).code == 130
-        (left,) = (await admin.jobs())["jobs"]
+        page = await cluster.until(admin.jobs, lambda page: len(page["jobs"]) == 1, "no leftovers")
+        (left,) = page["jobs"]
         assert (left["job_id"], left["status"], left["generation"]) == (other, "RUNNING", 1)
 
 

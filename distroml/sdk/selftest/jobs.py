@@ -38,12 +38,13 @@ class NoRoom(Exception):
 
 
 class Jobs:
-    """All of them are in one group, by which even one is found whose submission was interrupted."""
+    """All of them are in one group, by which even one is found whose submission got no response."""
 
     def __init__(self, client: AsyncClient, project: str | None) -> None:
         self._client, self._project = client, project
         self._package = _programs()
         self.group = f"selftest-{secrets.token_hex(4)}"
+        self._sending: asyncio.Task[types.JobView] | None = None
         self.names: set[str] = set()
         """Of the user and the project, once a job was accepted."""
 
@@ -62,7 +63,9 @@ class Jobs:
             **fields,
             "resources": {"workers": workers, **gpus, **fields.get("resources", {})},
         }
-        job = await Submission(document, self._package).send(self._client)
+        # If it were interrupted, the cluster could still commit it after ``clear`` has looked.
+        self._sending = asyncio.create_task(Submission(document, self._package).send(self._client))
+        job = await asyncio.shield(self._sending)
         self.names |= {job["project"], job["submitted_by"]}
         return job["job_id"]
 
@@ -116,6 +119,8 @@ class Jobs:
 
     async def clear(self, keep: Collection[str]) -> None:
         """End all of them, and remove those that are not to be kept."""
+        if self._sending:
+            await asyncio.gather(self._sending, return_exceptions=True)
         jobs, cursor = [], None
         while True:
             page = await self._client.jobs(group=self.group, project=self._project, cursor=cursor)
