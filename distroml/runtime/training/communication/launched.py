@@ -134,8 +134,8 @@ class _LaunchedGroup(Group):
             for start, messages in ((c10d.irecv, receives), (c10d.isend, sends))
             for values, rank in messages
         ]
-        if any(one.tensor.device != CPU for one in operations):
-            # A backend that cannot coalesce runs them in order, so both ends must agree on who sends first.
+        if operations and not operations[0].tensor.is_cpu:
+            # Torch batches only for its own backends. One after the other, both ends must take messages in the same order.
             operations.sort(
                 key=lambda one: (one.peer, (one.op is c10d.isend) == (one.peer < self.rank))
             )
