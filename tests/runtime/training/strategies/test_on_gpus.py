@@ -120,11 +120,11 @@ def test_a_parameter_server_has_a_stream_of_its_own(gpu_agent: AgentStub, tmp_pa
 def test_no_update_is_made_of_an_aborted_exchange(
     agent: AgentStub, gpu_agent: AgentStub, strategy: str, places: range
 ) -> None:
-    """The ranks take turns, so each next one starts from the copies that its buddy has kept."""
-    kills = [Kill(n % 2, step=1 + 2 * n, exchange=at) for n, at in enumerate(places)]
+    """Of three ranks none holds all pieces. They take turns, so each starts anew from the copies that its buddies have kept."""
+    kills = [Kill(n % 3, step=1 + 2 * n, exchange=at) for n, at in enumerate(places)]
     fields = own("Wary", steps=2 * len(kills) + 4, hyperparameters={"clip_norm": 0.1})
-    played = play(gpu_agent, on_gpus(strategy, **fields), *kills)
-    assert played.digest == undisturbed(agent, job(workers=2, **fields)).digest
+    played = play(gpu_agent, on_gpus(strategy, 3, **fields), *kills)
+    assert played.digest == undisturbed(agent, job(workers=3, **fields)).digest
     assert not any(played.steps_lost)
 
 
@@ -173,3 +173,22 @@ def test_stages_meet_in_one_order_under_each_schedule(
     spec = on_gpus("pipeline", 3, distributed={"schedule": schedule}, **test_pipeline.GPT)
     played = play(gpu_agent, spec, Kill(1, step=2, replace=False))
     assert played.digest == undisturbed(agent, job(workers=3, **test_pipeline.GPT)).digest
+
+
+def test_running_statistics_and_empty_shards_pass_through_stages(gpu_agent: AgentStub) -> None:
+    fields: dict[str, Any] = {
+        "model": "cnn",
+        "model_options": {"channels": 2, "dropout": 0.1},
+        "dataset_options": {"samples": 66, "features": 16, "classes": 4},
+        "hyperparameters": {"accumulate": 2},
+        "steps": 4,
+    }
+    played = play(gpu_agent, on_gpus("pipeline", 3, **fields))
+    assert played.digest == play(gpu_agent, on_gpus("data_parallel", 3, **fields)).digest
+
+
+def test_an_error_that_garbage_causes_fails_no_survivor(gpu_agent: AgentStub) -> None:
+    """Each rank dies as it launches the gather of the last unit, which no exchange between hosts follows before the loss."""
+    kills = [Kill(rank, step=1 + 2 * rank, exchange=2) for rank in range(3)]
+    played = play(gpu_agent, on_gpus("fsdp", 3, **own("Wary", steps=8)), *kills)
+    assert not any(played.steps_lost)
