@@ -86,6 +86,8 @@ class GpuReadings(Struct, frozen=True, gc=False, kw_only=True):
     samples: tuple[GpuSample, ...] = ()
     problem: str = ""
     """Why the query failed. There are then samples only of GPUs that it named as lost."""
+    hangs: bool = False
+    """The query did not end, and a new process that opens a GPU would hardly fare better."""
     misfit: str = ""
     """Why the node's torch cannot use its GPUs, and how to fix that."""
 

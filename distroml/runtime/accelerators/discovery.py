@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from distroml.model.nodes.gpus import MAX_GPUS, GpuDevice, GpuReadings, GpuSample
 from distroml.runtime.accelerators import smi_output
-from distroml.runtime.accelerators.smi import TIMEOUT_S, QueryFailed, Smi, find_program
+from distroml.runtime.accelerators.smi import TIMEOUT_S, QueryFailed, QueryHangs, Smi, find_program
 from distroml.runtime.accelerators.smi_output import Card
 from distroml.runtime.accelerators.torch_fit import Build, installed_build, misfit
 from distroml.runtime.accelerators.vendors import NVIDIA
@@ -70,9 +70,10 @@ class GpuDiscovery:
             try:
                 readings = await self._query(self._smi)
             except QueryFailed as error:
-                readings = replace(before, samples=self._lost(error.output), problem=str(error))
+                lost, hangs = self._lost(error.output), isinstance(error, QueryHangs)
+                readings = replace(before, samples=lost, problem=str(error), hangs=hangs)
             except AmbiguousIndexes as error:
-                readings = replace(before, problem=str(error))
+                readings = replace(before, problem=str(error), hangs=False)
             for now, then in ((readings.problem, before.problem), (readings.misfit, before.misfit)):
                 if now and now != then:
                     _log.warning("%s", now)

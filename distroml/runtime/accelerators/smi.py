@@ -30,6 +30,10 @@ class QueryFailed(Exception):
         self.output = output
 
 
+class QueryHangs(QueryFailed):
+    """The driver did not even respond."""
+
+
 def find_program(environ: Mapping[str, str]) -> str | None:
     places = (environ.get("PATH", os.defpath), *_OTHER_PLACES)
     return shutil.which("nvidia-smi", path=os.pathsep.join(places))
@@ -85,11 +89,11 @@ class Smi:
     async def _run(self, *arguments: str) -> str:
         """What it printed. Its exit code is of no use: one sick GPU sets it, whatever was told of the others."""
         if self._child is not None and self._child.returncode is None:
-            raise QueryFailed(f"nvidia-smi (pid {self._child.pid}) hangs in the driver")
+            raise QueryHangs(f"nvidia-smi (pid {self._child.pid}) hangs in the driver")
         try:
             return await self._call(arguments)
         except TimeoutError:
-            raise QueryFailed(f"nvidia-smi did not respond within {self._timeout_s:g} s") from None
+            raise QueryHangs(f"nvidia-smi did not respond within {self._timeout_s:g} s") from None
         except OSError as error:
             raise QueryFailed(f"{self._program} cannot be started: {error.strerror}") from error
         finally:

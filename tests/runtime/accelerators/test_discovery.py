@@ -85,10 +85,12 @@ async def test_a_call_that_hangs_is_ended_and_the_next_one_works(tmp_path: Path)
     host.hang_driver()
     discovery = discovery_of(host, timeout_s=0.05)
     assert "did not respond within" in (await discovery.refresh()).problem
+    assert discovery.readings.hangs
     await asyncio.wait_for(discovery._smi._child.wait(), 60)
     host.repair_driver()
     discovery._smi._timeout_s = 60.0
     assert not (await discovery.refresh()).problem
+    assert not discovery.readings.hangs
 
 
 async def test_a_call_that_cannot_be_killed_gets_no_company(
@@ -102,6 +104,7 @@ async def test_a_call_that_cannot_be_killed_gets_no_company(
     stuck = discovery._smi._child
     try:
         assert f"(pid {stuck.pid}) hangs" in (await discovery.refresh()).problem
+        assert discovery.readings.hangs
     finally:
         stuck.kill()
         await stuck.wait()
@@ -121,6 +124,7 @@ async def test_nonsense_is_a_failed_query(tmp_path: Path, script: str, problem: 
     discovery = scripted(tmp_path, script)
     assert problem in (await discovery.refresh()).problem
     assert discovery.devices is None
+    assert not discovery.readings.hangs
     await asyncio.wait_for(discovery._smi._child.wait(), 60)
 
 

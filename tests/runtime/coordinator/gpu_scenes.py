@@ -37,6 +37,8 @@ class GpuScene(Scene):
         super().__init__()
         self.settings = replace(self.settings, grow_pause_s=0.0, regrow_pause_s=0.0)
         self.processes: dict[str, dict[int, WorkerFact]] = {name: {} for name in gpus}
+        self.reported: dict[str, dict[str, Any]] = {name: {} for name in gpus}
+        """Further fields of each node's reports."""
         self._workers = itertools.count(1)
         for name, own in gpus.items():
             self.log.ok(node(name, slots=slots), at=self.wall_s)
@@ -96,7 +98,7 @@ class GpuScene(Scene):
         """One turn of all agents and of the coordinator; whether anything was decided."""
         for name, own in self.processes.items():
             self._converge(name, own)
-            self.hears(name, *own.values())
+            self.hears(name, *own.values(), **self.reported[name])
         index = self.log.state.index
         self.step(1.0)
         for job in self.log.state.active_jobs():

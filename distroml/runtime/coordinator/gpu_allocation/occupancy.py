@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 
+from msgspec.structs import replace
+
 from distroml.consensus.accounting.usage import takes_gpus
 from distroml.model import ASSIGNED, Generation, Job, JobStatus, Member
 from distroml.model.nodes.gpus import Gpu
-from distroml.model.reports import WorkerFact
+from distroml.model.reports import NodeReport, WorkerFact
 from distroml.runtime.coordinator.gpu_allocation.pools import GpuPool, named, names_of
 
 Rank = tuple[Job, Generation, Member]
@@ -50,6 +52,27 @@ def pool_of(
     busy.update([one.uuid for one in gpus if one.uuid not in busy][: len(claiming)])
     reserved = frozenset(fact.gpu for fact in waiting if fact.gpu)
     return GpuPool(gpus=gpus, busy=frozenset(busy), reserved=reserved)
+
+
+def as_confirmed(pool: GpuPool, report: NodeReport) -> GpuPool:
+    """With those GPUs as missing that only the log knows of. Survivors and spares have opened theirs already."""
+    gpus = (
+        one
+        if one.uuid in pool.reserved or _confirms(report, one.uuid)
+        else replace(one, missing=True)
+        for one in pool.gpus
+    )
+    return replace(pool, gpus=tuple(gpus))
+
+
+def _confirms(report: NodeReport, uuid: str) -> bool:
+    """A node that restarts may come back with other GPUs, as a pod does. CUDA may well work where ``nvidia-smi`` only fails."""
+    readings = report.gpus
+    if readings is None:
+        return report.ready
+    if (sample := readings.sample(uuid)) is not None:
+        return not sample.lost
+    return bool(readings.problem) and not readings.hangs
 
 
 def gives_way(fact: WorkerFact, jobs: Mapping[str, Job]) -> bool:

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from distroml.consensus.state import ClusterState
 from distroml.model import ADMITTED, FailureKind, Job, Member, Node, NodeStatus
@@ -16,6 +17,7 @@ from distroml.model.commands import SetNodeStatus
 from distroml.model.nodes.inventory import Inventory
 from distroml.model.reports import NodeReport
 from distroml.runtime.coordinator.gpu_allocation.occupancy import ranks_by_node
+from distroml.runtime.coordinator.gpu_allocation.same_host import divided
 from distroml.runtime.coordinator.monitoring.facts import (
     Facts,
     NodeFacts,
@@ -269,7 +271,13 @@ def _hosts(
                 gpus=gpu_pool(node.gpus, gpu_ranks.get(name, ()), report, state.jobs, places),
             )
         )
-    return tuple(hosts)
+    if not has_gpus:
+        return tuple(hosts)
+    pools = divided(
+        {one.node: one.gpus for one in hosts if one.gpus is not None},
+        {one.node: one.free for one in hosts if not one.closed},
+    )
+    return tuple(replace(one, gpus=pools.get(one.node)) for one in hosts)
 
 
 def _view(

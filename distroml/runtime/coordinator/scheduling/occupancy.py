@@ -7,7 +7,12 @@ from collections.abc import Iterable, Mapping, Sequence, Set
 from distroml.model import ASSIGNED, Job, JobStatus
 from distroml.model.nodes.gpus import Gpu
 from distroml.model.reports import NodeReport, WorkerFact, WorkerPhase
-from distroml.runtime.coordinator.gpu_allocation.occupancy import Rank, gives_way, pool_of
+from distroml.runtime.coordinator.gpu_allocation.occupancy import (
+    Rank,
+    as_confirmed,
+    gives_way,
+    pool_of,
+)
 from distroml.runtime.coordinator.gpu_allocation.pools import GpuPool
 
 
@@ -58,7 +63,7 @@ def gpu_pool(
     for fact in filter(is_alive, report.workers):
         stays = _belongs(fact, report, jobs.get(fact.job_id), places)
         (waiting if stays and gives_way(fact, jobs) else holding).append(fact)
-    return pool_of(gpus, ranks, holding, waiting)
+    return as_confirmed(pool_of(gpus, ranks, holding, waiting), report)
 
 
 def possible_workers(

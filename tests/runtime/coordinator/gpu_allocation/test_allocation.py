@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from distroml.model import ASSIGNED, JobStatus
-from distroml.model.nodes.gpus import GpuState
+from distroml.model.nodes.gpus import GpuReadings, GpuSample, GpuState
 from distroml.model.nodes.inventory import Inventory
 from distroml.runtime.coordinator.scheduling.demand import demand_of
 from distroml.spec import Distributed
@@ -93,6 +93,33 @@ def test_a_job_waits_for_a_new_node_to_list_its_gpus():
     assert scene.turn() == []
     assert "the GPUs of a are being listed" in why_waiting(scene)["job"]
     assert scene.registers("a", devices("a", 2)).settle().gpus("job") == ["a0"]
+
+
+@pytest.mark.parametrize(
+    "report",
+    [
+        {"gpus": GpuReadings(problem="nvidia-smi did not respond", hangs=True)},
+        {"ready": False},
+        {"gpus": GpuReadings(samples=(GpuSample(uuid="another"),))},
+    ],
+    ids=["driver hangs", "restarted", "restarted with other GPUs"],
+)
+def test_a_gpu_that_its_node_does_not_confirm_gets_no_newcomer(report):
+    scene = GpuScene(a=1, b=2)
+    scene.reported["a"] = report
+    assert scene.queue("one", 1).queue("two", 2).settle().gpus("one") == ["b0"]
+    assert "1 more is out of use" in why_waiting(scene)["two"]
+    scene.reported["a"] = {"gpus": GpuReadings(problem="Failed to initialize NVML")}
+    assert sorted(scene.settle().gpus("two")) == ["a0", "b1"]
+
+
+def test_ranks_and_survivors_stay_where_the_driver_hangs():
+    scene = GpuScene(a=2, b=2).queue("job", 2).settle()
+    survivor = scene.workers("job")["a0"]
+    scene.reported["a"] = {"gpus": GpuReadings(problem="nvidia-smi did not respond", hangs=True)}
+    assert scene.settle().job("job").generation_number == 1
+    scene.kill("job", 1).settle()
+    assert (scene.gpus("job"), scene.workers("job")["a0"]) == (["a0", "b0"], survivor)
 
 
 def test_a_run_keeps_its_model():
@@ -214,6 +241,25 @@ def test_jobs_that_wait_for_gpus_ask_for_nodes():
 def test_where_gpus_are_not_known_a_job_is_spread_and_gets_none():
     generation = GpuScene(a=None, b=None).queue("job", 2).settle().job("job").generation
     assert ([one.node for one in generation.members], generation.gpus) == (["a", "b"], ())
+
+
+def test_nodes_of_one_host_give_each_of_its_gpus_once():
+    """Their workers once kept apart by locks alone, so such nodes need not have been given different GPUs."""
+    scene = GpuScene(slots=2, a=devices("a", 4), b=devices("a", 4))
+    scene.queue("one", 3).queue("two", 2).settle()
+    assert len(set(scene.gpus("one"))) == 3
+    assert list(why_waiting(scene)) == ["two"]
+    survivors = scene.workers("one")
+    del survivors[scene.gpus("one")[0]]
+    assert survivors.items() <= scene.kill("one", 0).settle().workers("one").items()
+    scene.end("one").queue("three", 2).settle()
+    assert sorted(scene.gpus("two") + scene.gpus("three")) == ["a0", "a1", "a2", "a3"]
+
+
+def test_a_gpu_that_is_out_of_use_on_one_node_of_its_host_is_so_on_all():
+    scene = GpuScene(a=devices("a", 2), b=devices("a", 2)).set_gpu("a1", drained=True)
+    scene.queue("one").queue("two").settle()
+    assert (scene.gpus("one"), list(why_waiting(scene))) == (["a0"], ["two"])
 
 
 def upgraded() -> GpuScene:
