@@ -47,8 +47,8 @@ MAX_IN_FLIGHT = 1024
 ``state.MAX_OUTSTANDING``."""
 MAX_OWN_IN_FLIGHT = 512
 """The same for what the node itself proposes: a flood of clients must not keep it from forming generations."""
-MAX_DECISION_BYTES = 128 * 1024
-"""Limit of an encoded entry that no client wrote: a generation of ``spec.MAX_WORKERS`` ranks takes up to 85 KiB."""
+MAX_DECISION_BYTES = 512 * 1024
+"""Limit of an encoded entry that no client wrote: ``spec.MAX_WORKERS`` ranks and as many spares, with GPUs, take up to 260 KiB."""
 RETRY = Backoff(first_s=0.5, limit_s=2.0)
 """Delays before an entry is resent to the leader, in case it was lost in transit. The longest is also
 used once this node's own log has accepted the entry: it can then be lost only through a change of

@@ -388,8 +388,10 @@ class TestSize:
     async def test_the_largest_generation_with_the_longest_names_fits(self, world: World) -> None:
         names = [f"{number:0>63}" for number in range(7)]
         where = members(*(names[rank % 7] for rank in range(MAX_WORKERS)), incarnation=2**40)
-        world.propose(form("job-1", 2**31, where, resume_step=2**60))
-        await until(lambda: world.raft.taken, "the entry")
+        ranks, gpus = tuple(range(MAX_WORKERS)), ("GPU-" + "0" * 36,) * 2 * MAX_WORKERS
+        lists = {"spares": where, "joining": ranks, "owners": ranks, "gpus": gpus}
+        task = world.propose(form("job-1", 2**31, where, resume_step=2**60, **lists))
+        await until(lambda: world.raft.taken or task.done(), "the entry")
         assert len(world.raft.taken[0]) < MAX_DECISION_BYTES
 
     async def test_the_longest_cause_fits(self, world: World) -> None:
