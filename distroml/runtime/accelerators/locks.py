@@ -49,7 +49,8 @@ def claim(
     while True:
         for place, uuid in enumerate(uuids):
             # Without the prefix, as torch and the workers of earlier versions name it.
-            if (descriptor := _lock(directory / f"{uuid.removeprefix('GPU-')}.lock")) is not None:
+            name = uuid.removeprefix("GPU-").removeprefix("MIG-").replace("/", "-")
+            if (descriptor := _lock(directory / f"{name}.lock")) is not None:
                 return Claim(place, descriptor)
         if time.monotonic() >= ends_s:
             raise DistroMLError(_taken(uuids, timeout_s))
