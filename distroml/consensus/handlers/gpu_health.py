@@ -21,7 +21,7 @@ from distroml.consensus.handlers.change import (
     told,
 )
 from distroml.consensus.state import ClusterState
-from distroml.model import ASSIGNED, GONE, FailureKind
+from distroml.model import GONE, FailureKind
 from distroml.model.commands.gpu_health import Finding, ReportGpu, SettleGpuError
 from distroml.model.jobs.incidents import SuspectedGpu, would_strike
 from distroml.model.nodes.gpus import Gpu, GpuState
@@ -68,7 +68,8 @@ def _report(state: ClusterState, context: Context, command: ReportGpu) -> Change
     if finding is Finding.CLEARED:
         cleared = replace(gpu, state=GpuState.HEALTHY, reason=command.reason, job_id="")
         return _with_gpu(change, context, node, cleared)
-    job_id = gpu.job_id if gpu.state is GpuState.SUSPECT else _user_of(state, gpu)
+    user = state.gpus_used().get((node, gpu.uuid), "")
+    job_id = gpu.job_id if gpu.state is GpuState.SUSPECT else user
     # To keep a GPU in use that is not there would spare nothing.
     limit = "" if finding is Finding.LOST else _limit_reached(state, job_id, context.at)
     if not limit:
@@ -81,14 +82,6 @@ def _report(state: ClusterState, context: Context, command: ReportGpu) -> Change
         return change
     spared = replace(gpu, state=GpuState.HEALTHY, reason=reason, job_id="")
     return _with_gpu(change, context, node, spared)
-
-
-def _user_of(state: ClusterState, gpu: Gpu) -> str:
-    for job in state.active_jobs():
-        generations = (job.generation, job.outgoing) if job.status in ASSIGNED else ()
-        if any(one is not None and gpu.uuid in one.gpus for one in generations):
-            return job.job_id
-    return ""
 
 
 def _limit_reached(state: ClusterState, job_id: str, now: float) -> str:

@@ -37,8 +37,7 @@ def _is_kept(gpu: Gpu) -> bool:
 
 def _set_state(state: ClusterState, context: Context, command: SetGpuState) -> Change:
     node = _node(state, command.node)
-    gpu = next((one for one in node.gpus or () if one.uuid == command.uuid), None)
-    if gpu is None:
+    if (gpu := node.gpu(command.uuid)) is None:
         raise Refused("not-found", f"Node '{node.name}' has no GPU '{command.uuid}'.")
     changed = replace(
         gpu,

@@ -49,7 +49,11 @@ class Generation(Struct, frozen=True, gc=False, kw_only=True):
 
     def gpu_of(self, member: Member) -> str:
         """The UUID of the GPU of a rank or spare; empty if none is assigned."""
-        return self.gpus[member.rank] if member.rank < len(self.gpus) else ""
+        return self.gpu_of_rank(member.rank)
+
+    def gpu_of_rank(self, rank: int) -> str:
+        """The same by its number."""
+        return self.gpus[rank] if rank < len(self.gpus) else ""
 
     @property
     def gpus_of_ranks(self) -> tuple[str, ...]:

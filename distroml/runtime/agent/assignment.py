@@ -196,8 +196,7 @@ def next_join(job: Job, rank: int, process: Process | None = None) -> Join:
 
 def gpu_of_rank(job: Job, rank: int) -> str:
     """In the newest generation; empty if none is assigned."""
-    gpus = job.generation.gpus if job.generation else ()
-    return gpus[rank] if gpus else ""
+    return job.generation.gpu_of_rank(rank) if job.generation else ""
 
 
 def worker_plan(

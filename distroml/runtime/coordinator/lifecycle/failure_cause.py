@@ -310,7 +310,7 @@ def gpu_of(job: Job, rank: int, number: int) -> str:
     """The GPU of a rank in the generation ``number``, or else in the newest. It is the log's word, not the worker's."""
     outgoing = job.outgoing
     generation = outgoing if outgoing and outgoing.number == number else job.generation
-    return generation.gpus[rank] if generation and rank < len(generation.gpus) else ""
+    return generation.gpu_of_rank(rank) if generation else ""
 
 
 def _last_words(fact: WorkerFact) -> str:
