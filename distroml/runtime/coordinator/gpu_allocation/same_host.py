@@ -19,7 +19,7 @@ def divided(pools: Mapping[str, GpuPool], free_slots: Mapping[str, int]) -> dict
     listing: defaultdict[str, list[str]] = defaultdict(list)
     unusable = set()
     for node, pool in sorted(pools.items()):
-        for gpu in (one for one in pool.gpus if not one.missing):
+        for gpu in (one for one in pool.gpus if not one.missing or one.uuid in pool.busy):
             listing[gpu.uuid].append(node)
             if not gpu.is_usable:
                 unusable.add((node, gpu.uuid))

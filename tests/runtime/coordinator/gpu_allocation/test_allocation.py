@@ -262,6 +262,12 @@ def test_a_gpu_that_is_out_of_use_on_one_node_of_its_host_is_so_on_all():
     assert (scene.gpus("one"), list(why_waiting(scene))) == (["a0"], ["two"])
 
 
+def test_a_gpu_in_use_stays_with_its_node_although_that_cannot_confirm_it():
+    scene = GpuScene(a=devices("a", 1), b=devices("a", 1)).queue("one").settle()
+    scene.reported["a"] = {"ready": False}
+    assert list(why_waiting(scene.queue("two").settle())) == ["two"]
+
+
 def upgraded() -> GpuScene:
     """A job has claimed a2 and a0 before the three GPUs of its node became known."""
     scene = GpuScene(a=None).queue("old", 2).settle()
