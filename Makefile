@@ -3,7 +3,7 @@
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: always help venv demo docs test test-quick test-all test-slow test-deploy test-chaos deploy-tools check sim soak chaos golden fuzz format bench clean network-tools chromium etcd kubernetes-tools container-tools
+.PHONY: always help venv demo docs test test-quick test-all test-slow test-deploy test-chaos deploy-tools check sim soak chaos golden fuzz format bench clean network-tools chromium compiler etcd kubernetes-tools container-tools
 
 # pyenv builds Python without optimizations, which makes everything a fifth slower. The system's Python is then used in its
 # place, if that has the same version, can make environments, and has the headers that torch.compile needs.
@@ -53,7 +53,7 @@ docs: $(DOCS_STAMP) ## build the manual as a searchable site in build/docs; fail
 	@$(BIN)/python -m sphinx --quiet --fail-on-warning docs build/docs
 	@echo "Open build/docs/index.html"
 
-test: $(FRAMEWORKS_STAMP) network-tools chromium ## checks, the tests in process, and one real case of each matrix
+test: $(FRAMEWORKS_STAMP) network-tools chromium compiler ## checks, the tests in process, and one real case of each matrix
 	@$(MAKE) --no-print-directory --jobs=2 check test-quick
 
 test-quick: $(FRAMEWORKS_STAMP) ## the same without the checks
@@ -65,7 +65,7 @@ test-all: test etcd ## everything, each test once
 	@$(MAKE) --no-print-directory --jobs=2 --output-sync=target --keep-going test-slow test-deploy JOBS=$$(($(JOBS) > 1 ? $(JOBS) - 1 : 1))
 	@$(MAKE) --no-print-directory test-chaos
 
-test-slow: $(FRAMEWORKS_STAMP) network-tools chromium etcd ## the other cases with real processes, mutants and benchmarks
+test-slow: $(FRAMEWORKS_STAMP) network-tools chromium compiler etcd ## the other cases with real processes, mutants and benchmarks
 	@$(PYTEST) --tier=slow
 
 test-deploy: $(FRAMEWORKS_STAMP) deploy-tools ## the tests with containers, Kubernetes, Slurm, databases and trackers
@@ -132,6 +132,10 @@ network-tools:
 # Without it the tests of the dashboard are skipped.
 chromium:
 	$(call apt-install,chromium,command -v chromium || command -v chromium-browser)
+
+# For the stand-in for GPUs.
+compiler:
+	$(call apt-install,g++,command -v g++)
 
 # The peer of two benchmarks. As for nginx: where systemd runs, it would start as a service.
 etcd:
