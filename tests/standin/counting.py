@@ -26,9 +26,13 @@ if TYPE_CHECKING:
 VARIABLE = "STANDIN_COUNTING"
 WARM_UP_STEPS = 2
 """The first steps of a process make buffers, and agree on what later ones rely on."""
-NO_WAITS = ("nccl.py:_late_exchange (poll)", "sync.py:_seconds_between (poll)")
-"""The stand-in counts each query of an event. These hold up no step: one is of the thread that watches NCCL, the other is torch's
-check that timed events have ended, after the wait for them."""
+NO_WAITS = (
+    "nccl.py:_late_exchange (poll)",
+    "nccl.py:_make_room (poll)",
+    "sync.py:_seconds_between (poll)",
+)
+"""The stand-in counts each query of an event. These hold up no step: that of the thread that watches NCCL, the look at an old
+exchange (a wait for it is counted), and torch's check that timed events have ended, after the wait for them."""
 
 
 @dataclass

@@ -275,7 +275,7 @@ storage_use_count: Callable[[int], int] = _object(Part.TRAINING, "torch._C:_stor
 """Takes a ``storage_id``."""
 has_storage: Callable[[Tensor], bool] = _object(Part.SHARDING, "torch._C:_has_storage")
 swap_memory: Callable[[UntypedStorage, UntypedStorage], None] = _object(
-    Part.FSDP, "torch:UntypedStorage._swap_data_ptr_"
+    Part.TRAINING, "torch:UntypedStorage._swap_data_ptr_"
 )
 swap_contents: Callable[[Tensor, Tensor], None] = _object(
     Part.TRAINING, "torch._C:_swap_tensor_impl"
@@ -333,7 +333,7 @@ def saved_by(node: Node, name: str) -> Any:
 node_number: Callable[[Node], int] = methodcaller(_attribute(Part.FSDP, "Node._sequence_nr", _node))
 next_node_number: Callable[[], int] = _object(Part.FSDP, "torch.autograd:_get_sequence_nr")
 """That of the next node that this thread makes."""
-current_backward_id: Callable[[], int] = _object(Part.FSDP, "torch._C:_current_graph_task_id")
+current_backward_id: Callable[[], int] = _object(Part.TRAINING, "torch._C:_current_graph_task_id")
 """-1 unless this thread is within a backward pass."""
 after_backward: Callable[[Callable[[], None]], None] = _object(
     Part.CALLBACKS, "torch.autograd:Variable._execution_engine.queue_callback"

@@ -94,6 +94,10 @@ class Group(ABC):
             queued.synchronize()
         self.check()
 
+    def confirm_with(self, others: Sequence[int]) -> None:
+        """``RankGroup.confirm`` with those ranks that took part in an exchange. Only groups that can be aborted need it."""
+        self.check()
+
     def sub(self, ranks: Sequence[int], channel: str = "") -> Group:
         """The group of ``ranks``, numbered in that order. Only they call this, and none of them waits.
 

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import operator
 import zlib
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
 
 import torch
 from torch import Tensor
@@ -16,9 +17,10 @@ from torch import Tensor
 from distroml.errors import DistroMLError
 from distroml.runtime.training.communication.collectives import REDUCTIONS, TAGS, Group
 from distroml.runtime.training.communication.device import CPU
+from distroml.runtime.training.torch_compat import current_backward_id
 
 CALL_BYTES = 256
-"""Size of the text that describes a call: a checksum, then as much as fits."""
+"""Size of the text that describes a call: a checksum, then as much as fits. One more byte says whether it is within backward."""
 
 
 class Communicator:
@@ -49,7 +51,8 @@ class Communicator:
         """Overwrite ``values`` with their sum, mean, product, min or max over all ranks, and return them."""
         own = self._copy("all_reduce", values)
         _check_op("all_reduce", op, own)
-        self._meet(f"all_reduce({_describe(own)}, op={op})", own).all_reduce_in_order(own, op)
+        with self._collective(f"all_reduce({_describe(own)}, op={op})", own) as group:
+            group.all_reduce_in_order(own, op)
         return _overwrite(values, own)
 
     def all_gather(self, values: Sequence[float]) -> list[list[float]]:
@@ -59,8 +62,8 @@ class Communicator:
     def all_gather_tensor(self, values: Tensor) -> Tensor:
         """The ``values`` of all ranks, in one tensor of shape [world_size, *values.shape]."""
         own = self._copy("all_gather_tensor", values)
-        group = self._meet(f"all_gather_tensor({_describe(own)})", own)
-        return group.all_gather(own).to(values.device)
+        with self._collective(f"all_gather_tensor({_describe(own)})", own) as group:
+            return group.all_gather(own).to(values.device)
 
     def reduce_scatter(self, values: Tensor, op: str = "sum") -> Tensor:
         """This rank's rows of what ``all_reduce`` would give, cut as by ``tensor_split(world_size)``."""
@@ -68,13 +71,14 @@ class Communicator:
         _check_op("reduce_scatter", op, own)
         if own.dim() == 0:
             raise DistroMLError("reduce_scatter cannot cut one number into rows; use all_reduce.")
-        group = self._meet(f"reduce_scatter({_describe(own)}, op={op})", own)
-        return group.reduce_scatter(own.tensor_split(self.world_size), op).to(values.device)
+        with self._collective(f"reduce_scatter({_describe(own)}, op={op})", own) as group:
+            return group.reduce_scatter(own.tensor_split(self.world_size), op).to(values.device)
 
     def broadcast(self, values: Tensor, source: int = 0) -> Tensor:
         """Overwrite ``values`` with those of rank ``source``, and return them."""
         own, source = self._copy("broadcast", values), self._rank("broadcast", source)
-        self._meet(f"broadcast({_describe(own)}, source={source})", own).broadcast(own, source)
+        with self._collective(f"broadcast({_describe(own)}, source={source})", own) as group:
+            group.broadcast(own, source)
         return _overwrite(values, own)
 
     # --- messages ----------------------------------------------------------------------------------------------
@@ -106,12 +110,15 @@ class Communicator:
             other = to if source == self.rank else source
             message = f"a message from {source} to {to} ({_describe(sent)}, tag={tag})"
             calls[other] = f"{calls[other]} and {message}" if other in calls else message
-        self._compare(calls)
-        self._group.on(sent.device).transfer(
-            [(sent, to) for source, to in pairs if source == self.rank],
-            [(came, source) for source, to in pairs if to == self.rank],
-            TAGS,
-        )
+        in_backward = self._compare(calls)
+        for kind in sorted({*in_backward.values()}):  # all ranks take the two kinds in this order
+            others = {rank for rank in calls if in_backward[rank] == kind}
+            self._line(sent, in_backward=kind).transfer(
+                [(sent, to) for _, to in pairs if to in others],
+                [(came, source) for source, _ in pairs if source in others],
+                TAGS,
+            )
+        self._confirm(calls, sent)
 
     # --- checks ------------------------------------------------------------------------------------------------
 
@@ -151,26 +158,50 @@ class Communicator:
             raise DistroMLError(f"{call} needs another rank; rank {rank} would wait for itself.")
         return self._rank(call, rank)
 
-    def _meet(self, call: str, values: Tensor) -> Group:
-        """The group for ``values``, once all ranks are known to be in the same collective."""
-        self._compare({rank: call for rank in range(self.world_size) if rank != self.rank})
-        return self._group.on(values.device)
+    @contextmanager
+    def _collective(self, call: str, values: Tensor) -> Iterator[Group]:
+        """The group for ``values``, once all ranks are known to be in the same collective; its result is confirmed."""
+        calls = {rank: call for rank in range(self.world_size) if rank != self.rank}
+        yield self._line(values, in_backward=any(self._compare(calls).values()))
+        self._confirm(calls, values)
 
-    def _compare(self, calls: dict[int, str]) -> None:
-        """Check that each of these ranks describes its call as this one does."""
+    def _line(self, values: Tensor, *, in_backward: bool) -> Group:
+        """During backward another thread exchanges gradients, and the ranks would not agree on who is first.
+
+        A channel needs no such order; for GPUs it goes through the host.
+        """
+        group = self._group.sub(range(self.world_size), "backward") if in_backward else self._group
+        return group.on(values.device)
+
+    def _confirm(self, others: Iterable[int], values: Tensor) -> None:
+        if not values.is_cpu:
+            ranks = self._group.ranks
+            self._world.confirm_with([ranks[rank] for rank in others])
+
+    def _compare(self, calls: dict[int, str]) -> dict[int, bool]:
+        """Check that each of these ranks describes its call as this one does.
+
+        Returns:
+            For each of them, whether it or this rank is within a backward pass.
+        """
+        in_backward = current_backward_id() != -1
         ranks, world = self._group.ranks, self._world
         among = "" if self._group is world else f" in subgroup {list(ranks)}"
-        told = [(_encode(call + among), ranks[rank]) for rank, call in calls.items()]
+        told = [(_encode(call + among, in_backward), ranks[rank]) for rank, call in calls.items()]
         heard = [(torch.empty_like(text), rank) for text, rank in told]
         world.sub(world.ranks, "calls").transfer(told, heard)
         for (own, rank), (theirs, _) in zip(told, heard, strict=True):
-            if not torch.equal(own, theirs):
+            if not torch.equal(own[:CALL_BYTES], theirs[:CALL_BYTES]):
                 # In rank order: the error is then the same whichever of the two reports it.
                 both = sorted([(world.rank, _decode(own)), (rank, _decode(theirs))])
                 raise DistroMLError(
                     f"The calls do not match: {', but '.join(f'rank {r} is at {at}' for r, at in both)}. Make "
                     "the same collectives in the same order, and answer send with recv, or use send_recv."
                 )
+        return {
+            rank: in_backward or bool(theirs[CALL_BYTES])
+            for rank, (theirs, _) in zip(calls, heard, strict=True)
+        }
 
 
 class _Subgroup(Communicator):
@@ -206,10 +237,12 @@ def _describe(values: Tensor) -> str:
     return f"{str(values.dtype).removeprefix('torch.')}{list(values.shape)} on {values.device.type}"
 
 
-def _encode(call: str) -> Tensor:
+def _encode(call: str, in_backward: bool) -> Tensor:
     data = f"{zlib.crc32(call.encode()):08x} {call}".encode()
-    return torch.frombuffer(bytearray(data[:CALL_BYTES].ljust(CALL_BYTES)), dtype=torch.uint8)
+    text = bytearray(data[:CALL_BYTES].ljust(CALL_BYTES))
+    text.append(in_backward)
+    return torch.frombuffer(text, dtype=torch.uint8)
 
 
 def _decode(text: Tensor) -> str:
-    return bytes(text.tolist()).decode(errors="replace").partition(" ")[2].rstrip()
+    return bytes(text[:CALL_BYTES].tolist()).decode(errors="replace").partition(" ")[2].rstrip()

@@ -20,6 +20,7 @@ from distroml.runtime.training.communication.backends import nccl
 from distroml.runtime.training.gradients import buckets
 from distroml.runtime.training.gradients.reduction import OrderedSum
 from tests.runtime.script.elastic.scripts import STEPS, passing, rank_now, springs
+from tests.standin.counting import NO_WAITS
 
 WIDTH = 256
 
@@ -111,9 +112,8 @@ def measured(options: str = "{}") -> Any:
     else:
         steps = distroml.elastic(model, optimizer, save_every=100, **json.loads(options)).steps(12)
     for step in steps:
-        # Without those of the thread that watches for NCCL's errors, which hold up nothing.
         waits = dict(torch.standin.waits).items()
-        seen["waits"] = {caller: count for caller, count in waits if "_late_exchange" not in caller}
+        seen["waits"] = {caller: count for caller, count in waits if caller not in NO_WAITS}
         torch.standin.count_waits()
         sums.clear()
         optimizer.zero_grad()

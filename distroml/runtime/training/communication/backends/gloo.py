@@ -206,6 +206,11 @@ class RankGroup(Group):
         if self.device_group is not None:
             self.barrier()
 
+    def confirm_with(self, others: Sequence[int]) -> None:
+        told = [(torch.zeros(1, device="cpu"), rank) for rank in others]
+        heard = [(torch.empty_like(token), rank) for token, rank in told]
+        self.sub(self.ranks, "confirmations").transfer(told, heard)
+
     @property
     def blocked_since_s(self) -> float | None:
         """Since when (monotonic) this rank waits for others, if it does."""

@@ -38,8 +38,9 @@ WATCH_S = 0.05
 DRAIN_POLL_S = 0.001
 LATE_S = 0.25
 """An exchange that was launched this long ago and has not ended is waiting for another rank, if it has begun."""
-MAX_REMEMBERED = 4096
-"""Exchanges that are remembered as under way; a device's own queue is shorter."""
+MAX_UNDER_WAY = 64
+"""Exchanges that the host may be ahead of its GPU: enough to keep that busy, and with their events and sums fewer than the
+about 1,024 launches that CUDA queues. Torch records events with the GIL held, so a full queue would stop the abort too."""
 CALL_TIMEOUT_S = 1.0
 """How long an abort lets a call into NCCL finish, whose communicator it is about to free."""
 
@@ -74,7 +75,7 @@ class DeviceGroup(Group):
         self.rank, self.world_size, self.host = group.rank, group.world_size, group.host
         self._handle: c10d.ProcessGroup | None = None
         self._calling = threading.Lock()
-        self._under_way: deque[_Exchange] = deque(maxlen=MAX_REMEMBERED)
+        self._under_way: deque[_Exchange] = deque(maxlen=MAX_UNDER_WAY)
         self._is_watched = self._is_open = False
         self._over, self._drained = threading.Event(), threading.Event()
 
@@ -159,11 +160,11 @@ class DeviceGroup(Group):
 
     def _late_exchange(self) -> _Exchange | None:
         """The one in which the GPU waits for other ranks. One that has not begun waits for this rank's own kernels."""
-        while self._under_way and time.monotonic() - self._under_way[0].launched_s >= LATE_S:
-            oldest = self._under_way[0]
-            if not oldest.ended.query():
-                return oldest if oldest.began.query() else None
-            self._under_way.popleft()
+        for one in self._under_way.copy():
+            if time.monotonic() - one.launched_s < LATE_S:
+                break
+            if not one.ended.query():
+                return one if one.began.query() else None
         return None
 
     def _abort(self) -> None:
@@ -195,6 +196,7 @@ class DeviceGroup(Group):
     @contextmanager
     def _launching(self, operation: str) -> Iterator[None]:
         """Around calls into NCCL, which is not made for two threads at once."""
+        self._make_room()  # not under the lock, which an abort wants
         with self._calling:
             self.check()
             try:
@@ -204,6 +206,11 @@ class DeviceGroup(Group):
                     self._under_way.append(_Exchange(time.monotonic(), began, ended))
             except RuntimeError as error:
                 raise self._group.break_off(operation, str(error)) from error
+
+    def _make_room(self) -> None:
+        """The next exchange takes the place of the oldest, which must have ended."""
+        if len(self._under_way) == MAX_UNDER_WAY and not (end := self._under_way[0].ended).query():
+            self.wait_for(end)
 
     def _mark(self) -> torch.Event | None:
         return None if self._device == CPU else torch.accelerator.current_stream().record_event()

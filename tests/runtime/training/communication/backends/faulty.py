@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 import threading
 from pathlib import Path
@@ -28,6 +29,28 @@ class Cutting(BuiltinAdapter):
         if "CUT" in os.environ and _seats[-1] == (1, 0) and state.step == 2:
             Path(os.environ["STANDIN_HOST"], "fault-link-fails").touch()
         return super().train_step(state, batch, dist)
+
+
+class CuttingOwnCall(BuiltinAdapter):
+    """As ``Cutting``, in a collective of the adapter's own."""
+
+    def set_up(self, dist: Dist) -> None:
+        if "CUT" in os.environ and (dist.group.generation, dist.rank) == (1, 0):
+            Path(os.environ["STANDIN_HOST"], "fault-link-fails").touch()
+        assert dist.all_reduce(torch.ones(1, device=self.device)).item() == dist.world_size
+
+
+class Hasty(BuiltinAdapter):
+    """Rank 0 launches exchanges without end, to which rank 1 never comes."""
+
+    def set_up(self, dist: Dist) -> None:
+        if dist.rank == 1:
+            threading.Event().wait()
+        for count in itertools.count(1):
+            dist._group.on(self.device).all_reduce(torch.empty(1, device=self.device))
+            assert count <= nccl.MAX_UNDER_WAY
+            if count == nccl.MAX_UNDER_WAY:
+                print("is far ahead", flush=True)
 
 
 class Stuck(BuiltinAdapter):

@@ -69,11 +69,19 @@ def test_an_error_of_the_link_ends_the_generation_and_no_rank(
     go_on(gpu_agent, spec, list(ranks))
 
 
-@pytest.mark.parametrize("strategy", ["data_parallel", "zero", "local_sgd"])
+@pytest.mark.parametrize(
+    ("strategy", "adapter"),
+    [
+        ("data_parallel", "Cutting"),
+        ("zero", "Cutting"),
+        ("local_sgd", "Cutting"),
+        ("data_parallel", "CuttingOwnCall"),
+    ],
+)
 def test_the_garbage_that_an_aborted_rank_passes_on_gets_into_no_state(
-    gpu_agent: AgentStub, strategy: str
+    gpu_agent: AgentStub, strategy: str, adapter: str
 ) -> None:
-    entrypoint = "tests.runtime.training.communication.backends.faulty:Cutting"
+    entrypoint = f"tests.runtime.training.communication.backends.faulty:{adapter}"
     spec = job(strategy, 2, resources=GPUS, entrypoint=entrypoint)
     with mock.patch.object(gpu_agent, "env", {"CUT": "1"}):
         ranks = start(gpu_agent, spec)
@@ -86,6 +94,18 @@ def test_the_garbage_that_an_aborted_rank_passes_on_gets_into_no_state(
     gpu_agent.abort(ranks, 1)
     reasons_of(gpu_agent, ranks)
     go_on(gpu_agent, spec, list(ranks))
+
+
+def test_a_host_gets_only_so_far_ahead_of_a_stuck_exchange(gpu_agent: AgentStub) -> None:
+    entrypoint = "tests.runtime.training.communication.backends.faulty:Hasty"
+    hasty, idler = start(gpu_agent, job(workers=2, resources=GPUS, entrypoint=entrypoint))
+    gpu_agent.pump(lambda: bool(hasty.phases), "rank 0 to begin")
+    gpu_agent.wait_for_log(hasty, "is far ahead")
+    gpu_agent.pump(lambda: hasty.waiting_s > 0, "rank 0 to say that it waits")
+    gpu_agent.kill(idler)
+    gpu_agent.abort([hasty], 1)
+    reasons_of(gpu_agent, [hasty])
+    gpu_agent.kill(hasty)
 
 
 def stuck_in_a_read(agent: AgentStub) -> list[StubWorker]:
