@@ -15,7 +15,7 @@ from torch import Tensor, nn
 from distroml.runtime.script.elastic.gradients import OCCASION, GradientMean, Places
 from distroml.runtime.script.elastic.peers import gather
 from distroml.runtime.training.communication.backends.gloo import RankGroup
-from distroml.runtime.training.communication.device import Stream
+from distroml.runtime.training.communication.device import Stream, allocate
 from distroml.runtime.training.gradients.buckets import Bucket
 from distroml.runtime.training.gradients.compression.feedback import ErrorFeedback
 from distroml.runtime.training.torch_compat import version_of
@@ -110,7 +110,7 @@ class DeviceMean(GradientMean):
 
     def _reduce(self, bucket: Bucket, places: Places) -> None:
         if not (memory := bucket.rows.untyped_storage()).nbytes():
-            memory.resize_(bucket.rows.nbytes)
+            allocate(memory, bucket.rows.nbytes)
             bucket.rows.zero_()
         self._fill(bucket, places)
         self._sent |= {one: _version(one) for one in places.values()}

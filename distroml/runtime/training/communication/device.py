@@ -21,6 +21,7 @@ from torch.overrides import TorchFunctionMode
 from distroml.errors import DistroMLError, InvalidSpec
 from distroml.runtime.accelerators.locks import claim, lock_directory
 from distroml.runtime.accelerators.vendors import Vendor, vendor_of
+from distroml.runtime.training import torch_compat
 
 CPU = torch.device("cpu")
 NCCL = "nccl"
@@ -90,6 +91,19 @@ def gpu_model(device: torch.device) -> str:
 
 def _uuid(device: torch.device) -> str:
     return str(torch.get_device_module(device).get_device_properties(device).uuid)
+
+
+def allocate(empty: torch.UntypedStorage, size_bytes: int) -> None:
+    """Give memory to a storage that has none.
+
+    ``resize_`` holds the GIL. A GPU's allocator that is short of memory waits for the device, so behind the exchange with a
+    lost rank it would keep the abort from running.
+    """
+    if empty.device.type == "cpu":
+        empty.resize_(size_bytes)
+    else:
+        memory = torch.empty(size_bytes, dtype=torch.uint8, device=empty.device)
+        torch_compat.swap_memory(empty, memory.untyped_storage())
 
 
 def moved(batch: Any, device: torch.device) -> Any:

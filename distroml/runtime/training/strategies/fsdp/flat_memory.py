@@ -13,6 +13,7 @@ import torch
 from torch import Tensor, UntypedStorage
 
 from distroml.runtime.training import torch_compat
+from distroml.runtime.training.communication.device import allocate
 
 ALIGNMENT_BYTES = 512
 """As torch's allocators place tensors: kernels may add up in another order at other addresses."""
@@ -37,7 +38,7 @@ class Pool:
             torch_compat.swap_memory(empty, self._spares.pop())
         if empty.nbytes() < size_bytes:
             empty.resize_(0)  # so that nothing is copied
-            empty.resize_(size_bytes)
+            allocate(empty, size_bytes)
 
     def take_back(self, storage: UntypedStorage) -> None:
         """Leave a storage without memory."""
