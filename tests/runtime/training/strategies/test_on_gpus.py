@@ -12,7 +12,9 @@ from distroml.spec import JobSpec
 from tests.runtime.training.strategies import gpu_adapters, test_fsdp, test_pipeline
 from tests.runtime.training.strategies.harness import Kill, RankFailed, job, play, undisturbed
 from tests.runtime.worker.agent_stub import AgentStub
+from tests.standin import Host
 from tests.standin.counting import counted
+from tests.standin.running import run_on
 
 pytestmark = pytest.mark.slow
 
@@ -192,3 +194,7 @@ def test_an_error_that_garbage_causes_fails_no_survivor(gpu_agent: AgentStub) ->
     kills = [Kill(rank, step=1 + 2 * rank, exchange=2) for rank in range(3)]
     played = play(gpu_agent, on_gpus("fsdp", 3, **own("Wary", steps=8)), *kills)
     assert not any(played.steps_lost)
+
+
+def test_an_aborted_message_between_stages_leaves_no_wrong_index(tmp_path: Path) -> None:
+    assert "all hold" in run_on(Host(tmp_path, 1), "tests.runtime.training.strategies.on_one_gpu")

@@ -2,7 +2,7 @@
 
 A message to oneself is packed like any other, so a stage computes the same wherever its neighbours are.
 
-Tensors on GPUs can go from GPU to GPU. NCCL has no tags, and a message that waits for its other end holds up all behind it. So
+Floating-point tensors on GPUs can go from GPU to GPU. NCCL has no tags, and a message that waits for its other end holds up all behind it. So
 only what describes them is sent at once. They follow in ``deliver``, which both ends call at the same point among all their
 exchanges.
 """
@@ -62,7 +62,7 @@ class Mailbox:
     def hand_over(
         self, subject: Subject, value: Any, to: Iterable[int], due: float = math.inf
     ) -> None:
-        """As ``send``, but tensors on a GPU stay off the host. It can be taken after the next ``deliver``."""
+        """As ``send``, but floating-point tensors on a GPU stay off the host. It can be taken after the next ``deliver``."""
         self._send(subject, pack(value, self._gpu), to, due)
 
     def deliver(self, turn: int, routes: Collection[tuple[int, int]]) -> None:

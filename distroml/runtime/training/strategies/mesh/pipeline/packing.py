@@ -35,6 +35,7 @@ class Form(msgspec.Struct, array_like=True):
     strides: tuple[int, ...]
     is_on_host: bool
     requires_grad: bool
+    stays_on_gpu: bool
 
 
 class Outline(msgspec.Struct, array_like=True):
@@ -43,7 +44,7 @@ class Outline(msgspec.Struct, array_like=True):
     structure: Any
     forms: dict[str, Form]
     gpu_bytes: int = 0
-    """How many bytes have stayed on a GPU. If any have, they are those of all tensors that are not ``is_on_host``."""
+    """How many bytes have stayed on a GPU."""
 
 
 class Packed(NamedTuple):
@@ -58,15 +59,19 @@ def pack(value: Any, gpu: torch.device | None = None) -> Packed:
     """A copy of ``value``, with the bytes of all its tensors in one on the host.
 
     Args:
-        gpu: where those of tensors that are not on the host stay instead.
+        gpu: where its floating-point and complex tensors stay instead. Not its others: a stage computes on what an aborted
+            exchange has left, and a wrong index fails an assertion on the GPU, which that process cannot use again.
     """
     structure, tensors = flatten(value)
     forms, sizes_bytes = {}, {True: 0, False: 0}
     for name, one in tensors.items():
         dtype = str(one.dtype).removeprefix("torch.")
-        stays = gpu is not None and not one.is_cpu
+        is_inexact = one.is_floating_point() or one.is_complex()
+        stays = gpu is not None and not one.is_cpu and is_inexact and one.numel() > 0
         at, strides = sizes_bytes[stays], kept_strides(one)
-        forms[name] = Form(at, dtype, tuple(one.shape), strides, one.is_cpu, one.requires_grad)
+        forms[name] = Form(
+            at, dtype, tuple(one.shape), strides, one.is_cpu, one.requires_grad, stays
+        )
         sizes_bytes[stays] += -(-one.nbytes // ALIGNMENT) * ALIGNMENT
     gpu_bytes = sizes_bytes[True]
     packed = Packed(
@@ -92,7 +97,7 @@ def unpack(packed: Packed, device: torch.device) -> Any:
 
 
 def _within(packed: Packed, form: Form) -> Tensor:
-    data = packed.on_host if form.is_on_host or packed.on_gpu is None else packed.on_gpu
+    data = packed.on_gpu if form.stays_on_gpu and packed.on_gpu is not None else packed.on_host
     elements = data[form.at :].view(getattr(torch, form.dtype))
     return elements[: torch.Size(form.shape).numel()].view(form.shape)
 
