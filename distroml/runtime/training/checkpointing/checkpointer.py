@@ -102,8 +102,8 @@ class Checkpointer:
         """Save for this rank of this generation from now on; a save in progress is finished as it was begun."""
         spec = self._plan.spec
         if self._identity is not None and self._identity.world_size != join.world_size:
-            self._writer.drop_buffer()  # its share and its memory are others now
-            self._pinned.close()
+            # Its share and its memory are others now. Pinned blocks stay in use: torch would keep them anyway.
+            self._writer.drop_buffer()
             self._room_bytes = None
         self._identity = ShardIdentity(
             job_id=self._plan.job_id,
