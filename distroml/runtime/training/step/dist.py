@@ -420,6 +420,8 @@ class Dist(Exchanges):
         call = max(0, step.calls - 1)
         if self._weights.needs_unit(call):
             self._agree_on_unit(share)
+        if isinstance(share.is_void, Tensor) and self._sync is None and self._scale is not None:
+            return self._backward_unless_void(loss, share)
         if isinstance(share.is_void, Tensor) and not self._has_parts:
             self._read_back()  # as in a plain loop, such a batch then has no gradients at all
             share = QueuedShare.of(share.read())
@@ -452,6 +454,14 @@ class Dist(Exchanges):
         self._read_back()
         packed, alone = self._notes.packed, self.shards.count == 1
         return packed if alone else self._notes.by_shard(self._group.all_gather(packed))
+
+    def _backward_unless_void(self, loss: Tensor | None, share: QueuedShare) -> Tensor:
+        """Without a wait before it: under a loss scale any backward pass may give NaN, and be dropped afterwards."""
+        rows = self._backward_alone(loss)
+        if share.read().is_void:
+            for parameter in self._trained.all:
+                parameter.grad = None
+        return rows
 
     def _weighted(self, loss: Tensor, share: QueuedShare, call: int) -> Tensor:
         if not self._has_parts:

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import os
 import signal
+import threading
 from typing import Any
+from unittest.mock import patch
 
 import torch
 from torch import Tensor, nn
@@ -12,11 +14,13 @@ from torch.nn import functional
 
 from distroml.runtime.training.adapter.base import FrameworkAdapter
 from distroml.runtime.training.adapter.builtin.adapter import BuiltinAdapter
+from distroml.runtime.training.communication.backends.nccl import DeviceGroup
 from distroml.runtime.training.gradients import buckets
 
 IGNORED = -100
 BUCKET_BYTES = 300 * 1024
 GARBAGE_STEP = 3
+TIMEOUT_S = 30
 
 
 class Counting(nn.Module):
@@ -70,9 +74,47 @@ class Masked(FrameworkAdapter):
         return state, {"loss": loss, "least": outputs.min(), "mean": outputs.mean()}
 
 
+class SometimesEmpty(Masked):
+    """Each other batch has no target, and must leave neither gradients nor a smaller loss scale."""
+
+    def train_step(self, state: Any, batch: Any, dist: Any) -> Any:
+        is_empty, scale = state.step % 2 == 1, state.loss_scale.scale
+        targets = torch.full_like(batch[1], IGNORED if is_empty else 0)
+        result = super().train_step(state, (batch[0], targets), dist)
+        if is_empty:
+            assert all(one.grad is None for one in state.model.parameters())
+            assert state.loss_scale.scale == scale
+        return result
+
+
 class SmallBuckets(BuiltinAdapter):
     def set_up(self, dist: Any) -> None:
         buckets.BUCKET_BYTES = buckets.FIRST_BUCKET_BYTES = BUCKET_BYTES
+
+
+class TalkingInBackward(SmallBuckets):
+    """Calls ``dist`` late in backward: on rank 0 before the first bucket is launched, on rank 1 after it."""
+
+    def train_step(self, state: Any, batch: Any, dist: Any) -> Any:
+        if dist.step == 0:  # its buckets wait for the end of backward
+            return super().train_step(state, batch, dist)
+        launched, has_talked, put = threading.Event(), threading.Event(), DeviceGroup._put
+
+        def in_order(*arguments: Any) -> None:
+            assert dist.rank == 1 or has_talked.wait(TIMEOUT_S)
+            put(*arguments)
+            launched.set()
+
+        def talk(gradient: Tensor) -> None:
+            assert dist.rank == 0 or launched.wait(TIMEOUT_S)
+            own, other = gradient.new_full((1,), dist.rank + 1), 1 - dist.rank
+            assert dist.send_recv(own, other, other).item() == other + 1
+            assert dist.all_reduce(own).item() == 3
+            has_talked.set()
+
+        first = next(state.model.parameters())
+        with first.register_hook(talk), patch.object(DeviceGroup, "_put", in_order):
+            return super().train_step(state, batch, dist)
 
 
 class OnHosts(SmallBuckets):

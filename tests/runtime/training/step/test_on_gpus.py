@@ -41,6 +41,7 @@ CASES: dict[str, tuple[int, str, dict[str, Any]]] = {
     "transformer-bf16": (2, "ab", {"precision": "bf16", **MODELS["transformer"], **IN_PARTS}),
     "batch-norm-alone": (1, "a", NORMALIZED | IN_PARTS),
     "batch-norm-three-shards": (3, "ab", NORMALIZED | IN_PARTS),
+    "masked-alone-fp16": (1, "a", MASKED | {"precision": "fp16"}),
     "masked-four-shards": (4, "ab", MASKED | IN_PARTS),
 }
 """Logical shards, the nodes of the ranks, and further fields."""
@@ -56,6 +57,23 @@ def test_the_host_waits_at_most_twice_in_a_step(gpu_agent: AgentStub, case: str)
     if "precision" not in fields:  # each kind of device has its own rules of autocast
         on_cpu = job(workers=shards, resources={"min_workers": 1}, **fields)
         assert counts.digest == play(gpu_agent, on_cpu, nodes=nodes).digest
+
+
+def test_a_batch_without_targets_is_no_overflow(gpu_agent: AgentStub) -> None:
+    entrypoint = f"{device_adapters.__name__}:SometimesEmpty"
+    play(gpu_agent, job(workers=1, resources=GPUS, entrypoint=entrypoint, precision="fp16"))
+
+
+def test_error_feedback_waits_once_for_all_parameters(gpu_agent: AgentStub) -> None:
+    compression = {"enabled": True, "method": "topk"}
+    counts = counted(gpu_agent, job(workers=2, resources=GPUS, compression=compression, **WIDE))
+    assert counts.most_waits <= MAX_WAITS, counts.callers
+
+
+def test_calls_of_dist_within_backward_do_not_mix_with_buckets(gpu_agent: AgentStub) -> None:
+    entrypoint = f"{device_adapters.__name__}:TalkingInBackward"
+    played = play(gpu_agent, job(workers=2, resources=GPUS, entrypoint=entrypoint, **WIDE))
+    assert played.digest == play(gpu_agent, job(workers=2, entrypoint=BUILTIN, **WIDE)).digest
 
 
 def test_batches_and_the_weights_of_losses_need_no_wait(tmp_path: Path) -> None:

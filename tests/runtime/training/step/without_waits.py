@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections import UserDict
+from collections.abc import Callable
+from functools import partial
 from itertools import product
 
 import torch
@@ -15,8 +17,8 @@ from distroml.runtime.training.step.weighting.queued import queue_share
 from distroml.runtime.training.step.weighting.shares import share_of
 from tests.runtime.training.step.weighting import test_losses as losses
 
-READ_AT_ONCE = {"weighted by hand"}
-"""Its factor is a tensor of the device."""
+READ_AT_ONCE = {"factor of one term"}
+"""Whether that term counts depends on a tensor of the device."""
 
 
 class Encoding(UserDict[str, Tensor]):
@@ -50,6 +52,10 @@ def _batches(gpu: torch.device) -> None:
         assert one.tolist() == values.tolist()
 
 
+def _times(loss_of: Callable[..., Tensor], factor: Tensor, *arguments: Tensor) -> Tensor:
+    return loss_of(*arguments) * factor
+
+
 def _shares(gpu: torch.device) -> None:
     for name in ("WEIGHT", "CLASSES", "FULL"):
         on_host = getattr(losses, name)
@@ -58,8 +64,13 @@ def _shares(gpu: torch.device) -> None:
         "clamped count": lambda x, y: losses.each(x, y).sum() / (y >= 0).sum().clamp(min=1),
         "zero with targets": lambda x, y: (x - 100).relu().sum() / (y >= 0).sum().clamp(max=1),
     }
+    factored = {
+        f"{name} times {factor}": partial(_times, loss_of, torch.tensor(factor).to(gpu))
+        for (name, loss_of), factor in product((losses.ONE_MEAN | guarded).items(), [0.0, -3.0])
+    }
+    factored["factor of one term"] = lambda x, y: x.mean() + x.sum() * (y >= 0).sum()
     counts = [lambda y: None, lambda y: (y >= 0).sum(), lambda y: int((y >= 0).sum())]
-    named = losses.ONE_MEAN | losses.UNCLEAR | guarded
+    named = losses.ONE_MEAN | losses.UNCLEAR | guarded | factored
     cases = [*product(named, counts[:1]), *product(["sum by count"], counts[1:])]
     for (name, count_of), (begin, end) in product(cases, [(0, 2), (2, 4), (1, 2), (2, 3)]):
         batch = losses.PADDED[begin:end]

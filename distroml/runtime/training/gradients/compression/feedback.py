@@ -12,6 +12,7 @@ from contextlib import contextmanager
 import torch
 from torch import Tensor
 
+from distroml.runtime.training.communication.staging import on_host
 from distroml.runtime.training.gradients.compression.codec import Summand
 from distroml.runtime.training.state.train_state import StateBlob
 
@@ -73,7 +74,7 @@ class ErrorFeedback:
         """
         proposed, self._proposed = self._proposed, {}
         used = {name: total for name, total in sums.items() if total is not None}
-        if proposed and all(map(_is_finite, used.values())):
+        if proposed and all(on_host([_is_finite(one) for one in used.values()])):
             for name in used:
                 self._tensors |= proposed.get(name, {})
 
@@ -91,8 +92,8 @@ class ErrorFeedback:
         self._proposed = {}
 
 
-def _is_finite(gradient: Tensor) -> bool:
+def _is_finite(gradient: Tensor) -> Tensor:
     values = gradient.coalesce().values() if gradient.is_sparse else gradient
     if values.is_floating_point() and values.numel():
         values = torch.stack(tuple(values.aminmax()))  # one pass, and no tensor of flags
-    return bool(values.isfinite().all())
+    return values.isfinite().all()

@@ -55,17 +55,21 @@ def queue_share(
     value = loss.detach().reshape(())
     if count is not None:
         return _declared(count, value, samples, readback)
-    terms = queued_terms_of(loss, samples)
-    fields = tensors_in(terms or [])
+    factors: list[Tensor] = []
+    terms = queued_terms_of(loss, samples, factors)
+    fields = [*factors, *tensors_in(terms or [])]
     if terms is not None and not fields and not any(_may_be_empty(one) for one in terms):
         return QueuedShare.of(share_by_terms(terms, 1.0, samples, batch))  # whatever the value
-    on_host = readback.request([value, *fields])
+    loss_on_host, *on_host = readback.request([value, *fields])
 
     def read() -> Share:
-        known = terms and with_values(terms, on_host[1:])
-        return share_by_terms(known, float(on_host[0]), samples, batch)
+        known = terms and with_values(terms, on_host[len(factors) :])
+        has_terms = all(on_host[: len(factors)])
+        return share_by_terms(known if has_terms else None, float(loss_on_host), samples, batch)
 
     counted = _counted(terms or [], value, samples)
+    for factor in factors:
+        counted = torch.where(factor.reshape(()) == 0, _counted([], value, samples), counted)
     is_safe = not terms or has_safe_gradients(terms)
     return QueuedShare(counted, False if is_safe else (counted == 0) & ~value.isfinite(), read)
 

@@ -50,7 +50,7 @@ class Kind(IntEnum):
 
 
 class Term(NamedTuple):
-    """In those of ``queued_terms_of``, ``counted`` and ``is_masked_out`` may be tensors of an accelerator."""
+    """In those of ``queued_terms_of``, ``counted``, ``factor`` and ``is_masked_out`` may be tensors of an accelerator."""
 
     kind: Kind
     counted: float = 1.0
@@ -95,16 +95,22 @@ def with_values(terms: Sequence[Term], copies: Sequence[Tensor]) -> list[Term]:
     ]
 
 
-def queued_terms_of(loss: Tensor, samples: int) -> list[Term] | None:
-    """``terms_of`` with counts left on the accelerator. A factor there is read: if it is zero, there is no term."""
+def queued_terms_of(
+    loss: Tensor, samples: int, factors: list[Tensor] | None = None
+) -> list[Term] | None:
+    """``terms_of`` with counts left on the accelerator. A factor there is read: if it is zero, there is no term.
+
+    Args:
+        factors: gets those of the whole loss instead, unread. If one of them is zero, the right result is None.
+    """
     root = loss.grad_fn
     if root is not None and _is_loss(root) and not _is_of_one_sample(root, samples):
         return [_single_term(root, _Scaling())]  # the usual case, in each step
-    found = list(_walk(root, samples)) if root else []
+    found = list(_walk(root, samples, factors)) if root else []
     return [term for term in found if term is not None] if found else None
 
 
-def _walk(root: Node, samples: int) -> Iterator[Term | None]:
+def _walk(root: Node, samples: int, factors: list[Tensor] | None) -> Iterator[Term | None]:
     """None stands for a penalty on the parameters, which is the same for each part however that is weighted."""
     waiting = [(root, _Scaling())]
     seen = set()
@@ -114,6 +120,12 @@ def _walk(root: Node, samples: int) -> Iterator[Term | None]:
             continue
         seen.add(node)
         name, inputs = _name(node), _inputs(node)
+        if waiting:
+            factors = None  # the loss has branched
+        if factors is not None and (factor := _factor_on_device(node)) is not None:
+            factors.append(factor)
+            waiting.append((inputs[0], scaling.by(name, abs(_number(factor)))))
+            continue
         operand = _scalar_operand(node) if name in ("Mul", "Div") else None
         if name == "Mul" and operand == 0:
             continue
@@ -233,6 +245,12 @@ def _constant_operand(node: Node) -> Tensor | float | None:
         return None
     operand: Tensor | float | None = saved_by(node, "other" if first is not None else "self")
     return operand
+
+
+def _factor_on_device(node: Node) -> Tensor | None:
+    operand = _constant_operand(node) if _name(node) == "Mul" else None
+    is_there = isinstance(operand, Tensor) and not operand.is_cpu and operand.numel() == 1
+    return cast(Tensor, operand) if is_there else None
 
 
 def _scalar_operand(node: Node) -> float | None:
