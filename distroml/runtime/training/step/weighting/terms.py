@@ -91,7 +91,8 @@ def with_values(terms: Sequence[Term], copies: Sequence[Tensor]) -> list[Term]:
     """``terms`` with numbers, from the host's copies of ``tensors_in(terms)``."""
     numbers = (one.item() for one in copies)
     return [
-        Term(*(next(numbers) if isinstance(one, Tensor) else one for one in term)) for term in terms
+        Term._make(next(numbers) if isinstance(one, Tensor) else one for one in term)
+        for term in terms
     ]
 
 
