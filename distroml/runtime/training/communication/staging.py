@@ -7,7 +7,8 @@ were queued for it have ended, so nothing here has to be kept alive.
 from __future__ import annotations
 
 from collections import defaultdict, deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -45,6 +46,17 @@ class Readback:
         else:
             torch.accelerator.current_stream().synchronize()
         return copies
+
+    def request_numbers(self, values: Mapping[str, Any]) -> Mapping[str, Any]:
+        """``values``, with the tensors that are one number replaced as by ``request``."""
+        tensors = {
+            name: one
+            for name, one in values.items()
+            if isinstance(one, Tensor) and (self.defers or not one.is_cpu) and _is_one_number(one)
+        }
+        if not tensors:
+            return values
+        return {**values, **dict(zip(tensors, self.request([*tensors.values()]), strict=True))}
 
     def then(self, action: Callable[[], object]) -> None:
         """Call ``action`` once all that was requested has arrived, after the actions before it."""
@@ -87,6 +99,10 @@ def clones(tensors: Sequence[Tensor]) -> list[Tensor]:
     if all(one.is_cpu for one in tensors):
         return [one.clone() for one in tensors]
     return _copies(tensors, lambda packed: packed)
+
+
+def _is_one_number(value: Tensor) -> bool:
+    return value.numel() == 1 and value.layout == torch.strided and not value.is_meta
 
 
 def _to_host(packed: Tensor) -> Tensor:

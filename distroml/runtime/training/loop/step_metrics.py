@@ -21,7 +21,7 @@ from distroml.runtime.control.messages import MAX_METRIC_NAMES
 from distroml.runtime.training.communication.rendezvous import CollectiveBroken
 from distroml.runtime.training.communication.staging import Readback
 from distroml.runtime.training.step.dist import Dist
-from distroml.runtime.training.step.metrics import as_metrics, first_of, requested
+from distroml.runtime.training.step.metrics import as_metrics, first_of
 from distroml.runtime.training.step.notes import StepTotals
 
 MAX_METRICS_OF_STEP = MAX_METRIC_NAMES - 4
@@ -68,7 +68,7 @@ class StepMetrics:
         due = self._whole and (own_loss is None or self._step % CHECK_EVERY_N_STEPS == 0)
         if not (due or own_loss or self._returned.keys() - {"loss"}):
             return own_loss
-        returned = requested(self._returned, Readback())  # one wait for all that a device has
+        returned = Readback().request_numbers(self._returned)  # one wait for all that a device has
         further = {name: value for name, value in returned.items() if name != "loss"}
         further = first_of(
             as_metrics(further, "train_step"), MAX_METRIC_NAMES - len(self.values) - 3

@@ -39,7 +39,7 @@ from distroml.runtime.training.state.seeding import seed_all
 from distroml.runtime.training.state.train_state import TrainState
 from distroml.runtime.training.step import checks
 from distroml.runtime.training.step.accumulation import KeptGradients
-from distroml.runtime.training.step.metrics import as_metrics, requested
+from distroml.runtime.training.step.metrics import as_metrics
 from distroml.runtime.training.step.notes import BUSY as BUSY
 from distroml.runtime.training.step.notes import ShardNote, StepTotals
 from distroml.runtime.training.step.open_step import CALLED, SKIPPED, NoteRows, OpenStep
@@ -513,7 +513,8 @@ class Dist(Exchanges):
         """Add the present part to its shard's note, as soon as the host has its numbers."""
         step, readback = self._step(), self._readback
         place, last = step.place, step.last
-        loss, metrics = requested({"loss": loss}, readback)["loss"], requested(metrics, readback)
+        loss = readback.request_numbers({"loss": loss})["loss"]
+        metrics = readback.request_numbers(metrics)
         self._statistics.end_part()
         statistics = self._statistics.request()
 

@@ -1,16 +1,16 @@
-"""Metrics as the user's code gives them, made plain: floats by name, and no more of them than are kept of a record."""
+"""Metrics as the user's code gives them, made plain: floats by name, and no more of them than are kept of a record.
+
+Scripts without torch use this too.
+"""
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Mapping
 from typing import Any
 
-import torch
-from torch import Tensor
-
 from distroml.errors import DistroMLError
 from distroml.runtime.control.messages import MAX_METRIC_NAME_CHARS
-from distroml.runtime.training.communication.staging import Readback
 
 MAX_SHOWN_CHARS = 100
 
@@ -31,7 +31,7 @@ def as_metrics(values: object, giver: str) -> dict[str, float]:
             f"{giver} must return a dict of metrics, not a {type(values).__name__}."
         )
     metrics = {}
-    for name, value in requested(values, Readback()).items():
+    for name, value in _on_host(values).items():
         if not isinstance(name, str):
             raise DistroMLError(f"{giver} gave a metric the name {name!r}; names are strings.")
         shown = (
@@ -41,27 +41,20 @@ def as_metrics(values: object, giver: str) -> dict[str, float]:
     return metrics
 
 
-def requested(values: Mapping[str, Any], readback: Readback) -> Mapping[str, Any]:
-    """``values`` with copies on the host of the tensors that are one number; see ``Readback.request``."""
-    tensors = {
-        name: one
-        for name, one in values.items()
-        if isinstance(one, Tensor) and (readback.defers or not one.is_cpu) and _is_one_number(one)
-    }
-    if not tensors:
-        return values
-    return {**values, **dict(zip(tensors, readback.request([*tensors.values()]), strict=True))}
-
-
-def _is_one_number(value: Tensor) -> bool:
-    return value.numel() == 1 and value.layout == torch.strided and not value.is_meta
-
-
 def first_of(metrics: dict[str, float], count: int) -> dict[str, float]:
     """At most ``count`` of them, the first in name order: the same on all ranks."""
     if len(metrics) <= count:
         return metrics
     return {name: metrics[name] for name in sorted(metrics)[:count]}
+
+
+def _on_host(values: Mapping[str, Any]) -> Mapping[str, Any]:
+    """One wait for all that a device has. A program that has not loaded torch has no tensors."""
+    if sys.modules.get("torch") is None:
+        return values
+    from distroml.runtime.training.communication.staging import Readback
+
+    return Readback().request_numbers(values)
 
 
 def _as_float(value: Any, name: str, giver: str) -> float:

@@ -27,7 +27,7 @@ from distroml.runtime.training.state.seeding import seed_all
 from distroml.runtime.training.state.train_state import TrainState
 from distroml.runtime.training.step.checks import check_loss
 from distroml.runtime.training.step.dist import Dist
-from distroml.runtime.training.step.metrics import as_metrics, requested
+from distroml.runtime.training.step.metrics import as_metrics
 from distroml.runtime.training.step.rollback import StepStart
 from distroml.runtime.training.step.scaled_loss import unscaled
 from distroml.runtime.training.step.weighting.queued import queue_share
@@ -334,7 +334,8 @@ class Passes:
         share = queue_share(loss, declared, one.samples, batch, readback)
         if count is not None and arithmetic.is_first():
             metrics["count"] = count
-        value, numbers = requested({"loss": unscaled(loss)}, readback), requested(metrics, readback)
+        value = readback.request_numbers({"loss": unscaled(loss)})
+        numbers = readback.request_numbers(metrics)
 
         def fill_in() -> None:
             report.share, report.loss = share.read(), float(value["loss"])
