@@ -11,6 +11,7 @@ from distroml.client import AsyncClient
 from distroml.local_cluster import LocalCluster
 from tests.integration.conftest import StartGpuCluster
 from tests.integration.jobs import SLOW_NODES, long_spec, until_status, until_step
+from tests.operations.procedures import Procedure
 
 pytestmark = pytest.mark.slow
 
@@ -129,11 +130,16 @@ async def test_a_false_alarm_is_cleared_although_the_leader_dies_while_it_probes
 ) -> None:
     began = tmp_path / "began"
     # The first time, it lasts for as long as its node does.
-    check = f"sh -c 'test -e {began} || {{ touch {began}; while echo; do sleep 0.1; done; }}'"
-    async with (
-        start_gpu_cluster(1, arguments=["--gpu-check-command", check]) as (cluster, _),
-        cluster.client() as client,
-    ):
+    check = tmp_path / "check-gpu"
+    check.write_text(
+        f"#!/bin/sh\ntest -e {began} || {{ touch {began}; while echo; do sleep 0.1; done; }}"
+    )
+    check.chmod(0o755)
+    async with start_gpu_cluster(1) as (cluster, _), cluster.client() as client:
+        local = {"/usr/local/sbin/check-gpu": check}
+        with Procedure("operations/gpu-health.md", "The probe", cluster, local) as page:
+            await cluster.nodes["a"].stop()
+            await page.start("a")
         spec = await script_spec(client, tmp_path, FALSE_ALARM, 1)
         job_id = (await client.submit(spec))["job_id"]
         await cluster.until(

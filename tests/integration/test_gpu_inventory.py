@@ -11,6 +11,7 @@ import pytest
 
 from distroml.local_cluster import LocalCluster
 from tests.integration.conftest import StartGpuCluster
+from tests.operations.procedures import Procedure
 from tests.standin import Host
 
 pytestmark = pytest.mark.slow
@@ -47,7 +48,11 @@ async def test_a_drained_gpu_stays_so_while_it_is_away_and_the_driver_is_sick(
 
         await shown("utilization_percent", [50, 50])
         assert [node["gpus"] for node in (await client.nodes())["nodes"]] == [2, 0]
-        table = await cli(cluster, "drain", "a", "--gpu", "1", "--reason", "fan")
+        with Procedure("operations/gpus.md", "GPUs of a cluster", cluster) as page:
+            assert (await page.run(COLUMNS="300")).count("HEALTHY") == 2
+        local = {"GPU-9e44a0f2": host.uuids[1][:12]}
+        page = Procedure("operations/gpus.md", "Taking one out of use", cluster, local)
+        table = await page.run("distroml drain", COLUMNS="300")
         assert all(
             part in table for part in ("DRAINED", "drained by request: fan", "1.0 GiB of 16")
         )
@@ -64,7 +69,8 @@ async def test_a_drained_gpu_stays_so_while_it_is_away_and_the_driver_is_sick(
         report = await cli(cluster, "doctor")
         assert "version mismatch" in report
         assert f"undrain a --gpu {host.uuids[1]}" in report
-        await cli(cluster, "undrain", "a", "--gpu", host.uuids[1][:12])
+        with page:
+            await page.run("distroml undrain")
         await shown("usable", [True, True])
 
 

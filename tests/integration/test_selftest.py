@@ -6,6 +6,7 @@ import asyncio
 import json
 import os
 import platform
+import shlex
 import signal
 import subprocess
 from collections.abc import Iterator
@@ -18,6 +19,7 @@ from distroml.local_cluster import LocalCluster
 from tests.cli.conftest import Result, program
 from tests.integration.conftest import StartGpuCluster
 from tests.integration.jobs import SLOW_NODES, endless_spec, until_status
+from tests.operations.procedures import Procedure
 from tests.standin import Host
 
 TIMEOUT_S = 900
@@ -38,10 +40,17 @@ def load():
 """
 
 
+def documented(cluster: LocalCluster, report: object = "report.md") -> list[list[str]]:
+    """The arguments of the manual's commands."""
+    local = {"report.md": report}
+    with Procedure("operations/selftest.md", "Qualifying a cluster", cluster, local) as page:
+        return [shlex.split(page.take("distroml selftest"), comments=True)[2:] for _ in range(3)]
+
+
 @contextmanager
 def started(cluster: LocalCluster, *words: object, **variables: str) -> Iterator[subprocess.Popen]:
     environ = os.environ | cluster.client_environ | variables
-    with program("selftest", "--quick", *words, env=environ) as process:
+    with program("selftest", *words, env=environ) as process:
         try:
             yield process
         finally:
@@ -74,7 +83,8 @@ async def test_a_member_of_a_project_qualifies_a_cluster_beside_another_job(
         other = (await admin.submit(endless_spec(workers=1, node_selector="node=b")))["job_id"]
         await until_status(cluster, admin, other, "RUNNING")
 
-        with started(cluster, "--json", DISTROML_TOKEN=token) as process:
+        quick, _, only_one = documented(cluster)
+        with started(cluster, *quick, "--json", DISTROML_TOKEN=token) as process:
             result = await ended(process)
         assert result.code == 0, result.err
         checks = json.loads(result.out)["checks"]
@@ -84,7 +94,7 @@ async def test_a_member_of_a_project_qualifies_a_cluster_beside_another_job(
             "between hosts: these nodes share one"
         ]
 
-        with started(cluster, "--only", "kills", DISTROML_TOKEN=token) as process:
+        with started(cluster, *only_one, DISTROML_TOKEN=token) as process:
             await cluster.until(
                 admin.jobs, lambda page: len(page["jobs"]) > 1, "a probe", timeout_s=120
             )
@@ -107,7 +117,8 @@ async def test_faulty_gpus_are_named_in_a_report_that_can_be_shared(
     ):
         await cluster.until(client.gpus, lambda found: len(found["gpus"]) == 4, "the GPUs")
         host.break_gpu(3, silently=True)
-        with started(cluster, "--report", report) as process:
+        quick, reported, _ = documented(cluster, report)
+        with started(cluster, *quick, *reported) as process:
             result = await ended(process)
         assert result.code == 1, result.out + result.err
         text = report.read_text()

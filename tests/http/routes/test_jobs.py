@@ -293,6 +293,7 @@ async def test_job_shape_while_running_and_after(api: Api) -> None:
             "standby": None,
             "data_waiting_s": 0.0,
             "data_problem": "",
+            "gpu": None,
         }
         for rank in (0, 1)
     ]

@@ -24,7 +24,7 @@ class Breaks:
         raise CollectiveBroken("the source is gone")
 
 
-def test_a_transfer_that_breaks_is_no_state(tmp_path: Any) -> None:
+def test_a_transfer_that_breaks_is_no_state(tmp_path: Any, monkeypatch: Any) -> None:
     spec = spec_of(2)
     join = Join(generation=1, rank=1, local_rank=0, world_size=2, checkpoint=None)
     plan = WorkerPlan(
@@ -51,8 +51,8 @@ def test_a_transfer_that_breaks_is_no_state(tmp_path: Any) -> None:
     )
     group = RankGroup(1, 1, 2, "127.0.0.1", lambda key, value: None)
     link: Any = SimpleNamespace(meetings=WorkerBarriers(lambda arrival: None))
-    settlement = StateRecovery(join, group, prepared, link, lambda: 0)
-    transfer: Any = Breaks()
+    settlement = StateRecovery(join, group, prepared, link, lambda: 0, lambda arrived: None)
+    monkeypatch.setattr("distroml.runtime.worker.recovery.Transfer", lambda *_: Breaks())
     with pytest.raises(CollectiveBroken):
-        settlement._share(transfer, 0, [1])
+        settlement._share(0, [1])
     assert prepared.run is None, "it would pass its own first weights off as the run's"
