@@ -1,5 +1,7 @@
 """Exchanges between the ranks of one host give what Gloo's give, and break as they do."""
 
+import threading
+
 import pytest
 import torch
 
@@ -10,7 +12,7 @@ from distroml.runtime.training.communication.backends.same_host import (
     HostLine,
 )
 from distroml.runtime.training.communication.rendezvous import CollectiveBroken
-from tests.runtime.worker.rank_threads import run_ranks
+from tests.runtime.worker.rank_threads import TIMEOUT_S, run_ranks
 
 
 def gathered(group, value, size_bytes):
@@ -42,10 +44,13 @@ def test_each_rank_gets_what_all_sent_in_that_very_exchange(one_host, monkeypatc
 
 def test_a_rank_that_leaves_frees_those_that_wait_for_it():
     freed = []
+    # In Gloo's barrier, only its agent would free a rank that waits for another survivor.
+    out_of_gloo = threading.Barrier(3)
 
     def work(group):
         with pytest.raises(CollectiveBroken):  # noqa: PT012
             line = opened(group)
+            out_of_gloo.wait(TIMEOUT_S)
             if group.rank == 0:
                 group.abort("it leaves")
             line.barrier()
