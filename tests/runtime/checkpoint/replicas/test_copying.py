@@ -338,8 +338,10 @@ async def test_any_node_brings_a_checkpoint_from_wherever_its_files_are(tmp_path
 
 
 async def test_a_broken_copy_is_passed_over_named_and_dropped(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    # All nodes are up, so a late response is worth a second try.
+    monkeypatch.setattr(gathering, "UNAVAILABLE_TIMEOUT_S", 10.0)
     async with World(tmp_path, "abc") as world:
         checkpoint, (_, shard) = saved_at(world, "a", state=BIG, world_size=1)
         async with within():
