@@ -29,12 +29,14 @@ BIN := $(VENV)/bin
 STAMP := $(VENV)/.installed
 FRAMEWORKS_STAMP := $(VENV)/.frameworks-installed
 DOCS_STAMP := $(VENV)/.docs-installed
+EXTRAS_STAMP := $(VENV)/extras/.installed
 TOOLS_STAMP := $(VENV)/tools/.installed
 OWN_APISERVER := $(abspath $(VENV))/kubernetes/bin/kube-apiserver
 # Tests, demo and chaos start hundreds of processes: without byte code each would compile the product again.
 unexport PYTHONDONTWRITEBYTECODE
 
 INSTALL := $(BIN)/python -m pip --disable-pip-version-check install --quiet --no-compile -c constraints.txt
+SITE_PACKAGES := import sysconfig; print(sysconfig.get_path("purelib"))
 PYTEST := $(BIN)/python -m pytest -n $(JOBS) --dist loadfile --no-loadscope-reorder --durations 10 --ignore tests/deployments $(ARGS)
 APT_INSTALL := DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends
 
@@ -60,12 +62,12 @@ test-quick: $(FRAMEWORKS_STAMP) ## the same without the checks
 	@$(PYTEST) --tier=quick
 
 # The deploy tests run in one of the JOBS processes, and the slow ones in the others. Chaos judges times, and has the machine to itself.
-test-all: test etcd ## everything, each test once
+test-all: test etcd $(EXTRAS_STAMP) ## everything, each test once
 	@echo "The slow and the deploy tests run side by side; each prints its results when it has ended."
 	@$(MAKE) --no-print-directory --jobs=2 --output-sync=target --keep-going test-slow test-deploy JOBS=$$(($(JOBS) > 1 ? $(JOBS) - 1 : 1))
 	@$(MAKE) --no-print-directory test-chaos
 
-test-slow: $(FRAMEWORKS_STAMP) network-tools chromium compiler etcd ## the other cases with real processes, mutants and benchmarks
+test-slow: $(FRAMEWORKS_STAMP) $(EXTRAS_STAMP) network-tools chromium compiler etcd ## the other cases with real processes, mutants and benchmarks
 	@$(PYTEST) --tier=slow
 
 test-deploy: $(FRAMEWORKS_STAMP) deploy-tools ## the tests with containers, Kubernetes, Slurm, databases and trackers
@@ -198,6 +200,15 @@ $(DOCS_STAMP): $(STAMP)
 
 # Only tests need these, so the demo does not wait for them.
 $(FRAMEWORKS_STAMP): $(STAMP) | $(DOCS_STAMP)
-	@echo "Installing the frameworks whose scripts are tested (Transformers, Accelerate, Datasets, PEFT, Lightning, Polars) ..."
+	@echo "Installing the frameworks whose scripts are tested (Transformers, Accelerate, Datasets, PEFT, TRL, Lightning, Polars) ..."
 	@$(INSTALL) -e '.[frameworks]'
+	@touch $@
+
+# An environment of their own on top of the first, since TensorBoard and Transformers would import them in every test.
+$(EXTRAS_STAMP): $(FRAMEWORKS_STAMP)
+	@echo "Installing JAX and TensorFlow for tests into $(@D) ..."
+	@$(BIN)/python -m venv --without-pip $(@D)
+	@$(BIN)/python -c '$(SITE_PACKAGES)' > "$$($(@D)/bin/python -c '$(SITE_PACKAGES)')/base.pth"
+	@$(subst $(BIN)/,$(@D)/bin/,$(INSTALL)) -e '.[jax,tensorflow]'
+	@$(BIN)/python -W ignore -m compileall -qq -j 0 -x '/tests?/' $(@D)/lib || true
 	@touch $@

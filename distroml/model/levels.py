@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from distroml.model.datasets.task_jobs import Preparation
 
 FIRST: Final = 1
-NEWEST: Final = 11
+NEWEST: Final = 12
 """The highest level that this version knows."""
 
 INTRODUCED: Final[dict[int, str]] = {
@@ -49,6 +49,7 @@ INTRODUCED: Final[dict[int, str]] = {
     "keep, limits that projects share, more options for reading datasets, and stored files that name their project "
     "and count after their job is removed",
     11: "deterministic kernels, and GPUs that are assigned by identity, also to scripts, and taken out of use when they are broken or drained",
+    12: "scripts that recover in place, and the frameworks huggingface, jax and tensorflow",
 }
 
 COMMANDS: Final[dict[str, int]] = {
@@ -211,7 +212,7 @@ OPTIONS: Final[dict[str, int]] = {
 """Options of built-in models and datasets: keys of a dictionary, which older nodes would read and not know."""
 
 VALUES: Final[dict[str, dict[object, int]]] = {
-    "framework": {"pytorch": 1},
+    "framework": {"pytorch": 1, "huggingface": 12, "jax": 12, "tensorflow": 12},
     "model": {"mlp": 1, "cnn": 1, "transformer": 1},
     "dataset": {"synthetic": 1, "digits": 1, "text": 1},
     "precision": {"fp32": 2, "bf16": 2, "fp16": 2},

@@ -343,7 +343,13 @@ class JobSpec(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only
     """A training job as submitted. Every field has a default and a documented range."""
 
     name: Annotated[Name, Scope.BOTH] = "job"
-    framework: Annotated[str, Meta(description="pytorch")] = "pytorch"
+    framework: Annotated[
+        str,
+        Meta(
+            description="pytorch; huggingface: a fine-tune that needs no Python; jax or tensorflow: the entrypoint is a "
+            "JaxAdapter or a KerasAdapter"
+        ),
+    ] = "pytorch"
     model: Annotated[str, Meta(max_length=63, description="mlp, cnn or transformer")] = "mlp"
     model_options: Annotated[
         Options, Meta(description="options of the model, or of your own program")
@@ -562,6 +568,15 @@ class JobSpec(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only
         Scope.SCRIPTS,
     ] = None
     node_selector: Annotated[Selector, Since(10), Scope.BOTH] = ""
+    in_place: Annotated[
+        bool,
+        Meta(
+            description="whether a script that uses Trainer, Lightning or Accelerate recovers in place: survivors keep their "
+            "processes, and no step is lost"
+        ),
+        Since(12),
+        Scope.SCRIPTS,
+    ] = False
 
     @property
     def backend(self) -> str:

@@ -13,6 +13,7 @@ from distroml.common.text.lookalikes import lookalike
 from distroml.common.text.suggestions import MAX_SHOWN, field_types, meant
 from distroml.errors import InvalidSpec, NotBuilt
 from distroml.spec.datasets import check_dataset, check_transform, dataset_text, is_built_in
+from distroml.spec.frameworks.arrays import check_array_framework
 from distroml.spec.gpus import check_gpus
 from distroml.spec.node_labels import check_selector
 from distroml.spec.scripts import check_script
@@ -27,7 +28,7 @@ _ENTRYPOINT = re.compile(r"[A-Za-z_][\w]*(\.[A-Za-z_][\w]*)*:[A-Za-z_][\w]*\Z")
 
 # field -> (values this version runs, values it knows but does not have yet)
 _CHOICES: dict[str, tuple[tuple[str, ...], tuple[str, ...]]] = {
-    "framework": (("pytorch",), ("jax", "tensorflow")),
+    "framework": (("pytorch", "huggingface", "jax", "tensorflow"), ()),
     "distributed.strategy": ((*STRATEGIES, *ALIASES), ()),
     "distributed.schedule": (SCHEDULES, ()),
     "compression.method": (tuple(METHODS), ()),
@@ -128,6 +129,7 @@ def check(spec: JobSpec) -> None:
     _check_backend(spec)
     check_gpus(spec)
     _check_choices(spec)
+    check_array_framework(spec)
     check_dataset(spec)
     check_strategy(spec)
     if spec.script is not None:

@@ -1,0 +1,1 @@
+"""What a job of a framework other than plain PyTorch may ask for."""
