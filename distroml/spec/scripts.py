@@ -22,7 +22,7 @@ _SECOND_COMMAND: Final = re.compile(r"\n[^\s-]")
 """A line that is neither indented nor begins with an option."""
 _TOLD: Final = re.compile(
     r"((LOCAL_|GROUP_|ROLE_)?(RANK|WORLD_SIZE)|MASTER_(ADDR|PORT)|TF_CONFIG|JAX_COORDINATOR_ADDRESS"
-    r"|TORCHELASTIC_(RUN_ID|RESTART_COUNT|MAX_RESTARTS|USE_AGENT_STORE|ERROR_FILE))\Z"
+    r"|DISTROML_IN_PLACE|TORCHELASTIC_(RUN_ID|RESTART_COUNT|MAX_RESTARTS|USE_AGENT_STORE|ERROR_FILE))\Z"
 )
 _ALWAYS_WRITTEN: Final = frozenset({"workers", "min_workers", "spares", "gpus_per_worker", "nodes"})
 """What ``resources`` has wherever a version with ``nodes`` has encoded a whole specification."""
@@ -101,11 +101,29 @@ def check_script(spec: JobSpec) -> None:
             "environment names a file in the job's code, and this job has no code.",
             field="environment",
         )
+    if spec.in_place:
+        _check_in_place(spec)
     for path in _changed(spec, default, ""):
         if path == "dataset" and not is_built_in(spec.dataset):
             continue  # what ``distroml.dataset()`` gives the script
         if path not in _read_by_scripts(type(spec)):
             raise InvalidSpec(_why_unused(path), field=path)
+
+
+def _check_in_place(spec: JobSpec) -> None:
+    workers = spec.resources.workers
+    if spec.resources.fewest < workers:
+        raise InvalidSpec(
+            f"in_place keeps the number of ranks, which frameworks read only once, so resources.min_workers cannot be below "
+            f"resources.workers ({workers}). Leave one of in_place and min_workers out.",
+            field="resources.min_workers",
+        )
+    if workers == 1:
+        raise InvalidSpec(
+            "in_place needs resources.workers of 2 or more: a new rank gets its state from one that has survived. "
+            "Give --workers, or leave in_place out.",
+            field="in_place",
+        )
 
 
 @functools.cache

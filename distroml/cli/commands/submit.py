@@ -56,6 +56,7 @@ class Options:
         secret: name of a secret that the nodes have; may be repeated.
         environment: requirements or lock file whose packages the nodes install.
         on_restart: arguments that are added once the script has saved something, such as --resume.
+        in_place: a script of Trainer, Lightning or Accelerate loses no step in a failure: survivors keep their processes.
         max_restarts: consecutive failures without progress before the job fails.
         hang_limit: time without progress after which the job restarts, such as 30m; default: the nodes decide.
         after: id, id prefix or name of a job that has to complete first; a script starts with its files.
@@ -89,6 +90,7 @@ class Options:
     secret: Repeated = None
     environment: str | None = None
     on_restart: Annotated[str | None, Parameter(allow_leading_hyphen=True)] = None
+    in_place: Annotated[bool | None, Parameter(negative="--no-in-place")] = None
     max_restarts: int | None = None
     hang_limit: str | None = None
     after: str | None = None
@@ -119,6 +121,7 @@ class Options:
             "secrets": self.secret,
             "environment": self.environment,
             "on_restart": self.on_restart,
+            "in_place": self.in_place,
             "max_restarts": self.max_restarts,
             "hang_limit_s": _seconds(self.hang_limit),
             "after": self.after,

@@ -30,7 +30,7 @@ from distroml.runtime.script.processes.program import Program
 from distroml.runtime.script.processes.standby import Activity
 from distroml.runtime.script.progress.failure import end_of
 from distroml.runtime.script.progress.observer import Observer
-from distroml.runtime.script.progress.resuming import restart_outcome
+from distroml.runtime.script.progress.resuming import restart_outcome, why_not_in_place
 from distroml.runtime.script.progress.status import Status
 from distroml.runtime.script.progress.tracker import Saves, ScriptProgress
 from distroml.runtime.script.relay import Relay
@@ -253,6 +253,8 @@ class Membership:
         self.status.runs(observer, loop, standby.fact, joins=joins)
         for key in keys:
             around.link.send(key)
+        if around.plan.spec.in_place:
+            self._say_fallback(has_ended=final)
         if self._owes_outcome and (final or self.progress.stepped_s is not None):
             # After a step that was only printed, an optimizer may still show more.
             self._owes_outcome = not (final or self.progress.counted)
@@ -261,6 +263,17 @@ class Membership:
             if outcome != self._said_outcome and not self._relay.was_used:
                 self._said_outcome = outcome
                 say(f"distroml: {outcome}")
+
+    def _say_fallback(self, *, has_ended: bool) -> None:
+        """Each reason once, not after each restart; rank 0 speaks for all."""
+        reason = why_not_in_place(
+            self.progress, has_attached=self._relay.was_used, has_ended=has_ended
+        )
+        if self._join.rank == 0 and reason not in ("", self._manager.said_fallback):
+            self._manager.said_fallback = reason
+            say(
+                f"distroml: this script does not recover in place, and restarts after a failure: {reason}"
+            )
 
     def _stop_gracefully(self, program: Program, observer: Observer) -> WorkerOutcome:
         """Have the script end; it may save its state before. The loop of ``distroml.elastic`` needs no signal for that."""

@@ -54,6 +54,12 @@ def count_steps(completed: Callable[[], int]) -> None:
         rank.own_count = completed
 
 
+def fall_back(reason: str) -> None:
+    """For a job that asks for recovery in place: this script restarts after a failure. ``reason`` is a clause for the job's log."""
+    if (rank := _rank()) is not None:
+        rank.falls_back(reason)
+
+
 def _checked(step: SupportsIndex) -> int:
     try:
         if 0 <= (number := operator.index(step)) <= LAST_STEP:

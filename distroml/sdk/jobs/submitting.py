@@ -52,6 +52,7 @@ _FUNCTION_FIRST = frozenset(
         "hang_limit_s",
         "gpus_per_worker",
         "gpu_model",
+        "in_place",
     }
 )
 """Options that are arguments wherever the function takes them, as they were before jobs had such options."""
@@ -75,6 +76,7 @@ class Options(TypedDict, total=False):
     on_restart: str | Sequence[str]
     keep: Sequence[str]
     standby: bool
+    in_place: bool
     max_restarts: int
     time_limit_s: int
     hang_limit_s: float
@@ -113,7 +115,7 @@ def submit(target: Script | Callable[..., Any], /, *args: Any, **options: Any) -
         args: its arguments.
         options: workers, min_workers, nodes, name, code, env, secrets, environment, on_restart,
             keep, standby, max_restarts, time_limit_s, priority, url and quiet are about the job.
-            So are project, tags, notes, group, webhook, tracking, after, hang_limit_s, gpus_per_worker and gpu_model,
+            So are project, tags, notes, group, webhook, tracking, after, hang_limit_s, gpus_per_worker, gpu_model and in_place,
             unless the function takes them.
             Other keywords are arguments of the function.
 

@@ -8,7 +8,7 @@ import os
 import sys
 import time
 
-from . import renames, stacks
+from . import in_place, renames, stacks
 from .boundaries import Boundaries
 from .imports import Imports, wrap
 from .line import DIRECTORY, GATE, IMPORTS, Line
@@ -20,6 +20,8 @@ if TYPE_CHECKING:
 
     from .gate import Gate
 
+MAX_REASON_CHARACTERS = 500
+"""Escaped, it must fit into a line of the pipe."""
 current: Rank | None = None
 """This process's rank, if a worker started it."""
 
@@ -86,6 +88,10 @@ class Rank:
         )
         for framework in ("jax", "tensorflow"):  # they meet in their own ways
             imports.after(framework, lambda _: self._line.tell("Met"))
+        in_place.watch(imports, self.falls_back)
+
+    def falls_back(self, reason: str) -> None:
+        self._line.tell("FallsBack", reason[:MAX_REASON_CHARACTERS])
 
     def log(self, values: dict[str, float], step: int | None) -> None:
         self._wait("logs metrics")

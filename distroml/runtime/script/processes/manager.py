@@ -56,6 +56,8 @@ class ProcessManager:
         self.was_told_to_resume = False
         """Whether the arguments of ``on_restart`` were added then."""
         self.last_start = LastStart()
+        self.said_fallback = ""
+        """The last reason that the log gave for a restart in a job that asks for recovery in place."""
         self.folder = Folder(plan, link)
         self._same_path = SamePath(Path(plan.run_dir), plan.node)
         self.view: View | None = None

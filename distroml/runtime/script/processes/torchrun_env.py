@@ -14,6 +14,7 @@ from distroml.runtime.control.messages import Join, WorkerPlan
 from distroml.runtime.control.protocol import FILLED_IN
 from distroml.runtime.datasets.cache.address import variables_of
 from distroml.runtime.script import deadline
+from distroml.runtime.script.inside.line import IN_PLACE
 from distroml.spec.gpus import VISIBLE_GPUS
 
 LATE: Final = (
@@ -41,7 +42,7 @@ def command(words: Sequence[str], python: str) -> list[str]:
 def inherited(environ: Mapping[str, str], python: str) -> dict[str, str]:
     """The node's own environment, with its interpreter's commands, such as ``accelerate``, on the
     path."""
-    ours = {FILLED_IN, *LATE, *environ.get(FILLED_IN, "").split(",")}
+    ours = {FILLED_IN, IN_PLACE, *LATE, *environ.get(FILLED_IN, "").split(",")}
     kept = {name: value for name, value in environ.items() if name not in ours}
     folder = os.path.dirname(python)
     kept["PATH"] = os.pathsep.join([folder, kept.get("PATH", os.defpath)])
@@ -52,7 +53,9 @@ def of_rank(plan: WorkerPlan, join: Join) -> dict[str, str]:
     """What stays the same for as long as a rank has its place."""
     rank, size = str(join.rank), str(join.world_size)
     gpus = {} if join.visible_gpus is None else {VISIBLE_GPUS: ",".join(join.visible_gpus)}
+    in_place = {IN_PLACE: "1"} if plan.spec.in_place else {}
     return gpus | {
+        **in_place,
         "RANK": rank,
         "LOCAL_RANK": str(join.local_rank),
         "WORLD_SIZE": size,

@@ -72,7 +72,13 @@ class Logged(_News, frozen=True):
     value: float
 
 
-News = Started | Waits | Meets | Met | Stepped | Saved | Loaded | Logged
+class FallsBack(_News, frozen=True):
+    """It cannot recover in place, although the job asks for that."""
+
+    reason: str
+
+
+News = Started | Waits | Meets | Met | Stepped | Saved | Loaded | Logged | FallsBack
 _decoder: msgspec.json.Decoder[News] = msgspec.json.Decoder(News, strict=False)
 
 

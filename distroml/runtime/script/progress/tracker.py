@@ -18,6 +18,7 @@ from distroml.runtime.control.worker_side.data_waits import DATA_WAIT
 from distroml.runtime.script.log import LAST_STEP
 from distroml.runtime.script.progress.metrics import Reading
 from distroml.runtime.script.progress.pipe import (
+    FallsBack,
     Loaded,
     Logged,
     Meets,
@@ -68,6 +69,8 @@ class ScriptProgress:
         self.last_step_s: float | None = None
         self.meets_since_s: float | None = None
         self.has_process_group = False
+        self.fallback = ""
+        """The first reason that it gave for not recovering in place."""
         self.counted = False
         """Whether each of its steps is seen."""
         self.timing: StepTiming | None = None
@@ -83,6 +86,11 @@ class ScriptProgress:
         self._waited_s: float | None = None
         """For registered datasets, and not yet counted to a step. None: it reads none."""
         self._followed_s: float | None = None
+
+    @property
+    def is_python(self) -> bool:
+        """Whether an interpreter of it has loaded the reporting hooks."""
+        return self._is_python
 
     @property
     def alone(self) -> bool:
@@ -108,6 +116,8 @@ class ScriptProgress:
                     self._add(Source.LOG, step, {name: value}, now_s)
                 case Started():
                     self._is_python = True
+                case FallsBack(reason=reason):
+                    self.fallback = self.fallback or reason
                 case Meets():
                     self.has_process_group, self.meets_since_s = True, now_s
                 case Met():

@@ -1,0 +1,40 @@
+"""Installs recovery in place as the script imports torch, where the job asks for it and this interpreter can.
+
+Not earlier: the script may set variables that torch reads while it is imported. A standby process gets here like any other,
+or by importing ahead.
+"""
+
+from __future__ import annotations
+
+import importlib
+import os
+
+from .line import IN_PLACE
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from .imports import Imports
+
+_PACKAGE = "distroml.runtime.script.in_place"
+
+
+def watch(imports: Imports, falls_back: Callable[[str], None]) -> None:
+    """``falls_back`` gets the reason if it cannot be installed; the script then runs as any other."""
+
+    def install(torch: object) -> None:
+        try:
+            importlib.import_module(_PACKAGE).install()
+        except Exception as error:  # another Python or torch may fail in any way
+            falls_back(_reason(error, getattr(torch, "__version__", "?")))
+
+    if os.environ.get(IN_PLACE) == "1":
+        imports.after("torch", install)
+
+
+def _reason(error: Exception, torch_version: str) -> str:
+    missing = error.name if isinstance(error, ModuleNotFoundError) else None
+    if missing and f"{_PACKAGE}.".startswith(f"{missing}."):
+        return "its Python lacks the node's distroml; write 'python' for the node's own, and leave distroml out of the job's environment"
+    return f"recovery in place cannot be loaded beside its torch {torch_version} ({type(error).__name__}: {error})"
