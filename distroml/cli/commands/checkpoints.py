@@ -6,7 +6,7 @@ import importlib
 import secrets
 from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any, Literal, TypeVar
 
 from cyclopts import Parameter
 
@@ -220,42 +220,36 @@ def export(
     *,
     output: Annotated[Path, Parameter(name=("-o", "--output"))],
     all: bool = False,
+    dtype: Literal["float32", "bfloat16", "float16"] | None = None,
+    merge: Switch = False,
     force: bool = False,
     ctx: Ctx,
 ) -> int:
-    """Write a checkpoint's weights as one file that any tool can open.
+    """Write a checkpoint's weights as one file that any tool can open, or the model in its framework's own form.
 
     Args:
-        output: FILE.safetensors, or FILE.pt for torch.load(FILE, weights_only=True).
+        output: FILE.safetensors, or FILE.pt for torch.load(FILE, weights_only=True). For the frameworks huggingface and jax
+            also a folder, and for tensorflow FILE.keras.
         step: the checkpoint's step; default: the newest committed one.
         all: include the optimizer's tensors, under names that begin with 'optimizer.'.
+        dtype: of the weights in a folder for from_pretrained; default: the one that they were trained in.
+        merge: add a LoRA to its base, and write the whole model instead of the adapter.
         force: overwrite FILE if it exists.
     """
-    if output.suffix not in (SAFETENSORS, TORCH):
-        raise InvalidRequest(
-            f"{output} must end in {SAFETENSORS} or {TORCH}, which selects the format.",
-            field="--output",
-        )
-    if output.exists() and not force:
-        raise InvalidRequest(f"{output} exists; replace it with --force.", field="--output")
-    fetched = output
-    if output.suffix == TORCH:
-        fetched = output.with_name(f".{output.name}.{secrets.token_hex(4)}{SAFETENSORS}")
-
-    async def fetch(client: AsyncClient, job: str, at: int) -> Json:
-        count = await client.export_checkpoint(job, at, fetched, everything=all)
-        return {"job_id": job, "step": at, "file": str(output), "size_bytes": count}
-
+    options = {name: one for name, one in (("dtype", dtype), ("merge", merge)) if one}
+    is_plain = output.suffix in (SAFETENSORS, TORCH)
+    if is_plain and options:
+        option = f"--{next(iter(options))}"
+        raise InvalidRequest(f"{option} is for a folder, not for plain weights.", field=option)
+    if all and not is_plain:
+        raise InvalidRequest(f"--all is for {SAFETENSORS} and {TORCH}.", field="--all")
     try:
-        made = ctx.run(_with_step(job_id, step, fetch))
-        if fetched is not output:
-            _convert(fetched, output)
-            made["size_bytes"] = output.stat().st_size
+        if is_plain:
+            made = _export_weights(ctx, job_id, step, output, everything=all, force=force)
+        else:
+            made = _export_model(ctx, job_id, step, output, options, force=force)
     except OSError as error:
         raise StoreError(f"{output} cannot be written: {error.strerror or error}.") from None
-    finally:
-        if fetched is not output:
-            fetched.unlink(missing_ok=True)
     ctx.show(
         made,
         f"Wrote {output}: step {made['step']} of job {made['job_id']}, {size(made['size_bytes'])}.",
@@ -263,9 +257,58 @@ def export(
     return 0
 
 
+def _export_model(
+    ctx: Ctx, reference: str, step: int | None, output: Path, options: Json, *, force: bool
+) -> Json:
+    import msgspec
+
+    from distroml.cli import exporting
+    from distroml.spec import JobSpec
+    from distroml.spec.frameworks.exports import EXPORTERS, Export
+
+    async def find(client: AsyncClient, job: str, at: int) -> tuple[str, int, Json]:
+        return job, at, (await client.job(job))["spec"]
+
+    job, at, spec = ctx.run(_with_step(reference, step, find))
+    framework = spec.get("framework", "pytorch")
+    write = exporting.exporter_for(framework, output, list(options))
+    exporting.check_replaceable(output, force=force)
+    with exporting.drafting(output) as (weights, draft):
+        whole = EXPORTERS[framework].needs_optimizer
+        ctx.run(
+            lambda client: client.export_checkpoint(job, at, weights, everything=whole, values=True)
+        )
+        write(Export(msgspec.convert(spec, JobSpec), weights, draft, **options))
+        count = sum(one.stat().st_size for one in exporting.files_of(draft))
+    return {"job_id": job, "step": at, "file": str(output), "size_bytes": count}
+
+
+def _export_weights(
+    ctx: Ctx, reference: str, step: int | None, output: Path, *, everything: bool, force: bool
+) -> Json:
+    if output.exists() and not force:
+        raise InvalidRequest(f"{output} exists; replace it with --force.", field="--output")
+    fetched = output
+    if output.suffix == TORCH:
+        fetched = output.with_name(f".{output.name}.{secrets.token_hex(4)}{SAFETENSORS}")
+
+    async def fetch(client: AsyncClient, job: str, at: int) -> Json:
+        count = await client.export_checkpoint(job, at, fetched, everything=everything)
+        return {"job_id": job, "step": at, "file": str(output), "size_bytes": count}
+
+    try:
+        made = ctx.run(_with_step(reference, step, fetch))
+        if fetched is not output:
+            _convert(fetched, output)
+            made["size_bytes"] = output.stat().st_size
+    finally:
+        if fetched is not output:
+            fetched.unlink(missing_ok=True)
+    return made
+
+
 def _convert(source: Path, target: Path) -> None:
-    """Convert a safetensors file to ``torch.save``'s format; the only place where the command line
-    needs torch."""
+    """Convert a safetensors file to ``torch.save``'s format."""
     try:
         tensors = importlib.import_module("safetensors.torch").load_file(source)
         importlib.import_module("torch").save(tensors, target)

@@ -97,18 +97,20 @@ class CheckpointCalls(JobCalls):
         target: str | Path,
         *,
         everything: bool = False,
+        values: bool = False,
         timeout_s: float = LONG_TIMEOUT_S,
     ) -> int:
         """Fetch one plain, verified safetensors file. Returns its size in bytes.
 
         Args:
             everything: the optimizer's tensors too, under the prefix ``optimizer.``.
+            values: the tensors of ``state.values`` and of the adapter's attributes too, under ``values/``.
 
         Raises:
             OSError: ``target`` cannot be written.
         """
         path = job_path(job_id, "checkpoints", str(step), "export")
-        params = {"all": "true" if everything else None}
+        params = {"all": "true" if everything else None, "values": "true" if values else None}
         return await self._transport.download(
             path, Path(target), params=params, timeout_s=timeout_s
         )

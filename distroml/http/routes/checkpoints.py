@@ -67,6 +67,10 @@ class ExportQuery(Read, frozen=True, kw_only=True):
     all: Annotated[
         bool, Meta(description="the optimizer's tensors too, under the prefix optimizer.")
     ] = False
+    values: Annotated[
+        bool,
+        Meta(description="the tensors of the adapter's own state too, under the prefix values/"),
+    ] = False
 
 
 class ImportRequest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -153,7 +157,7 @@ async def export(call: Call, query: ExportQuery) -> web.StreamResponse:
     one = _checkpoint_of(call, job)
     async with (
         _read_of(call, one),
-        call.services.files.export(one, everything=query.all) as path,
+        call.services.files.export(one, everything=query.all, values=query.values) as path,
     ):
         with path.open("rb") as file:
             response = attachment(_file_name(job, one), path.stat().st_size)

@@ -113,7 +113,9 @@ class CheckpointFiles:
         )
 
     @asynccontextmanager
-    async def export(self, checkpoint: Checkpoint, *, everything: bool) -> AsyncIterator[Path]:
+    async def export(
+        self, checkpoint: Checkpoint, *, everything: bool, values: bool = False
+    ) -> AsyncIterator[Path]:
         """One verified safetensors file, which exists until the context exits; see
         ``export``."""
         store = self._stores.of(checkpoint.store)
@@ -127,7 +129,12 @@ class CheckpointFiles:
             try:
                 self._spool.mkdir(parents=True, exist_ok=True)
                 write_plain(
-                    store, checkpoint, target, everything=everything, checkpoint_time=check_stopped
+                    store,
+                    checkpoint,
+                    target,
+                    everything=everything,
+                    values=values,
+                    checkpoint_time=check_stopped,
                 )
             except OSError as error:
                 raise StoreError(

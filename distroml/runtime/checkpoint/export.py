@@ -40,12 +40,14 @@ def write_plain(
     target: Path,
     *,
     everything: bool,
+    values: bool = False,
     checkpoint_time: Callable[[], None] = lambda: None,
 ) -> int:
     """Write the file and return its size in bytes.
 
     Args:
         everything: the optimizer's and the strategy's tensors too, and those that are inside of values.
+        values: those that are inside of values too, and the plain values as JSON in the metadata.
         checkpoint_time: called between writes; what it raises ends the work.
 
     Raises:
@@ -55,8 +57,8 @@ def write_plain(
         OSError: the file cannot be written.
     """
     manifest = read_manifest(store, checkpoint)
-    chosen = plain_names(manifest, everything=everything)
-    header, places = layout(manifest, chosen)
+    chosen = plain_names(manifest, everything=everything, values=values)
+    header, places = layout(manifest, chosen, values=values)
     wanted = {
         record.name: (len(header) + places[whole.name], region)
         for whole in manifest.whole_tensors()
@@ -79,13 +81,13 @@ def write_plain(
         return file.seek(0, os.SEEK_END)
 
 
-def plain_names(manifest: Manifest, *, everything: bool) -> dict[str, str]:
+def plain_names(manifest: Manifest, *, everything: bool, values: bool = False) -> dict[str, str]:
     """Map the names of the tensors to be written to their names in the file.
 
     Raises:
         Conflict: two would be the same.
     """
-    optional: tuple[str, ...] = (OPTIMIZER_PREFIX, VALUES_PREFIX)
+    optional: tuple[str, ...] = (OPTIMIZER_PREFIX,) if values else (OPTIMIZER_PREFIX, VALUES_PREFIX)
     if manifest.format == SHARDED_FORMAT:  # elsewhere such names are the user's
         optional += (STRATEGY_PREFIX,)
     names = {}
@@ -102,7 +104,9 @@ def plain_names(manifest: Manifest, *, everything: bool) -> dict[str, str]:
     return names
 
 
-def layout(manifest: Manifest, names: dict[str, str]) -> tuple[bytes, dict[str, int]]:
+def layout(
+    manifest: Manifest, names: dict[str, str], *, values: bool = False
+) -> tuple[bytes, dict[str, int]]:
     """The file's header, and each written tensor's offset from the end of the header.
 
     Larger element types come first, so that each tensor lies at a multiple of its element size.
@@ -118,6 +122,7 @@ def layout(manifest: Manifest, names: dict[str, str]) -> tuple[bytes, dict[str, 
             "job": manifest.job_id,
             "step": str(manifest.step),
             "epoch": str(manifest.epoch),
+            **({"values": msgspec.json.encode(manifest.values).decode()} if values else {}),
         }
     }
     at = 0

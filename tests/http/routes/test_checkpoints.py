@@ -197,7 +197,7 @@ async def test_a_file_that_cannot_be_read_on_breaks_off(
             return FailingFile(content)
 
     @asynccontextmanager
-    async def export(one: Checkpoint, *, everything: bool) -> AsyncIterator[Path]:
+    async def export(one: Checkpoint, *, everything: bool, values: bool) -> AsyncIterator[Path]:
         (tmp_path / "export").write_bytes(content)
         yield FailingPath(tmp_path / "export")
 

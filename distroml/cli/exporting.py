@@ -1,0 +1,82 @@
+"""``checkpoint export`` in a framework's own form: which outputs fit a job, and a draft that becomes the output when it is whole."""
+
+from __future__ import annotations
+
+import importlib
+import tempfile
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Final
+
+from distroml.common.files import sync_directory, sync_file
+from distroml.errors import InvalidRequest
+from distroml.spec.frameworks.exports import EXPORTERS, FOLDER, Export
+
+MARK: Final = ".distroml-export"
+"""An empty file in each exported folder. ``--force`` replaces no other folder, which could be anybody's work."""
+
+
+def exporter_for(framework: str, output: Path, options: list[str]) -> Callable[[Export], None]:
+    """The function that writes a model of ``framework`` to ``output``.
+
+    Raises:
+        InvalidRequest: the output or one of the ``options`` does not fit the framework, or that is not installed here.
+    """
+    exporter = EXPORTERS.get(framework)
+    suffixes = exporter.suffixes if exporter else ()
+    if exporter is None or not (FOLDER in suffixes or output.name.endswith(suffixes)):
+        raise InvalidRequest(
+            f"{output} must end in {' or '.join((*suffixes, '.safetensors', '.pt'))}, which selects the format.",
+            field="--output",
+        )
+    for option in options:
+        if option not in exporter.options:
+            raise InvalidRequest(
+                f"--{option} is not for a job of the framework '{framework}'.", field=f"--{option}"
+            )
+    try:
+        export: Callable[[Export], None] = importlib.import_module(exporter.module).export
+    except ModuleNotFoundError as error:
+        raise InvalidRequest(
+            f"Writing {output} needs {error.name} on this machine: pip install 'distroml[{framework}]'. "
+            "Plain weights, FILE.safetensors, need nothing.",
+            field="--output",
+        ) from None
+    return export
+
+
+def check_replaceable(output: Path, *, force: bool) -> None:
+    """Raises InvalidRequest unless ``output`` is free, an empty folder, or an earlier export that is to be replaced."""
+    if not output.exists() or (output.is_dir() and not any(output.iterdir())):
+        return
+    if output.is_dir() and not (output / MARK).exists():
+        raise InvalidRequest(
+            f"{output} is a folder with other files than an export's; name a new one.",
+            field="--output",
+        )
+    if not force:
+        raise InvalidRequest(f"{output} exists; replace it with --force.", field="--output")
+
+
+@contextmanager
+def drafting(output: Path) -> Iterator[tuple[Path, Path]]:
+    """A path for the fetched weights and one for the draft, which replaces ``output`` if the block succeeds."""
+    output = output.resolve()
+    output.parent.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(prefix=f".{output.name}.", dir=output.parent) as scratch:
+        draft = Path(scratch, "draft", output.name)
+        draft.parent.mkdir()
+        yield Path(scratch, "weights.safetensors"), draft
+        for file in files_of(draft):
+            sync_file(file)
+        if draft.is_dir():
+            (draft / MARK).touch()
+        if output.exists() and (draft.is_dir() or output.is_dir()):
+            output.rename(Path(scratch, "replaced"))
+        draft.replace(output)
+        sync_directory(output.parent)
+
+
+def files_of(output: Path) -> list[Path]:
+    return [one for one in (output, *output.rglob("*")) if one.is_file()]
