@@ -18,6 +18,9 @@ from distroml.model import FailureKind, PlatformUse, levels
 from distroml.model.nodes.gpus import GpuReadings
 from distroml.model.nodes.inventory import Inventory
 
+MISCONFIGURED_EXIT = 78
+"""``EX_CONFIG`` of sysexits.h: with it a script signals that it would only fail again."""
+
 
 class WorkerPhase(StrEnum):
     """What a worker process is doing, in the usual order."""

@@ -35,7 +35,9 @@ FILES = {
         state = pathlib.Path("checkpoint.txt")
         before = state.read_text() if state.exists() else "nothing"
         print("first code found", before, sys.argv[1:])
-        state.write_text("saved")
+        # A file that is seen open just before a failure counts as an interrupted save.
+        pathlib.Path("../partial").write_text("saved")
+        pathlib.Path("../partial").replace(state)
         sys.exit(78 if "--crash" in sys.argv else 0)
         """,
     "reads.py": "import sys; print('read', open('data.txt').read(), sys.argv[1:])",
@@ -98,7 +100,9 @@ def test_a_script_resumes_with_changed_code_or_arguments(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     assert exit_code_of("submit --name t --on-restart=--resume -- python train.py --crash") == 1
-    assert "first code found nothing ['--crash']" in capsys.readouterr().out
+    first = capsys.readouterr().out
+    assert "first code found nothing ['--crash']" in first
+    assert "distroml:" not in first
     script = Path("train.py")
     script.write_text(script.read_text().replace("first code", "second code"))
     assert exit_code_of("resubmit t --same-code -- python train.py") == 0

@@ -11,7 +11,13 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from distroml.errors import InvalidSpec
-from distroml.model.reports import ProgramEnd, WorkerOutcome, WorkerPhase, is_echo
+from distroml.model.reports import (
+    MISCONFIGURED_EXIT,
+    ProgramEnd,
+    WorkerOutcome,
+    WorkerPhase,
+    is_echo,
+)
 from distroml.runtime.control.host_clock import host_time
 from distroml.runtime.control.messages import MAX_METRIC_NAMES, Join, Rendezvous, WorkerPlan
 from distroml.runtime.control.protocol import rendezvous_prefix
@@ -313,10 +319,21 @@ class Membership:
             by_itself = not is_echo(end.error)
             if by_itself:
                 self._note_failure(end.error or end.last_line or f"exit code {exit_code}")
-            self._manager.folder.leave_failed(by_itself=by_itself)
+            waiting = self._while_committing if self._may_end_the_job(exit_code) else None
+            self._manager.folder.leave_failed(by_itself=by_itself, waiting=waiting)
         if self._around.orders.is_to_end(self._join.generation):  # another rank received that first
             return self._finish(observer, None, stopped=True)
         return Left("its script failed", end)
+
+    def _may_end_the_job(self, exit_code: int) -> bool:
+        """Whether the files matter more than early news. Among several ranks, late news would get another one the blame."""
+        join, spec = self._join, self._around.plan.spec
+        is_last = exit_code == MISCONFIGURED_EXIT or join.generation > spec.max_restarts
+        return is_last and join.world_size == 1
+
+    def _while_committing(self) -> None:
+        self._check()
+        self.status.prepares()
 
     def _note_failure(self, error: str) -> None:
         """A script that fails at once may have been given half a save, or none."""

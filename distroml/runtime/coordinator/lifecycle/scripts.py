@@ -10,15 +10,13 @@ from distroml.consensus import restarts
 from distroml.model import FailureKind, Job
 from distroml.model.commands import MarkStepped
 from distroml.model.datasets.task_jobs import runs_the_program
-from distroml.model.reports import WorkerOutcome, WorkerPhase
+from distroml.model.reports import MISCONFIGURED_EXIT, WorkerOutcome, WorkerPhase
 from distroml.runtime.coordinator.decisions import Decision, Running, Turn
 from distroml.runtime.coordinator.lifecycle.failure_cause import Blame, ranks_text
 from distroml.runtime.coordinator.monitoring.hang import STANDSTILL, HangSettings
 from distroml.spec import JobSpec
 
 HANG_LIMIT_FACTOR = 4
-MISCONFIGURED_EXIT = 78
-"""``EX_CONFIG`` of sysexits.h: with it a script signals that it would only fail again."""
 _LEFT_EARLY = (
     "exited with code 0 while other ranks still needed it. All ranks must take part in init_process_group and in "
     "every collective: look for an exit or return that only some of them reach"

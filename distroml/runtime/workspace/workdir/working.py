@@ -135,16 +135,19 @@ class Folder:
             check()
         self._leave(stays=True)
 
-    def leave_failed(self, *, by_itself: bool) -> None:
+    def leave_failed(self, *, by_itself: bool, waiting: Check | None = None) -> None:
         """The script has failed, and the job may end with that: commit its files, if that does not take long.
 
         Args:
             by_itself: not because another rank was lost.
+            waiting: if given, the commit has as long as at a successful end, and this is called meanwhile.
         """
         self._end_watch(Status.FAILED if by_itself else Status.INTERRUPTED)
-        ends_s = time.monotonic() + FAILED_S
+        ends_s = time.monotonic() + (FINISH_S if waiting else FAILED_S)
 
         def check() -> None:
+            if waiting:
+                waiting()
             if time.monotonic() >= ends_s:
                 raise TimeoutError
 

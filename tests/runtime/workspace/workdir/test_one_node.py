@@ -423,6 +423,19 @@ def test_a_script_that_fails_leaves_its_files(
         assert report.items() <= world.committed.items()
 
 
+def test_a_failure_that_may_end_the_job_waits_for_a_slow_commit(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A commit after the end of the job is refused, and ``resubmit`` would begin without these files."""
+    monkeypatch.setattr(working, "FAILED_S", 0)
+    (rank,) = world.start("a")
+    rank.write({"report.json": '{"loss": "nan"}'})
+    rank.kill()
+    rank.folder.leave_failed(by_itself=True, waiting=lambda: None)
+    assert "report.json" in world.committed
+    assert not rank.run.only_copy.exists()
+
+
 def test_an_absolute_link_within_the_folder_holds_on_another_node(world: World) -> None:
     (rank,) = world.start("a")
     rank.write({"out/model.bin": "1"})
