@@ -1,0 +1,185 @@
+"""The variables that have changed since training began, as the state of a rank.
+
+A new process runs the script from its top, so it has what never changed. Of the rest, plain data travels. What is too large
+for that, or opaque, travels as a summary, and a new process that has something else cannot take over.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections import deque
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from distroml.errors import DistroMLError
+from distroml.runtime.script.elastic.snapshots.randomness import _set_state as set_state
+from distroml.runtime.script.elastic.snapshots.randomness import _state_of as state_of
+from distroml.runtime.script.in_place.frameworks.shared.variables.reachable import (
+    Ignores,
+    Path,
+    Reachable,
+    Variable,
+    is_users,
+)
+from distroml.runtime.script.in_place.frameworks.shared.variables.summaries import (
+    SCALARS,
+    size_of,
+    summary,
+)
+from distroml.runtime.training.state.user_generators import GENERATORS
+
+MAX_BYTES = 8 << 20
+"""Of all that travels, in each step and for each rank."""
+
+_VALUE, _CONTENTS, _STATE, _SUMMARY, _GONE = range(5)
+"""Another object; the same tensor with other contents; an object's own state; what cannot travel; deleted."""
+_Entry = tuple[Path, int, Any]
+
+
+class NotCarried(DistroMLError):
+    """A variable of the lost process has changed, and this process cannot be given its value."""
+
+
+class Variables:
+    """What can be reached from ``roots``, but for the objects that are ``apart`` and the names that it ``ignores``.
+
+    Make it at a line that every process passes with the same values.
+    """
+
+    def __init__(
+        self,
+        roots: Callable[[], Mapping[str, object]],
+        apart: Callable[[], Iterable[object]] = tuple,
+        ignores: Ignores = lambda owner, name: False,
+    ) -> None:
+        self._walk = lambda: Reachable(roots(), apart(), ignores)
+        found = self._walk().variables
+        self._first = {path: _mark(one.value) for path, one in found.items()}
+        self._first_arrays = weakref.WeakValueDictionary(
+            {path: one.value for path, one in found.items() if isinstance(one.value, Tensor | np.ndarray)}
+        )
+        self._changed: set[Path] = set()
+
+    def state_dict(self) -> dict[str, list[_Entry]]:
+        found, room = self._walk(), MAX_BYTES
+        entries: list[_Entry] = []
+        for path, variable in found.variables.items():
+            if path in self._changed or self._has_changed(path, variable.value):
+                self._changed.add(path)
+                how, data, size = self._packed(path, variable.value, room)
+                entries.append((path, how, data))
+                room -= size
+        gone = self._first.keys() - found.variables.keys()
+        entries += [(path, _GONE, None) for path in sorted(gone, key=repr) if path[:-1] in found.holders]
+        return {"changed": entries}
+
+    def load_state_dict(self, state: dict[str, list[_Entry]]) -> None:
+        """Raises:
+        NotCarried: names the variable.
+        """
+        for path in self.load_what_fits(state):
+            name = ".".join(str(one) for one in path if not str(one).startswith("#"))
+            raise NotCarried(
+                f"'{name}' has changed during training, and cannot be sent to a new process. Numbers, text, tensors, "
+                f"arrays and containers of them can, up to {MAX_BYTES >> 20} MiB in all"
+            )
+
+    def load_what_fits(self, state: dict[str, list[_Entry]]) -> list[Path]:
+        """Returns the variables that are still not as they were."""
+        entries, found = state["changed"], self._walk()
+        self._changed = {path for path, _, _ in entries}
+        amiss = [path for path, how, data in entries if how != _SUMMARY and not _put(found, path, how, data)]
+        # This process ran hooks on its way here, which may have changed what the lost one had set back.
+        found = self._walk()
+        for path, variable in reversed(found.variables.items()):  # parts before what holds them
+            if path in self._first and path not in self._changed and self._has_changed(path, variable.value):
+                kind, first = self._first[path]
+                if kind not in SCALARS or not _put(found, path, _VALUE, first):
+                    amiss.append(path)
+        for path, how, data in entries:
+            if how == _SUMMARY and (path not in found.variables or _summary(found.variables[path].value) != data):
+                amiss.append(path)
+        return amiss
+
+    def _has_changed(self, path: Path, value: object) -> bool:
+        return path not in self._first or self._first[path] != _mark(value)
+
+    def _packed(self, path: Path, value: Any, room: int) -> tuple[int, Any, int]:
+        state = _state_of(value)
+        data = value if state is None else state
+        size = size_of(data)
+        if size is None or size > room:
+            return _SUMMARY, _summary(value), 0
+        if state is not None:
+            return _STATE, state, size
+        is_same = value is not None and self._first_arrays.get(path) is value
+        return _CONTENTS if is_same or isinstance(value, nn.Parameter) else _VALUE, value, size
+
+
+def _state_of(value: Any) -> Any:
+    """Of a generator, or of a library's object such as a scheduler; None for any other."""
+    kind = type(value)
+    is_entered = is_users(kind.__module__) and not issubclass(kind, torch.optim.Optimizer)
+    if kind in SCALARS or issubclass(kind, nn.Module) or is_entered:
+        return None
+    if issubclass(kind, GENERATORS):
+        return state_of(value)
+    if hasattr(kind, "state_dict") and hasattr(kind, "load_state_dict") and not hasattr(kind, "__iter__"):
+        return value.state_dict()
+    return None
+
+
+def _summary(value: Any) -> bytes:
+    state = _state_of(value)
+    return summary(value if state is None else state)
+
+
+def _mark(value: object) -> tuple[type, object]:
+    return type(value), value if type(value) in SCALARS else _summary(value)
+
+
+def _put(found: Reachable, path: Path, how: int, data: Any) -> bool:
+    """Give the variable what the lost process had; whether that was possible."""
+    variable = found.variables.get(path)
+    try:
+        if how == _GONE:
+            if variable is not None:
+                variable.delete()
+        elif how == _STATE:
+            if variable is None or _state_of(variable.value) is None:
+                return False
+            if isinstance(variable.value, GENERATORS):
+                set_state(variable.value, data)
+            else:
+                variable.value.load_state_dict(data)
+        elif variable is None:
+            Variable(found.holders[path[:-1]], path[-1], None).assign(data)
+        elif not _fill(variable.value, data, how):
+            variable.assign(data)
+    except (KeyError, IndexError, TypeError):  # its holder is missing, too short, or a tuple
+        return variable is not None and _mark(variable.value) == _mark(data)
+    return True
+
+
+def _fill(live: Any, data: Any, how: int) -> bool:
+    """Change the object itself, which others may refer to; whether that was possible."""
+    if isinstance(live, Tensor) and isinstance(data, Tensor) and how == _CONTENTS:
+        if (live.shape, live.dtype) == (data.shape, data.dtype):
+            live.data.copy_(data.detach())
+        else:
+            live.data = data.detach()
+    elif isinstance(live, np.ndarray) and how == _CONTENTS and (live.shape, live.dtype) == (data.shape, data.dtype):
+        live[...] = data
+    elif isinstance(live, list | deque) and type(data) is type(live):
+        live.clear()
+        live.extend(data)
+    elif isinstance(live, dict | set) and isinstance(data, dict if isinstance(live, dict) else set):
+        live.clear()
+        live.update(data)
+    else:
+        return False
+    return True

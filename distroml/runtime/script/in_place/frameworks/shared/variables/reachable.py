@@ -1,0 +1,159 @@
+"""The variables that can be reached from some objects, each under a path that is the same in every process."""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import site
+import sys
+import sysconfig
+from argparse import Namespace
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
+from enum import Enum
+from types import CellType, FunctionType, MethodType, ModuleType, SimpleNamespace
+from typing import Any, NamedTuple
+
+from torch import nn
+from torch.utils.data import DataLoader, Dataset, Sampler
+
+from distroml.runtime.script.in_place.frameworks.shared.variables.summaries import SCALARS, is_data
+from distroml.runtime.training.torch_compat import buffer_table, module_table, parameter_table
+
+MAX_FOLLOWED = 256
+"""The objects in a longer list or dict are samples rather than state, and are not looked into."""
+
+_RECORDS = (SimpleNamespace, Namespace, Dataset, Sampler)
+_OF_EVERY_MODULE = frozenset(vars(nn.Module())) - {"training"}
+
+Ignores = Callable[[object, str], bool]
+"""Whether a name of an object, or of a dict of globals or locals, is left alone."""
+
+
+class Variable(NamedTuple):
+    holder: Any
+    """A dict, list, tuple, class or closure's cell."""
+    key: Any
+    value: Any
+
+    def assign(self, value: object) -> None:
+        if isinstance(self.holder, type | CellType):
+            setattr(self.holder, self.key, value)
+        else:
+            self.holder[self.key] = value
+
+    def delete(self) -> None:
+        if isinstance(self.holder, type | CellType):
+            delattr(self.holder, self.key)
+        else:
+            del self.holder[self.key]
+
+
+Path = tuple[str | int, ...]
+
+
+class Reachable:
+    """One walk. It enters the script's own code, modules of torch, datasets and records, but no other library's objects."""
+
+    def __init__(self, roots: Mapping[str, object], apart: Iterable[object], ignores: Ignores) -> None:
+        self.variables: dict[Path, Variable] = {}
+        self.holders: dict[Path, Any] = {}
+        """What takes a new variable whose path begins so."""
+        self._apart = {id(one) for one in apart}
+        self._seen = {id(one): one for one in roots.values()}
+        self._ignores = ignores
+        waiting: list[tuple[Path, Any]] = []
+        for name, root in roots.items():
+            waiting += self._enter((name,), root, root if isinstance(root, dict) else vars(root))
+        for path, one in waiting:  # it grows meanwhile
+            waiting += self._inside(path, one)
+
+    def _inside(self, path: Path, one: Any) -> Iterator[tuple[Path, Any]]:
+        kind = type(one)
+        if id(one) in self._seen:
+            return
+        self._seen[id(one)] = one
+        if issubclass(kind, dict | list | tuple | deque):
+            if len(one) <= MAX_FOLLOWED and not is_data(one):
+                yield from self._enter(path, one, one)
+        elif issubclass(kind, ModuleType):
+            if is_users(one.__name__) and id(vars(one)) not in self._seen:
+                self._seen[id(vars(one))] = one
+                yield from self._enter((one.__name__,), vars(one), vars(one))
+        elif issubclass(kind, type):
+            if is_users(one.__module__) and not issubclass(one, Enum):
+                yield from self._enter((one.__module__, one.__qualname__, "#class"), one, one)
+                yield from ((path, base) for base in one.__bases__)
+        elif kind is FunctionType:
+            yield from self._function(path, one)
+        elif kind is MethodType:
+            yield from (((*path, "#self"), one.__self__), (path, one.__func__))
+        elif kind is functools.partial:
+            yield (*path, "#parts"), (one.func, *one.args, one.keywords)
+        elif issubclass(kind, DataLoader) or hasattr(kind, "total_batch_size"):
+            for name in ("dataset", "collate_fn", "sampler", "batch_sampler"):
+                yield (*path, name), getattr(one, name, None)
+        elif _is_entered(kind) and hasattr(one, "__dict__"):
+            yield from self._enter(path, one, vars(one))
+
+    def _function(self, path: Path, function: FunctionType) -> Iterator[tuple[Path, Any]]:
+        if not is_users(function.__globals__.get("__name__")):
+            yield path, vars(function).get("__wrapped__")
+            return
+        yield path, sys.modules.get(function.__globals__["__name__"])
+        yield from self._enter(path, function, vars(function))
+        for place, default in enumerate(function.__defaults__ or ()):
+            yield from self._note((*path, "#default", place), Variable((), place, default))
+        for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
+            with suppress(ValueError):  # it is empty
+                variable = Variable(cell, "cell_contents", cell.cell_contents)
+                yield from self._note((*path, "#closure", name), variable)
+
+    def _enter(self, path: Path, owner: Any, holder: Any) -> Iterator[tuple[Path, Any]]:
+        self.holders[path] = holder
+        items: Iterable[tuple[Any, Any]]
+        if isinstance(holder, list | tuple | deque):
+            items = enumerate(holder)
+        else:
+            items = (vars(holder) if isinstance(holder, type) else holder).items()
+        is_module = issubclass(type(owner), nn.Module)
+        for place, (key, value) in enumerate(list(items)):
+            name = key if type(key) in (str, int) else f"#{place}"
+            if type(key) is str and (
+                (is_module and key in _OF_EVERY_MODULE) or key.startswith("__") or self._ignores(owner, key)
+            ):
+                continue
+            yield from self._note((*path, name), Variable(holder, key, value))
+        if is_module:
+            for table in (parameter_table(owner), buffer_table(owner), module_table(owner)):
+                for key, value in table.items():
+                    yield from self._note((*path, key), Variable(table, key, value))
+        if owner is not holder:
+            yield path, type(owner)
+
+    def _note(self, path: Path, variable: Variable) -> Iterator[tuple[Path, Any]]:
+        if type(variable.value) in SCALARS:
+            self.variables[path] = variable
+        elif id(variable.value) not in self._apart:
+            self.variables[path] = variable
+            yield path, variable.value
+
+
+@functools.cache
+def _is_entered(kind: type) -> bool:
+    return issubclass(kind, (nn.Module, *_RECORDS)) or is_users(kind.__module__) or (
+        dataclasses.is_dataclass(kind) and not kind.__module__.startswith("distroml.")
+    )
+
+
+@functools.cache
+def is_users(module_name: str | None) -> bool:
+    """Whether the module belongs to the script, not to Python or an installed package."""
+    file = getattr(sys.modules.get(module_name or ""), "__file__", None)
+    if module_name == "__main__":
+        return True
+    if not file or (module_name or "").partition(".")[0] == "distroml":
+        return False
+    installed = (sysconfig.get_path("stdlib"), *site.getsitepackages())
+    return not file.startswith(installed) and "-packages/" not in file
