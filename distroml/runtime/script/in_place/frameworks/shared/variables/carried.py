@@ -60,7 +60,11 @@ class Variables:
         found = self._walk().variables
         self._first = {path: _mark(one.value) for path, one in found.items()}
         self._first_arrays = weakref.WeakValueDictionary(
-            {path: one.value for path, one in found.items() if isinstance(one.value, Tensor | np.ndarray)}
+            {
+                path: one.value
+                for path, one in found.items()
+                if isinstance(one.value, Tensor | np.ndarray)
+            }
         )
         self._changed: set[Path] = set()
 
@@ -74,7 +78,9 @@ class Variables:
                 entries.append((path, how, data))
                 room -= size
         gone = self._first.keys() - found.variables.keys()
-        entries += [(path, _GONE, None) for path in sorted(gone, key=repr) if path[:-1] in found.holders]
+        entries += [
+            (path, _GONE, None) for path in sorted(gone, key=repr) if path[:-1] in found.holders
+        ]
         return {"changed": entries}
 
     def load_state_dict(self, state: dict[str, list[_Entry]]) -> None:
@@ -92,16 +98,26 @@ class Variables:
         """Returns the variables that are still not as they were."""
         entries, found = state["changed"], self._walk()
         self._changed = {path for path, _, _ in entries}
-        amiss = [path for path, how, data in entries if how != _SUMMARY and not _put(found, path, how, data)]
+        amiss = [
+            path
+            for path, how, data in entries
+            if how != _SUMMARY and not _put(found, path, how, data)
+        ]
         # This process ran hooks on its way here, which may have changed what the lost one had set back.
         found = self._walk()
         for path, variable in reversed(found.variables.items()):  # parts before what holds them
-            if path in self._first and path not in self._changed and self._has_changed(path, variable.value):
+            if (
+                path in self._first
+                and path not in self._changed
+                and self._has_changed(path, variable.value)
+            ):
                 kind, first = self._first[path]
                 if kind not in SCALARS or not _put(found, path, _VALUE, first):
                     amiss.append(path)
         for path, how, data in entries:
-            if how == _SUMMARY and (path not in found.variables or _summary(found.variables[path].value) != data):
+            if how == _SUMMARY and (
+                path not in found.variables or _summary(found.variables[path].value) != data
+            ):
                 amiss.append(path)
         return amiss
 
@@ -128,7 +144,11 @@ def _state_of(value: Any) -> Any:
         return None
     if issubclass(kind, GENERATORS):
         return state_of(value)
-    if hasattr(kind, "state_dict") and hasattr(kind, "load_state_dict") and not hasattr(kind, "__iter__"):
+    if (
+        hasattr(kind, "state_dict")
+        and hasattr(kind, "load_state_dict")
+        and not hasattr(kind, "__iter__")
+    ):
         return value.state_dict()
     return None
 
@@ -172,7 +192,11 @@ def _fill(live: Any, data: Any, how: int) -> bool:
             live.data.copy_(data.detach())
         else:
             live.data = data.detach()
-    elif isinstance(live, np.ndarray) and how == _CONTENTS and (live.shape, live.dtype) == (data.shape, data.dtype):
+    elif (
+        isinstance(live, np.ndarray)
+        and how == _CONTENTS
+        and (live.shape, live.dtype) == (data.shape, data.dtype)
+    ):
         live[...] = data
     elif isinstance(live, list | deque) and type(data) is type(live):
         live.clear()

@@ -56,7 +56,9 @@ Path = tuple[str | int, ...]
 class Reachable:
     """One walk. It enters the script's own code, modules of torch, datasets and records, but no other library's objects."""
 
-    def __init__(self, roots: Mapping[str, object], apart: Iterable[object], ignores: Ignores) -> None:
+    def __init__(
+        self, roots: Mapping[str, object], apart: Iterable[object], ignores: Ignores
+    ) -> None:
         self.variables: dict[Path, Variable] = {}
         self.holders: dict[Path, Any] = {}
         """What takes a new variable whose path begins so."""
@@ -105,7 +107,9 @@ class Reachable:
         yield from self._enter(path, function, vars(function))
         for place, default in enumerate(function.__defaults__ or ()):
             yield from self._note((*path, "#default", place), Variable((), place, default))
-        for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
+        for name, cell in zip(
+            function.__code__.co_freevars, function.__closure__ or (), strict=True
+        ):
             with suppress(ValueError):  # it is empty
                 variable = Variable(cell, "cell_contents", cell.cell_contents)
                 yield from self._note((*path, "#closure", name), variable)
@@ -121,7 +125,9 @@ class Reachable:
         for place, (key, value) in enumerate(list(items)):
             name = key if type(key) in (str, int) else f"#{place}"
             if type(key) is str and (
-                (is_module and key in _OF_EVERY_MODULE) or key.startswith("__") or self._ignores(owner, key)
+                (is_module and key in _OF_EVERY_MODULE)
+                or key.startswith("__")
+                or self._ignores(owner, key)
             ):
                 continue
             yield from self._note((*path, name), Variable(holder, key, value))
@@ -142,8 +148,10 @@ class Reachable:
 
 @functools.cache
 def _is_entered(kind: type) -> bool:
-    return issubclass(kind, (nn.Module, *_RECORDS)) or is_users(kind.__module__) or (
-        dataclasses.is_dataclass(kind) and not kind.__module__.startswith("distroml.")
+    return (
+        issubclass(kind, (nn.Module, *_RECORDS))
+        or is_users(kind.__module__)
+        or (dataclasses.is_dataclass(kind) and not kind.__module__.startswith("distroml."))
     )
 
 
