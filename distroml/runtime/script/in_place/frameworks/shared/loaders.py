@@ -50,40 +50,38 @@ class Batches:
 
     Args:
         first: the number within its epoch of the loader's first batch, if the loader itself leaves some out.
+        name: tells its seeds from those of other loaders in the same epoch.
     """
 
-    def __init__(self, loader: Any, first: int = 0) -> None:
+    def __init__(self, loader: Any, first: int = 0, name: str = "") -> None:
         inner = _torch_loader(loader)
-        self._first, self._rank = first, os.environ.get("RANK", "0")
+        self._first, self._owner = first, f"{os.environ.get('RANK', '0')}/{name}"
         samplers = {"sampler": inner.sampler, "batches": inner.batch_sampler}
         self._randomness = Randomness(_generators_of_samplers(samplers) | {"own": inner.generator})
         self._seed = self._epoch = self._skip = self._checksum = 0
-        self._generators, self._is_resuming = b"", False
+        self._generators: dict[str, bytes] = {}
+        self._resumed: dict[str, bytes] = {}
         _patch_torch()
         _taken_over[inner] = self
 
     def begin(self, epoch: int) -> None:
         """The next ``iter(loader)`` begins this epoch."""
-        self._seed, self._epoch = torch.initial_seed(), epoch
-        self._skip, self._is_resuming = 0, False
+        self._seed, self._epoch, self._skip = torch.initial_seed(), epoch, 0
+        self._generators, self._resumed = {}, {}
 
     def resume(self, saved: dict[str, Any], skip: int) -> None:
         """The next ``iter(loader)`` repeats the epoch of a ``state_dict``, but for ``skip`` batches, which are not loaded.
 
         It changes the global generators, so restore them after the first fetch.
         """
-        self._seed, self._epoch, self._generators = (
-            saved["seed"],
-            saved["epoch"],
-            saved["generators"],
-        )
-        self._skip, self._is_resuming = skip, True
+        self._seed, self._epoch, self._skip = saved["seed"], saved["epoch"], skip
+        self._generators, self._resumed = dict(saved["generators"]), dict(saved["generators"])
 
     def state_dict(self) -> dict[str, Any]:
         return {
             "seed": self._seed,
             "epoch": self._epoch,
-            "generators": self._generators,
+            "generators": dict(self._generators),
             "checksum": self._checksum,
         }
 
@@ -93,18 +91,23 @@ class Batches:
 
     def indices(self, sampler: Iterable[Any]) -> Iterator[_Seeded]:
         """An epoch of ``sampler``. With loading processes torch asks twice, and uses the second."""
-        if self._is_resuming:
-            values.restore(self._randomness, "sampler", self._generators, torch.device("cpu"))
-        else:
-            self._generators = values.encode(self._randomness, "sampler")
         self._checksum = 0
+        self._keep_generators("iter")
         return self._numbered(iter(sampler))
 
     def _numbered(self, batches: Iterator[Any]) -> Iterator[_Seeded]:
+        self._keep_generators("next")
         for count, indices in enumerate(batches):
             self._checksum = zlib.crc32(repr(indices).encode(), self._checksum)
             if count >= self._skip:
-                yield _Seeded(indices, (self._seed, self._epoch, self._first + count, self._rank))
+                yield _Seeded(indices, (self._seed, self._epoch, self._first + count, self._owner))
+
+    def _keep_generators(self, moment: str) -> None:
+        """Some samplers draw their order in ``iter``, others in the first ``next``."""
+        if moment in self._resumed:
+            values.restore(self._randomness, "sampler", self._resumed[moment], torch.device("cpu"))
+        else:
+            self._generators[moment] = values.encode(self._randomness, "sampler")
 
 
 @dataclass(frozen=True)
