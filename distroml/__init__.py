@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from distroml.runtime.control.worker_side.barriers import BarrierTimeout as BarrierTimeout
     from distroml.runtime.script.deadline import time_left as time_left
     from distroml.runtime.script.elastic.run import elastic as elastic
+    from distroml.runtime.script.in_place.frameworks.accelerate.epochs import epochs as epochs
     from distroml.runtime.script.log import log as log
     from distroml.runtime.script.log import saved as saved
     from distroml.runtime.training.adapter.base import FrameworkAdapter as FrameworkAdapter
@@ -27,6 +28,8 @@ if TYPE_CHECKING:
     from distroml.runtime.training.communication.rendezvous import (
         CollectiveBroken as CollectiveBroken,
     )
+    from distroml.runtime.training.frameworks.jax.adapter import JaxAdapter as JaxAdapter
+    from distroml.runtime.training.frameworks.tensorflow.adapter import KerasAdapter as KerasAdapter
     from distroml.runtime.training.state.train_state import StateBlob as StateBlob
     from distroml.runtime.training.state.train_state import TrainState as TrainState
     from distroml.sdk.datasets import dataset as dataset
@@ -48,8 +51,10 @@ _LAZY = {
     "CheckpointManager": "distroml.runtime.training.checkpointing.manager",
     "DatasetRegistry": "distroml.sdk.registry",
     "FrameworkAdapter": "distroml.runtime.training.adapter.base",
+    "JaxAdapter": "distroml.runtime.training.frameworks.jax.adapter",
     "Job": "distroml.sdk.jobs.job",
     "JobFailed": "distroml.sdk.jobs.job",
+    "KerasAdapter": "distroml.runtime.training.frameworks.tensorflow.adapter",
     "StateBlob": "distroml.runtime.training.state.train_state",
     "TrainState": "distroml.runtime.training.state.train_state",
     "TrainingOrchestrator": "distroml.sdk.orchestrator",
@@ -58,6 +63,7 @@ _LAZY = {
     "communicator": "distroml.runtime.training.communication.launched",
     "dataset": "distroml.sdk.datasets",
     "elastic": "distroml.runtime.script.elastic.run",
+    "epochs": "distroml.runtime.script.in_place.frameworks.accelerate.epochs",
     "log": "distroml.runtime.script.log",
     "resubmit": "distroml.sdk.jobs.resubmitting",
     "saved": "distroml.runtime.script.log",
@@ -72,9 +78,11 @@ __all__ = [
     "CollectiveBroken",
     "DatasetRegistry",
     "FrameworkAdapter",
+    "JaxAdapter",
     "Job",
     "JobFailed",
     "JobSpec",
+    "KerasAdapter",
     "StateBlob",
     "TrainState",
     "TrainingOrchestrator",
@@ -84,6 +92,7 @@ __all__ = [
     "communicator",
     "dataset",
     "elastic",
+    "epochs",
     "log",
     "resubmit",
     "saved",

@@ -391,6 +391,10 @@ scaler_states: Callable[[torch.amp.GradScaler], dict[int, Any]] = attrgetter(
 """What each optimizer has done since the last ``update``."""
 LOADER_ITERATOR: Final = _attribute(Part.TRAINING, "DataLoader._iterator", lambda: DataLoader([]))
 """Holds the processes of a loader with ``persistent_workers``."""
+INDEX_SAMPLER: Final = _attribute(
+    Part.CALLBACKS, "DataLoader._index_sampler", lambda: DataLoader([])
+)
+MapFetcher = _object(Part.CALLBACKS, "torch.utils.data._utils.fetch:_MapDatasetFetcher")
 
 
 # --- pipelines -----------------------------------------------------------------------------------------------------

@@ -135,6 +135,7 @@ class Worker:
         self.prepared = prepare(self.plan, self._tell_preparing, self._first_weights())
         self.prepared.committed = lambda: self.orders.committed
         if self.plan.join is None:
+            self.prepared.compile_ahead()
             self.link.phase(Position(0, WorkerPhase.SPARE, 0, 0))
         while True:
             self.join, group = self.orders.wait_for_join()

@@ -17,7 +17,6 @@ from distroml.runtime.storage.stores.opening import Stores
 from distroml.runtime.training import arithmetic
 from distroml.runtime.training.adapter import job_labels
 from distroml.runtime.training.adapter.base import FrameworkAdapter, overrides
-from distroml.runtime.training.adapter.builtin.adapter import load_adapter
 from distroml.runtime.training.adapter.job_data import (
     held_out_dataset,
     pinned_dataset,
@@ -31,6 +30,9 @@ from distroml.runtime.training.batches.streamed import is_stream
 from distroml.runtime.training.checkpointing.checkpointer import Checkpointer
 from distroml.runtime.training.communication.device import prepare_device
 from distroml.runtime.training.communication.launched import is_adapter
+from distroml.runtime.training.frameworks.arrays.bridge import Bridge
+from distroml.runtime.training.frameworks.arrays.compiling import compile_ahead
+from distroml.runtime.training.frameworks.loading import adapter_of
 from distroml.runtime.training.loop.run_state import Run
 from distroml.runtime.training.loop.strategy import Strategy
 from distroml.runtime.training.state.initialization.initial_weights import (
@@ -105,6 +107,11 @@ class Prepared:
         first.of_job = of_job
         return of_job is None or not first.has_missed
 
+    def compile_ahead(self) -> None:
+        """For a spare, which has the time: JAX and TensorFlow take seconds for their first step."""
+        if isinstance(self.adapter, Bridge):
+            compile_ahead(self.adapter, self.fresh, self.dataset)
+
     def set_up(self, dist: Dist) -> None:
         """Call the adapter's ``set_up``."""
         derived = first_weights_of(self.adapter).derived
@@ -134,7 +141,7 @@ def prepare(
     key_unseeded_generators()
     seed_all(seed, "adapter")
     is_adapter.set()
-    adapter = load_adapter(plan.spec, has_datasets=bool(plan.datasets))
+    adapter = adapter_of(plan)
     adapter.device = prepare_device(plan.spec.backend, plan.gpu, plan.visible_gpus or ())
     adapter.init_distributed(plan)
     found = {name: generators_of_module(one) for name, one in loaded().modules.items()}

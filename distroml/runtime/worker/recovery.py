@@ -169,7 +169,7 @@ class StateRecovery:
 
     def _start_over(self) -> str:
         """Where the run's first weights come from; rank 0 reads them if they are in a file."""
-        start = self._prepared.plan.spec.init_from
+        start = self._prepared.adapter.spec.init_from
         if start is None or start.file is None:
             return "scratch"
         if self._group.rank == 0:

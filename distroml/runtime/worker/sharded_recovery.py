@@ -52,7 +52,7 @@ class ShardedRecovery(StateRecovery):
 
     def _find_state(self, standings: list[RankStatus]) -> str:
         join, prepared = self._join, self._prepared
-        if prepared.plan.spec.init_from and prepared.run is None:  # while the model is whole
+        if prepared.adapter.spec.init_from and prepared.run is None:  # while the model is whole
             prepared.outline = prepared.strategy.outline(prepared.fresh)
         holdings = gather_values(self._group, self._holding(), Holding)
         version = newest_whole(holdings, len(self._layout.holders), join.steps_done)
@@ -170,7 +170,7 @@ class ShardedRecovery(StateRecovery):
     def _from_scratch(self) -> str:
         """The common part is rank 0's and each piece its owner's, even if ``build_model`` makes other weights each time."""
         prepared, group, layout = self._prepared, self._group, self._layout
-        strategy, start = prepared.strategy, prepared.plan.spec.init_from
+        strategy, start = prepared.strategy, prepared.adapter.spec.init_from
         if isinstance(strategy, ShardedStrategy) and not strategy.has_first_weights:
             prepared.is_spent = True
             raise NoStateHolder(

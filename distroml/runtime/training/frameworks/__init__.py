@@ -1,1 +1,1 @@
-"""Adapters for frameworks other than plain PyTorch. Each is imported only by a job that names it."""
+"""Adapters for frameworks other than plain PyTorch. Each framework is imported only by a job that names it."""

@@ -130,8 +130,9 @@ def _parts(one: object) -> Iterator[tuple[object, object]]:
     """The objects that ``one`` holds directly; none for code, numbers, text and arrays."""
     if isinstance(one, _LEAVES):
         return
-    if isinstance(one, dict):
-        yield from list(islice(dict.items(one), MAX_ELEMENTS))
+    # By its type: TensorFlow's proxies only pretend to be dicts.
+    if issubclass(type(one), dict):
+        yield from list(islice(dict.items(one), MAX_ELEMENTS))  # type: ignore[arg-type]
     elif isinstance(one, (list, tuple)):
         yield from enumerate(islice(one, MAX_ELEMENTS))
     with suppress(TypeError):  # it has no attributes of its own

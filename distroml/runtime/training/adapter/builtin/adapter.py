@@ -11,6 +11,7 @@ from typing import Any
 
 from torch import nn
 
+from distroml.common.missing_packages import install_hint
 from distroml.errors import InvalidSpec
 from distroml.runtime.control.messages import WorkerPlan
 from distroml.runtime.control.worker_side.user_code import note_loaded
@@ -24,6 +25,7 @@ from distroml.runtime.training.state.train_state import TrainState
 from distroml.runtime.training.step.dist import Dist
 from distroml.spec import DATASET_OPTIONS, MODEL_OPTIONS, JobSpec, option_value
 from distroml.spec.datasets import is_built_in
+from distroml.spec.frameworks.arrays import ADAPTERS
 
 _MODELS: dict[str, Callable[..., nn.Module]] = {
     "mlp": MLP,
@@ -135,7 +137,12 @@ def load_adapter(spec: JobSpec, *, has_datasets: bool = False) -> FrameworkAdapt
     return adapter
 
 
-def _user_class(entrypoint: str, code: str | None) -> type[FrameworkAdapter]:
+def entry_object(entrypoint: str, code: str | None) -> object:
+    """Import what ``entrypoint`` names.
+
+    Raises:
+        InvalidSpec: it is not there.
+    """
     module_name, _, class_name = entrypoint.partition(":")
     where = f"entrypoint '{entrypoint}'"
     try:
@@ -149,7 +156,7 @@ def _user_class(entrypoint: str, code: str | None) -> type[FrameworkAdapter]:
         whose = (
             f"is not on this node's Python path. {advice}"
             if _within(module_name, error.name)
-            else (f"imports '{error.name}', which is not installed on this node")
+            else f"imports '{error.name}', which is not installed on this node{install_hint(error.name)}"
         )
         raise InvalidSpec(
             f"{where}: module '{module_name}' {whose}.", field="entrypoint"
@@ -159,12 +166,22 @@ def _user_class(entrypoint: str, code: str | None) -> type[FrameworkAdapter]:
         raise InvalidSpec(
             f"{where}: module '{module_name}' has no '{class_name}'.", field="entrypoint"
         )
-    if not (isinstance(kind, type) and issubclass(kind, FrameworkAdapter)):
-        raise InvalidSpec(
-            f"{where}: '{class_name}' is not a class derived from distroml.FrameworkAdapter.",
-            field="entrypoint",
-        )
     return kind
+
+
+def _user_class(entrypoint: str, code: str | None) -> type[FrameworkAdapter]:
+    kind = entry_object(entrypoint, code)
+    if isinstance(kind, type) and issubclass(kind, FrameworkAdapter):
+        return kind
+    where = f"entrypoint '{entrypoint}': '{entrypoint.partition(':')[2]}'"
+    if (framework := str(getattr(kind, "framework", ""))) in ADAPTERS:
+        raise InvalidSpec(
+            f"{where} is derived from {ADAPTERS[framework]}. Add 'framework: {framework}' to the job.",
+            field="framework",
+        )
+    raise InvalidSpec(
+        f"{where} is not a class derived from distroml.FrameworkAdapter.", field="entrypoint"
+    )
 
 
 def _check_methods(kind: type[FrameworkAdapter], spec: JobSpec, *, has_datasets: bool) -> None:
@@ -173,10 +190,16 @@ def _check_methods(kind: type[FrameworkAdapter], spec: JobSpec, *, has_datasets:
         raise InvalidSpec(f"{must} build_model.", field="entrypoint")
     if has_datasets or overrides(kind, "build_dataset", "build_dataloader"):
         return
-    instead = "Or name a registered dataset in 'dataset'."
-    if not is_built_in(spec.dataset):
-        instead = f"No dataset '{spec.dataset}' was registered in the project '{spec.project}' when the job was submitted; see 'distroml dataset ls'."
-    raise InvalidSpec(f"{must} build_dataset or build_dataloader. {instead}", field="entrypoint")
+    raise InvalidSpec(
+        f"{must} build_dataset or build_dataloader. {without_dataset(spec)}", field="entrypoint"
+    )
+
+
+def without_dataset(spec: JobSpec) -> str:
+    """Advice for a job whose adapter has no data, and that has pinned none."""
+    if is_built_in(spec.dataset):
+        return "Or name a registered dataset in 'dataset'."
+    return f"No dataset '{spec.dataset}' was registered in the project '{spec.project}' when the job was submitted; see 'distroml dataset ls'."
 
 
 def _within(module_name: str, missing: str | None) -> bool:

@@ -1,0 +1,117 @@
+"""The user's arrays and registered datasets as datasets of the runtime, and their batches as NumPy arrays."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+from torch import Tensor
+
+from distroml.errors import InvalidDataset
+from distroml.runtime.datasets.reading.dataset import Dataset as RegisteredDataset
+from distroml.runtime.training.adapter.job_data import transformed
+from distroml.runtime.training.batches.collated import Collate
+from distroml.runtime.training.batches.pairs import Pairing
+from distroml.runtime.training.batches.registered import Registered
+from distroml.runtime.training.batches.sample_order import Indices
+from distroml.runtime.training.frameworks.arrays.adapter import like
+from distroml.runtime.training.frameworks.arrays.memory import as_array
+from distroml.spec import JobSpec
+
+
+class Columns:
+    """Arrays in tuples and dicts, each with a row for each sample. Memory maps stay on their disk.
+
+    Raises:
+        InvalidDataset: they differ in length, or something else is among them.
+    """
+
+    def __init__(self, columns: Any, name: str) -> None:
+        self._lengths: dict[str, int] = {}
+        self._columns = _mapped(self._column, columns, name)
+        if len(set(self._lengths.values())) != 1:
+            rows = ", ".join(f"{at} has {length}" for at, length in self._lengths.items())
+            raise InvalidDataset(
+                f"All arrays of a dataset need one row for each sample: {rows or f'{name} has no array'}."
+            )
+        self.digest = f"arrays/{len(self)}"
+
+    def __len__(self) -> int:
+        return next(iter(self._lengths.values()))
+
+    def batch(self, indices: Indices) -> Any:
+        return _mapped(lambda column, _: column[indices], self._columns, "")
+
+    def _column(self, value: Any, name: str) -> NDArray[Any]:
+        column = _as_numpy(value, name)
+        if column.ndim == 0:
+            raise InvalidDataset(
+                f"{name} is a single {type(value).__name__}. A tuple or dict holds arrays with a row for each sample; "
+                "return single samples in a list."
+            )
+        self._lengths[name] = len(column)
+        return column
+
+
+def has_columns(data: Any) -> bool:
+    return isinstance(data, tuple | Mapping | np.ndarray) or hasattr(data, "__dlpack__")
+
+
+class _ChannelsLast(Pairing):
+    """Flax and Keras take images as [height, width, 3]."""
+
+    def _picture(self, image: NDArray[np.uint8]) -> NDArray[np.float32]:
+        return super()._picture(image).transpose(1, 2, 0)
+
+
+def shaped(
+    dataset: RegisteredDataset, spec: JobSpec, collate: Collate | None, *, needs_pairs: bool
+) -> Registered:
+    """Samples keep their fields, unless the job names inputs or targets.
+
+    Args:
+        collate: the user's own.
+    """
+    dataset = transformed(dataset, spec)
+    pairing = _ChannelsLast.of(spec.dataset_options).settled_by(dataset)
+    has_pairs = pairing.is_asked_for or (needs_pairs and collate is None)
+    return Registered(dataset, pair=pairing if has_pairs else None, collate=collate)
+
+
+def as_numpy(batch: Any) -> Any:
+    """NumPy arrays in tuples and dicts.
+
+    Raises:
+        InvalidDataset: a field differs in shape among the samples.
+    """
+    return _mapped(_as_numpy, batch, "batch")
+
+
+def _mapped(function: Callable[[Any, str], Any], value: Any, name: str) -> Any:
+    """``function`` of each leaf and its name. A list is a leaf if it is a field, or holds no arrays."""
+    if isinstance(value, Mapping):
+        return {
+            key: function(one, f"{name}[{key!r}]")
+            if isinstance(one, list)
+            else _mapped(function, one, f"{name}[{key!r}]")
+            for key, one in value.items()
+        }
+    if isinstance(value, tuple) or (isinstance(value, list) and all(map(has_columns, value))):
+        return like(
+            value, [_mapped(function, one, f"{name}[{at}]") for at, one in enumerate(value)]
+        )
+    return None if value is None else function(value, name)
+
+
+def _as_numpy(value: Any, name: str) -> NDArray[Any]:
+    if isinstance(value, Tensor):
+        return as_array(value)
+    try:
+        return np.asarray(value)
+    except ValueError:
+        raise InvalidDataset(
+            f"{name} differs in shape among the samples. Pad it, in collate(self, samples) of the adapter or in "
+            "dataset_options.transform."
+        ) from None

@@ -1,0 +1,42 @@
+"""Held-out samples in fixed chunks, whose sums are added in chunk order: the result does not depend on the number of ranks."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import numpy as np
+
+from distroml.runtime.training.frameworks.arrays.engine import Arrays
+from distroml.runtime.training.step.dist import Dist
+
+MAX_GATHERED = 1 << 20
+"""Numbers that all ranks together exchange at a time, unless one chunk of each has more."""
+
+
+def sum_over_chunks(measure: Callable[[int], Arrays], chunks: int, dist: Dist) -> Arrays:
+    """Add up what ``measure`` gives for each chunk; the ranks take turns.
+
+    Raises:
+        CollectiveBroken: another rank is gone.
+    """
+    ranks = dist.world_size
+    # A rank beyond the last chunk computes it for the names and shapes alone.
+    first = measure(min(dist.rank, chunks - 1))
+    names = sorted(first)
+    sizes = [np.size(first[name]) for name in names]
+    total = np.zeros(sum(sizes))
+
+    def row_of(chunk: int) -> np.ndarray:
+        if chunk >= chunks:
+            return np.zeros_like(total)
+        sums = first if chunk < ranks else measure(chunk)
+        return np.concatenate([np.ravel(sums[name]) for name in names], dtype=np.float64)
+
+    starts, at_once = range(0, chunks, ranks), max(1, MAX_GATHERED // (ranks * len(total)))
+    for at in range(0, len(starts), at_once):
+        own = np.concatenate([row_of(start + dist.rank) for start in starts[at : at + at_once]])
+        gathered = np.array(dist.all_gather(own.tolist())).reshape(ranks, -1, len(total))
+        for row in gathered.swapaxes(0, 1).reshape(-1, len(total)):
+            total += row
+    parts = zip(names, np.split(total, np.cumsum(sizes)[:-1]), strict=True)
+    return {name: part.reshape(np.shape(first[name])) for name, part in parts}

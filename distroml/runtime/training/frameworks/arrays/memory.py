@@ -1,0 +1,85 @@
+"""Between torch's tensors, which own the memory, and the NumPy arrays that frameworks take and give."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from distroml.errors import DistroMLError
+from distroml.runtime.training.frameworks.arrays.engine import Arrays
+
+ALIGNMENT_BYTES = 64
+"""TensorFlow aborts the process for less. Torch allocates so, but a gradient lies anywhere in its bucket."""
+_OF_SIZE = {1: "uint8", 2: "int16"}
+"""Stand-ins for bfloat16 and the types of 8 bits, which torch and NumPy do not convert. The frameworks register them by name."""
+_ONLY_BY_NAME = ("bfloat16", "float8")
+
+
+def as_array(tensor: Tensor) -> NDArray[Any]:
+    """A view, or an aligned copy."""
+    tensor = tensor.detach()
+    if tensor.data_ptr() % ALIGNMENT_BYTES or not tensor.is_contiguous():
+        tensor = tensor.clone(memory_format=torch.contiguous_format)
+    name = str(tensor.dtype).removeprefix("torch.")
+    if name.startswith(_ONLY_BY_NAME):
+        return tensor.view(getattr(torch, _OF_SIZE[tensor.itemsize])).numpy().view(name)
+    return tensor.numpy()
+
+
+def as_arrays(tensors: Mapping[str, Tensor]) -> dict[str, NDArray[Any]]:
+    return {name: as_array(one) for name, one in tensors.items()}
+
+
+def as_tensor(value: Any, name: str) -> Tensor:
+    """A view that must not be written to.
+
+    Raises:
+        DistroMLError: it has a type that cannot be saved.
+    """
+    array = np.asarray(value, order="C")
+    dtype = getattr(torch, array.dtype.name, None)
+    if not isinstance(dtype, torch.dtype) or array.dtype.name in ("int4", "uint4", "int2", "uint2"):
+        raise DistroMLError(
+            f"'{name}' has the type {array.dtype}, which checkpoints cannot hold. Use floats, integers or booleans."
+        )
+    if array.dtype.name.startswith(_ONLY_BY_NAME):
+        return torch.from_dlpack(array.view(_OF_SIZE[array.itemsize])).view(dtype)
+    return torch.from_dlpack(array)
+
+
+@torch.no_grad()
+def overwrite(groups: Iterable[tuple[Mapping[str, Tensor], Arrays]]) -> None:
+    """Give the tensors of each group the values of its arrays.
+
+    Raises:
+        DistroMLError: names, shapes or types differ; nothing has been changed then.
+    """
+    pairs = [pair for tensors, arrays in groups for pair in _paired(tensors, arrays)]
+    # A framework returns what it has not changed as it is, such as the former weights as a slot.
+    written = {target.data_ptr() for target, _ in pairs}
+    pairs = [(target, new.clone() if new.data_ptr() in written else new) for target, new in pairs]
+    for target, new in pairs:
+        target.copy_(new)
+
+
+def _paired(tensors: Mapping[str, Tensor], arrays: Arrays) -> Iterable[tuple[Tensor, Tensor]]:
+    if odd := sorted(tensors.keys() ^ arrays.keys()):
+        raise DistroMLError(
+            f"A step has added or removed '{odd[0]}'. All state must be there from the beginning, and stay."
+        )
+    for name, target in tensors.items():
+        new = as_tensor(arrays[name], name)
+        if (new.dtype, new.shape) != (target.dtype, target.shape):
+            raise DistroMLError(
+                f"'{name}' was {form_of(target)}, and a step has made it {form_of(new)}. Create it with its final type and shape."
+            )
+        yield target, new
+
+
+def form_of(tensor: Tensor) -> str:
+    return f"{str(tensor.dtype).removeprefix('torch.')} {list(tensor.shape)}"

@@ -1,0 +1,216 @@
+"""``JaxEngine``: the user's loss and optimizer, compiled."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any, Final
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+from flax import linen
+
+from distroml.errors import InvalidSpec
+from distroml.runtime.control.worker_side.console import say
+from distroml.runtime.training.frameworks.arrays.engine import (
+    Arrays,
+    Engine,
+    Gradients,
+    Update,
+    Weights,
+)
+from distroml.runtime.training.frameworks.jax.adapter import JaxAdapter
+from distroml.runtime.training.frameworks.jax.models import model_of
+from distroml.runtime.training.frameworks.jax.names import PARAMS, path_of
+from distroml.runtime.training.frameworks.jax.trees import (
+    Structure,
+    as_jax_takes,
+    named,
+    numbers_of,
+    on_host,
+)
+from distroml.spec import Hyperparameters
+
+_LOSS, _COUNT = "loss", "count"
+_RESERVED: Final = (_LOSS, _COUNT, "stop", "lr", "step_time", "throughput")
+_RATE: Final = ["hyperparams", "learning_rate"]
+"""Where ``optax.inject_hyperparams`` keeps the rate of the last update."""
+
+
+class JaxEngine(Engine):
+    adapter: JaxAdapter
+
+    def __init__(self, adapter: JaxAdapter) -> None:
+        super().__init__(adapter)
+        for name, parameters in (
+            ("build_model", "spec, key"),
+            ("loss", "model, batch, train, key"),
+        ):
+            if getattr(type(adapter), name) is getattr(JaxAdapter, name):
+                raise _invalid(
+                    f"{type(adapter).__qualname__} must define {name}(self, {parameters})."
+                )
+        self._differentiate = jax.jit(jax.value_and_grad(self._training_loss, has_aux=True))
+        self._measure = jax.jit(self._evaluation)
+        self._update = jax.jit(self._updated)
+
+    # --- building ----------------------------------------------------------------------------------------------
+
+    def build_model(self, seed: int, example: Callable[[], Any]) -> Weights:
+        key = _key(_words(seed))
+
+        def initialize(module: linen.Module) -> Any:
+            init = linen.init(
+                lambda bound, batch: self.adapter.loss(bound, batch, True, key), module
+            )
+            return jax.jit(init)(key, numbers_of(example()))
+
+        built = self.adapter.build_model(self.adapter.spec, key)
+        self._model, weights = model_of(built, self.adapter.trains, initialize)
+        return Weights(
+            *({name: as_jax_takes(one, name) for name, one in group.items()} for group in weights)
+        )
+
+    def build_optimizer(self, weights: Weights) -> Arrays:
+        knobs = self.adapter.spec.hyperparameters
+        own = self.adapter.build_optimizer(self.adapter.spec)
+        is_own = type(self.adapter).build_optimizer is not JaxAdapter.build_optimizer
+        if is_own and not isinstance(own, optax.GradientTransformation | optax.MultiSteps):
+            raise _invalid(
+                f"build_optimizer must return an Optax transformation, such as optax.adamw(1e-3), not a {type(own).__name__}."
+            )
+        self._optimizer = own if is_own else _described_by(knobs)
+        state = jax.jit(lambda trained: self._optimizer.init(self._model.trained.filled(trained)))(
+            weights.trained
+        )
+        self._state, slots = Structure(state), on_host(named(state))
+        rates = (
+            name for name, one in slots.items() if path_of(name)[-2:] == _RATE and one.ndim == 0
+        )
+        self._rate_slot, self._fixed_rate = next(rates, None), None if is_own else knobs.lr
+        if is_own and self._rate_slot is None:
+            say(
+                "Optax does not tell this optimizer's learning rate. To see it, write optax.inject_hyperparams(optax.adamw)(rate)."
+            )
+        return slots
+
+    def describe(self) -> str:
+        return self._model.kind
+
+    # --- computing ---------------------------------------------------------------------------------------------
+
+    def differentiate(self, weights: Weights, batch: Any, seed: int) -> Gradients:
+        others = weights._replace(trained={})
+        found = self._differentiate(weights.trained, others, numbers_of(batch), _words(seed))
+        (loss, (means, count, statistics)), gradients = on_host(found)
+        means = {name: float(one) for name, one in means.items()}
+        return Gradients(
+            float(loss), gradients, statistics, None if count is None else float(count), means
+        )
+
+    def update(self, trained: Arrays, gradients: Arrays, slots: Arrays) -> Update:
+        trained, slots = on_host(self._update(trained, gradients, slots))
+        rate = self._fixed_rate if self._rate_slot is None else float(slots[self._rate_slot])
+        return Update(trained, slots, rate)
+
+    def measure(self, weights: Weights, batch: Any, samples: int, seed: int) -> Arrays:
+        loss, means, count = on_host(self._measure(weights, numbers_of(batch), _words(seed)))
+        count = samples if count is None else float(count)
+        pairs = {name: (float(one), samples) for name, one in means.items()}
+        pairs[_LOSS] = (float(loss) if count else 0.0, count)
+        return {name: np.array([mean * weight, weight]) for name, (mean, weight) in pairs.items()}
+
+    def summarize(self, sums: Arrays) -> Mapping[str, float]:
+        return {
+            f"eval_{name}": total / weight if weight else np.nan
+            for name, (total, weight) in sums.items()
+        }
+
+    # --- what JAX traces ---------------------------------------------------------------------------------------
+
+    def _training_loss(
+        self, trained: Arrays, others: Weights, batch: Any, words: Any
+    ) -> tuple[Any, Any]:
+        (loss, means), statistics = self._loss(
+            others._replace(trained=trained), batch, words, train=True
+        )
+        return loss, (means, self._count(batch), statistics)
+
+    def _evaluation(self, weights: Weights, batch: Any, words: Any) -> tuple[Any, ...]:
+        (loss, means), _ = self._loss(weights, batch, words, train=False)
+        return loss, means, self._count(batch)
+
+    def _loss(self, weights: Weights, batch: Any, words: Any, *, train: bool) -> tuple[Any, Arrays]:
+        of_layers, own = jax.random.split(_key(words))
+
+        def use(model: Any) -> tuple[Any, dict[str, Any]]:
+            return _loss_and_means(self.adapter.loss(model, batch, train, own))
+
+        return self._model.call(use, weights, of_layers, train=train)
+
+    def _count(self, batch: Any) -> Any:
+        count = self.adapter.loss_count(batch)
+        return None if count is None else _one_number(count, "The result of loss_count")
+
+    def _updated(self, trained: Arrays, gradients: Arrays, slots: Arrays) -> tuple[Arrays, Arrays]:
+        params, changes = map(self._model.trained.filled, (trained, gradients))
+        try:
+            changes, state = self._optimizer.update(changes, self._state.filled(slots), params)
+        except TypeError as error:
+            if "required keyword-only" not in str(error):
+                raise
+            raise _invalid(
+                f"The optimizer gets gradients and weights, and this one needs more, as a line search does: {error}."
+            ) from error
+        return named(optax.apply_updates(params, changes), PARAMS), named(state)
+
+
+def _described_by(knobs: Hyperparameters) -> optax.GradientTransformation:
+    """The fields mean what they do for torch: only adamw keeps the decay apart from the gradients."""
+    if knobs.optimizer == "adamw":
+        return optax.adamw(knobs.lr, weight_decay=knobs.weight_decay)
+    plain = (
+        optax.adam(knobs.lr)
+        if knobs.optimizer == "adam"
+        else optax.sgd(knobs.lr, knobs.momentum or None)
+    )
+    return (
+        optax.chain(optax.add_decayed_weights(knobs.weight_decay), plain)
+        if knobs.weight_decay
+        else plain
+    )
+
+
+def _loss_and_means(returned: Any) -> tuple[Any, dict[str, Any]]:
+    has_means = (
+        isinstance(returned, tuple) and len(returned) == 2 and isinstance(returned[1], Mapping)
+    )
+    loss, means = returned if has_means else (returned, {})
+    if taken := [name for name in means if name in _RESERVED]:
+        raise _invalid(
+            f"loss returns a metric '{taken[0]}', a name that the runtime uses. Give it another."
+        )
+    means = {name: _one_number(one, f"The metric {name!r}") for name, one in means.items()}
+    return _one_number(loss, "The loss"), means
+
+
+def _one_number(value: Any, what: str) -> jax.Array:
+    if not isinstance(value, jax.Array | np.generic | int | float):
+        raise _invalid(f"{what} must be one number, not a {type(value).__name__}.")
+    if jnp.ndim(value):
+        raise _invalid(f"{what} must be one number, and has the shape {list(jnp.shape(value))}.")
+    return jnp.asarray(value)
+
+
+def _words(seed: int) -> np.ndarray:
+    """JAX would keep 32 bits of it, and steps of a long run would share their keys."""
+    return np.array(divmod(seed, 2**32), np.uint32)
+
+
+def _key(words: Any) -> jax.Array:
+    return jax.random.fold_in(jax.random.key(words[0]), words[1])
+
+
+def _invalid(text: str) -> InvalidSpec:
+    return InvalidSpec(text, field="entrypoint")

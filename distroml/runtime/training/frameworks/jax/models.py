@@ -1,0 +1,202 @@
+"""The three kinds of model, each as a pure function of its arrays."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Mapping
+from typing import Any, ClassVar
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from flax import linen, nnx
+
+from distroml.errors import InvalidSpec
+from distroml.runtime.training.frameworks.arrays.engine import Arrays, Weights
+from distroml.runtime.training.frameworks.jax.names import LINEN, NNX, PARAMS, PYTREE, STATE
+from distroml.runtime.training.frameworks.jax.trees import Structure, named
+
+Use = Callable[[Any], Any]
+"""Computes something with a model."""
+
+
+class Model(ABC):
+    kind: ClassVar[str]
+    trained: Structure
+    """The tree that the optimizer sees: the same as in a plain loop, so that its masks fit."""
+
+    @abstractmethod
+    def call(
+        self, use: Use, weights: Weights, key: jax.Array, *, train: bool
+    ) -> tuple[Any, Arrays]:
+        """What ``use`` returns, and the statistics afterwards. The layers' random keys follow from ``key``."""
+
+
+def model_of(
+    built: Any, trains: Any, initialize: Callable[[linen.Module], Any]
+) -> tuple[Model, Weights]:
+    """Take apart what ``build_model`` has returned.
+
+    Args:
+        trains: the adapter's.
+        initialize: makes the variables of a Linen module.
+    """
+    if isinstance(built, nnx.Module):
+        return _Nnx.of(built, nnx.Param if trains is None else trains)
+    if trains is not None:
+        raise InvalidSpec(
+            "The adapter's 'trains' is for NNX models. Freeze the weights of others in the optimizer, with optax.partition.",
+            field="entrypoint",
+        )
+    if isinstance(built, linen.Module):
+        return _Linen.of(built, initialize(built))
+    if isinstance(built, tuple) and len(built) == 2 and isinstance(built[0], linen.Module):
+        return _Linen.of(*built)
+    return _Pytree.of(built)
+
+
+class _Nnx(Model):
+    """Random streams are no state: each shard needs its own, and they follow from the place in the run."""
+
+    kind = NNX
+
+    def __init__(
+        self, graph: Any, streams: Any, trained: Any, frozen: Any, statistics: Any
+    ) -> None:
+        self._graph, self._streams = graph, streams
+        states = (trained, frozen, statistics)
+        self._variables = list(map(jax.tree.structure, states))
+        self._structures = list(map(Structure, map(nnx.pure, states), (PARAMS, PARAMS, STATE)))
+        self.trained = self._structures[0]
+
+    @classmethod
+    def of(cls, module: nnx.Module, trains: Any) -> tuple[Model, Weights]:
+        kinds = (nnx.RngState, trains, nnx.Any(nnx.Param, nnx.Not(nnx.Variable)), ...)
+        graph, streams, trained, frozen, statistics = nnx.split(module, *kinds)
+        weights = Weights(
+            named(nnx.pure(trained), PARAMS),
+            named(nnx.pure(frozen), PARAMS),
+            named(nnx.pure(statistics), STATE),
+        )
+        return cls(graph, streams, trained, frozen, statistics), weights
+
+    def call(
+        self, use: Use, weights: Weights, key: jax.Array, *, train: bool
+    ) -> tuple[Any, Arrays]:
+        states = [
+            variables.unflatten(jax.tree.leaves(structure.filled(arrays)))
+            for variables, structure, arrays in zip(
+                self._variables, self._structures, weights, strict=True
+            )
+        ]
+        module = nnx.merge(self._graph, _reseeded(self._streams, key), *states, copy=True)
+        if not train:
+            module.eval()
+        result = use(module)
+        return result, self._statistics_of(module)
+
+    def _statistics_of(self, module: nnx.Module) -> Arrays:
+        others = nnx.Any(nnx.RngState, nnx.Param, nnx.Intermediate, nnx.Not(nnx.Variable))
+        return named(nnx.pure(nnx.state(module, nnx.Not(others))), STATE)
+
+
+def _reseeded(streams: Any, key: jax.Array) -> Any:
+    """Streams have a key and a count; those of stacked layers have one for each layer."""
+    leaves, tree = jax.tree.flatten(streams)
+    return tree.unflatten(
+        jax.random.split(jax.random.fold_in(key, place), leaf.shape)
+        if jax.dtypes.issubdtype(leaf.dtype, jax.dtypes.prng_key)
+        else jnp.zeros_like(leaf)
+        for place, leaf in enumerate(leaves)
+    )
+
+
+class _Linen(Model):
+    """``params`` are trained, and the other collections are statistics."""
+
+    kind = LINEN
+
+    def __init__(self, module: linen.Module, params: Any, others: dict[str, Any]) -> None:
+        self._module, self._collections = module, list(others)
+        self.trained, self._others = Structure(params, PARAMS), Structure(others)
+
+    @classmethod
+    def of(cls, module: linen.Module, variables: Any) -> tuple[Model, Weights]:
+        if not isinstance(variables, Mapping) or PARAMS not in variables:
+            raise InvalidSpec(
+                "The variables of the Linen module have no 'params'. The loss must call the model; if build_model returns "
+                "variables, they are as init makes them: {'params': ...}.",
+                field="entrypoint",
+            )
+        others = {
+            name: one for name, one in linen.meta.unbox(variables).items() if not _is_sown(one)
+        }
+        params = others.pop(PARAMS)
+        return cls(module, params, others), Weights(named(params, PARAMS), {}, named(others))
+
+    def call(
+        self, use: Use, weights: Weights, key: jax.Array, *, train: bool
+    ) -> tuple[Any, Arrays]:
+        variables = {PARAMS: self.trained.filled(weights.trained)} | self._others.filled(
+            weights.statistics
+        )
+        apply = linen.apply(use, self._module, mutable=linen.DenyList(PARAMS))
+        # Each stream that is not given, such as 'dropout', falls back to this one.
+        result, changed = apply(variables, rngs={PARAMS: key})
+        return result, named(
+            {
+                name: one
+                for name, one in changed.items()
+                if name in self._collections or not _is_sown(one)
+            }
+        )
+
+
+def _is_sown(collection: Any) -> bool:
+    """Whether it has only what ``sow`` collects, which is of one call."""
+    leaves = jax.tree.leaves(collection, is_leaf=lambda one: type(one) is tuple)
+    return all(type(one) is tuple for one in leaves)
+
+
+class _Pytree(Model):
+    """Its arrays of floats are trained."""
+
+    kind = PYTREE
+
+    def __init__(self, trained: Any, frozen: Any, constants: Any) -> None:
+        self.trained, self._frozen = Structure(trained, PARAMS), Structure(frozen, PARAMS)
+        self._constants = constants
+
+    @classmethod
+    def of(cls, tree: Any) -> tuple[Model, Weights]:
+        def only(wanted: Callable[[Any], bool]) -> Any:
+            return jax.tree.map(lambda leaf: leaf if wanted(leaf) else None, tree)
+
+        trained, frozen = (
+            only(_has_floats),
+            only(lambda one: _is_array(one) and not _has_floats(one)),
+        )
+        model = cls(trained, frozen, only(lambda one: not _is_array(one)))
+        return model, Weights(named(trained, PARAMS), named(frozen, PARAMS), {})
+
+    def call(
+        self, use: Use, weights: Weights, key: jax.Array, *, train: bool
+    ) -> tuple[Any, Arrays]:
+        parts = (
+            self.trained.filled(weights.trained),
+            self._frozen.filled(weights.frozen),
+            self._constants,
+        )
+        return use(jax.tree.map(_the_one, *parts, is_leaf=lambda one: one is None)), {}
+
+
+def _is_array(leaf: Any) -> bool:
+    return isinstance(leaf, jax.Array | np.ndarray | np.generic)
+
+
+def _has_floats(leaf: Any) -> bool:
+    return _is_array(leaf) and jax.dtypes.issubdtype(leaf.dtype, jnp.inexact)
+
+
+def _the_one(*leaves: Any) -> Any:
+    return next((one for one in leaves if one is not None), None)
