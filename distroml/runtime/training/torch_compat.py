@@ -51,6 +51,8 @@ class Part(Enum):
     CALLBACKS = auto()
     """``distroml.elastic`` and FSDP."""
     GPUS = auto()
+    IN_PLACE = auto()
+    """Recovery in place of scripts; without these they restart."""
     SCRIPTS = auto()
     """Scripts run without these, but a standby process waits in fewer places."""
 
@@ -472,6 +474,34 @@ def trying_pipelining(schedule: str) -> Iterator[None]:
             f"{torch.__version__} ({type(error).__name__}: {error}). Install torch {SUPPORTED}, or try another "
             "distributed.schedule."
         ) from error
+
+
+# --- recovery in place ---------------------------------------------------------------------------------------------
+
+_C10D = "torch.distributed.distributed_c10d"
+_DDP = torch.nn.parallel.DistributedDataParallel
+NEW_GROUP: Final = _attribute(
+    Part.IN_PLACE, "distributed_c10d._new_process_group_helper", lambda: resolve_name(_C10D)
+)
+"""Makes each group of ``init_process_group`` and ``new_group``."""
+known_groups = _object(Part.IN_PLACE, f"{_C10D}:_world")
+register_group = _object(Part.IN_PLACE, f"{_C10D}:_register_pg_in_world")
+unregister_group = _object(Part.IN_PLACE, f"{_C10D}:_unregister_process_group")
+work_of = _object(Part.IN_PLACE, "torch._C._distributed_c10d:_create_work_from_future")
+register_backend = _register_backend
+devices_of: Callable[[c10d.ProcessGroup], list[torch.device]] = attrgetter(
+    _attribute(Part.IN_PLACE, "ProcessGroup._device_types", lambda: c10d.ProcessGroup)
+)
+FORMER_COLLECTIVES: Final = (
+    _attribute(Part.IN_PLACE, "ProcessGroup._allgather_base", lambda: c10d.ProcessGroup),
+    _attribute(Part.IN_PLACE, "ProcessGroup._reduce_scatter_base", lambda: c10d.ProcessGroup),
+)
+MAKE_REDUCER: Final = _attribute(Part.IN_PLACE, "DDP._ddp_init_helper", lambda: _DDP)
+BUILTIN_HOOK: Final = _attribute(Part.IN_PLACE, "DDP._register_builtin_comm_hook", lambda: _DDP)
+STATIC_GRAPH: Final = _attribute(Part.IN_PLACE, "DDP._set_static_graph", lambda: _DDP)
+assume_order = _method(Part.IN_PLACE, "torch.distributed:Reducer._push_all_rebuilt_params")
+"""Have DDP's reducer take the order of its parameters for that in which their gradients come."""
+rebuild_buckets = _method(Part.IN_PLACE, "torch.distributed:Reducer._rebuild_buckets")
 
 
 # --- in a script's own interpreter ---------------------------------------------------------------------------------
