@@ -75,7 +75,9 @@ class Disturbed:
         return outcome_of(self.agent, self.ranks)
 
     def _saved_steps(self) -> set[int]:
-        return set.intersection(*(set(one.shards_in.get(self.generation, ())) for one in self.ranks))
+        return set.intersection(
+            *(set(one.shards_in.get(self.generation, ())) for one in self.ranks)
+        )
 
     def _resume_step(self) -> int:
         def steps() -> list[int | None]:
@@ -119,7 +121,10 @@ def assert_as_calm(run: Disturbed, world_size: int | None = None) -> None:
     spec = replace(run.spec, steps=disturbed.step)
     ranks = agent.start(spec, agent.new_run(), world_size=world_size)
     calm = outcome_of(agent, ranks)
-    assert (disturbed.state_digest, disturbed.sample_digest) == (calm.state_digest, calm.sample_digest)
+    assert (disturbed.state_digest, disturbed.sample_digest) == (
+        calm.state_digest,
+        calm.sample_digest,
+    )
     for name in ("loss", "lr", "eval_loss"):
         told = {item for one in run.everybody for item in one.series(name).items()}
         assert told, name

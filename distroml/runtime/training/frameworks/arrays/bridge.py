@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from functools import partial
+from collections.abc import Sequence
+from dataclasses import replace
+from functools import cached_property, partial
 from itertools import islice
 from typing import Any
 
@@ -21,14 +23,19 @@ from distroml.runtime.training.batches.indexed import as_dataset
 from distroml.runtime.training.batches.streamed import is_stream
 from distroml.runtime.training.frameworks.arrays.adapter import ArrayAdapter
 from distroml.runtime.training.frameworks.arrays.data import Columns, as_numpy, has_columns, shaped
-from distroml.runtime.training.frameworks.arrays.engine import DESCRIPTION_VALUE, Arrays, Engine
+from distroml.runtime.training.frameworks.arrays.engine import (
+    DESCRIPTION_VALUE,
+    Arrays,
+    Engine,
+    Part,
+)
 from distroml.runtime.training.frameworks.arrays.evaluation import sum_over_chunks
 from distroml.runtime.training.frameworks.arrays.memory import as_arrays, overwrite
 from distroml.runtime.training.frameworks.arrays.model import ArrayModel
 from distroml.runtime.training.frameworks.arrays.optimizer import ArrayOptimizer
 from distroml.runtime.training.state.initialization.initial_weights import first_weights_of
 from distroml.runtime.training.state.seeding import seed_all, seed_build
-from distroml.runtime.training.state.train_state import TrainState
+from distroml.runtime.training.state.train_state import StateBlob, TrainState
 from distroml.runtime.training.step.dist import Dist
 from distroml.spec import JobSpec
 
@@ -99,11 +106,19 @@ class Bridge(FrameworkAdapter):
         first_weights_of(self).ensure_loaded()  # its state may begin with a copy of them
         return ArrayOptimizer(model, self.engine)
 
-    def new_state(self) -> TrainState:
-        state = super().new_state()
-        if description := self.engine.describe():
-            state.values[DESCRIPTION_VALUE] = description
+    def serialize_state(self, state: TrainState) -> StateBlob:
+        return super().serialize_state(
+            replace(state, values={DESCRIPTION_VALUE: self._description})
+        )
+
+    def restore_state(self, state: TrainState, blob: StateBlob) -> TrainState:
+        state = super().restore_state(state, blob)
+        state.values = {}  # the description may be another job's
         return state
+
+    @cached_property
+    def _description(self) -> str:
+        return self.engine.describe()
 
     # --- computing ---------------------------------------------------------------------------------------------
 
@@ -112,7 +127,8 @@ class Bridge(FrameworkAdapter):
     ) -> tuple[TrainState, dict[str, Any]]:
         model: ArrayModel = state.model
         state.optimizer.zero_grad()
-        found = self.engine.differentiate(model.weights(), as_numpy(batch), _seed())
+        part = Part(dist.samples / dist.batch_samples, partial(_add_up, dist))
+        found = self.engine.differentiate(model.weights(), as_numpy(batch), _seed(), part)
         overwrite([(model.statistics, found.statistics)])
         model.sums.add(found.sums, dist.samples)
         count = dist.samples if found.count is None else found.count
@@ -139,13 +155,18 @@ class Bridge(FrameworkAdapter):
     def compile_step(self, state: TrainState, samples: int) -> None:
         """Compute a step and drop its results, so that the framework has compiled it for so many samples."""
         weights = state.model.weights()
-        found = self.engine.differentiate(weights, self.first_batch(samples), 0)
+        found = self.engine.differentiate(weights, self.first_batch(samples), 0, Part())
         self.engine.update(weights.trained, found.of_trained, as_arrays(state.optimizer.slots))
 
     def compile_evaluation(self, state: TrainState, samples: int) -> None:
         assert self.holdout is not None
         batch = as_numpy(self.holdout.batch(np.arange(samples)))
         self.engine.measure(state.model.weights(), batch, samples, 0)
+
+
+def _add_up(dist: Dist, values: Sequence[float]) -> list[float]:
+    rows = dist.all_gather(list(values))
+    return list(map(sum, zip(*(rows[rank] for rank in dist.shards.ranks_in_order), strict=True)))
 
 
 def _seed() -> int:

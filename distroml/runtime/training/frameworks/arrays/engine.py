@@ -7,7 +7,7 @@ must not change or keep them, and must have finished reading them when they retu
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, ClassVar, NamedTuple
 
@@ -29,6 +29,15 @@ class Weights(NamedTuple):
     """What no step changes."""
     statistics: Arrays
     """What forward passes change. As for torch's BatchNorm, floats become the mean over the shards, and integers the first one's."""
+
+
+class Part(NamedTuple):
+    """Where a part stands in its global batch."""
+
+    share: float = 1.0
+    """Of the samples; 0 for a stand-in, which has no weight."""
+    add_up: Callable[[Sequence[float]], list[float]] = list
+    """Sums over all parts, in shard order. Only for jobs whose ranks have one part each, and then all must call it."""
 
 
 @dataclass(frozen=True)
@@ -81,7 +90,7 @@ class Engine(ABC):
         """The optimizer's initial state, its slots, for the weights that the run begins with."""
 
     @abstractmethod
-    def differentiate(self, weights: Weights, batch: Any, seed: int) -> Gradients:
+    def differentiate(self, weights: Weights, batch: Any, seed: int, part: Part) -> Gradients:
         """The forward and the backward pass. A batch has NumPy arrays, and None, in tuples and dicts."""
 
     @abstractmethod

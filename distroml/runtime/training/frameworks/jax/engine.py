@@ -17,6 +17,7 @@ from distroml.runtime.training.frameworks.arrays.engine import (
     Arrays,
     Engine,
     Gradients,
+    Part,
     Update,
     Weights,
 )
@@ -100,7 +101,7 @@ class JaxEngine(Engine):
 
     # --- computing ---------------------------------------------------------------------------------------------
 
-    def differentiate(self, weights: Weights, batch: Any, seed: int) -> Gradients:
+    def differentiate(self, weights: Weights, batch: Any, seed: int, part: Part) -> Gradients:
         others = weights._replace(trained={})
         found = self._differentiate(weights.trained, others, numbers_of(batch), _words(seed))
         (loss, (means, count, statistics)), gradients = on_host(found)

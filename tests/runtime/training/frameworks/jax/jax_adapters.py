@@ -82,7 +82,9 @@ class Tagger(distroml.JaxAdapter):
 
     def loss(self, model, batch, train, key):
         tags = batch["tags"]
-        losses = optax.softmax_cross_entropy_with_integer_labels(model(batch["tokens"]), tags.clip(0))
+        losses = optax.softmax_cross_entropy_with_integer_labels(
+            model(batch["tokens"]), tags.clip(0)
+        )
         return losses.mean(where=tags != PADDING)
 
     def loss_count(self, batch):
@@ -92,7 +94,9 @@ class Tagger(distroml.JaxAdapter):
 class Net(linen.Module):
     @linen.compact
     def __call__(self, inputs, train):
-        hidden = linen.BatchNorm(use_running_average=not train)(linen.Dense(8, use_bias=False)(inputs))
+        hidden = linen.BatchNorm(use_running_average=not train)(
+            linen.Dense(8, use_bias=False)(inputs)
+        )
         return linen.Dense(3, name="head.0/a")(linen.tanh(hidden))
 
 
@@ -116,7 +120,11 @@ class Regression(distroml.JaxAdapter):
     """A plain pytree, partly in bfloat16, on a registered dataset with the fields x, y and note."""
 
     def build_model(self, spec, key):
-        return {"layers": [{"slope": jnp.zeros((), jnp.bfloat16)}], "bias": np.zeros(()), "power": np.array(2)}
+        return {
+            "layers": [{"slope": jnp.zeros((), jnp.bfloat16)}],
+            "bias": np.zeros(()),
+            "power": np.array(2),
+        }
 
     def loss(self, model, batch, train, key):
         guess = batch["x"] * model["layers"][0]["slope"] + model["bias"]

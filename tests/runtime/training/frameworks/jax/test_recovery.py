@@ -25,10 +25,15 @@ def test_kills_a_spare_fewer_ranks_and_fewer_processors_change_no_bit(agent: Age
             "checkpointing": {"every_n_steps": 7},
         }
     )
+    # Compiling takes most of a replacement's time. The calm run compiles by itself.
+    agent.env = {
+        "JAX_COMPILATION_CACHE_DIR": str(agent.directory / "compiled"),
+        "JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS": "0",
+    }
     run = Disturbed(agent, spec)
     run.kill_at_random(seed=0)
 
-    agent.env = {"JAX_LOG_COMPILES": "1"}
+    agent.env |= {"JAX_LOG_COMPILES": "1"}
     spare = run.add_spare()
     compiled = agent.log(spare).count("Compiling ")
     run.lose(1, spare)
