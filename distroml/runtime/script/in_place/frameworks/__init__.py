@@ -9,6 +9,8 @@ import importlib
 import sys
 from typing import NamedTuple
 
+from distroml.runtime.script.inside.imports import Imports
+
 
 class Framework(NamedTuple):
     """A row of the table."""
@@ -20,7 +22,7 @@ class Framework(NamedTuple):
     tried: dict[str, tuple[str, ...]]
     """By package, the minor releases that the tests have run with. Only packages that the script has imported count."""
 
-    def install(self) -> None:
+    def install(self, imported: object) -> None:
         importlib.import_module(f"{__name__}.{self.support}").install(
             self.module.rpartition(".")[0]
         )
@@ -47,3 +49,11 @@ PYTORCH_LIGHTNING = Framework(
 )
 ACCELERATE = Framework("accelerate.accelerator", "accelerate", {"accelerate": ("1.16",)})
 FRAMEWORKS = (TRAINER, LIGHTNING, PYTORCH_LIGHTNING, ACCELERATE)
+
+
+def install() -> None:
+    """Install the support of each framework once it is imported, which may have happened already."""
+    imports = Imports(notes="")
+    sys.meta_path.insert(0, imports)
+    for framework in FRAMEWORKS:
+        imports.after(framework.module, framework.install)

@@ -10,23 +10,36 @@ from __future__ import annotations
 import functools
 import os
 import sys
+import weakref
 import zlib
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any
-from weakref import WeakKeyDictionary
 
 import torch
-from torch.utils.data import DataLoader, IterableDataset
-from torch.utils.data._utils.fetch import _MapDatasetFetcher
+from torch.utils.data import DataLoader, IterableDataset, Sampler
 
 from distroml.runtime.script.elastic.snapshots import values
 from distroml.runtime.script.elastic.snapshots.randomness import Randomness
+from distroml.runtime.script.elastic.snapshots.randomness import _set_state as set_state
+from distroml.runtime.script.elastic.snapshots.randomness import _state_of as state_of
+from distroml.runtime.script.in_place.frameworks.shared.variables.carried import (
+    NotCarried,
+    Variables,
+)
 from distroml.runtime.script.inside.imports import wrap
-from distroml.runtime.training.state.user_generators import generators_in, generators_of_module
+from distroml.runtime.training.state.user_generators import (
+    GENERATORS,
+    generators_in,
+    generators_of_module,
+)
+from distroml.runtime.training.torch_compat import INDEX_SAMPLER, LOADER_ITERATOR, MapFetcher
 
-_taken_over: WeakKeyDictionary[DataLoader[Any], Batches] = WeakKeyDictionary()
-_fetchers: WeakKeyDictionary[object, Randomness] = WeakKeyDictionary()
+MAX_NESTED = 8
+"""Samplers within samplers."""
+
+_taken_over: weakref.WeakKeyDictionary[DataLoader[Any], Batches] = weakref.WeakKeyDictionary()
+_fetchers: weakref.WeakKeyDictionary[object, Randomness] = weakref.WeakKeyDictionary()
 
 
 def why_not_steerable(loader: object) -> str | None:
@@ -55,52 +68,81 @@ class Batches:
 
     def __init__(self, loader: Any, first: int = 0, name: str = "") -> None:
         inner = _torch_loader(loader)
+        self._loader = weakref.ref(inner)
         self._first, self._owner = first, f"{os.environ.get('RANK', '0')}/{name}"
-        samplers = {"sampler": inner.sampler, "batches": inner.batch_sampler}
-        self._randomness = Randomness(_generators_of_samplers(samplers) | {"own": inner.generator})
-        self._seed = self._epoch = self._skip = self._checksum = 0
+        self._own = dict(_generators_of_samplers("loader", inner))
+        self._randomness = Randomness(self._own)
+        self._seed = self._epoch = self._skip = 0
         self._generators: dict[str, bytes] = {}
         self._resumed: dict[str, bytes] = {}
+        self._drawn = self._drawn_before = (0, 0)
+        """How many batches the sampler has given in this epoch, and their checksum: now, and as far as the lost process got."""
+        self._probes = False
         _patch_torch()
         _taken_over[inner] = self
+
+    @classmethod
+    def of(cls, loader: Any, name: str = "") -> Batches:
+        """The one that has taken over this loader, or a new one."""
+        return _taken_over.get(_torch_loader(loader)) or cls(loader, name=name)
 
     def begin(self, epoch: int) -> None:
         """The next ``iter(loader)`` begins this epoch."""
         self._seed, self._epoch, self._skip = torch.initial_seed(), epoch, 0
-        self._generators, self._resumed = {}, {}
+        self._generators, self._resumed, self._drawn = {}, {}, (0, 0)
 
     def resume(self, saved: dict[str, Any], skip: int) -> None:
         """The next ``iter(loader)`` repeats the epoch of a ``state_dict``, but for ``skip`` batches, which are not loaded.
 
-        It changes the global generators, so restore them after the first fetch.
+        If that epoch had begun, its first fetch changes the global generators: restore them afterwards.
+        That fetch raises ``NotCarried`` if the dataset or the collator remembers earlier batches.
         """
+        if saved["has_processes"] and not saved["generators"]:
+            self.start_processes()
+        for path, state in saved["own"].items():
+            set_state(self._own[path], state)
         self._seed, self._epoch, self._skip = saved["seed"], saved["epoch"], skip
         self._generators, self._resumed = dict(saved["generators"]), dict(saved["generators"])
+        self._drawn, self._drawn_before = (0, 0), (saved["drawn"][0], 0)
+        self._probes = True
+
+    def start_processes(self) -> None:
+        """Start persistent loading processes without a trace. Only a loader's first pass draws their seed."""
+        loader = self._loader()
+        if loader is not None and loader.persistent_workers and not self._has_processes():
+            with self._randomness.preserved():
+                iter(loader)
 
     def state_dict(self) -> dict[str, Any]:
         return {
             "seed": self._seed,
             "epoch": self._epoch,
             "generators": dict(self._generators),
-            "checksum": self._checksum,
+            "drawn": self._drawn,
+            "own": {path: state_of(one) for path, one in self._own.items()},
+            "has_processes": self._has_processes(),
         }
 
     def differs_from(self, saved: dict[str, Any]) -> bool:
-        """Whether the sampler has given other indices than it had by the time of a ``state_dict``."""
-        return bool(self._checksum != saved["checksum"])
+        """Whether the sampler has given other indices since ``resume`` than it had by the time of that ``state_dict``."""
+        return self._drawn[0] < saved["drawn"][0] or self._drawn_before != tuple(saved["drawn"])
 
     def indices(self, sampler: Iterable[Any]) -> Iterator[_Seeded]:
         """An epoch of ``sampler``. With loading processes torch asks twice, and uses the second."""
-        self._checksum = 0
+        self._drawn = (0, 0)
         self._keep_generators("iter")
         return self._numbered(iter(sampler))
 
     def _numbered(self, batches: Iterator[Any]) -> Iterator[_Seeded]:
         self._keep_generators("next")
         for count, indices in enumerate(batches):
-            self._checksum = zlib.crc32(repr(indices).encode(), self._checksum)
+            self._drawn = count + 1, zlib.crc32(repr(indices).encode(), self._drawn[1])
+            if self._drawn[0] == self._drawn_before[0]:
+                self._drawn_before = self._drawn
             if count >= self._skip:
-                yield _Seeded(indices, (self._seed, self._epoch, self._first + count, self._owner))
+                probes, self._probes = self._probes, False
+                words = (self._seed, self._epoch, self._first + count, self._owner)
+                yield _Seeded(indices, words, probes)
 
     def _keep_generators(self, moment: str) -> None:
         """Some samplers draw their order in ``iter``, others in the first ``next``."""
@@ -109,6 +151,9 @@ class Batches:
         else:
             self._generators[moment] = values.encode(self._randomness, "sampler")
 
+    def _has_processes(self) -> bool:
+        return getattr(self._loader(), LOADER_ITERATOR, None) is not None
+
 
 @dataclass(frozen=True)
 class _Seeded:
@@ -116,14 +161,16 @@ class _Seeded:
 
     indices: Any
     words: tuple[int | str, ...]
+    probes: bool
+    """Whether to find out on this occasion if loading has a memory."""
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _arrived, (self.indices, self.words)
+        return _arrived, (self.indices, self.words, self.probes)
 
 
-def _arrived(indices: Any, words: tuple[int | str, ...]) -> _Seeded:
+def _arrived(*fields: Any) -> _Seeded:
     _patch_torch()  # a loading process that was spawned has a fresh torch
-    return _Seeded(indices, words)
+    return _Seeded(*fields)
 
 
 @dataclass(frozen=True)
@@ -142,48 +189,77 @@ def _torch_loader(loader: Any) -> Any:
     return getattr(loader, "base_dataloader", loader)
 
 
-def _generators_of_samplers(samplers: dict[str, object]) -> dict[str, object]:
-    """Without those of the dataset, which samplers refer to: a batch leaves no trace in them, and some are made late."""
-    found = generators_in(samplers)
-    return {
-        path: one
-        for path, one in found.items()
-        if not {"dataset", "data_source"} & {*path.split(".")}
-    }
+def _generators_of_samplers(path: str, owner: object) -> Iterator[tuple[str, object]]:
+    """Those of a loader and of the samplers in it."""
+    for name, one in getattr(owner, "__dict__", {}).items():
+        if isinstance(one, GENERATORS):
+            yield f"{path}.{name}", one
+        elif (isinstance(one, Sampler) or name.endswith("sampler")) and path.count(
+            "."
+        ) < MAX_NESTED:
+            yield from _generators_of_samplers(f"{path}.{name}", one)
 
 
 @functools.cache
 def _patch_torch() -> None:
-    plain = vars(DataLoader)["_index_sampler"].fget
+    plain = vars(DataLoader)[INDEX_SAMPLER].fget
 
     def index_sampler(loader: DataLoader[Any]) -> Any:
         batches = _taken_over.get(loader)
         return plain(loader) if batches is None else _Sampler(batches, plain(loader))
 
-    setattr(DataLoader, "_index_sampler", property(index_sampler))  # noqa: B010
-    wrap(_MapDatasetFetcher, "fetch", _fetch)
+    setattr(DataLoader, INDEX_SAMPLER, property(index_sampler))
+    wrap(MapFetcher, "fetch", _fetch)
 
 
 def _fetch(fetch: Callable[[Any, Any], Any], fetcher: Any, wanted: Any) -> Any:
     if not isinstance(wanted, _Seeded):
         return fetch(fetcher, wanted)
 
-    def seeded(randomness: Randomness) -> Any:
-        with randomness.preserved():
-            randomness.seed(*wanted.words)
+    def seeded() -> Any:
+        with _fetchers[fetcher].preserved():
+            _fetchers[fetcher].seed(*wanted.words)
             return fetch(fetcher, wanted.indices)
 
-    if known := _fetchers.get(fetcher):
-        return seeded(known)
-    # Some make their generator in their first call, as the collator for masked language models does.
-    before = _generators_of(fetcher)
-    batch = seeded(Randomness(before))
-    after = _generators_of(fetcher)
-    _fetchers[fetcher] = Randomness(after)
-    return batch if after.keys() == before.keys() else seeded(_fetchers[fetcher])
+    if fetcher in _fetchers:
+        batch = seeded()
+    else:
+        _fetchers[fetcher] = Randomness(before := _generators_of(fetcher))
+        batch = seeded()
+        # Some make their generator in their first call, as the collator for masked language models does.
+        if (after := _generators_of(fetcher)).keys() != before.keys():
+            _fetchers[fetcher] = Randomness(after)
+            batch = seeded()
+    if wanted.probes:
+        _refuse_memory(fetcher, seeded)
+    return batch
+
+
+def _refuse_memory(fetcher: Any, load_again: Callable[[], object]) -> None:
+    """A counter of batches is ahead of the steps, and perhaps in another process, so it cannot be carried.
+
+    Loading a batch for the second time changes a counter, but neither a cache nor what is opened on first use.
+    """
+    parts = _parts_of(fetcher)
+    variables = Variables(lambda: {"loader": parts}, apart=lambda: samples_among(parts.values()))
+    load_again()
+    for path, _, _ in variables.state_dict()["changed"]:
+        name = ".".join(str(one) for one in path if not str(one).startswith("#"))
+        raise NotCarried(f"'{name}' changes with each batch that is loaded")
+
+
+def samples_among(datasets: Iterable[object]) -> list[object]:
+    """The datasets that are plain lists: data, and not worth a look for state."""
+    return [one for one in datasets if isinstance(one, list | tuple)]
+
+
+def _parts_of(fetcher: Any) -> dict[str, object]:
+    collator = getattr(fetcher.collate_fn, "data_collator", fetcher.collate_fn)  # Trainer wraps it
+    return {"collator": getattr(collator, "__self__", collator), "dataset": fetcher.dataset}
 
 
 def _generators_of(fetcher: Any) -> dict[str, object]:
-    collate = getattr(fetcher.collate_fn, "__self__", fetcher.collate_fn)
-    found = generators_in({"collator": collate}) | generators_in({"dataset": fetcher.dataset})
-    return found | generators_of_module(sys.modules["__main__"])
+    found = generators_of_module(sys.modules["__main__"])
+    for name, one in _parts_of(fetcher).items():
+        found |= generators_in({name: one})
+    return found

@@ -11,6 +11,7 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset
 
 from distroml.runtime.script.in_place.frameworks.shared.loaders import Batches, why_not_steerable
+from distroml.runtime.script.in_place.frameworks.shared.variables.carried import NotCarried
 
 SAMPLES, SKIPPED = 12, 3
 
@@ -104,3 +105,24 @@ def test_what_cannot_be_entered_in_the_middle_is_named() -> None:
     assert "stream" in why_not_steerable(DataLoader(Stream()))
     assert "in_order" in why_not_steerable(loader_of(num_workers=1, in_order=False))
     assert "list" in why_not_steerable([])
+
+
+@pytest.mark.parametrize("processes", [0, 1])
+def test_a_collator_that_counts_is_noticed_and_one_that_caches_is_not(processes: int) -> None:
+    class Collator:
+        def __init__(self, counts: bool) -> None:
+            self.counts, self.calls, self.cache = counts, 0, {}
+
+        def __call__(self, samples: list) -> list:
+            self.calls += self.counts
+            return self.cache.setdefault(samples[0], samples)
+
+    def resume(counts: bool) -> list:
+        loader = DataLoader(range(SAMPLES), collate_fn=Collator(counts), num_workers=processes)
+        batches = Batches(loader)
+        batches.resume(batches.state_dict(), SKIPPED)
+        return list(loader)
+
+    assert len(resume(counts=False)) == SAMPLES - SKIPPED
+    with pytest.raises(NotCarried, match=r"collator\.calls' changes with each batch"):
+        resume(counts=True)
