@@ -54,6 +54,7 @@ FRAMEWORKS = (TRAINER, LIGHTNING, PYTORCH_LIGHTNING, ACCELERATE)
 def install() -> None:
     """Install the support of each framework once it is imported, which may have happened already."""
     imports = Imports(notes="")
-    sys.meta_path.insert(0, imports)
+    # Behind the worker's own finder, which must see each import in order to note it for standby processes.
+    sys.meta_path.insert(sum(isinstance(one, Imports) for one in sys.meta_path), imports)
     for framework in FRAMEWORKS:
         imports.after(framework.module, framework.install)
