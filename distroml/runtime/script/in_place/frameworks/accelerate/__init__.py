@@ -1,0 +1,12 @@
+"""A loop of the script's own on Accelerate. One line changes: ``for epoch in distroml.epochs(n)``.
+
+Nothing here imports Accelerate or torch before the script has, since that line also runs outside of jobs.
+"""
+
+from __future__ import annotations
+
+
+def install(package: str) -> None:
+    from distroml.runtime.script.in_place.frameworks.accelerate import accelerators
+
+    accelerators.install(package)

@@ -1,0 +1,97 @@
+"""The script's ``Accelerator``: what it may use, and what it must not do twice when a step is repeated."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Callable
+from pkgutil import resolve_name
+from typing import Any
+from weakref import WeakSet
+
+from distroml.runtime.script.in_place import steps
+from distroml.runtime.script.in_place.frameworks import ACCELERATE
+from distroml.runtime.script.in_place.frameworks.accelerate import epochs
+from distroml.runtime.script.in_place.frameworks.accelerate.loop import Loop
+from distroml.runtime.script.inside.imports import wrap
+
+_PLUGINS = {"fsdp": "FSDP", "deepspeed": "DeepSpeed", "megatron_lm": "Megatron-LM"}
+
+
+def install(package: str) -> None:
+    accelerator = resolve_name(f"{package}.accelerator:Accelerator")
+    support = _Support(package)
+    wrap(accelerator, "__init__", support.construct)
+    epochs.follow = support.follow
+    if not ACCELERATE.why_untried():
+        wrap(accelerator, "backward", support.backward)
+        wrap(accelerator, "save_state", support.save_state)
+        wrap(accelerator, "log", support.log)
+
+
+def why_not_covered(arguments: dict[str, Any]) -> str | None:
+    """From the arguments of an ``Accelerator``, and from what ``accelerate launch`` sets."""
+    for key, name in _PLUGINS.items():
+        is_launched = os.environ.get(f"ACCELERATE_USE_{key.upper()}", "").lower() == "true"
+        if is_launched or arguments.get(f"{key}_plugin") or arguments.get(f"{key}_plugins"):
+            return f"it uses {name}"
+    return ACCELERATE.why_untried()
+
+
+class _Support:
+    """Each method but ``follow`` stands in for one of ``Accelerator``, which it is given first."""
+
+    def __init__(self, package: str) -> None:
+        self._package = package
+        self._accelerators: WeakSet[Any] = WeakSet()
+        self._has_loop = False
+
+    def construct(self, init: Callable[..., None], accelerator: Any, /, *arguments: Any, **named: Any) -> None:
+        if reason := why_not_covered(named):
+            steps.fall_back(reason)
+        init(accelerator, *arguments, **named)
+        self._accelerators.add(accelerator)
+
+    def follow(self, numbers: range, frame: Any) -> Any:
+        prepared = [one for one in self._accelerators if one._models]
+        if self._has_loop:
+            steps.fall_back("it calls distroml.epochs a second time")
+        elif len(prepared) != 1:
+            steps.fall_back(f"distroml.epochs needs one Accelerator that has prepared a model, and found {len(prepared)}")
+        elif not prepared[0]._optimizers:
+            steps.fall_back("its optimizer was not given to accelerator.prepare")
+        self._has_loop = True
+        return Loop(self._package, prepared[0], numbers, frame) if steps.is_active() else numbers
+
+    def backward(self, backward: Callable[..., None], /, *arguments: Any, **named: Any) -> None:
+        if not self._has_loop and steps.is_active() and not _is_within_trainer():
+            steps.fall_back("its loop on Accelerate lacks the line 'for epoch in distroml.epochs(n):'")
+        backward(*arguments, **named)
+
+    def log(self, log: Callable[..., None], /, *arguments: Any, **named: Any) -> None:
+        if not (self._has_loop and (steps.is_replaying() or steps.resume_point())):
+            log(*arguments, **named)
+
+    def save_state(self, save_state: Callable[..., Any], accelerator: Any, output_dir: Any = None, *more: Any, **named: Any) -> Any:
+        """With ``automatic_checkpoint_naming``, Accelerate would refuse the folder that exists by now, and delete one more."""
+        project = accelerator.project_configuration
+        if not (self._has_loop and project.automatic_checkpoint_naming and steps.is_replaying()):
+            return save_state(accelerator, output_dir, *more, **named)
+        folder = os.path.join(project.project_dir, "checkpoints", "checkpoint_{}")
+        accelerator.wait_for_everyone()  # as the others did, after deleting
+        if os.path.exists(folder.format(project.iteration + 1)):  # so this one was finished, and perhaps deleted
+            project.iteration += 1
+            return folder.format(project.iteration - 1)
+        project.automatic_checkpoint_naming = False
+        try:
+            return save_state(accelerator, folder.format(project.iteration), *more, **named)
+        finally:
+            project.automatic_checkpoint_naming = True
+
+
+def _is_within_trainer() -> bool:
+    """Hugging Face's Trainer has an Accelerator, and its own support."""
+    frame: Any = sys._getframe()
+    while frame is not None and frame.f_globals.get("__name__") != "transformers.trainer":
+        frame = frame.f_back
+    return frame is not None

@@ -1,0 +1,178 @@
+"""The loop over epochs, and the top of a step in the first prepared loader that each epoch iterates.
+
+A new process begins with the epoch of the step, and runs its lines up to that loader, which then leaves batches out.
+"""
+
+from __future__ import annotations
+
+import inspect
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from pkgutil import resolve_name
+from types import FrameType
+from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary
+
+from distroml.runtime.script.in_place import steps
+from distroml.runtime.script.in_place.frameworks.accelerate import counting
+from distroml.runtime.script.in_place.frameworks.accelerate.frames import is_at_for
+from distroml.runtime.script.in_place.frameworks.accelerate.state import LoopState
+from distroml.runtime.script.in_place.frameworks.shared.loaders import Batches, why_not_steerable
+from distroml.runtime.script.in_place.frameworks.shared.saves import held_back
+from distroml.runtime.script.inside.imports import wrap
+
+_SAVES = ("save", "save_model", "save_state")
+
+
+class Position(NamedTuple):
+    epoch: int
+    batch: int
+    batches: int
+    """Of the loader, which has fewer after ``skip_first_batches``."""
+
+
+class Loop:
+    """What ``distroml.epochs`` returns where the script recovers in place."""
+
+    def __init__(self, package: str, accelerator: Any, numbers: range, frame: FrameType) -> None:
+        self._accelerator, self._numbers, self._frame = accelerator, numbers, frame
+        self._epoch = self._step = 0
+        self._has_begun = self._awaits_loader = False
+        self._batches: WeakKeyDictionary[Any, Batches] = WeakKeyDictionary()
+        self._pass: _Pass | None = None
+        self._checked: set[tuple[object, ...]] = set()
+        self._on_its_way = ExitStack()
+        self._own = LoopState(accelerator, frame, steps.Accessors(self._place, self._go_to))
+        self._state = steps.State(self._own.models(), accelerator._optimizers, own={"loop": self._own})
+        for name in ("DataLoaderShard", "DataLoaderDispatcher"):
+            wrap(resolve_name(f"{package}.data_loader:{name}"), "__iter__", self._iterate)
+        accelerator._optimizers[0].optimizer.register_step_post_hook(self._count_step)
+        for loader in accelerator._dataloaders:
+            if _keeps_workers(loader):
+                self._taken_over(loader)
+
+    def __len__(self) -> int:
+        return len(self._numbers)
+
+    def __iter__(self) -> Iterator[int]:
+        numbers = self._numbers
+        if self._has_begun:
+            steps.fall_back("it iterates distroml.epochs a second time")
+        elif _frames_up_to(self._frame) != [self._frame] or not is_at_for(self._frame) or counting.iterators_that_wait():
+            steps.fall_back("its loop over epochs is not a plain 'for epoch in distroml.epochs(n):'")
+        self._has_begun = True
+        if steps.resume_point() is not None:
+            numbers = range(steps.steer().position.epoch, numbers.stop)
+            self._on_its_way.enter_context(counting.enumerate_counts_skipped())
+            self._on_its_way.enter_context(held_back(*((type(self._accelerator), name) for name in _SAVES)))
+        try:
+            for self._epoch in numbers:
+                self._awaits_loader = True
+                yield self._epoch
+                if self._awaits_loader:
+                    steps.fall_back("an epoch iterates no loader from accelerator.prepare")
+        finally:  # also after break and return
+            self._awaits_loader = False
+            self._on_its_way.close()
+            steps.end_of_training()
+
+    def _count_step(self, *_: object) -> None:
+        self._step += 1
+
+    def _taken_over(self, loader: Any) -> Batches:
+        if loader not in self._batches:
+            known = [at for at, one in enumerate(self._accelerator._dataloaders) if one is loader]
+            self._batches[loader] = Batches(loader, name=str(known))
+        return self._batches[loader]
+
+    def _iterate(self, iterate: Callable[[Any], Iterator[Any]], loader: Any) -> Iterator[Any]:
+        trains, self._awaits_loader = self._awaits_loader, False
+        if trains and steps.is_active() and (reason := self._why_not_followed(loader)):
+            steps.fall_back(reason)
+        if not (trains and steps.is_active()):
+            if loader in self._batches:
+                self._batches[loader].begin(self._step)
+            yield from iterate(loader)
+            return
+        self._taken_over(loader).begin(self._epoch)
+        self._pass = this = _Pass(loader, iterate(loader), self._batches[loader])
+        count, is_idle = len(loader), True
+        while True:
+            if point := steps.resume_point():
+                self._on_its_way.close()
+                self._step = point.step
+                counting.Skipped.count += point.position.batch
+                steps.top_of_step(self._step, self._state, Position(self._epoch, point.position.batch, count))
+            elif this.taken < count and steps.is_between_steps():
+                steps.top_of_step(self._step, self._state, Position(self._epoch, this.taken, count))
+            step = self._step
+            try:
+                batch = next(this.rest)
+            except StopIteration:
+                break
+            this.taken += 1
+            yield batch
+            is_idle &= step == self._step and steps.is_between_steps()
+        if is_idle:
+            steps.fall_back("the first loader that an epoch iterates does not train; evaluate after training")
+
+    def _why_not_followed(self, loader: Any) -> str | None:
+        """Notes the script's frames on the way."""
+        frames = _frames_up_to(self._frame)
+        if not frames or not is_at_for(frames[-1]) or any(one.f_code.co_flags & inspect.CO_GENERATOR for one in frames):
+            return "its batches do not come from a plain 'for batch in loader:', with enumerate and tqdm at most"
+        self._own.frames = frames
+        site = frames[-1].f_code, frames[-1].f_lasti
+        if site not in self._checked:
+            self._checked.add(site)
+            if others := counting.iterators_that_wait() - {"enumerate"}:
+                return f"its batches pass through {min(others)}, which would count from 0 in a new process"
+        return why_not_steerable(loader)
+
+    def _place(self) -> dict[str, Any]:
+        assert self._pass is not None
+        return {"taken": self._pass.taken, "batches": self._pass.batches.state_dict()}
+
+    def _go_to(self, place: dict[str, Any]) -> None:
+        assert self._pass is not None
+        self._pass.go_to(place["taken"], place["batches"])
+
+
+class _Pass:
+    """An epoch of the training's loader."""
+
+    def __init__(self, loader: Any, rest: Iterator[Any], batches: Batches) -> None:
+        self._loader, self.rest, self.batches = loader, rest, batches
+        self.taken = 0
+
+    def go_to(self, taken: int, saved: dict[str, Any]) -> None:
+        """The last batch is loaded again, so that the loader has fetched as far ahead as it had."""
+        self.batches.resume(saved, max(0, taken - 1))
+        self.taken = taken
+        if not taken:
+            return
+        # The ranks agreed on their generators when the epoch began, and the others are long past that.
+        agreed, self._loader.rng_types = self._loader.rng_types, None
+        next(self.rest)
+        self._loader.rng_types = agreed
+        if self.batches.differs_from(saved):
+            steps.restart("the sampler of a new process gives another order of samples")
+
+
+def _keeps_workers(loader: Any) -> bool:
+    """Other loaders take their seeds from the global generator, which is restored."""
+    return not why_not_steerable(loader) and loader.persistent_workers
+
+
+def _frames_up_to(outermost: FrameType) -> list[FrameType]:
+    """The callers from that one inwards, without ours and those of progress bars; none if it is not among them."""
+    frames: list[FrameType] = []
+    frame: FrameType | None = sys._getframe()
+    while frame is not None:
+        if frame.f_globals.get("__name__", "").partition(".")[0] not in ("distroml", "torch", *counting.PROGRESS_BARS):
+            frames.insert(0, frame)
+        if frame is outermost:
+            return frames
+        frame = frame.f_back
+    return []

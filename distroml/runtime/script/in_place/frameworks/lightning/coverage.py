@@ -1,0 +1,42 @@
+"""What a Trainer may use and still recover in place."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from distroml.runtime.script.in_place.frameworks.shared.loaders import why_not_steerable
+
+_TUNERS = frozenset(("BatchSizeFinder", "LearningRateFinder"))
+
+
+def why_not_trainer(trainer: Any) -> str | None:
+    """Known before the ranks meet."""
+    strategy = trainer.strategy
+    if not is_a(strategy, "DDPStrategy") or is_a(strategy, "DeepSpeedStrategy"):
+        return f"its strategy is {type(strategy).__name__}; only ddp recovers in place"
+    if strategy._start_method != "popen":
+        return f"its strategy starts processes by {strategy._start_method}; use ddp"
+    if trainer._val_check_time_interval is not None:
+        return "its val_check_interval is a time, so a step cannot be repeated"
+    for callback in trainer.callbacks:
+        if any(is_a(callback, name) for name in _TUNERS):
+            return f"its {type(callback).__name__} trains before the training"
+    return None
+
+
+def why_not_data(fetcher: Any) -> str | None:
+    """Known once the training's loaders are made."""
+    combined = fetcher.combined_loader
+    if is_a(fetcher, "_DataLoaderIterDataFetcher"):
+        return "its training_step fetches batches itself (dataloader_iter)"
+    for loader in combined.flattened:
+        if reason := why_not_steerable(loader):
+            return reason
+    if combined._mode != "min_size" and len({len(one) for one in combined.flattened}) > 1:
+        return f"it combines loaders of different lengths ({combined._mode})"
+    return None
+
+
+def is_a(thing: object, class_name: str) -> bool:
+    """``isinstance`` for a class of either package."""
+    return any(one.__name__ == class_name for one in type(thing).__mro__)

@@ -1,0 +1,85 @@
+"""A new rank 0 goes on in the lost one's ``version_N``, and ``metrics.csv`` gets each row once."""
+
+from __future__ import annotations
+
+import csv
+import itertools
+from collections.abc import Callable
+from pkgutil import resolve_name
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from distroml.runtime.script.in_place import steps
+from distroml.runtime.script.in_place.frameworks.lightning.coverage import is_a
+from distroml.runtime.script.inside.imports import wrap
+
+_rows: WeakKeyDictionary[object, int] = WeakKeyDictionary()
+"""By writer, from its first save on: how many its file has."""
+
+
+def install(fabric: str) -> None:
+    writer = resolve_name(f"{fabric}.loggers.csv_logs:_ExperimentWriter")
+    # It deletes the file, perhaps before a process knows that it is a new one. The first save does that instead.
+    wrap(writer, "_check_log_dir_exists", lambda check, writer: None)
+    wrap(writer, "_rewrite_with_new_header", lambda rewrite, writer, fieldnames: _rewrite(writer))
+    wrap(writer, "save", _save)
+
+
+def agree_on_versions(trainer: Any) -> None:
+    """Each process would count the folders that exist."""
+    numbered = [one for one in trainer.loggers if is_a(one, "CSVLogger") or is_a(one, "TensorBoardLogger")]
+    versions = steps.decide([one.version for one in numbered] if trainer.is_global_zero else None)
+    for logger, version in zip(numbered, versions, strict=True):
+        if logger._version != version:
+            logger._version, logger._experiment = version, None
+
+
+class Tables:
+    """How far the Trainer's CSV loggers have written."""
+
+    def __init__(self, trainer: Any) -> None:
+        self._loggers = [one for one in trainer.loggers if is_a(one, "CSVLogger") and trainer.is_global_zero]
+
+    def state_dict(self) -> dict[int, tuple[int | None, list[str], list[Any]]]:
+        writers = {place: one._experiment for place, one in enumerate(self._loggers)}
+        return {
+            place: (_rows.get(one), one.metrics_keys, one.metrics)
+            for place, one in writers.items()
+            if one is not None
+        }
+
+    def load_state_dict(self, state: dict[int, tuple[int | None, list[str], list[Any]]]) -> None:
+        for place, (rows, keys, unsaved) in state.items():
+            writer = self._loggers[place].experiment
+            writer.metrics_keys, writer.metrics = keys, unsaved
+            if rows is not None:
+                _rewrite(writer, rows)
+
+
+def _save(save: Callable[[Any], None], writer: Any) -> None:
+    if steps.resume_point() is not None:  # the lost process has written these
+        writer.metrics = []
+    if not writer.metrics:
+        return
+    if writer not in _rows and writer._fs.isfile(writer.metrics_file_path):
+        writer._fs.rm_file(writer.metrics_file_path)
+    added = len(writer.metrics)
+    save(writer)
+    _rows[writer] = _rows.get(writer, 0) + added
+
+
+def _rewrite(writer: Any, limit: int | None = None) -> None:
+    """Keep the first rows, under the writer's present columns. A death meanwhile leaves the file whole."""
+    files, path = writer._fs, writer.metrics_file_path
+    rows = []
+    if files.isfile(path):
+        with files.open(path, "r", newline="") as file:
+            rows = list(itertools.islice(csv.DictReader(file), limit))
+    with files.open(f"{path}.tmp", "w", newline="") as file:
+        table = csv.DictWriter(file, writer.metrics_keys, extrasaction="ignore")
+        table.writeheader()
+        table.writerows(rows)
+    files.mv(f"{path}.tmp", path)
+    _rows[writer] = len(rows)
+    if limit is not None and len(rows) < limit:
+        print(f"distroml: the last {limit - len(rows)} rows of {path} were lost with their node", flush=True)

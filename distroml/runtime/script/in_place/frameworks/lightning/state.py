@@ -1,0 +1,91 @@
+"""What a rank of a ``fit`` has beside weights and optimizers."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+from distroml.runtime.script.elastic.snapshots.randomness import Randomness
+from distroml.runtime.script.in_place import steps
+from distroml.runtime.script.in_place.frameworks.lightning.coverage import is_a
+from distroml.runtime.script.in_place.frameworks.lightning.data import Data
+from distroml.runtime.script.in_place.frameworks.lightning.logged import Logged
+from distroml.runtime.script.in_place.frameworks.lightning.loggers import Tables
+from distroml.runtime.script.in_place.frameworks.shared.variables.carried import NotCarried, Variables
+
+_OF_THE_PROCESS = frozenset(
+    (
+        *("_last_time_checked", "_last_val_time", "_train_start_time"),  # a host's monotonic clock
+        *("_metric_attributes", "_device"),  # addresses, and the number of its GPU
+        *("_data_fetcher", "_combined_loader", "_results"),  # restored by Data and Logged
+    )
+)
+
+
+class FitState:
+    """Make it before a checkpoint is loaded, which a new process does not do."""
+
+    def __init__(self, package: str, trainer: Any) -> None:
+        self._trainer = trainer
+        self.data = Data(package, trainer, made=lambda name: self._variables.begin_with(name))
+        epoch_loop = trainer.fit_loop.epoch_loop
+        self._parts: dict[str, Any] = {
+            "training": Logged(package, trainer, epoch_loop),
+            "validation": Logged(package, trainer, epoch_loop.val_loop),
+            "precision": trainer.precision_plugin,
+            "tables": Tables(trainer),
+            **{f"timer {at}": one for at, one in enumerate(trainer.callbacks) if is_a(one, "Timer")},
+        }
+        self._variables = Variables(self._roots, self._apart, lambda owner, name: name in _OF_THE_PROCESS)
+
+    def state_dict(self) -> dict[str, Any]:
+        parts = {name: one.state_dict() for name, one in self._parts.items()}
+        return {"data": self.data.state_dict(), "variables": self._variables.state_dict(), **parts}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        with Randomness({}).preserved():
+            # Making loaders and fetching both read variables, and change some.
+            self._variables.load_what_fits(state["variables"])
+            self.data.make_loaders(state["data"])
+            self._variables.load_what_fits(state["variables"])
+            self.data.go_to(state["data"])
+            try:
+                self._variables.load_state_dict(state["variables"])
+            except NotCarried as error:
+                steps.restart(str(error))
+        for name, one in self._parts.items():
+            one.load_state_dict(state[name])
+
+    def _roots(self) -> dict[str, object]:
+        trainer, epoch_loop = self._trainer, self._trainer.fit_loop.epoch_loop
+        roots = {
+            type(trainer.lightning_module).__name__: trainer.lightning_module,
+            "datamodule": trainer.datamodule,
+            **{f"{type(one).__name__}[{at}]": one for at, one in enumerate(trainer.callbacks) if _has_state(one)},
+            "trainer": trainer,
+            "schedulers": dict(enumerate(trainer.lr_scheduler_configs)),
+            "logger_connector": trainer._logger_connector,
+            "checkpoint_connector": trainer._checkpoint_connector,
+            "fit_loop": trainer.fit_loop,
+            "epoch_loop": epoch_loop,
+            "automatic_optimization": epoch_loop.automatic_optimization,
+            "manual_optimization": epoch_loop.manual_optimization,
+            "val_loop": epoch_loop.val_loop,
+            **{name: dict(enumerate(self.data.loaders(name))) for name in self.data.loops},
+        }
+        return {name: one for name, one in roots.items() if one is not None}
+
+    def _apart(self) -> Iterator[object]:
+        trainer = self._trainer
+        yield from trainer.lightning_module.parameters()
+        yield from trainer.lightning_module.buffers()
+        yield from trainer.optimizers
+        yield from trainer.strategy._lightning_optimizers
+        yield from trainer.loggers
+        yield trainer.precision_plugin
+        yield from (one for one in trainer.callbacks if not _has_state(one))
+
+
+def _has_state(callback: object) -> bool:
+    """Those that only show progress or read clocks begin anew."""
+    return not any(is_a(callback, name) for name in ("ProgressBar", "Timer", "ThroughputMonitor"))
