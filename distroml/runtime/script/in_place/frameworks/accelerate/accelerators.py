@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import re
+import shutil
 import sys
 from collections.abc import Callable
 from pkgutil import resolve_name
@@ -15,6 +17,7 @@ from distroml.runtime.script.in_place.frameworks.accelerate import epochs
 from distroml.runtime.script.in_place.frameworks.accelerate.loop import Loop
 from distroml.runtime.script.inside.imports import wrap
 
+_NUMBERED = re.compile(r"checkpoint_\d+")
 _PLUGINS = {"fsdp": "FSDP", "deepspeed": "DeepSpeed", "megatron_lm": "Megatron-LM"}
 
 
@@ -46,7 +49,9 @@ class _Support:
         self._accelerators: WeakSet[Any] = WeakSet()
         self._has_loop = False
 
-    def construct(self, init: Callable[..., None], accelerator: Any, /, *arguments: Any, **named: Any) -> None:
+    def construct(
+        self, init: Callable[..., None], accelerator: Any, /, *arguments: Any, **named: Any
+    ) -> None:
         if reason := why_not_covered(named):
             steps.fall_back(reason)
         init(accelerator, *arguments, **named)
@@ -57,7 +62,9 @@ class _Support:
         if self._has_loop:
             steps.fall_back("it calls distroml.epochs a second time")
         elif len(prepared) != 1:
-            steps.fall_back(f"distroml.epochs needs one Accelerator that has prepared a model, and found {len(prepared)}")
+            steps.fall_back(
+                f"distroml.epochs needs one Accelerator that has prepared a model, and found {len(prepared)}"
+            )
         elif not prepared[0]._optimizers:
             steps.fall_back("its optimizer was not given to accelerator.prepare")
         self._has_loop = True
@@ -65,28 +72,45 @@ class _Support:
 
     def backward(self, backward: Callable[..., None], /, *arguments: Any, **named: Any) -> None:
         if not self._has_loop and steps.is_active() and not _is_within_trainer():
-            steps.fall_back("its loop on Accelerate lacks the line 'for epoch in distroml.epochs(n):'")
+            steps.fall_back(
+                "its loop on Accelerate lacks the line 'for epoch in distroml.epochs(n):'"
+            )
         backward(*arguments, **named)
 
     def log(self, log: Callable[..., None], /, *arguments: Any, **named: Any) -> None:
         if not (self._has_loop and (steps.is_replaying() or steps.resume_point())):
             log(*arguments, **named)
 
-    def save_state(self, save_state: Callable[..., Any], accelerator: Any, output_dir: Any = None, *more: Any, **named: Any) -> Any:
-        """With ``automatic_checkpoint_naming``, Accelerate would refuse the folder that exists by now, and delete one more."""
+    def save_state(
+        self,
+        save_state: Callable[..., Any],
+        accelerator: Any,
+        output_dir: Any = None,
+        *more: Any,
+        **named: Any,
+    ) -> Any:
+        """With ``automatic_checkpoint_naming``, a repeated save would be refused since its folder exists, and delete one more."""
         project = accelerator.project_configuration
-        if not (self._has_loop and project.automatic_checkpoint_naming and steps.is_replaying()):
+        if not (self._has_loop and project.automatic_checkpoint_naming and steps.is_active()):
             return save_state(accelerator, output_dir, *more, **named)
-        folder = os.path.join(project.project_dir, "checkpoints", "checkpoint_{}")
-        accelerator.wait_for_everyone()  # as the others did, after deleting
-        if os.path.exists(folder.format(project.iteration + 1)):  # so this one was finished, and perhaps deleted
-            project.iteration += 1
-            return folder.format(project.iteration - 1)
+        parent, name = (
+            os.path.join(project.project_dir, "checkpoints"),
+            f"checkpoint_{project.iteration}",
+        )
+        earlier = steps.decide(os.listdir(parent) if os.path.isdir(parent) else [])
+        if name in earlier or not all(_NUMBERED.fullmatch(one) for one in earlier):
+            return save_state(accelerator, output_dir, *more, **named)
+        if project.total_limit is not None and accelerator.is_main_process:
+            earlier.sort(key=lambda one: int(one.rpartition("_")[2]))
+            for one in earlier[: max(0, len(earlier) + 1 - project.total_limit)]:
+                shutil.rmtree(os.path.join(parent, one), ignore_errors=True)
         project.automatic_checkpoint_naming = False
         try:
-            return save_state(accelerator, folder.format(project.iteration), *more, **named)
+            folder = save_state(accelerator, os.path.join(parent, name), *more, **named)
         finally:
             project.automatic_checkpoint_naming = True
+        accelerator.wait_for_everyone()  # each rank writes a share
+        return folder
 
 
 def _is_within_trainer() -> bool:

@@ -48,7 +48,11 @@ def iterators_that_wait() -> set[str]:
     """
     objects = gc.get_objects()
     kinds = {kind for kind in set(map(type, objects)) if _is_adapter(kind)}
-    return {type(one).__name__.strip("_").lower() for one in objects if type(one) in kinds and _waits(one, MAX_NESTING)}
+    return {
+        type(one).__name__.strip("_").lower()
+        for one in objects
+        if type(one) in kinds and _waits(one, MAX_NESTING)
+    }
 
 
 def _is_adapter(kind: type) -> bool:

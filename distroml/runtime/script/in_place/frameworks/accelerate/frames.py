@@ -72,7 +72,10 @@ def dead_names(code: CodeType, offset: int) -> frozenset[str]:
         return False
 
     assigned = {name for each in uses.values() for name, reads in each if not reads}
-    shared = {*code.co_cellvars, *(() if code.co_flags & inspect.CO_OPTIMIZED else _globals_read_inside(code))}
+    shared = {
+        *code.co_cellvars,
+        *(() if code.co_flags & inspect.CO_OPTIMIZED else _globals_read_inside(code)),
+    }
     return frozenset(name for name in assigned - shared if not is_read(name))
 
 
@@ -92,8 +95,12 @@ def _successors(code: CodeType, instructions: list[dis.Instruction]) -> dict[int
 def _uses(instruction: dis.Instruction) -> Iterator[tuple[str, bool]]:
     """The names in it, each with whether it is read. From Python 3.13 on there may be two, as in STORE_FAST_LOAD_FAST."""
     if instruction.opname.startswith(_READS + _WRITES):
-        names = instruction.argval if isinstance(instruction.argval, tuple) else (instruction.argval,)
-        verbs = [word for word in instruction.opname.split("_") if word in ("LOAD", "STORE", "DELETE")]
+        names = (
+            instruction.argval if isinstance(instruction.argval, tuple) else (instruction.argval,)
+        )
+        verbs = [
+            word for word in instruction.opname.split("_") if word in ("LOAD", "STORE", "DELETE")
+        ]
         yield from ((name, verb != "STORE") for name, verb in zip(names, verbs, strict=True))
 
 

@@ -44,7 +44,9 @@ class Loop:
         self._checked: set[tuple[object, ...]] = set()
         self._on_its_way = ExitStack()
         self._own = LoopState(accelerator, frame, steps.Accessors(self._place, self._go_to))
-        self._state = steps.State(self._own.models(), accelerator._optimizers, own={"loop": self._own})
+        self._state = steps.State(
+            self._own.models(), accelerator._optimizers, own={"loop": self._own}
+        )
         for name in ("DataLoaderShard", "DataLoaderDispatcher"):
             wrap(resolve_name(f"{package}.data_loader:{name}"), "__iter__", self._iterate)
         accelerator._optimizers[0].optimizer.register_step_post_hook(self._count_step)
@@ -59,13 +61,21 @@ class Loop:
         numbers = self._numbers
         if self._has_begun:
             steps.fall_back("it iterates distroml.epochs a second time")
-        elif _frames_up_to(self._frame) != [self._frame] or not is_at_for(self._frame) or counting.iterators_that_wait():
-            steps.fall_back("its loop over epochs is not a plain 'for epoch in distroml.epochs(n):'")
+        elif (
+            _frames_up_to(self._frame) != [self._frame]
+            or not is_at_for(self._frame)
+            or counting.iterators_that_wait()
+        ):
+            steps.fall_back(
+                "its loop over epochs is not a plain 'for epoch in distroml.epochs(n):'"
+            )
         self._has_begun = True
         if steps.resume_point() is not None:
             numbers = range(steps.steer().position.epoch, numbers.stop)
             self._on_its_way.enter_context(counting.enumerate_counts_skipped())
-            self._on_its_way.enter_context(held_back(*((type(self._accelerator), name) for name in _SAVES)))
+            self._on_its_way.enter_context(
+                held_back(*((type(self._accelerator), name) for name in _SAVES))
+            )
         try:
             for self._epoch in numbers:
                 self._awaits_loader = True
@@ -103,7 +113,9 @@ class Loop:
                 self._on_its_way.close()
                 self._step = point.step
                 counting.Skipped.count += point.position.batch
-                steps.top_of_step(self._step, self._state, Position(self._epoch, point.position.batch, count))
+                steps.top_of_step(
+                    self._step, self._state, Position(self._epoch, point.position.batch, count)
+                )
             elif this.taken < count and steps.is_between_steps():
                 steps.top_of_step(self._step, self._state, Position(self._epoch, this.taken, count))
             step = self._step
@@ -115,12 +127,18 @@ class Loop:
             yield batch
             is_idle &= step == self._step and steps.is_between_steps()
         if is_idle:
-            steps.fall_back("the first loader that an epoch iterates does not train; evaluate after training")
+            steps.fall_back(
+                "the first loader that an epoch iterates does not train; evaluate after training"
+            )
 
     def _why_not_followed(self, loader: Any) -> str | None:
         """Notes the script's frames on the way."""
         frames = _frames_up_to(self._frame)
-        if not frames or not is_at_for(frames[-1]) or any(one.f_code.co_flags & inspect.CO_GENERATOR for one in frames):
+        if (
+            not frames
+            or not is_at_for(frames[-1])
+            or any(one.f_code.co_flags & inspect.CO_GENERATOR for one in frames)
+        ):
             return "its batches do not come from a plain 'for batch in loader:', with enumerate and tqdm at most"
         self._own.frames = frames
         site = frames[-1].f_code, frames[-1].f_lasti
@@ -170,7 +188,11 @@ def _frames_up_to(outermost: FrameType) -> list[FrameType]:
     frames: list[FrameType] = []
     frame: FrameType | None = sys._getframe()
     while frame is not None:
-        if frame.f_globals.get("__name__", "").partition(".")[0] not in ("distroml", "torch", *counting.PROGRESS_BARS):
+        if frame.f_globals.get("__name__", "").partition(".")[0] not in (
+            "distroml",
+            "torch",
+            *counting.PROGRESS_BARS,
+        ):
             frames.insert(0, frame)
         if frame is outermost:
             return frames

@@ -11,8 +11,15 @@ from torch.nn.parallel import DistributedDataParallel
 
 from distroml.runtime.script.elastic.snapshots.randomness import Randomness
 from distroml.runtime.script.in_place import steps
-from distroml.runtime.script.in_place.frameworks.accelerate.frames import Locals, dead_names, is_function
-from distroml.runtime.script.in_place.frameworks.shared.variables.carried import NotCarried, Variables
+from distroml.runtime.script.in_place.frameworks.accelerate.frames import (
+    Locals,
+    dead_names,
+    is_function,
+)
+from distroml.runtime.script.in_place.frameworks.shared.variables.carried import (
+    NotCarried,
+    Variables,
+)
 
 _OF_THE_PROCESS = frozenset(("_dataloader_references_ref", "trackers"))
 _NUMBERS_OF_THE_PROCESS = frozenset(("pid", "fd", "port", "rank", "gpu", "device", "index"))
@@ -33,16 +40,22 @@ class LoopState:
 
     def state_dict(self) -> dict[str, Any]:
         return {
-            "iterations": [getattr(one, "iteration", None) for one in self._accelerator._dataloaders],
+            "iterations": [
+                getattr(one, "iteration", None) for one in self._accelerator._dataloaders
+            ],
             "overflows": [one._is_overflow for one in self._accelerator._optimizers],
             "place": self._place.state_dict(),
             "variables": self._variables.state_dict(),
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        for loader, iteration in zip(self._accelerator._dataloaders, state["iterations"], strict=True):
+        for loader, iteration in zip(
+            self._accelerator._dataloaders, state["iterations"], strict=True
+        ):
             loader.iteration = iteration
-        for optimizer, overflow in zip(self._accelerator._optimizers, state["overflows"], strict=True):
+        for optimizer, overflow in zip(
+            self._accelerator._optimizers, state["overflows"], strict=True
+        ):
             optimizer._is_overflow = overflow
         with Randomness({}).preserved():
             # Fetching reads variables, and changes some.
@@ -81,4 +94,8 @@ class LoopState:
 def _is_always_sent(path: tuple[str | int, ...], value: object) -> bool:
     """The script may have read numbers such as ``best`` from a checkpoint, where a new process finds another or none."""
     is_number = type(value) in (bool, int, float) or (type(value) is Tensor and value.dim() == 0)
-    return is_number and len(path) == 2 and _NUMBERS_OF_THE_PROCESS.isdisjoint(str(path[1]).lower().split("_"))
+    return (
+        is_number
+        and len(path) == 2
+        and _NUMBERS_OF_THE_PROCESS.isdisjoint(str(path[1]).lower().split("_"))
+    )

@@ -21,7 +21,9 @@ def install(package: str) -> None:
         _fall_back_with(f"{package}.trainer:Trainer", reason)
         return
     fabric = "lightning.fabric" if is_unified else "lightning_fabric"
-    _fall_back_with(f"{fabric}.fabric:Fabric", "it uses Lightning Fabric, whose loop is the script's own")
+    _fall_back_with(
+        f"{fabric}.fabric:Fabric", "it uses Lightning Fabric, whose loop is the script's own"
+    )
     fit.install(package)
     checkpoints.install(package)
     loggers.install(fabric)

@@ -11,18 +11,28 @@ from distroml.runtime.script.inside.imports import wrap
 
 
 def install(package: str) -> None:
-    connector = resolve_name(f"{package}.trainer.connectors.checkpoint_connector:_CheckpointConnector")
+    connector = resolve_name(
+        f"{package}.trainer.connectors.checkpoint_connector:_CheckpointConnector"
+    )
     wrap(connector, "resume_start", _resume_start)
-    wrap(resolve_name(f"{package}.callbacks.model_checkpoint:ModelCheckpoint"), "file_exists", _file_exists)
+    wrap(
+        resolve_name(f"{package}.callbacks.model_checkpoint:ModelCheckpoint"),
+        "file_exists",
+        _file_exists,
+    )
 
 
-def _resume_start(resume_start: Callable[..., None], connector: Any, path: Any = None, *more: Any, **named: Any) -> None:
+def _resume_start(
+    resume_start: Callable[..., None], connector: Any, path: Any = None, *more: Any, **named: Any
+) -> None:
     """Its state comes from the survivors. A checkpoint is older, and would switch Lightning to its own way of resuming."""
     is_replaced = steps.resume_point() is not None and connector.trainer.state.fn == "fit"
     resume_start(connector, None if is_replaced else path, *more, **named)
 
 
-def _file_exists(file_exists: Callable[..., bool], callback: Any, filepath: str, trainer: Any) -> bool:
+def _file_exists(
+    file_exists: Callable[..., bool], callback: Any, filepath: str, trainer: Any
+) -> bool:
     """A repeated save keeps its name, where Lightning would add ``-v1``."""
     if not steps.is_active():
         return file_exists(callback, filepath, trainer)

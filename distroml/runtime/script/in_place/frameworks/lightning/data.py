@@ -24,7 +24,10 @@ class Data:
     def __init__(self, package: str, trainer: Any, made: Callable[[str], None]) -> None:
         self._set_sampler_epoch = resolve_name(f"{package}.loops.fit_loop:_set_sampler_epoch")
         self._trainer, self._made = trainer, made
-        self.loops = {"training": trainer.fit_loop, "validation": trainer.fit_loop.epoch_loop.val_loop}
+        self.loops = {
+            "training": trainer.fit_loop,
+            "validation": trainer.fit_loop.epoch_loop.val_loop,
+        }
         self._randomness = Randomness({})
         self._makings: dict[str, _Making] = {}
         self._taken_over: Any = None
@@ -48,8 +51,14 @@ class Data:
         self._made(name)
         if name == "validation":
             # Other loaders take their seeds from the global generator, which is restored.
-            lasting = [one for one in self.loaders(name) if not why_not_steerable(one) and one.persistent_workers]
-            self._validation_batches = [Batches(one, name=f"{name} {at}") for at, one in enumerate(lasting)]
+            lasting = [
+                one
+                for one in self.loaders(name)
+                if not why_not_steerable(one) and one.persistent_workers
+            ]
+            self._validation_batches = [
+                Batches(one, name=f"{name} {at}") for at, one in enumerate(lasting)
+            ]
 
     def begin(self, fetcher: Any) -> None:
         """Before ``iter(fetcher)``."""
@@ -62,7 +71,9 @@ class Data:
                 steps.fall_back(reason)
                 return
             self._taken_over = fetcher.combined_loader
-            self._batches = [Batches(one, name=str(at)) for at, one in enumerate(self.loaders("training"))]
+            self._batches = [
+                Batches(one, name=str(at)) for at, one in enumerate(self.loaders("training"))
+            ]
         self._sampler_epochs = [_sampler_epoch(one) for one in self.loaders("training")]
         for batches in self._batches:
             batches.begin(self._trainer.current_epoch)
@@ -103,7 +114,10 @@ class Data:
         # The last batch is loaded again, so that the loaders have fetched as far ahead as they had.
         skipped = max(0, state["taken"] - 1)
         # Lightning begins the first epoch of a fit before it tells the samplers which one that is.
-        self._sampler_epochs, present = state["sampler epochs"], [_sampler_epoch(one) for one in loaders]
+        self._sampler_epochs, present = (
+            state["sampler epochs"],
+            [_sampler_epoch(one) for one in loaders],
+        )
         self._tell_samplers(self._sampler_epochs)
         for batches, saved in zip(self._batches, state["batches"], strict=True):
             batches.resume(saved, skipped)

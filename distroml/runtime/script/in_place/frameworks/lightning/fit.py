@@ -32,7 +32,11 @@ def install(package: str) -> None:
     for owner, method, around in (
         ("trainer:Trainer", "_run", fit.run),
         ("trainer:Trainer", "_Trainer__setup_profiler", fit.after_meeting),
-        ("trainer.connectors.checkpoint_connector:_CheckpointConnector", "_restore_modules_and_callbacks", fit.restore),
+        (
+            "trainer.connectors.checkpoint_connector:_CheckpointConnector",
+            "_restore_modules_and_callbacks",
+            fit.restore,
+        ),
         ("trainer:Trainer", "_run_sanity_check", fit.check_sanity),
         ("loops.fit_loop:_FitLoop", "setup_data", fit.set_up_data),
         ("loops.evaluation_loop:_EvaluationLoop", "setup_data", fit.set_up_data),
@@ -75,7 +79,9 @@ class _Fit:
             agree_on_versions(trainer)
         set_up_profiler(trainer)
 
-    def restore(self, restore: Callable[..., None], connector: Any, /, *arguments: Any, **named: Any) -> None:
+    def restore(
+        self, restore: Callable[..., None], connector: Any, /, *arguments: Any, **named: Any
+    ) -> None:
         trainer = connector.trainer
         if trainer.state.fn == "fit" and steps.is_active():
             self._own = FitState(self._package, trainer)
@@ -117,7 +123,9 @@ class _Fit:
                 steps.top_of_step(point.step, self._state, point.position)
             elif _is_top(loop):
                 epochs = trainer.fit_loop.epoch_progress.current
-                position = Position(epochs.completed, epochs.processed, loop.batch_progress.current.ready)
+                position = Position(
+                    epochs.completed, epochs.processed, loop.batch_progress.current.ready
+                )
                 steps.top_of_step(loop.global_step, self._state, position)
         advance(loop, fetcher)
 

@@ -55,4 +55,6 @@ class Logged:
         try:
             return self._trainer.lightning_module.get_submodule(meta.metric_attribute)
         except AttributeError:
-            steps.restart(f"the metric that is logged as '{meta.name}' is no submodule of a new LightningModule")
+            steps.restart(
+                f"the metric that is logged as '{meta.name}' is no submodule of a new LightningModule"
+            )

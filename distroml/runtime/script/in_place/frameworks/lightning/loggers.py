@@ -7,14 +7,17 @@ import itertools
 from collections.abc import Callable
 from pkgutil import resolve_name
 from typing import Any
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakSet
 
+from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.script.in_place import steps
 from distroml.runtime.script.in_place.frameworks.lightning.coverage import is_a
 from distroml.runtime.script.inside.imports import wrap
 
 _rows: WeakKeyDictionary[object, int] = WeakKeyDictionary()
 """By writer, from its first save on: how many its file has."""
+_with_later_rows: WeakSet[object] = WeakSet()
+"""Their files may have rows of the steps that this process repeats."""
 
 
 def install(fabric: str) -> None:
@@ -27,7 +30,9 @@ def install(fabric: str) -> None:
 
 def agree_on_versions(trainer: Any) -> None:
     """Each process would count the folders that exist."""
-    numbered = [one for one in trainer.loggers if is_a(one, "CSVLogger") or is_a(one, "TensorBoardLogger")]
+    numbered = [
+        one for one in trainer.loggers if is_a(one, "CSVLogger") or is_a(one, "TensorBoardLogger")
+    ]
     versions = steps.decide([one.version for one in numbered] if trainer.is_global_zero else None)
     for logger, version in zip(numbered, versions, strict=True):
         if logger._version != version:
@@ -38,7 +43,9 @@ class Tables:
     """How far the Trainer's CSV loggers have written."""
 
     def __init__(self, trainer: Any) -> None:
-        self._loggers = [one for one in trainer.loggers if is_a(one, "CSVLogger") and trainer.is_global_zero]
+        self._loggers = [
+            one for one in trainer.loggers if is_a(one, "CSVLogger") and trainer.is_global_zero
+        ]
 
     def state_dict(self) -> dict[int, tuple[int | None, list[str], list[Any]]]:
         writers = {place: one._experiment for place, one in enumerate(self._loggers)}
@@ -53,7 +60,8 @@ class Tables:
             writer = self._loggers[place].experiment
             writer.metrics_keys, writer.metrics = keys, unsaved
             if rows is not None:
-                _rewrite(writer, rows)
+                _rows[writer] = rows
+                _with_later_rows.add(writer)
 
 
 def _save(save: Callable[[Any], None], writer: Any) -> None:
@@ -63,6 +71,9 @@ def _save(save: Callable[[Any], None], writer: Any) -> None:
         return
     if writer not in _rows and writer._fs.isfile(writer.metrics_file_path):
         writer._fs.rm_file(writer.metrics_file_path)
+    if writer in _with_later_rows:
+        _with_later_rows.remove(writer)
+        _rewrite(writer, _rows[writer])
     added = len(writer.metrics)
     save(writer)
     _rows[writer] = _rows.get(writer, 0) + added
@@ -82,4 +93,4 @@ def _rewrite(writer: Any, limit: int | None = None) -> None:
     files.mv(f"{path}.tmp", path)
     _rows[writer] = len(rows)
     if limit is not None and len(rows) < limit:
-        print(f"distroml: the last {limit - len(rows)} rows of {path} were lost with their node", flush=True)
+        say(f"distroml: the last {limit - len(rows)} rows of {path} were lost with their node")

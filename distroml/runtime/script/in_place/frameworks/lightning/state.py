@@ -11,12 +11,16 @@ from distroml.runtime.script.in_place.frameworks.lightning.coverage import is_a
 from distroml.runtime.script.in_place.frameworks.lightning.data import Data
 from distroml.runtime.script.in_place.frameworks.lightning.logged import Logged
 from distroml.runtime.script.in_place.frameworks.lightning.loggers import Tables
-from distroml.runtime.script.in_place.frameworks.shared.variables.carried import NotCarried, Variables
+from distroml.runtime.script.in_place.frameworks.shared.variables.carried import (
+    NotCarried,
+    Variables,
+)
 
 _OF_THE_PROCESS = frozenset(
     (
         *("_last_time_checked", "_last_val_time", "_train_start_time"),  # a host's monotonic clock
         *("_metric_attributes", "_device"),  # addresses, and the number of its GPU
+        "_warning_cache",
         *("_data_fetcher", "_combined_loader", "_results"),  # restored by Data and Logged
     )
 )
@@ -34,9 +38,13 @@ class FitState:
             "validation": Logged(package, trainer, epoch_loop.val_loop),
             "precision": trainer.precision_plugin,
             "tables": Tables(trainer),
-            **{f"timer {at}": one for at, one in enumerate(trainer.callbacks) if is_a(one, "Timer")},
+            **{
+                f"timer {at}": one for at, one in enumerate(trainer.callbacks) if is_a(one, "Timer")
+            },
         }
-        self._variables = Variables(self._roots, self._apart, lambda owner, name: name in _OF_THE_PROCESS)
+        self._variables = Variables(
+            self._roots, self._apart, lambda owner, name: name in _OF_THE_PROCESS
+        )
 
     def state_dict(self) -> dict[str, Any]:
         parts = {name: one.state_dict() for name, one in self._parts.items()}
@@ -61,7 +69,11 @@ class FitState:
         roots = {
             type(trainer.lightning_module).__name__: trainer.lightning_module,
             "datamodule": trainer.datamodule,
-            **{f"{type(one).__name__}[{at}]": one for at, one in enumerate(trainer.callbacks) if _has_state(one)},
+            **{
+                f"{type(one).__name__}[{at}]": one
+                for at, one in enumerate(trainer.callbacks)
+                if _has_state(one)
+            },
             "trainer": trainer,
             "schedulers": dict(enumerate(trainer.lr_scheduler_configs)),
             "logger_connector": trainer._logger_connector,

@@ -7,15 +7,17 @@ for that, or opaque, travels as a summary, and a new process that has something 
 from __future__ import annotations
 
 import weakref
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor, nn
+from torch.utils.data import DataLoader
 
 from distroml.errors import DistroMLError
+from distroml.runtime.script.elastic.snapshots.randomness import Randomness
 from distroml.runtime.script.elastic.snapshots.randomness import _set_state as set_state
 from distroml.runtime.script.elastic.snapshots.randomness import _state_of as state_of
 from distroml.runtime.script.in_place.frameworks.shared.variables.reachable import (
@@ -23,7 +25,7 @@ from distroml.runtime.script.in_place.frameworks.shared.variables.reachable impo
     Path,
     Reachable,
     Variable,
-    is_users,
+    is_entered,
 )
 from distroml.runtime.script.in_place.frameworks.shared.variables.summaries import (
     SCALARS,
@@ -47,7 +49,7 @@ class NotCarried(DistroMLError):
 class Variables:
     """What can be reached from ``roots``, but for the objects that are ``apart`` and the names that it ``ignores``.
 
-    Make it at a line that every process passes with the same values.
+    Make it at a line that every process passes with the same values. Those that may differ there can be ``always_sent``.
     """
 
     def __init__(
@@ -55,18 +57,28 @@ class Variables:
         roots: Callable[[], Mapping[str, object]],
         apart: Callable[[], Iterable[object]] = tuple,
         ignores: Ignores = lambda owner, name: False,
+        always_sent: Callable[[Path, object], bool] = lambda path, value: False,
     ) -> None:
         self._walk = lambda: Reachable(roots(), apart(), ignores)
-        found = self._walk().variables
-        self._first = {path: _mark(one.value) for path, one in found.items()}
-        self._first_arrays = weakref.WeakValueDictionary(
-            {
-                path: one.value
-                for path, one in found.items()
-                if isinstance(one.value, Tensor | np.ndarray)
-            }
-        )
+        self._always_sent = always_sent
+        self._first: dict[Path, tuple[type, object]] = {}
+        self._first_arrays: weakref.WeakValueDictionary[Path, Any] = weakref.WeakValueDictionary()
         self._changed: set[Path] = set()
+        self._begin(self._walk().variables)
+
+    def begin_with(self, root: str) -> None:
+        """This root has new objects, which a new process makes too: only their changes from now on count."""
+        self._first = {path: mark for path, mark in self._first.items() if path[0] != root}
+        self._changed = {path for path in self._changed if path[0] != root}
+        self._begin({path: one for path, one in self._walk().variables.items() if path[0] == root})
+
+    def _begin(self, variables: dict[Path, Variable]) -> None:
+        for path, (_, _, value) in variables.items():
+            self._first[path] = _mark(value)
+            if isinstance(value, Tensor | np.ndarray):
+                self._first_arrays[path] = value
+            if self._always_sent(path, value):
+                self._changed.add(path)
 
     def state_dict(self) -> dict[str, list[_Entry]]:
         found, room = self._walk(), MAX_BYTES
@@ -75,7 +87,7 @@ class Variables:
             if path in self._changed or self._has_changed(path, variable.value):
                 self._changed.add(path)
                 how, data, size = self._packed(path, variable.value, room)
-                entries.append((path, how, data))
+                entries.append((path, how, _without_factories(data)))
                 room -= size
         gone = self._first.keys() - found.variables.keys()
         entries += [
@@ -137,10 +149,14 @@ class Variables:
 
 
 def _state_of(value: Any) -> Any:
-    """Of a generator, or of a library's object such as a scheduler; None for any other."""
+    """Of a generator, a loader, or a library's object such as a scheduler; None for any other."""
     kind = type(value)
-    is_entered = is_users(kind.__module__) and not issubclass(kind, torch.optim.Optimizer)
-    if kind in SCALARS or issubclass(kind, nn.Module) or is_entered:
+    if kind in SCALARS:
+        return None
+    if issubclass(kind, DataLoader):
+        # With its first workers it draws their seed from the global generator, and never again.
+        return value._iterator is not None if value.persistent_workers else None
+    if is_entered(kind) and not issubclass(kind, torch.optim.Optimizer):
         return None
     if issubclass(kind, GENERATORS):
         return state_of(value)
@@ -156,6 +172,15 @@ def _state_of(value: Any) -> Any:
 def _summary(value: Any) -> bytes:
     state = _state_of(value)
     return summary(value if state is None else state)
+
+
+def _without_factories(data: Any) -> Any:
+    """A ``defaultdict``'s may be a lambda, which cannot be sent; the new process has its own."""
+    if type(data) not in (dict, defaultdict):
+        return data
+    plain = {key: _without_factories(one) for key, one in data.items()}
+    factory = getattr(data, "default_factory", None)
+    return defaultdict(factory, plain) if factory in (int, float, list, dict, set) else plain
 
 
 def _mark(value: object) -> tuple[type, object]:
@@ -174,6 +199,10 @@ def _put(found: Reachable, path: Path, how: int, data: Any) -> bool:
                 return False
             if isinstance(variable.value, GENERATORS):
                 set_state(variable.value, data)
+            elif isinstance(variable.value, DataLoader):
+                if data and not _state_of(variable.value):
+                    with Randomness({}).preserved():
+                        iter(variable.value)
             else:
                 variable.value.load_state_dict(data)
         elif variable is None:
@@ -201,9 +230,15 @@ def _fill(live: Any, data: Any, how: int) -> bool:
     elif isinstance(live, list | deque) and type(data) is type(live):
         live.clear()
         live.extend(data)
-    elif isinstance(live, dict | set) and isinstance(data, dict if isinstance(live, dict) else set):
+    elif isinstance(live, set) and isinstance(data, set):
         live.clear()
         live.update(data)
+    elif isinstance(live, dict) and isinstance(data, dict):
+        before, make = dict(live), getattr(live, "default_factory", None)
+        live.clear()
+        for key, value in data.items():
+            inner = before.get(key, make and make()) if isinstance(value, dict) else None
+            live[key] = inner if _fill(inner, value, _VALUE) else value
     else:
         return False
     return True

@@ -24,6 +24,7 @@ from distroml.runtime.training.torch_compat import buffer_table, module_table, p
 MAX_FOLLOWED = 256
 """The objects in a longer list or dict are samples rather than state, and are not looked into."""
 
+_OF_LOADERS = ("base_dataloader", "dataset", "collate_fn", "sampler", "batch_sampler", "generator")
 _RECORDS = (SimpleNamespace, Namespace, Dataset, Sampler)
 _OF_EVERY_MODULE = frozenset(vars(nn.Module())) - {"training"}
 
@@ -65,11 +66,17 @@ class Reachable:
         self._apart = {id(one) for one in apart}
         self._seen = {id(one): one for one in roots.values()}
         self._ignores = ignores
-        waiting: list[tuple[Path, Any]] = []
-        for name, root in roots.items():
-            waiting += self._enter((name,), root, root if isinstance(root, dict) else vars(root))
-        for path, one in waiting:  # it grows meanwhile
-            waiting += self._inside(path, one)
+        for (
+            name,
+            root,
+        ) in (
+            roots.items()
+        ):  # one after the other, so that a late root takes no path from an earlier one
+            waiting = list(
+                self._enter((name,), root, root if isinstance(root, dict) else vars(root))
+            )
+            for path, one in waiting:  # it grows meanwhile
+                waiting += self._inside(path, one)
 
     def _inside(self, path: Path, one: Any) -> Iterator[tuple[Path, Any]]:
         kind = type(one)
@@ -93,10 +100,10 @@ class Reachable:
             yield from (((*path, "#self"), one.__self__), (path, one.__func__))
         elif kind is functools.partial:
             yield (*path, "#parts"), (one.func, *one.args, one.keywords)
-        elif issubclass(kind, DataLoader) or hasattr(kind, "total_batch_size"):
-            for name in ("dataset", "collate_fn", "sampler", "batch_sampler"):
-                yield (*path, name), getattr(one, name, None)
-        elif _is_entered(kind) and hasattr(one, "__dict__"):
+        elif issubclass(kind, DataLoader) or hasattr(kind, "get_sampler"):
+            for name in _OF_LOADERS:
+                yield from self._note((*path, name), Variable((), name, getattr(one, name, None)))
+        elif is_entered(kind) and hasattr(one, "__dict__"):
             yield from self._enter(path, one, vars(one))
 
     def _function(self, path: Path, function: FunctionType) -> Iterator[tuple[Path, Any]]:
@@ -147,7 +154,8 @@ class Reachable:
 
 
 @functools.cache
-def _is_entered(kind: type) -> bool:
+def is_entered(kind: type) -> bool:
+    """Whether the attributes of such an object are variables."""
     return (
         issubclass(kind, (nn.Module, *_RECORDS))
         or is_users(kind.__module__)
