@@ -105,6 +105,8 @@ class Marks(Struct, frozen=True, gc=False, kw_only=True):
     """Steps that were done when it began to train; known once restored."""
     source: str = ""
     """Where the state came from: ``rank 2``, ``checkpoint of step 40`` or ``scratch``."""
+    holds_state: bool = False
+    """Its script recovers in place, and has the state that a newcomer needs."""
 
 
 class StepTiming(Struct, frozen=True, gc=False, kw_only=True):

@@ -118,6 +118,12 @@ def _check_in_place(spec: JobSpec) -> None:
             f"resources.workers ({workers}). Leave one of in_place and min_workers out.",
             field="resources.min_workers",
         )
+    if spec.compression.enabled or spec.distributed.kind == "zero":
+        field = "compression" if spec.compression.enabled else "distributed.strategy"
+        raise InvalidSpec(
+            f"{field} is for scripts that use distroml.elastic, which need no in_place. Leave one of the two out.",
+            field=field,
+        )
     if workers == 1:
         raise InvalidSpec(
             "in_place needs resources.workers of 2 or more: a new rank gets its state from one that has survived. "

@@ -34,7 +34,6 @@ from distroml.runtime.script.orders import Orders
 from distroml.runtime.script.processes.alarm import Alarm
 from distroml.runtime.script.processes.descendants import KillFailed, adopt_orphans, end_all
 from distroml.runtime.script.processes.manager import ProcessManager
-from distroml.runtime.script.progress.tracker import Saves
 from distroml.runtime.script.relay import Relay
 
 FAILED_EXIT = 1
@@ -99,11 +98,13 @@ class ScriptWorker:
         around = WorkerContext(
             self.plan, self.link, self._orders, self._alarm, manager, self._relay, self._relayed
         )
-        generation, saves = 0, Saves()
+        generation = 0
         while True:
             self._join = join = self._orders.wait_for_join(after=generation)
             generation = join.generation
-            self._membership = membership = Membership(join, around, self._left_at, saves)
+            self._membership = membership = Membership(
+                join, around, self._left_at, self._membership
+            )
             end = membership.live()
             if isinstance(end, WorkerOutcome):
                 self.link.send(Finished(generation=generation, outcome=end))
@@ -112,7 +113,6 @@ class ScriptWorker:
             else:
                 membership.leave()
                 self._part(generation, end)
-            saves = membership.progress.saves
 
     def send(self, message: Rendezvous, /) -> None:
         """Take a key from the relay's thread."""

@@ -1,5 +1,7 @@
-"""``distroml.log`` and ``distroml.saved``: what a script reports explicitly. Runs in the script's process, and
-needs no torch."""
+"""What a script reports explicitly: ``distroml.log``, ``distroml.saved``, and the calls of loops that recover in place.
+
+Runs in the script's process, and needs no torch.
+"""
 
 from __future__ import annotations
 
@@ -15,6 +17,7 @@ if TYPE_CHECKING:
     from distroml.runtime.script.inside.rank import Rank
 
 LAST_STEP = 2**53
+NOT_IN_PLACE = "this script does not recover in place, and restarts after a failure"
 
 
 def log(
@@ -58,6 +61,20 @@ def fall_back(reason: str) -> None:
     """For a job that asks for recovery in place: this script restarts after a failure. ``reason`` is a clause for the job's log."""
     if (rank := _rank()) is not None:
         rank.falls_back(reason)
+    else:
+        print(f"distroml: {NOT_IN_PLACE}: {reason}", file=sys.stderr)
+
+
+def caught_up() -> None:
+    """This process has the job's state, and is at the top of a step. What a newcomer did to existing files on its way is undone."""
+    if (rank := _rank()) is not None:
+        rank.caught_up()
+
+
+def keep_saves() -> None:
+    """Between two steps: if this rank has saved in the last one, wait until the loss of its node would not lose the files."""
+    if (rank := _rank()) is not None:
+        rank.keep_saves()
 
 
 def _checked(step: SupportsIndex) -> int:

@@ -31,9 +31,11 @@ from distroml.runtime.control.messages import (
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.script.relay_wire import (
     Channel,
+    Done,
     FromScript,
     HandOver,
     Leaving,
+    Restarting,
     ToScript,
     Waiting,
     Welcome,
@@ -42,6 +44,9 @@ from distroml.spec import JobSpec
 
 HANDOVER_FILE = "handover.safetensors"
 HANDOVER_TIMEOUT_S = 60.0
+LAST_WORDS_S = 1.0
+"""How long the connection of a script that has ended may stay open: its children may have inherited it."""
+MAX_REASON_CHARACTERS = 1000
 
 
 class Agent(Protocol):
@@ -73,6 +78,9 @@ class Relay:
         """The name of an abstract Unix socket."""
         self.progress: Progress | None = None
         """The newest progress in the generation that was begun last."""
+        self.restarting = ""
+        """Why the script has asked for a restart of all ranks."""
+        self.is_done = False
         self._changed = threading.Condition()
         self._sender = ThreadPoolExecutor(1, "relay-write")
         self._script: Channel | None = None
@@ -142,6 +150,22 @@ class Relay:
             self._changed.wait_for(lambda: not self.attached, HANDOVER_TIMEOUT_S)
             return False
 
+    def is_parked_as(self, join: Join) -> bool:
+        """Whether the script waits, and had this place before."""
+        with self._changed:
+            return bool(self._waiting and self._join and _place(join) == _place(self._join))
+
+    def hear_out(self) -> None:
+        """The script has ended: take what it sent last."""
+        with self._changed:
+            self._changed.wait_for(lambda: not self.attached, LAST_WORDS_S)
+
+    def forget(self) -> None:
+        """The script is gone, and what it has asked for is settled."""
+        with self._changed:
+            self.detach()
+            self.restarting, self.is_done = "", False
+
     def detach(self) -> None:
         """The script is gone, or out of its loop."""
         with self._changed:
@@ -200,7 +224,7 @@ class Relay:
         self.detach()
         self._ring()
 
-    def _hear(self, message: Waiting | Leaving | Progress) -> None:
+    def _hear(self, message: Waiting | Leaving | Restarting | Done | Progress) -> None:
         with self._changed:
             match message:
                 case Waiting() if self.attached:
@@ -208,6 +232,10 @@ class Relay:
                     self._admit()
                 case Leaving():
                     self.detach()
+                case Restarting(reason=reason) if self.attached:
+                    self.restarting = reason[:MAX_REASON_CHARACTERS]
+                case Done() if self.attached:
+                    self.is_done = True
                 case Progress() if self._join and message.generation == self._join.generation:
                     before, self.progress = self.progress, message
                     if before and (before.phase, before.marks) == (message.phase, message.marks):

@@ -45,6 +45,16 @@ class Leaving(Struct, frozen=True, tag=True, kw_only=True):
     """script -> worker: from now on it is a script like any other."""
 
 
+class Restarting(Struct, frozen=True, tag=True, kw_only=True):
+    """script -> worker: it cannot recover in place. All ranks are to be killed, and to start from what they have saved."""
+
+    reason: str
+
+
+class Done(Struct, frozen=True, tag=True, kw_only=True):
+    """script -> worker: all ranks have come to the end of their scripts, so a signal that ends this one now takes nothing."""
+
+
 class Welcome(Struct, frozen=True, tag=True, kw_only=True):
     """worker -> script, first."""
 
@@ -61,7 +71,7 @@ class HandOver(Struct, frozen=True, tag=True, kw_only=True):
     """worker -> a script that waits: write the state to the handover file, then send ``Leaving``."""
 
 
-FromScript = Waiting | Leaving | Progress | Rendezvous
+FromScript = Waiting | Leaving | Restarting | Done | Progress | Rendezvous
 ToScript = Welcome | Join | Abort | RendezvousKeys | Stop | HandOver
 
 

@@ -30,6 +30,7 @@ from distroml.runtime.coordinator.lifecycle.completion import finish
 from distroml.runtime.coordinator.lifecycle.failure_cause import MAX_REASON_BYTES, clip
 from distroml.runtime.coordinator.lifecycle.resizing import unusable_gpus
 from distroml.runtime.coordinator.lifecycle.retries import avoided_by, should_leave
+from distroml.runtime.coordinator.lifecycle.scripts import holds_state
 from distroml.runtime.coordinator.monitoring.facts import (
     Facts,
     Now,
@@ -139,7 +140,7 @@ def _may_keep_gpu(job: Job, seen: Survey, node: str, fact: WorkerFact) -> bool:
 
 def _has_state_on(job: Job, left: _Left, node: str) -> bool:
     here = (fact for member, fact in left if member.node == node)
-    return job.spec.script is None and any(map(_has_state, here))
+    return any(map(_has_state if job.spec.script is None else holds_state, here))
 
 
 def has_unsaved_steps(turn: Turn, job: Job) -> bool:
@@ -267,7 +268,9 @@ def on_recovering(turn: Turn, job: Job) -> list[Decision]:
 
 def _form(turn: Turn, job: Job, placement: Placement, done: int | None) -> Decision:
     if job.spec.script is not None:
-        placement, done = side_by_side(placement), None
+        # Survivors in place have read their ranks for good.
+        stays = any(holds_state(fact) for _, fact in _left_of(job, turn.facts, turn.survey))
+        placement, done = placement if stays else side_by_side(placement), None
     owned = _ownership(turn, job, placement, planned=False)
     placement = owned.placement
     newest = job.origin()

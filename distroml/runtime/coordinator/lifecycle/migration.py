@@ -9,6 +9,8 @@ Then ``VacateGeneration`` has the ranks stop
 at a step boundary and save a checkpoint there. Once that is
 committed, the generation ends, and the next one begins with it as soon as there is capacity. Whoever
 dies meanwhile, the log knows which checkpoint is complete.
+
+A script that recovers in place needs none of that: its ranks are replaced as after a failure, while others stay with the state.
 """
 
 from __future__ import annotations
@@ -28,6 +30,7 @@ from distroml.runtime.coordinator.lifecycle.completion import final_checkpoint_p
 from distroml.runtime.coordinator.lifecycle.failing import fail_generation, made_up
 from distroml.runtime.coordinator.lifecycle.failure_cause import ranks_text
 from distroml.runtime.coordinator.lifecycle.resizing import unusable_gpus
+from distroml.runtime.coordinator.lifecycle.scripts import holds_state
 from distroml.runtime.coordinator.monitoring.worker_versions import free_slots
 from distroml.runtime.coordinator.scheduling.eligibility import barred_for, closed_to
 from distroml.runtime.coordinator.scheduling.holders import hold_all_pieces
@@ -85,6 +88,8 @@ def ask_to_vacate(turn: Turn, run: Running) -> list[Decision]:
     """Have the ranks save a checkpoint and end, unless they are asked already or need not leave."""
     if run.generation.vacated or not has_no_successor(turn, run):
         return []
+    if going := _to_replace(turn, run):
+        return _replace(turn, run, going)
     views = (turn.survey.views.get(member.node) for member in run.generation.members)
     if any(one and one.node.drain_deadline and one.notice_s is None for one in views):
         return []  # its next report tells all nodes the deadline, which a script asks for at once
@@ -95,6 +100,31 @@ def ask_to_vacate(turn: Turn, run: Running) -> list[Decision]:
     reason = f"generation {number}: {_left(turn, run)}; {then}"
     command = VacateGeneration(job_id=run.job.job_id, generation=number, reason=reason)
     return [Decision(action=command, reason=reason)]
+
+
+def _to_replace(turn: Turn, run: Running) -> list[Member]:
+    """The ranks that can leave while others keep the state in place. If all are to leave, the last one follows in a second move."""
+    members, survey = run.generation.members, turn.survey
+    if run.job.spec.resources.one_node or not any(map(holds_state, run.ranks.values())):
+        return []
+    going = [one for one in members if survey.to_move(run.job, one)]
+    staying = [one for one in members if one not in going]
+    own = survey.worker_protocol(members)
+    if own is None or free_slots(_open_to(turn, run, staying)).get(own, 0) < len(going):
+        return []
+    if staying:
+        return going
+    last = survey.views.get(going[-1].node)
+    return going[:-1] if last and not last.leaving and not last.node.drain_deadline else []
+
+
+def _replace(turn: Turn, run: Running, going: Sequence[Member]) -> list[Decision]:
+    """Nothing until all ranks have made a step: a newcomer of the last recovery may not have the state yet."""
+    facts = [run.ranks.get(member.rank) for member in run.generation.members]
+    if not all(one and holds_state(one) and one.marks.stepped_at is not None for one in facts):
+        return []
+    reason = f"{_left(turn, run, going)}; the others keep the state in place"
+    return fail_generation(turn, run, made_up(turn, run, FailureKind.NODE_LEFT, reason, going), [])
 
 
 def end_when_vacated(
@@ -115,8 +145,8 @@ def end_when_vacated(
     return fail_generation(turn, run, verdict, [])
 
 
-def _left(turn: Turn, run: Running) -> str:
-    members = run.generation.members
+def _left(turn: Turn, run: Running, some: Sequence[Member] = ()) -> str:
+    members = some or run.generation.members
     if gpus := unusable_gpus(turn.survey, run.job, members):
         return f"it leaves {gpus}"
     nodes = sorted({member.node for member in members})

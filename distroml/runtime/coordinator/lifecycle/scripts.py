@@ -10,7 +10,7 @@ from distroml.consensus import restarts
 from distroml.model import FailureKind, Job
 from distroml.model.commands import MarkStepped
 from distroml.model.datasets.task_jobs import runs_the_program
-from distroml.model.reports import MISCONFIGURED_EXIT, WorkerOutcome, WorkerPhase
+from distroml.model.reports import MISCONFIGURED_EXIT, WorkerFact, WorkerOutcome, WorkerPhase
 from distroml.runtime.coordinator.decisions import Decision, Running, Turn
 from distroml.runtime.coordinator.lifecycle.failure_cause import Blame, ranks_text
 from distroml.runtime.coordinator.monitoring.hang import STANDSTILL, HangSettings
@@ -21,6 +21,11 @@ _LEFT_EARLY = (
     "exited with code 0 while other ranks still needed it. All ranks must take part in init_process_group and in "
     "every collective: look for an exit or return that only some of them reach"
 )
+
+
+def holds_state(fact: WorkerFact) -> bool:
+    """Whether a rank's script recovers in place, and lives with its state."""
+    return fact.marks.holds_state and fact.program_end is None
 
 
 def explained(run: Running, verdict: Blame) -> Blame:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import sys
 import time
 
 from . import line
@@ -18,6 +19,8 @@ DECLARATION_S = 600.0
 """How long a declaration waits for the worker, which may still be copying the save before."""
 UNWATCHED_S = 2.0
 """The same while no worker watches the directory, as between two generations."""
+KEEPING_S, KEEPING_POLL_S = 600.0, 0.005
+"""How long training waits for a save to be committed."""
 
 
 class Boundaries:
@@ -35,11 +38,7 @@ class Boundaries:
     def pass_one(self) -> None:
         """The calling thread has made an optimizer step, so it is not in the middle of a save."""
         fields, now_ns = self._own_fields(), time.clock_gettime_ns(line.FILE_CLOCK)
-        if self._threads is None:
-            from .saving_threads import SavingThreads
-
-            self._threads = SavingThreads(self._working_directory(), self._tell_saving)
-        self._threads.forget_idle()
+        self._saving_threads().forget_idle()
         fields[line.COUNT] += 1
         fields[line.PASSED_NS] = now_ns
         if 0 < fields[line.HOLD_AT] <= fields[line.COUNT]:
@@ -53,10 +52,7 @@ class Boundaries:
     def declare(self) -> None:
         """Return when the worker has noted the files as they are."""
         fields = self._own_fields()
-        # Until the clock of files has ticked, what was written before could not be distinguished from what follows.
-        now_ns = time.time_ns()
-        while 0 <= now_ns - time.clock_gettime_ns(line.FILE_CLOCK) < MAX_TICK_NS:
-            time.sleep(POLL_S)
+        _await_tick()
         fields[line.DECLARED_NS] = time.clock_gettime_ns(line.FILE_CLOCK)
         fields[line.DECLARED] += 1
         began_s = heard_s = time.monotonic()
@@ -67,6 +63,45 @@ class Boundaries:
             if now_s - heard_s >= UNWATCHED_S / 2 and self._is_watched():
                 heard_s = now_s
             has_worker = now_s - heard_s < UNWATCHED_S and now_s - began_s < DECLARATION_S
+
+    def watch_saves(self, *, watches: bool = True) -> None:
+        """From now on a save of the calling thread lasts until ``keep``."""
+        if watches or self._threads is not None:
+            self._own_fields()
+            self._saving_threads().end_trainers_save(watches_on=watches)
+
+    def keep(self) -> None:
+        """If this thread has saved, return when the node's files are committed, in this generation or a later one."""
+        if self._threads is None or not self._threads.trainers_save:
+            return
+        self.watch_saves()
+        _await_tick()
+        path, ends_s = os.path.join(self._directory, line.SAVED), time.monotonic() + KEEPING_S
+        with contextlib.suppress(OSError):
+            asked_ns = _touch(path)
+            while self._kept_ns() < asked_ns:
+                if time.monotonic() >= ends_s:
+                    sys.stderr.write(
+                        f"distroml: after {KEEPING_S:.0f} s the last save is still on this node only, and would be lost with it\n"
+                    )
+                    return
+                time.sleep(KEEPING_POLL_S)
+                if not os.path.exists(path):  # a generation has begun
+                    _touch(path)
+
+    def _kept_ns(self) -> int:
+        with contextlib.suppress(OSError, ValueError), open(
+            os.path.join(self._directory, line.KEPT), "rb"
+        ) as file:
+            return int(file.read())
+        return 0
+
+    def _saving_threads(self) -> SavingThreads:
+        if self._threads is None:
+            from .saving_threads import SavingThreads
+
+            self._threads = SavingThreads(self.working_directory(), self._tell_saving)
+        return self._threads
 
     def _hold(self, fields: memoryview) -> None:
         began_ns = time.monotonic_ns()
@@ -119,7 +154,7 @@ class Boundaries:
             self._fields = self._memory[: line.FIELDS_BYTES].cast("q")
         return self._fields
 
-    def _working_directory(self) -> str:
+    def working_directory(self) -> str:
         """By the path that this process knows it by."""
         real = os.path.realpath(os.path.join(self._directory, line.FILES))
         path = self._began_in
@@ -129,3 +164,16 @@ class Boundaries:
                     return path
                 path = os.path.dirname(path)
         return real
+
+
+def _await_tick() -> None:
+    """Until the clock of files has ticked, what was written before could not be distinguished from what follows."""
+    now_ns = time.time_ns()
+    while 0 <= now_ns - time.clock_gettime_ns(line.FILE_CLOCK) < MAX_TICK_NS:
+        time.sleep(POLL_S)
+
+
+def _touch(path: str) -> int:
+    with open(path, "ab") as file:
+        os.utime(file.fileno())
+        return os.fstat(file.fileno()).st_mtime_ns

@@ -40,6 +40,8 @@ class Gate:
             self.orders = json.load(file)
         """As ``processes.program.StandbyOrders``."""
         self.on_open: list[Callable[[], object]] = []
+        self.on_release: list[Callable[[], object]] = []
+        """Called later than those, when the process has its variables."""
         self.arguments = sys.argv
         """Gets the arguments that are added to the command."""
         self._environment, self._folder = dict(os.environ), os.getcwd()
@@ -111,6 +113,8 @@ class Gate:
             self._restart(variables, words)
         self.arguments.extend(words)
         self._imports.set_variables(variables)
+        for hook in self.on_release:
+            hook()
         self._closed = False
 
     def _restart(self, variables: dict[str, str], words: list[str]) -> None:

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import _thread
+import atexit
 import contextlib
 import os
 import sys
 import time
 
-from . import in_place, renames, stacks
+from . import renames, stacks
 from .boundaries import Boundaries
 from .imports import Imports, wrap
-from .line import DIRECTORY, GATE, IMPORTS, Line
+from .in_place import loading
+from .line import DIRECTORY, FILES, GATE, IMPORTS, IN_PLACE, JOINS, ORIGINALS, Line
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -19,6 +21,7 @@ if TYPE_CHECKING:
     from typing import Any
 
     from .gate import Gate
+    from .in_place.originals import Guard
 
 MAX_REASON_CHARACTERS = 500
 """Escaped, it must fit into a line of the pipe."""
@@ -38,6 +41,10 @@ def install() -> None:
     gate = _gate(directory, line, imports) if GATE in os.environ else None
     current = Rank(line, gate, Boundaries(directory))
     current.watch(imports)
+    if gate is None:
+        current.guard_files(directory)
+    else:
+        gate.on_release.append(lambda: current.guard_files(directory))
     sys.meta_path.insert(0, imports)
     line.tell("Started", os.getpid())
 
@@ -64,6 +71,8 @@ class Rank:
         """The optimizers that took part in the present step."""
         self._trainer: tuple[int, int] | None = None
         """The process and the thread that made it."""
+        self._guard: Guard | None = None
+        self._has_caught_up = False
         self.own_count: Callable[[], int] | None = None
         """Completed steps, where the script's loop knows them (``distroml.elastic``)."""
 
@@ -88,9 +97,37 @@ class Rank:
         )
         for framework in ("jax", "tensorflow"):  # they meet in their own ways
             imports.after(framework, lambda _: self._line.tell("Met"))
-        in_place.watch(imports, self.falls_back)
+        loading.watch(imports, self.falls_back)
+        imports.after("distroml.runtime.script.elastic.run", lambda _: self._line.tell("Elastic"))
+
+    def guard_files(self, directory: str) -> None:
+        """If this process is a newcomer among survivors; what it starts until it has caught up is guarded too."""
+        if began_ns := os.environ.get(JOINS):
+            from .in_place.originals import Guard, Originals
+
+            folder, notes = (
+                os.path.realpath(os.path.join(directory, one)) for one in (FILES, ORIGINALS)
+            )
+            seen_as = self._boundaries.working_directory()
+            self._guard = Guard(Originals(folder, notes), seen_as, int(began_ns))
+            sys.addaudithook(self._guard.on_event)
+
+    def caught_up(self) -> None:
+        if self._has_caught_up or IN_PLACE not in os.environ:
+            return
+        self._has_caught_up = True
+        if self._guard is not None:
+            os.environ.pop(JOINS, None)
+            self._guard.end()
+        self._boundaries.watch_saves()
+        atexit.register(self._boundaries.watch_saves, watches=False)
+        self._line.tell("CaughtUp")
+
+    def keep_saves(self) -> None:
+        self._boundaries.keep()
 
     def falls_back(self, reason: str) -> None:
+        self._boundaries.watch_saves(watches=False)
         self._line.tell("FallsBack", reason[:MAX_REASON_CHARACTERS])
 
     def log(self, values: dict[str, float], step: int | None) -> None:
@@ -141,6 +178,8 @@ class Rank:
 
     def _writes_natively(self, save: Callable[..., Any], /, *arguments: Any, **named: Any) -> Any:
         path = arguments[1] if len(arguments) > 1 else named.get("f", named.get("filename"))
+        if self._guard is not None:
+            self._guard.rewrites(path)
         self._boundaries.writes(path)
         return save(*arguments, **named)
 

@@ -25,6 +25,7 @@ POLL_S = 0.2
 # Audit events, with the argument that names what is written: https://docs.python.org/3/library/audit_events.html
 _EVENTS = {"open": 0, "os.mkdir": 0, "os.rename": 1, "os.link": 1, "os.symlink": 1}
 _RUNNERS = ("threading", "concurrent.futures.thread", "multiprocessing.pool")
+_STATE = (".pt", ".pth", ".ckpt", ".safetensors", ".bin")
 _WITHOUT_DIGITS = str.maketrans("", "", "0123456789")
 
 
@@ -52,6 +53,8 @@ class SavingThreads:
         self._trainer = threading.get_ident()
         self._saves: dict[int, _Save] = {}
         self._following = threading.Lock()
+        self.trainers_save: list[str] | None = None
+        """The files of state that the thread that trains has written since ``end_trainers_save``; None: that is not watched."""
 
         def on_event(event: str, arguments: tuple[Any, ...]) -> None:
             if event in _EVENTS and (event != "open" or _rewrites(arguments[2])):
@@ -62,12 +65,22 @@ class SavingThreads:
     def note(self, path: Any) -> None:
         """The calling thread is about to write this."""
         thread = threading.get_ident()
-        if thread == self._trainer:
+        if thread == self._trainer and self.trainers_save is None:
             return
         with contextlib.suppress(TypeError, ValueError, OSError):  # a descriptor, or a buffer
             path = os.path.abspath(os.fsdecode(path))
             if path.startswith(self._folder) and "/__pycache__" not in path:
-                self._note(thread, path[len(self._folder) :])
+                if thread != self._trainer:
+                    self._note(thread, path[len(self._folder) :])
+                elif self.trainers_save is not None and path.endswith(_STATE):
+                    paths = [*self.trainers_save, path[len(self._folder) :]]
+                    self.trainers_save = paths[-MAX_PATHS:]
+                    self._tell_all()
+
+    def end_trainers_save(self, *, watches_on: bool) -> None:
+        """A loop that recovers in place says when its saves are over: it may repeat the optimizer's step that would show that."""
+        self.trainers_save = [] if watches_on else None
+        self._tell_all()
 
     def forget_idle(self) -> None:
         """Called at each step by the thread that trains."""
@@ -119,7 +132,8 @@ class SavingThreads:
                 _thread.start_new_thread(self._follow, ())
 
     def _tell_all(self) -> None:
-        self._tell([path for save in list(self._saves.values()) for path in save.paths])
+        others = [path for save in list(self._saves.values()) for path in save.paths]
+        self._tell([*others, *(self.trainers_save or ())])
 
 
 def _rewrites(flags: int) -> bool:

@@ -30,6 +30,8 @@ class LastStart(Struct, frozen=True, array_like=True):
     """It failed before its first step, and with another type of error than that before."""
     lacked_save: bool = False
     """It was told to resume, and failed for a missing file although no save of it is known."""
+    given_up: str = ""
+    """Why a recovery in place has failed, so that no script may stay."""
 
 
 class Offer(Struct, frozen=True, array_like=True):
@@ -44,6 +46,10 @@ class Offer(Struct, frozen=True, array_like=True):
     survivor: bool
     """Whether its script has stayed, with its state."""
     last_start: LastStart
+    local_rank: int = 0
+    """As that script knows it."""
+    holds_state: bool = False
+    """As in ``Marks``."""
 
     def encode(self) -> bytes:
         return msgspec.json.encode(self)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shlex
 import signal
+import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
@@ -12,6 +13,8 @@ from distroml.runtime.accelerators.locks import claim, lock_directory
 from distroml.runtime.control.messages import Join, WorkerPlan
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.control.worker_side.link import ControlLink
+from distroml.runtime.script.inside import line
+from distroml.runtime.script.inside.in_place.originals import Originals
 from distroml.runtime.script.processes import torchrun_env
 from distroml.runtime.script.processes.addresses import LastStart, interface_of
 from distroml.runtime.script.processes.descendants import descendants, end_all, reap, send
@@ -56,9 +59,13 @@ class ProcessManager:
         self.was_told_to_resume = False
         """Whether the arguments of ``on_restart`` were added then."""
         self.last_start = LastStart()
+        self.local_rank = 0
+        """As the script was told when it was started."""
         self.said_fallback = ""
         """The last reason that the log gave for a restart in a job that asks for recovery in place."""
         self.folder = Folder(plan, link)
+        notes = os.path.normpath(self._root / "any" / line.ORIGINALS)
+        self._originals = Originals(str(self.folder.path), notes)
         self._same_path = SamePath(Path(plan.run_dir), plan.node)
         self.view: View | None = None
         """The folder as scripts see it, from ``prepare`` on."""
@@ -88,13 +95,17 @@ class ProcessManager:
         self.view = self._same_path.view(self._variables, check)
         if join.generation > 1 or join.node_count > 1:
             self._same_path.warn()
+        self._originals.put_back()
         self.folder.prepare(join, check, restart)
 
-    def start(self, join: Join, late: Mapping[str, str], *, lacked_save: bool) -> Program:
+    def start(
+        self, join: Join, late: Mapping[str, str], *, lacked_save: bool, joins: bool
+    ) -> Program:
         """Have the script be this rank: the one that has survived, else the standby process, else a new one.
 
         Args:
             lacked_save: the last start was given the arguments of ``on_restart``, and did not find what they refer to.
+            joins: survivors of a job that recovers in place wait with its state, so it is not to load a save.
 
         Raises:
             InvalidSpec: there is no such command or file.
@@ -105,9 +116,9 @@ class ProcessManager:
             return self.program
         if join.local_rank == 0 and join.gpu_note not in ("", self._gpu_note):
             say(f"distroml: {join.gpu_note}")
-        self._gpu_note = join.gpu_note
+        self._gpu_note, self.local_rank = join.gpu_note, join.local_rank
         spec, restarts = self._plan.spec, join.generation > 1
-        may_resume = restarts or spec.continues is not None
+        may_resume = (restarts or spec.continues is not None) and not joins
         # A pattern shows by itself whether there is a save, which may lie outside of the folder.
         resumes = may_resume and not lacked_save and (self.folder.saved or "*" in spec.on_restart)
         added = restart_words(
@@ -125,7 +136,8 @@ class ProcessManager:
             told = shlex.join(added) or "nothing, since the job's folder has no save for it"
             say(f"distroml: on_restart adds {told}")
         self.program = prepared or Program(launch, self._root)
-        self.program.start(join.generation, late, added)
+        joining = {line.JOINS: str(time.time_ns())} if joins else {}
+        self.program.start(join.generation, {**late, **joining}, added)
         return self.program
 
     def maintain_standby(self, activity: Activity) -> None:
@@ -160,6 +172,8 @@ class ProcessManager:
         program, self.program, self._terminated_all = self.program, None, False
         if program is not None:
             program.close()
+            if not program.has_caught_up:
+                self._originals.put_back()
 
     def _terminate_all(self) -> None:
         self._terminated_all = True

@@ -21,7 +21,15 @@ from distroml.runtime.script.processes.descendants import die_with_parent, send,
 from distroml.runtime.script.processes.generation_lock import GenerationLock
 from distroml.runtime.script.processes.same_path import View
 from distroml.runtime.script.processes.torchrun_env import LATE
-from distroml.runtime.script.progress.pipe import Met, News, ProgressPipe, Started, Waits
+from distroml.runtime.script.progress.pipe import (
+    CaughtUp,
+    Elastic,
+    Met,
+    News,
+    ProgressPipe,
+    Started,
+    Waits,
+)
 
 _STARTUP: Final = str(Path(line.__file__).with_name("startup"))
 _PYTHON: Final = re.compile(r"python[\d.]*t?\Z")
@@ -77,7 +85,7 @@ class Program:
         """Whether it is Python from its first moment on, and has loaded ``inside``."""
         self.waits_before = ""
         """What it was about to do when it came to its gate."""
-        self.has_met = False
+        self.has_met = self.has_caught_up = self.is_elastic = False
         self._unheard: list[News] = []
         self._gate: int | None = None
         self._exit_code: int | None = None
@@ -154,6 +162,10 @@ class Program:
                 self.can_be_fenced |= one.pid == self.pid and _is_python(self.launch)
             elif isinstance(one, Met):
                 self.has_met = True
+            elif isinstance(one, CaughtUp):
+                self.has_caught_up = True
+            elif isinstance(one, Elastic):
+                self.is_elastic = True
             elif isinstance(one, Waits):
                 self.waits_before = one.before
 

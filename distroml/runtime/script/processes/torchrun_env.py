@@ -14,7 +14,7 @@ from distroml.runtime.control.messages import Join, WorkerPlan
 from distroml.runtime.control.protocol import FILLED_IN
 from distroml.runtime.datasets.cache.address import variables_of
 from distroml.runtime.script import deadline
-from distroml.runtime.script.inside.line import IN_PLACE
+from distroml.runtime.script.inside.line import IN_PLACE, JOINS
 from distroml.spec.gpus import VISIBLE_GPUS
 
 LATE: Final = (
@@ -42,7 +42,7 @@ def command(words: Sequence[str], python: str) -> list[str]:
 def inherited(environ: Mapping[str, str], python: str) -> dict[str, str]:
     """The node's own environment, with its interpreter's commands, such as ``accelerate``, on the
     path."""
-    ours = {FILLED_IN, IN_PLACE, *LATE, *environ.get(FILLED_IN, "").split(",")}
+    ours = {FILLED_IN, IN_PLACE, JOINS, *LATE, *environ.get(FILLED_IN, "").split(",")}
     kept = {name: value for name, value in environ.items() if name not in ours}
     folder = os.path.dirname(python)
     kept["PATH"] = os.pathsep.join([folder, kept.get("PATH", os.defpath)])

@@ -56,6 +56,10 @@ class Observer:
         self.evaluating = False
         """Whether it computes between two steps."""
 
+    def continues(self, before: Observer) -> None:
+        """The script has stayed, and may have written metrics between the two generations."""
+        self._readers = before._readers
+
     def begin(self, program: Program) -> None:
         self._program, self.pid = program, program.pid
 

@@ -78,7 +78,27 @@ class FallsBack(_News, frozen=True):
     reason: str
 
 
-News = Started | Waits | Meets | Met | Stepped | Saved | Loaded | Logged | FallsBack
+class CaughtUp(_News, frozen=True):
+    """It has the state of a job that recovers in place, and could hand it to a newcomer."""
+
+
+class Elastic(_News, frozen=True):
+    """It uses ``distroml.elastic``, which recovers in its own way."""
+
+
+News = (
+    Started
+    | Waits
+    | Meets
+    | Met
+    | Stepped
+    | Saved
+    | Loaded
+    | Logged
+    | FallsBack
+    | CaughtUp
+    | Elastic
+)
 _decoder: msgspec.json.Decoder[News] = msgspec.json.Decoder(News, strict=False)
 
 

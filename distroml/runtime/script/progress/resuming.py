@@ -1,23 +1,8 @@
-"""Restarts, as text: why a script does not recover in place, and whether it resumed or started over. Pure."""
+"""The outcome of a restart, as text: whether the script resumed or started over. Pure."""
 
 from __future__ import annotations
 
 from distroml.runtime.script.progress.tracker import ScriptProgress
-
-
-def why_not_in_place(progress: ScriptProgress, *, has_attached: bool, has_ended: bool) -> str:
-    """Empty while the script may yet recover in place.
-
-    Args:
-        has_attached: a script has connected to its worker in order to stay.
-    """
-    if progress.fallback:
-        return progress.fallback
-    if has_attached or not (has_ended or progress.counted or progress.has_process_group):
-        return ""
-    if not progress.is_python:
-        return "its command starts no Python that loads sitecustomize, as one with -I, -E or -S does not"
-    return "it does not train with Trainer, Lightning or Accelerate on several ranks"
 
 
 def restart_outcome(progress: ScriptProgress, *, has_files: bool) -> str:

@@ -19,11 +19,14 @@ class Status:
 
     Args:
         left_at: when this worker had left the generation before.
+        holds_state: as in ``Marks``.
     """
 
-    def __init__(self, link: ControlLink, generation: int, left_at: float | None) -> None:
+    def __init__(
+        self, link: ControlLink, generation: int, left_at: float | None, *, holds_state: bool
+    ) -> None:
         self._link = link
-        self._marks = Marks(left_at=left_at)
+        self._marks = Marks(left_at=left_at, holds_state=holds_state)
         self._began_s = time.monotonic()
         self._resume_step: int | None = None
         self.position = Position(generation, WorkerPhase.CONNECTING, step=0, epoch=0)
@@ -42,13 +45,20 @@ class Status:
         self._tell(self.position._replace(signs_of_life=lasted_s), self._marks)
 
     def runs(
-        self, observer: Observer, loop: Progress | None, standby: Standby | None, *, joins: bool
+        self,
+        observer: Observer,
+        loop: Progress | None,
+        standby: Standby | None,
+        *,
+        joins: bool,
+        holds_state: bool,
     ) -> None:
         """Report the script's position.
 
         Args:
             loop: what ``distroml.elastic`` has last reported in this generation.
             joins: whether such a loop has yet to begin with its steps.
+            holds_state: as in ``Marks``.
         """
         progress, marks, now_s = observer.progress, self._marks, time.monotonic()
         self._resume_step = progress.resume_step
@@ -59,9 +69,12 @@ class Status:
             marks = replace(marks, stepped_at=stepped_at, resume_step=progress.resume_step)
         elif marks.resume_step is None and progress.counted:  # it had printed a step before
             marks = replace(marks, resume_step=progress.resume_step)
+        marks = replace(marks, holds_state=holds_state)
+        # The ranks that are furthest behind get the blame for a late start, and that must not be a survivor.
+        joining = WorkerPhase.RESTORING if holds_state else WorkerPhase.CONNECTING
         self.waiting_s = loop.waiting_s if loop else now_s - (progress.meets_since_s or now_s)
         position = self.position._replace(
-            phase=WorkerPhase.CONNECTING if joins else WorkerPhase.TRAINING,
+            phase=joining if joins else WorkerPhase.TRAINING,
             step=progress.step,
             total_steps=loop.total_steps if loop else None,
             timing=progress.with_waits(loop.timing) if loop else progress.timing,
@@ -78,7 +91,7 @@ class Status:
         ended = self.position._replace(
             phase=WorkerPhase.FINISHING, program_pid=None, standby=None, evaluating=False
         )
-        marks = self._marks
+        marks = replace(self._marks, holds_state=False)
         if marks.resume_step is None:  # it may have loaded its last save, and had no step left
             marks = replace(marks, resume_step=self._resume_step)
         self._tell(ended, marks)

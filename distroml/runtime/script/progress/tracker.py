@@ -71,6 +71,9 @@ class ScriptProgress:
         self.has_process_group = False
         self.fallback = ""
         """The first reason that it gave for not recovering in place."""
+        self.reported: dict[str, int] = {}
+        """The last step of each metric."""
+        self._repeated: Mapping[str, int] = {}
         self.counted = False
         """Whether each of its steps is seen."""
         self.timing: StepTiming | None = None
@@ -100,6 +103,19 @@ class ScriptProgress:
     def learn(self, saves: Saves) -> None:
         """Record saves; the newest are kept."""
         self.saves = dict(sorted((self.saves | saves).items())[-MAX_SAVES:])
+
+    def continues(self, before: ScriptProgress, *, survived: bool) -> None:
+        """Go on where this worker's script was in the last generation: as the same process, or as one that repeats its step."""
+        self.latest, self.reported = dict(before.latest), dict(before.reported)
+        self._sources = dict(before._sources)
+        if survived:
+            self.step = before.step
+        else:
+            self._repeated = before.reported
+
+    def forget_metrics(self) -> None:
+        """Those since the last ``records`` are of a newcomer's way to its step. In the history they would hide all steps between."""
+        self._pending.clear()
 
     def waited(self, lap_s: float | None) -> None:
         """Take what its processes have waited for registered datasets since the last call."""
@@ -208,9 +224,10 @@ class ScriptProgress:
             known = self._sources.get(name)
             if source < (known or source) or (known is None and len(self._sources) >= MAX_NAMES):
                 continue
-            self._sources[name], self.latest[name] = source, value
             at = self._present_step(name) if step is None else step
-            self._pending.setdefault(at, {})[name] = value
+            if at > self._repeated.get(name, -1):
+                self._sources[name], self.latest[name], self.reported[name] = source, value, at
+                self._pending.setdefault(at, {})[name] = value
 
     def _on_named(self, step: int, now_s: float) -> None:
         if not self.counted:

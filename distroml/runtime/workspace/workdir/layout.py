@@ -11,6 +11,8 @@ import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
+from distroml.common.files import replacing
+
 LOCK_POLL_S = 0.002
 _OWN_NAMES = frozenset(
     {"files", "code", "code.lock", "keeping", "set-aside", "programs", "workers", "store", "blobs"}
@@ -38,6 +40,8 @@ class RunDirectory:
         """What the processes that train say of their steps. Each change in it wakes the worker that has the lock."""
         self.wanted = self.boundaries / "wanted"
         """Made by a worker that waits for the lock."""
+        self.kept = self.keeping / "kept"
+        """Has a time, by the clock of files. Scripts whose saves ended before it need not wait for them to be committed."""
         self.versions = self.keeping / "versions"
         """Kept versions of files, by the names of their blobs."""
         self.writers = self.keeping / "writers"
@@ -45,6 +49,11 @@ class RunDirectory:
         """Exists while something could not be kept: the directory then stays for as long as the job is known."""
         self.set_aside = root / "set-aside"
         """What restarts have taken back, until it is committed. The directory stays for that too."""
+
+    def mark_kept(self, until_ns: int) -> None:
+        following = self.kept.with_suffix(".next")
+        with replacing(self.kept, following):
+            following.write_text(str(until_ns))
 
     def strays(self) -> list[str]:
         """The names of what the job has put beside its working directory. The directory stays for these as well."""

@@ -22,14 +22,17 @@ from distroml.runtime.workspace.workdir.backup.notices import log_paths, log_set
 from distroml.runtime.workspace.workdir.backup.publishing import offer_of
 from distroml.runtime.workspace.workdir.code import fetching, place
 from distroml.runtime.workspace.workdir.detection import names
-from distroml.runtime.workspace.workdir.detection.evidence import Left
+from distroml.runtime.workspace.workdir.detection.evidence import Left, unfinished
 from distroml.runtime.workspace.workdir.detection.leases import file_time_ns
+from distroml.runtime.workspace.workdir.detection.scanning import Listing
 from distroml.runtime.workspace.workdir.detection.writers import runs
 from distroml.runtime.workspace.workdir.layout import Check
 from distroml.runtime.workspace.workdir.merge import Entries
 from distroml.runtime.workspace.workdir.site import Site
 
 _FAILED = "the script failed at its start, and the newest ones may be an incomplete save"
+_JOINED = "a new process had not caught up with the others"
+NEVER_NS = 2**63 - 1
 
 
 class Restart(NamedTuple):
@@ -39,6 +42,10 @@ class Restart(NamedTuple):
     """The nodes on which a script has stayed, with its state."""
     failed_at_start: bool = False
     """A script failed by itself before its first step, with another error than the last time."""
+    is_joined: bool = False
+    """A new process on this node is to run its script from the top, and so catch up with survivors."""
+    keeps_saves: bool = False
+    """The ranks have waited after each save until it was committed."""
 
 
 class Restorer:
@@ -52,6 +59,8 @@ class Restorer:
         self._copier: Copier = site.copier(self._ledger)
         self._has_survivors = site.plan.node in restart.survivors
         self._left: Left | None = None
+        self._unfinished = ""
+        """Why what survivors and the dead have left on this node stays on its disk, and is not kept yet."""
         self._former_code = ""
         self._lacks_blobs = False
         self._is_listed = False
@@ -62,6 +71,7 @@ class Restorer:
         if self._ledger.scripts:
             self._left, self._is_listed = self._copier.assess(), True
             if self._has_survivors:
+                self._unfinished = self._left.doubt if self._is_cut_short(self._left) else ""
                 self._left = self._without_torn(self._left)
             elif self._left.doubt:
                 self._copier.recorder.withdraw_presumed(self._left.changes)
@@ -82,7 +92,7 @@ class Restorer:
             entries, fallback = fallback or {}, None
         else:
             moments = ledger.moments
-            if stays and left.changes.has_save:
+            if stays and left.changes.has_save and not self._unfinished:
                 moments.append(
                     Moment(basis=left.basis, last_step=self._site.boundaries.read().steps)
                 )
@@ -104,7 +114,7 @@ class Restorer:
     def commit(self) -> int:
         """Commit this node's part, and return a log index at which other nodes will see it."""
         site, ledger, left = self._site, self._ledger, self._left
-        if left is not None and not left.doubt:
+        if left is not None and not left.doubt and not self._unfinished:
             if not self._copier.keep_left(left):
                 self._left = left._replace(doubt="its newest files could not be copied")
             with contextlib.suppress(OSError):  # a full disk may have space once files are gone
@@ -135,6 +145,17 @@ class Restorer:
             with contextlib.suppress(OSError):  # a full disk may have space once files are gone
                 store(self._site.run, self._ledger)
 
+    def _is_cut_short(self, left: Left) -> bool:
+        """Whether a doubt rests on more than the pause in which survivors wait."""
+        site, ledger = self._site, self._ledger
+        ranks, records = site.boundaries.read(), site.writers(ledger).records()
+        have_survived = sum(runs(one.pid) for one in records) >= ledger.scripts
+        return (
+            not have_survived
+            or left.changes.is_being_saved(ranks)
+            or bool(unfinished(ledger, ranks))
+        )
+
     def _without_torn(self, left: Left) -> Left:
         """What survivors wrote stays, since they will not write it again. Only files that a death has cut short go back."""
         site, ledger, changes = self._site, self._ledger, left.changes
@@ -147,6 +168,13 @@ class Restorer:
                     place(entry, site.run.files, site.versions.holder_of(entry))
                 if stamp := site.scanner.stamp(path):
                     ledger.settled[path] = changes.listing.files[path] = stamp
+        # Scripts delete their oldest save by its time, and one that a death left half deleted would seem the newest.
+        filled = {one for path in (*changes.written, *changes.made) for one in parents_of(path)}
+        emptied = {one for path in changes.deleted for one in parents_of(path)}
+        for path in emptied - filled:
+            if entry := ledger.entries.get(path):
+                with contextlib.suppress(OSError):
+                    os.utime(site.run.files / path, ns=(entry.modified_ns, entry.modified_ns))
         return left._replace(doubt="")
 
     def _fetch(self, index: int) -> KeptFolder:
@@ -169,6 +197,8 @@ class Restorer:
                 folder.since,
                 "all",
             )
+        if self._restart.survivors and self._join.node_rank == 0:
+            self._say_lost(folder)
         self._adopt(folder, entries, is_inherited=is_inherited)
         if is_inherited:
             entries = self._without_shipped(entries)
@@ -188,6 +218,19 @@ class Restorer:
         self._say(set_aside, _FAILED if falls_back else doubt)
         self._begin(self._join.generation, entries, fallback, None)
         return folder.index
+
+    def _say_lost(self, folder: KeptFolder) -> None:
+        for part in folder.parts:
+            if part.node not in self._join.nodes:
+                saves = (
+                    " Saves of weights had been copied, or are repeated."
+                    if self._restart.keeps_saves
+                    else ""
+                )
+                say(
+                    f"distroml: what was written on node '{part.node}' in its last moments, and not copied yet, is gone: "
+                    f"survivors do not write it again.{saves}"
+                )
 
     def _choose(
         self, folder: KeptFolder, trees: dict[str, Tree]
@@ -237,19 +280,22 @@ class Restorer:
     def _spared(self, entries: Entries) -> set[str]:
         """What is newer on this node than in the log, and is to stay."""
         left, own = self._left, self._ledger.entries
-        if left is None or (left.doubt and not self._has_survivors):
+        if left is None:
             return set()
         changes = left.changes
+        if left.doubt and not self._has_survivors:
+            # Where others have survived, nobody writes the lines of earlier steps again.
+            return changes.ongoing.keys() & self._ledger.logs if self._restart.survivors else set()
         if self._has_survivors:  # who may have files open
             ledger = self._ledger
-            is_in_log = not left.doubt and ledger.committed == ledger.revision
+            is_in_log = not (left.doubt or self._unfinished) and ledger.committed == ledger.revision
             unsent = (
                 () if is_in_log else (path for path in own if own[path] != ledger.base.get(path))
             )
             return {
                 *changes.ongoing,
                 *unsent,
-                *(() if is_in_log else (*changes.written, *changes.made)),
+                *(() if is_in_log else (*changes.written, *changes.made, *changes.deleted)),
             }
         is_chosen = all(
             entries.get(path) == one for path, one in own.items() if path in changes.files
@@ -269,6 +315,8 @@ class Restorer:
         listing = (
             self._left.changes.listing if self._left and self._is_listed else site.scanner.scan()
         )
+        if self._has_survivors:
+            spared = {*spared, *self._written_since(listing)}
         self._is_listed = False
         arrangement = Arrangement(
             site, ledger, entries, spared=spared, in_log=in_log, only_grown=only_grown
@@ -283,6 +331,18 @@ class Restorer:
         ledger.versions, ledger.settled = [Version(entries=entries)], arrangement.settled
         moved, self._moved = self._moved, []
         return moved
+
+    def _written_since(self, listing: Listing) -> set[str]:
+        """What survivors have gone on to write since the files were judged, perhaps by an attempt that was interrupted."""
+        seen, ledger = self._left.changes.listing if self._left else Listing({}, {}), self._ledger
+        files = {
+            path
+            for path, stamp in listing.files.items()
+            if stamp not in (seen.files.get(path), ledger.settled.get(path))
+        }
+        return files | listing.directories.keys() - seen.directories.keys() - ledger.directories - {
+            ""
+        }
 
     def _say(self, set_aside: list[str], why: str) -> None:
         if why:
@@ -308,6 +368,7 @@ class Restorer:
                 path: size for path, size in sizes.items() if path not in stays.changes.deleted
             }
             sizes |= {path: stamp.size_bytes for path, stamp in stays.changes.files.items()}
+        accepted = None if self._unfinished else stays
         self._ledger = Ledger(
             home=before.home,
             generation=join.generation,
@@ -316,7 +377,7 @@ class Restorer:
             since=since,
             node_count=join.node_count,
             node_rank=join.node_rank,
-            ranks=list(range(join.rank, join.rank + join.local_world_size)),
+            ranks=[rank for rank, node in enumerate(join.nodes) if node == site.plan.node],
             logs=before.logs,
             saves=before.saves,
             inherited_ns=before.inherited_ns,
@@ -330,8 +391,9 @@ class Restorer:
             left_out=before.left_out,
             standing=before.standing if self._has_survivors else {},
             in_place=before.in_place if self._has_survivors else set(),
-            accepted_ns=max(file_time_ns(), stays.changes.changed_ns + 1) if stays else 0,
-            accepted=stays.basis if stays else Basis.START,
+            accepted_ns=max(file_time_ns(), accepted.changes.changed_ns + 1) if accepted else 0,
+            accepted=accepted.basis if accepted else Basis.START,
+            unfinished=self._unfinished or (_JOINED if self._restart.is_joined else ""),
             own=list(sizes),
             saved=any(
                 size and path not in before.logs and names.may_be_save(path)
@@ -343,5 +405,7 @@ class Restorer:
         processes = site.boundaries.read().processes
         survivors = [one for one in processes if self._has_survivors and runs(one.pid)]
         site.boundaries.reset(survivors)
+        # With the only node, no survivor is left either.
+        site.run.mark_kept(NEVER_NS if join.node_count == 1 else 0)
         site.boundaries.forget(set(processes) - set(survivors))
         store(site.run, self._ledger)

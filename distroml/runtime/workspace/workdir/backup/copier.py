@@ -18,7 +18,11 @@ from distroml.runtime.workspace.workdir.detection.boundaries import Boundaries, 
 from distroml.runtime.workspace.workdir.detection.changes import Changes, Finder, age_s
 from distroml.runtime.workspace.workdir.detection.evidence import Left
 from distroml.runtime.workspace.workdir.detection.pauses import MIN_PAUSE_S, Pauses
-from distroml.runtime.workspace.workdir.detection.saves import QUIET_S, SAVE_TIMEOUT_S
+from distroml.runtime.workspace.workdir.detection.saves import (
+    QUIET_S,
+    SAVE_TIMEOUT_S,
+    TORN_FILE_TIMEOUT_S,
+)
 from distroml.runtime.workspace.workdir.detection.scanning import Scanner
 from distroml.runtime.workspace.workdir.detection.writers import Writers, runs
 from distroml.runtime.workspace.workdir.merge import Entries
@@ -61,6 +65,8 @@ class Copier:
         self._ongoing_due_s = self._hold_due_s = self._retry_s = 0.0
         self._every_s = EVERY_S
         self.has_unkept_save = False
+        self.settled_ns = 0
+        """The saves that ranks had ended by this time are in the newest version, or will not get there."""
         self.is_waiting = False
         """Whether it expects to keep something soon."""
         self.problem: OSError | None = None
@@ -78,6 +84,12 @@ class Copier:
             if self._is_due(changes, ranks, now_s) and not self._keep(changes, ranks, now_s):
                 may_hold = bool(ranks.training) and not ranks.are_held and now_s >= self._hold_due_s
                 asks = may_hold and not self._is_written_elsewhere(changes, ranks, now_s)
+            if (
+                not self.has_unkept_save
+                or self.problem
+                or evidence.awaits_declaration(self._ledger, ranks)
+            ):
+                self.settled_ns = ranks.saved_ns
         finally:
             if not asks:
                 self._boundaries.release(ranks)
@@ -115,7 +127,9 @@ class Copier:
         ended = [one for one in ranks.processes if not runs(one.pid)]
         if ended and self._writers.are_healthy():  # such as the first program of a shell script
             self._boundaries.forget(ended)
-            return Ranks(tuple(one for one in ranks.processes if one not in ended))
+            return ranks._replace(
+                processes=tuple(one for one in ranks.processes if one not in ended)
+            )
         return ranks
 
     def _note(self, changes: Changes, ranks: Ranks, now_s: float) -> None:
@@ -136,6 +150,8 @@ class Copier:
             return True
         if now_s < self._retry_s:
             return False
+        if changes.has_save and evidence.unfinished(self._ledger, ranks):
+            return now_s - self._ledger.began_s >= TORN_FILE_TIMEOUT_S
         if changes.has_save:
             return not evidence.awaits_declaration(self._ledger, ranks)
         if self.recorder.shares_maps(changes) and age_s(ranks.passed_ns) < QUIET_S:
@@ -149,9 +165,10 @@ class Copier:
         """Whether another thread or process seems to be saving, so that steps say nothing."""
         if self._is_overdue(now_s):
             return False
-        return changes.is_being_saved(ranks) or bool(
-            evidence.unfilled_directory(self._ledger, changes)
-        )
+        if changes.is_being_saved(ranks):
+            return True
+        is_over = changes.saved_ns < ranks.saved_ns
+        return not is_over and bool(evidence.unfilled_directory(self._ledger, changes))
 
     # --- whether this is a moment ---
 

@@ -78,6 +78,8 @@ class Ledger(Struct, kw_only=True):
     """The generation began with what was on disk at this time, which may not have been copied yet."""
     accepted: Basis = Basis.START
     """Why."""
+    unfinished: str = ""
+    """Why what differs from the newest version is no save, until the ranks have repeated the step that a failure cut short."""
     declared_ns: int = 0
     """When the last call of ``distroml.saved`` was made that a version stands for; 0: this generation has none."""
     own: list[str] = []

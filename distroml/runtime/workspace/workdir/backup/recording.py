@@ -51,7 +51,7 @@ class Recorder:
             basis=basis,
             since_s=max(began_s - ledger.began_s, last.until_s),
             until_s=now_s - ledger.began_s,
-            first_step=ranks.steps + (not is_at_boundary),
+            first_step=ranks.steps + (not is_at_boundary or ranks.follow_a_save),
             last_step=ranks.steps,
         )
         ledger.versions.append(Version(moment, entries))

@@ -30,6 +30,8 @@ PER_NODE_S = 0.05
 CONFIRMATION = Backoff(first_s=COMMIT_EVERY_S, limit_s=8.0)
 """While the nodes have not agreed on their newest moments, each reports again how long its own has lasted, ever more rarely."""
 RETRY_S = 1.0
+PATIENCE_S = 15.0
+"""How long commits may fail before ranks that wait for one go on; the log has said by then what is at risk."""
 
 
 class _Stopped(Exception):
@@ -47,6 +49,9 @@ class Watch:
         self._under_way: Offer | None = None
         self._committed: Offer | None = None
         self._stored: object = None
+        self._due: tuple[int, int] | None = None
+        """A time until which ranks have ended saves, and the revision that has those."""
+        self._kept_ns, self._worked_s = 0, time.monotonic()
         self._awaited: object = None
         self._confirm_at_s = self._confirm_every_s = 0.0
         for work in (self._keep, self._commit):
@@ -106,7 +111,9 @@ class Watch:
     def _scan_until_wanted(self, copier: Copier, ledger: Ledger, watcher: FileWatcher) -> None:
         is_first = True
         while True:
-            self._news.wait(BUSY_POLL_S if copier.is_waiting or is_first else IDLE_POLL_S)
+            self._news.wait(
+                BUSY_POLL_S if copier.is_waiting or is_first or self._due else IDLE_POLL_S
+            )
             self._news.clear()
             self._call.clear()
             if self._stopped.is_set() or self._site.run.wanted.exists():
@@ -118,6 +125,7 @@ class Watch:
                 self._site.aside.gather(ledger)
                 is_first = False
             self._offer(copier, ledger)
+            self._release_savers(copier, ledger)
             self._call.wait(min(MAX_REST_S, REST_PARTS * (time.thread_time() - began_s)))
 
     def _look(self, copier: Copier, ledger: Ledger) -> None:
@@ -131,6 +139,18 @@ class Watch:
         if len(needed := publisher.needed(ledger)) < len(ledger.versions):
             ledger.versions = needed
             ledger.revision += 1
+
+    def _release_savers(self, copier: Copier, ledger: Ledger) -> None:
+        """Ranks that recover in place wait until their save is committed: no survivor of their node's loss would write it again."""
+        if not self._site.publisher.failed:
+            self._worked_s = time.monotonic()
+        if self._due is None and ledger.node_count > 1 and copier.settled_ns > self._kept_ns:
+            self._due = (copier.settled_ns, ledger.revision)
+        if self._due is not None:
+            until_ns, revision = self._due
+            if ledger.committed >= revision or time.monotonic() - self._worked_s >= PATIENCE_S:
+                self._site.run.mark_kept(until_ns)
+                self._due, self._kept_ns = None, until_ns
 
     def _note_commit(self, ledger: Ledger) -> None:
         if self._committed is not None and ledger.committed < self._committed.ledger.revision:

@@ -16,6 +16,8 @@ from typing import Final, NamedTuple
 ARRIVAL_S = 1.0
 """How long a process waits at a boundary for the others of its node, and for the worker."""
 POLL_S = 0.0005
+SAVED = "saved"
+"""The file that a loop which recovers in place touches at the end of a step in which it saved."""
 
 
 class Process(NamedTuple):
@@ -47,6 +49,8 @@ class Ranks(NamedTuple):
     """What all processes of a node have reported."""
 
     processes: tuple[Process, ...] = ()
+    saved_ns: int = 0
+    """When ``SAVED`` was last touched in this generation."""
 
     @property
     def training(self) -> list[Process]:
@@ -59,7 +63,12 @@ class Ranks(NamedTuple):
     @property
     def passed_ns(self) -> int:
         """What was changed before this time belongs to no save of a thread that trains."""
-        return min((one.passed_ns for one in self.training), default=0)
+        return max(self.saved_ns, min((one.passed_ns for one in self.training), default=0))
+
+    @property
+    def follow_a_save(self) -> bool:
+        """Whether their last boundary is the end of a step that saved, not an optimizer's step."""
+        return 0 < self.saved_ns == self.passed_ns
 
     @property
     def declared_ns(self) -> int:
@@ -91,14 +100,16 @@ class Boundaries:
         self._directory = directory
 
     def read(self) -> Ranks:
-        found = []
+        found, saved_ns = [], 0
+        with contextlib.suppress(OSError):
+            saved_ns = (self._directory / SAVED).stat().st_mtime_ns
         for name in filter(str.isdigit, os.listdir(self._directory)):
             with contextlib.suppress(OSError, struct.error):
                 data = (self._directory / name).read_bytes()
                 paths = data[_FIELDS.size :].partition(b"\0\0")[0].split(b"\0")
                 saving = frozenset(os.fsdecode(path) for path in paths if path)
                 found.append(Process(int(name), *_FIELDS.unpack_from(data))._replace(saving=saving))
-        return Ranks(tuple(found))
+        return Ranks(tuple(found), saved_ns)
 
     def ask(self, ranks: Ranks, stride: int = 1) -> None:
         """Have all wait at their next boundary whose number is a multiple of ``stride``.
@@ -140,6 +151,7 @@ class Boundaries:
 
     def reset(self, survivors: Iterable[Process]) -> None:
         """They count from the start of the generation that begins, as new processes do."""
+        (self._directory / SAVED).unlink(missing_ok=True)
         for one in survivors:
             self._write(one, **dict.fromkeys(_NAMES, 0))
 

@@ -31,6 +31,8 @@ def assess(ledger: Ledger, finder: Finder, ranks: Ranks, writers: Writers) -> Le
         return Left(changes, Basis.END)
     if not changes.has_save:
         return Left(changes, ledger.versions[-1].moment.basis)
+    if scripts is not Scripts.STOPPED and (doubt := unfinished(ledger, ranks)):
+        return Left(changes, Basis.PAUSE, doubt, finder.torn(changes, 0))
     if basis := _known_complete(ledger, changes, ranks):
         return Left(changes, basis)
     # A step says nothing of what other threads and processes write.
@@ -51,6 +53,12 @@ def assess(ledger: Ledger, finder: Finder, ranks: Ranks, writers: Writers) -> Le
     if not doubt and is_first and (directory := saves.numbered_directory(save)):
         doubt = f"{directory}/ was being filled"
     return Left(changes, Basis.PATTERN if is_repeated else Basis.PAUSE, doubt, torn)
+
+
+def unfinished(ledger: Ledger, ranks: Ranks) -> str:
+    """As in the ledger. The first step proves nothing: it may be the repeated one, whose save follows its optimizer's step."""
+    is_repeated = ranks.steps > 1 or ranks.saved_ns or ranks.declared_ns
+    return "" if is_repeated else ledger.unfinished
 
 
 def awaits_declaration(ledger: Ledger, ranks: Ranks) -> bool:
@@ -90,7 +98,9 @@ def _known_complete(ledger: Ledger, changes: Changes, ranks: Ranks) -> Basis | N
         return Basis.DECLARATION
     if awaits_declaration(ledger, ranks) or changes.is_being_saved(ranks):
         return None
-    has_passed = changes.saved_ns < ranks.passed_ns and not unfilled_directory(ledger, changes)
+    has_passed = changes.saved_ns < ranks.saved_ns or (
+        changes.saved_ns < ranks.passed_ns and not unfilled_directory(ledger, changes)
+    )
     return Basis.STEP if has_passed and ledger.opened.keys().isdisjoint(changes.written) else None
 
 

@@ -9,13 +9,13 @@ from __future__ import annotations
 import importlib
 import os
 
-from .line import IN_PLACE
+from ..line import IN_PLACE
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from .imports import Imports
+    from ..imports import Imports
 
 _PACKAGE = "distroml.runtime.script.in_place"
 
