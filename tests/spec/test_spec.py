@@ -139,6 +139,9 @@ def test_a_whole_number_may_have_a_point_in_options_too() -> None:
     assert type(own["hidden"]) is float
 
 
+IN_PLACE = {"script": "a.py", "in_place": True, "resources": {"workers": 2}}
+
+
 @pytest.mark.parametrize(
     ("fields", "said"),
     [
@@ -150,6 +153,11 @@ def test_a_whole_number_may_have_a_point_in_options_too() -> None:
         ({"script": "a.py", "env": {"RANK": 0}}, "set for each rank"),
         ({"script": "a.py", "environment": "requirements.txt"}, "has no code"),
         ({"on_restart": "--resume"}, "for jobs that have a script"),
+        ({"in_place": True}, "for jobs that have a script"),
+        ({"script": "a.py", "in_place": True}, "workers of 2 or more"),
+        (IN_PLACE | {"resources": {"workers": 3, "min_workers": 2}}, "keeps the number of ranks"),
+        (IN_PLACE | {"distributed": {"strategy": "zero"}}, "need no in_place"),
+        (IN_PLACE | {"env": {"DISTROML_IN_PLACE": 0}}, "set for each rank"),
         ({"env": {"KEY": "1"}, "secrets": ["KEY"]}, "in both"),
     ],
 )

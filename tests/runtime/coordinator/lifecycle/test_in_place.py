@@ -1,0 +1,89 @@
+"""Scripts that recover in place: survivors keep their ranks and their nodes, and only those who must leave do."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from distroml.model import FailureKind, NodeStatus
+from distroml.model import commands as c
+from distroml.model.reports import Marks, ProgramEnd, WorkerPhase
+from tests.runtime.coordinator.scenes import Scene, names, only
+
+HOLDS = Marks(holds_state=True, stepped_at=5000.0)
+
+
+def training(nodes: str, where: str, marks: Marks = HOLDS, slots: int = 3, **fields: Any) -> Scene:
+    scene = Scene(*nodes, slots=slots).running(*where, script="train.py", in_place=True, **fields)
+    scene.train(marks=marks)
+    return scene
+
+
+def drain(scene: Scene, node: str) -> None:
+    asked = c.SetNodeStatus(name=node, incarnation=1, status=NodeStatus.DRAINING, reason="asked")
+    scene.log.ok(asked, at=scene.wall_s)
+
+
+def next_nodes(scene: Scene) -> str:
+    """By rank, in the generation after the one that is failing."""
+    for _ in range(20):
+        if "FormGeneration" in names(scene.step(after_s=1.0)):
+            return "".join(member.node for member in scene.job().generation.members)
+    raise AssertionError(scene.job().reason)
+
+
+def trains_again(scene: Scene, step: int) -> None:
+    scene.train(step, marks=HOLDS)
+    for _ in range(3):
+        if "FailGeneration" not in names(decisions := scene.turn()):
+            scene.apply(decisions)
+
+
+@pytest.mark.parametrize(("marks", "expected"), [(HOLDS, "aba"), (Marks(), "aab")])
+def test_ranks_are_renumbered_only_if_no_survivor_has_the_state(
+    marks: Marks, expected: str
+) -> None:
+    scene = training("abc", "abc", marks, slots=2)
+    scene.lose("c")
+    assert next_nodes(scene) == expected
+
+
+def test_the_same_failure_again_and_again_does_not_cost_the_survivors() -> None:
+    scene = training("ab", "aa")
+    for step in range(20, 70, 10):
+        end = ProgramEnd(exit_code=-9, at=scene.wall_s)
+        scene.change(1, phase=WorkerPhase.PARKED, program_end=end, parked_at=scene.wall_s)
+        assert next_nodes(scene) == "aa"
+        trains_again(scene, step)
+
+
+def test_a_drain_replaces_the_ranks_of_that_node_alone() -> None:
+    scene = training("abc", "ab", slots=1)
+    drain(scene, "a")
+    failed = only(scene.step(), c.FailGeneration)
+    assert failed.reason == "generation 1: rank 0 leaves node a; the others keep the state in place"
+    assert (failed.cause.kind, failed.collateral) == (FailureKind.NODE_LEFT, (1,))
+    assert next_nodes(scene) == "cb"
+    assert scene.job().restarts == 0
+
+
+def test_all_ranks_leave_a_node_in_two_moves() -> None:
+    scene = training("ab", "aaa")
+    drain(scene, "a")
+    assert next_nodes(scene) == "bba"
+    trains_again(scene, 20)
+    assert next_nodes(scene) == "bbb"
+
+
+def test_a_drain_waits_for_the_newcomer_of_the_last_failure() -> None:
+    scene = training("abc", "ab", slots=1)
+    scene.change(1, marks=Marks())
+    drain(scene, "a")
+    assert scene.turn() == []
+
+
+def test_a_script_that_fell_back_is_asked_to_end() -> None:
+    scene = training("abc", "ab", Marks(), slots=1)
+    drain(scene, "a")
+    assert names(scene.turn()) == ["VacateGeneration"]

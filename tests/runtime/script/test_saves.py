@@ -1,0 +1,32 @@
+"""A finished save of a ``distroml.elastic`` script stays when a rank dies soon after it: nobody would write it again."""
+
+import pytest
+
+from tests.runtime.script.test_jobs import cluster, job  # noqa: F401
+
+pytestmark = [pytest.mark.slow, pytest.mark.integration, pytest.mark.asyncio(loop_scope="module")]
+
+SOURCE = """
+    import os, signal, distroml, torch
+    model = torch.nn.Linear(4, 2)
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    run = distroml.elastic(model, optimizer)
+    for step in run.steps(20):
+        if (run.generation, run.rank, step) == (1, RANK, STEP):
+            os.kill(os.getpid(), signal.SIGKILL)
+        model(torch.ones(4)).sum().backward()
+        optimizer.step()
+        if step == 10 and run.rank == 0 and not run.interrupted:
+            os.makedirs("checkpoint-10", exist_ok=True)
+            torch.save(model.state_dict(), "checkpoint-10/model.pt")
+            torch.save(optimizer.state_dict(), "checkpoint-10/optimizer.pt")
+"""
+
+
+@pytest.mark.parametrize(("nodes", "rank", "step"), [(1, 1, 14), (2, 0, 11)])
+async def test_a_finished_save_stays(job, nodes, rank, step):  # noqa: F811
+    source = SOURCE.replace("RANK, STEP", f"{rank}, {step}")
+    await job.submit(source, resources={"workers": 2, "nodes": nodes}, standby=False)
+    assert (await job.ended("COMPLETED"))["restarts"] == 1
+    kept = {one["path"] for one in (await job.client.files(job.id))["files"]}
+    assert kept >= {"checkpoint-10/model.pt", "checkpoint-10/optimizer.pt"}
