@@ -1,0 +1,82 @@
+"""How the losses of the parts of a batch add up to the loss that ``model.fit`` computes for the whole batch.
+
+The runtime averages the parts by their samples, or by one count. Each ``keras.Loss`` has a divisor of its own, so it is multiplied
+by a scale that makes its average come out right. All else in the loss, such as ``add_loss``, is taken for a mean over the samples.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from enum import Enum, auto
+from typing import Any
+
+import tensorflow as tf
+
+from distroml.runtime.training.frameworks.tensorflow import keras_compat
+
+
+class Divisor(Enum):
+    """What one term of the loss is divided by."""
+
+    SAMPLES = auto()
+    """Or a fixed multiple of them."""
+    COUNT = auto()
+    """A number that depends on the data: what a mask leaves, or the sum of the sample weights."""
+    NONE = auto()
+
+
+class Terms:
+    """Records the terms of the loss while a step is traced, and multiplies each by its element of ``scales``."""
+
+    def __init__(self, scales: tf.Tensor) -> None:
+        self._scales = scales
+        self.divisors: list[Divisor] = []
+        self.counts: list[tf.Tensor] = []
+        """One for each term; 0 unless its divisor is a count."""
+
+    def reduce(
+        self,
+        reduce: Callable[..., tf.Tensor],
+        values: tf.Tensor,
+        *,
+        sample_weight: Any,
+        mask: Any,
+        reduction: str | None,
+        dtype: str,
+    ) -> tf.Tensor:
+        loss = reduce(values, sample_weight, mask, reduction, dtype)
+        if reduction in (None, "none"):
+            return loss
+        divisor, counted = Divisor.SAMPLES, None
+        if tf.convert_to_tensor(values).shape.rank == 0:
+            pass  # the loss's own function has reduced them
+        elif reduction == "sum":
+            divisor = Divisor.NONE
+        elif reduction == "mean_with_sample_weight":
+            counted = keras_compat.apply_mask(sample_weight, mask, "float32", reduction)
+        else:
+            counted = mask
+        self.divisors.append(divisor if counted is None else Divisor.COUNT)
+        self.counts.append(tf.reduce_sum(tf.cast(0 if counted is None else counted, tf.float64)))
+        return loss * tf.cast(self._scales[len(self.divisors) - 1], loss.dtype)
+
+
+def scales_of(
+    divisors: Sequence[Divisor], share: float, shares_of_counts: Sequence[float] | None = None
+) -> list[float]:
+    """The scale of each term in a part that has this ``share`` of the samples of its batch.
+
+    Args:
+        shares_of_counts: for each term, the part's share of the batch's count; None: the runtime weights the part by that.
+    """
+    if not share:  # a stand-in, which has no weight
+        return [1.0] * len(divisors)
+    scales = []
+    for place, divisor in enumerate(divisors):
+        if divisor is Divisor.NONE:
+            scales.append(1 / share)
+        elif divisor is Divisor.COUNT and shares_of_counts is not None:
+            scales.append(shares_of_counts[place] / share)
+        else:
+            scales.append(1.0)
+    return scales

@@ -1,0 +1,181 @@
+"""Forward and backward passes of a Keras model, as its ``train_step`` and ``test_step`` make them.
+
+The model's variables are scratch space: each pass is given all weights, and keeps nothing for the next one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from enum import Enum, auto
+from typing import Any, NamedTuple
+
+import keras
+import numpy as np
+import tensorflow as tf
+
+from distroml.runtime.training.frameworks.arrays.engine import Arrays
+from distroml.runtime.training.frameworks.tensorflow import keras_compat
+from distroml.runtime.training.frameworks.tensorflow.batches import Batch, as_tensors
+from distroml.runtime.training.frameworks.tensorflow.refusals import refusal
+from distroml.runtime.training.frameworks.tensorflow.step import tracing
+from distroml.runtime.training.frameworks.tensorflow.step.loss_terms import Divisor, Terms
+from distroml.runtime.training.frameworks.tensorflow.step.metrics import Metrics
+from distroml.runtime.training.frameworks.tensorflow.variables import Variables
+
+MAX_GRAPHS = 64
+"""A graph is kept for each structure of batches and each set of dimensions that vary, not for each shape."""
+
+
+class Mode(Enum):
+    TRAIN = auto()
+    COUNT = auto()
+    """A forward pass of training, to learn what the terms of the loss are divided by."""
+    EVALUATE = auto()
+
+
+class Result(NamedTuple):
+    """Of one pass."""
+
+    loss: Any
+    gradients: list[Any]
+    """For each trainable weight; None if the loss does not depend on it."""
+    written: Arrays
+    """The new values of ``Traced.written``."""
+    sums: Any
+    """The state of the metrics."""
+    counts: Any
+    """``Terms.counts``."""
+    summands: Any
+    """What layers and regularizers have added to the loss, and last the rest of it."""
+
+
+@dataclass(frozen=True)
+class Traced:
+    """The graph for one mode and one signature of batches."""
+
+    graph: tracing.Graph
+    divisors: list[Divisor]
+    is_one_term: bool
+    """Whether nothing else in the loss depends on the batch."""
+    written: list[keras.Variable]
+    """The weights that a pass changes, such as the statistics of BatchNormalization."""
+
+
+class Passes:
+    """The passes of a built model.
+
+    Args:
+        example: a batch that is the same in each process of the job.
+    """
+
+    def __init__(self, model: keras.Model, example: Batch) -> None:
+        if not model.trainable_weights:
+            raise refusal("The model has no trainable weights.")
+        self._model, self._shapes = model, tracing.usual_shapes(model, example)
+        self.weights = Variables(model.weights)
+        self.metrics = Metrics(model)
+        generators = [*keras_compat.seed_generators_in(model), keras_compat.global_seed_generator()]
+        self._seeds = [(one.state, int(one.state.numpy()[0])) for one in generators]
+        self._traced: dict[tuple[Mode, str], Traced] = {}
+
+    def traced(self, mode: Mode, batch: Batch) -> Traced:
+        signature = tracing.signature_of(batch, self._shapes)
+        key = mode, repr(signature)
+        if key not in self._traced:
+            if len(self._traced) >= MAX_GRAPHS:
+                del self._traced[next(iter(self._traced))]
+            self._traced[key] = self._trace(mode, signature)
+        return self._traced[key]
+
+    def run(
+        self,
+        traced: Traced,
+        batch: Batch,
+        weights: Arrays,
+        seed: int,
+        scales: Sequence[float] | None = None,
+        sums: np.ndarray | None = None,
+    ) -> Result:
+        """One pass, with results as numpy arrays.
+
+        Args:
+            seed: decides what random layers draw.
+            scales: of the terms of the loss; None: 1.
+            sums: where the metrics begin; None: at 0.
+        """
+        self.weights.assign(weights)
+        found = traced.graph(
+            as_tensors(batch),
+            tf.constant(seed, tf.int64),
+            tf.constant([1.0] * len(traced.divisors) if scales is None else scales, tf.float64),
+            tf.constant(np.zeros(self.metrics.size) if sums is None else sums),
+        )
+        loss, gradients, *others = tf.nest.map_structure(_as_array, found)
+        return Result(loss, gradients, self.weights.read(traced.written), *others)
+
+    def _trace(self, mode: Mode, signature: Any) -> Traced:
+        model, seen = self._model, {}
+
+        def one_pass(batch: Batch, seed: tf.Tensor, scales: tf.Tensor, sums: tf.Tensor) -> Any:
+            # A layer's own seed stays, so layers that were given the same one still draw the same.
+            for state, own in self._seeds:
+                state.assign(tf.stack([own, seed]))
+            before = self.metrics.put(sums)
+            terms = Terms(scales)
+            outputs, loss, gradients = self._compute(mode, batch, terms)
+            added = [tf.reduce_sum(tf.cast(one, tf.float64)) for one in model.losses]
+            seen.update(divisors=terms.divisors, added=len(added))
+            summands = tf.stack([*added, tf.cast(loss, tf.float64) - sum(added)])
+            counts = tf.stack(terms.counts) if terms.counts else tf.zeros([0], tf.float64)
+            return (
+                loss,
+                gradients,
+                self.metrics.update(batch, outputs, loss, before),
+                counts,
+                summands,
+            )
+
+        graph = tf.function(one_pass, autograph=False).get_concrete_function(
+            signature,
+            tf.TensorSpec([], tf.int64),
+            tf.TensorSpec([None], tf.float64),
+            self.metrics.spec,
+        )
+        scratch = [*self.metrics.variables, *(state for state, _ in self._seeds)]
+        written = tracing.written_by(graph, [*self.weights.all, *scratch], "The model")
+        is_one_term = (
+            len(seen["divisors"]) == 1
+            and seen["added"] == sum(one.regularizer is not None for one in model.trainable_weights)
+            and not keras_compat.output_losses(model)
+            and type(model).compute_loss is keras.Model.compute_loss
+        )
+        return Traced(graph, seen["divisors"], is_one_term, self.weights.among(written))
+
+    def _compute(self, mode: Mode, batch: Batch, terms: Terms) -> tuple[Any, tf.Tensor, list[Any]]:
+        model, (inputs, targets, weights) = self._model, batch
+        training = mode is not Mode.EVALUATE
+        with tf.GradientTape() as tape, keras_compat.reducing_losses_with(terms.reduce):
+            outputs = keras_compat.call_for_training(model, inputs, training=training)
+            loss = keras_compat.compute_loss(
+                model, inputs, targets, outputs, weights, training=training
+            )
+            scaled = model.optimizer.scale_loss(loss)
+        if loss.shape.rank != 0:
+            raise refusal(
+                f"The loss has the shape {loss.shape}, not one number. A loss with reduction=None is not supported: use 'sum' or "
+                "'sum_over_batch_size'."
+            )
+        if mode is not Mode.TRAIN:
+            return outputs, loss, []
+        gradients = tape.gradient(scaled, model.trainable_weights)
+        # Those of embeddings are sparse, and the exchange is not.
+        return (
+            outputs,
+            loss,
+            [one if one is None else tf.convert_to_tensor(one) for one in gradients],
+        )
+
+
+def _as_array(tensor: tf.Tensor | None) -> np.ndarray | None:
+    return None if tensor is None else np.asarray(tensor.numpy())
