@@ -22,12 +22,12 @@ class Randomness:
         self._found = generators_in(owners)
 
     def state_dict(self) -> dict[str, Any]:
-        return {name: _state_of(one) for name, one in self._all().items()}
+        return {name: state_of(one) for name, one in self._all().items()}
 
     def load_state_dict(self, states: dict[str, Any]) -> None:
         for name, one in self._all().items():
             if name in states:
-                _set_state(one, states[name])
+                set_state(one, states[name])
 
     def seed(self, *words: int | str) -> None:
         """Seed each of them from words that identify the position in the run."""
@@ -53,7 +53,7 @@ class Randomness:
         return found | self._found
 
 
-def _state_of(generator: Any) -> Any:
+def state_of(generator: Any) -> Any:
     if isinstance(generator, np.random.Generator):
         return generator.bit_generator.state
     if hasattr(generator, "get_state"):
@@ -62,7 +62,7 @@ def _state_of(generator: Any) -> Any:
     return version, np.array(words, np.uint32), gauss  # 625 numbers are slow to encode one by one
 
 
-def _set_state(generator: Any, state: Any) -> None:
+def set_state(generator: Any, state: Any) -> None:
     if isinstance(generator, np.random.Generator):
         generator.bit_generator.state = state
     elif hasattr(generator, "set_state"):

@@ -1,0 +1,240 @@
+"""One rank through all generations that its process lives to see.
+
+A thread of its own meets the other ranks whenever a generation ends, wherever the script is at that moment. The script's
+collectives only wait for that.
+"""
+
+from __future__ import annotations
+
+import sys
+import threading
+import time
+import traceback
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from typing import NoReturn
+
+import msgspec
+
+from distroml.errors import DistroMLError
+from distroml.model.reports import Marks, WorkerPhase
+from distroml.runtime.control.host_clock import host_time
+from distroml.runtime.control.messages import Progress
+from distroml.runtime.control.worker_side.console import say
+from distroml.runtime.control.worker_side.link import end_process
+from distroml.runtime.script.elastic.launchers import Worker
+from distroml.runtime.script.elastic.member import ORDER_TIMEOUT_S
+from distroml.runtime.script.in_place.collectives.transport import Transport
+from distroml.runtime.script.in_place.recovery.holdings import Holdings
+from distroml.runtime.script.in_place.recovery.plan import Restart, Resume, Standing, plan
+from distroml.runtime.script.relay_wire import Waiting
+from distroml.runtime.training.communication.backends.gloo import SLOWEST_TIMEOUT_S, RankGroup
+from distroml.runtime.training.communication.rendezvous import CollectiveBroken
+
+
+class Member:
+    """Returns once the ranks have met.
+
+    Args:
+        address: of the worker's relay.
+    """
+
+    def __init__(self, address: str) -> None:
+        self.group = RankGroup(0, 0, 1, "", lambda key, value: None)
+        self.holdings = Holdings()
+        self.step = 0
+        """The most steps that the script was seen to complete."""
+        self.is_behind = False
+        """Whether it replaces a lost rank, and has yet to come to a collective without a kept result."""
+        self.has_recovered = False
+        """Whether the run has outlived a generation, and with it torch's own groups."""
+        self.obstacle = ""
+        """While it is set, a failure leads to a restart for this reason."""
+        self._changed = threading.Condition()
+        self._is_new = self._is_meeting = True
+        self._is_open = self._has_left = False
+        self._marks, self._transferred_bytes = Marks(), 0
+        self._worker = Worker(address, self._progress)
+        threading.Thread(target=self._live, name="in-place-member", daemon=True).start()
+        with self._changed:
+            self._changed.wait_for(lambda: not self._is_meeting)
+
+    # --- for the script's threads ------------------------------------------------------------------------------
+
+    @contextmanager
+    def steady(self) -> Iterator[Holdings]:
+        """Its holdings, while no recovery reads them."""
+        with self._changed:
+            self._changed.wait_for(lambda: not self._is_meeting)
+            yield self.holdings
+
+    def open_group(self) -> RankGroup:
+        """Wait for a generation in which all ranks have caught up. Whoever needs one has done so.
+
+        Raises:
+            CollectiveBroken: none will come, since this rank has left.
+        """
+        with self._changed:
+            if self.is_behind:
+                self.is_behind = False
+                self._changed.notify_all()
+            self._changed.wait_for(lambda: self._has_left or (self._is_open and not self.group.broken))
+            self.group.check()
+            return self.group
+
+    def restored(self, step: int) -> None:
+        """A newcomer has the state of the lost rank."""
+        self._mark(restored_at=host_time(), resume_step=max(step, self.step))
+
+    def stepped(self, step: int) -> None:
+        """The script has completed ``step`` steps."""
+        is_further, self.step = step > self.step, max(step, self.step)
+        if is_further and self._is_open and self._marks.stepped_at is None:
+            self._mark(stepped_at=host_time())
+
+    def leave(self) -> None:
+        """Be a script like any other from now on. The present generation's group still works."""
+        with self._changed:
+            self._changed.wait_for(lambda: self._has_left or self._is_open)
+            self._has_left = True
+            self.holdings.close()
+            self._changed.notify_all()
+        self._worker.leave()
+
+    def finish(self) -> None:
+        """All ranks have come to the end of the script."""
+        with self._changed:
+            self._has_left = True
+            self._changed.notify_all()
+        self._worker.finish()
+
+    def restart(self, reason: str) -> NoReturn:
+        """Have all ranks start anew."""
+        with self._changed:
+            if self.is_behind:  # the others wait for its word
+                self.obstacle = reason
+                self._changed.notify_all()
+                self._changed.wait_for(lambda: False)
+        self._restart(reason)
+
+    # --- its own thread ----------------------------------------------------------------------------------------
+
+    def _live(self) -> None:
+        try:
+            while self._await_failure():
+                with suppress(CollectiveBroken):
+                    self._meet(self._next_group())
+        except Exception as error:
+            if not isinstance(error, DistroMLError):
+                say(traceback.format_exc())
+            self._restart(f"the recovery has failed ({error})")
+
+    def _await_failure(self) -> bool:
+        """False: this rank has left."""
+        with self._changed:
+            self._changed.wait_for(lambda: self._has_left or self.group.broken or self._is_new)
+            if self._has_left:
+                return False
+            self._is_open, self._is_meeting = False, True
+        if not self._is_new and (self.obstacle or not self.holdings.snapshots):
+            self._restart(self.obstacle or "a rank was lost before the first step")
+        return True
+
+    def _next_group(self) -> RankGroup:
+        old, path = self.group, self._worker.handover_path
+        waiting, left_at = Waiting(reason=old.broken or "", pinned=True), old.broken_at
+        old.close()
+        if (group := self._worker.next_group(waiting)) is None:
+            assert path is not None
+            say(f"distroml: rank {old.rank} hands its state to a new process: its place changes")
+            self.holdings.hand_over(path, old.world_size)
+            self._worker.leave()
+            time.sleep(ORDER_TIMEOUT_S)
+            end_process("its rank or the world size has changed")
+        self._marks = Marks(left_at=left_at)
+        # A rank may wait for hours at its exit. Whether a job hangs is the coordinator's to say.
+        group.patience_s, group.on_abort = SLOWEST_TIMEOUT_S, self._wake
+        self.group = group
+        return group
+
+    def _meet(self, group: RankGroup) -> None:
+        self._take_over(group.world_size)
+        group.open()
+        met_at, everybody = host_time(), Transport(group, group.ranks, "meeting")
+        own = self.holdings.standing(is_new=self._is_new, obstacle=self.obstacle), self.step
+        told = everybody.gather(msgspec.msgpack.encode(own))
+        rows = [msgspec.msgpack.decode(one, type=tuple[Standing, int]) for one in told]
+        decided = plan([standing for standing, _ in rows])
+        if isinstance(decided, Restart):
+            self._restart_together(everybody, decided.reason)
+        source = "scratch"
+        if isinstance(decided, Resume):
+            self.holdings.exchange(group, decided, self._count)
+            self.has_recovered, source = True, f"rank {decided.source}"
+            self.is_behind |= self._is_new
+            self.step = max(step for _, step in rows)
+        self._mark(met_at=met_at, source=source)
+        if not self.is_behind:
+            self.restored(self.step)
+        with self._changed:
+            self._is_new = self._is_meeting = False
+            self._changed.notify_all()
+            self._changed.wait_for(lambda: not self.is_behind or self.obstacle or group.broken)
+        if decided is not None and (obstacle := max(everybody.gather(self.obstacle.encode()))):
+            self._restart_together(everybody, obstacle.decode())
+        if self._marks.restored_at is None:
+            self.restored(self.step)
+        with self._changed:
+            self._is_open = True
+            self._changed.notify_all()
+
+    def _take_over(self, world_size: int) -> None:
+        path = self._worker.handover_path
+        if self._is_new and path is not None and path.exists():
+            try:
+                self.holdings.take_over(path, world_size)
+            except DistroMLError as error:
+                say(f"distroml: {error}")
+            path.unlink()  # or it would be taken for the newest state after a later failure
+            self.step = max((one.step for one in self.holdings.snapshots.values()), default=0)
+
+    def _restart_together(self, everybody: Transport, reason: str) -> NoReturn:
+        with suppress(CollectiveBroken):
+            everybody.gather(b"")  # a rank that has yet to hear of it would wait for another try
+        self._restart(reason)
+
+    def _restart(self, reason: str) -> NoReturn:
+        say(f"distroml: no recovery in place; all ranks restart from the script's own save: {reason}")
+        with suppress(Exception):
+            sys.stdout.flush()
+        self._worker.restart(reason)
+        time.sleep(ORDER_TIMEOUT_S)
+        end_process(reason)
+
+    def _wake(self, reason: str) -> None:
+        with self._changed:
+            self._changed.notify_all()
+
+    # --- reporting ---------------------------------------------------------------------------------------------
+
+    def _count(self, size_bytes: int) -> None:
+        self._transferred_bytes += size_bytes
+
+    def _mark(self, **marks: object) -> None:
+        self._marks = msgspec.structs.replace(self._marks, **marks)
+        self._worker.report()
+
+    def _progress(self) -> Progress:
+        group, marks = self.group, self._marks
+        blocked_s = group.blocked_since_s
+        return Progress(
+            generation=group.generation,
+            phase=WorkerPhase.TRAINING if marks.restored_at else WorkerPhase.CONNECTING,
+            step=self.step,
+            epoch=0,
+            total_steps=None,
+            marks=marks,
+            signs_of_life=self._transferred_bytes,
+            timing=None,
+            waiting_s=0.0 if blocked_s is None else time.monotonic() - blocked_s,
+        )

@@ -1,0 +1,133 @@
+"""What a rank keeps for a recovery, and how that gets to other ranks or to the next process of its worker."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable
+from pathlib import Path
+from typing import Any
+
+import msgspec
+from torch import Tensor
+
+from distroml.runtime.script.elastic.recovery.agreement import share
+from distroml.runtime.script.elastic.snapshots import snapshot as parcels
+from distroml.runtime.script.in_place.collectives.journal import OPENING, Journal
+from distroml.runtime.script.in_place.recovery.plan import Resume, Standing
+from distroml.runtime.script.in_place.state import pickling
+from distroml.runtime.script.in_place.state.snapshot import Note, Snapshot
+from distroml.runtime.training.communication.backends.gloo import RankGroup
+from distroml.runtime.training.recovery.device_transfer import THROUGH_THE_HOST
+from distroml.runtime.training.state.train_state import StateBlob
+
+WORLD = "world"
+"""The name of the default group, whose collectives carry the notes."""
+_PICKLE = "in place 1"
+"""With the version of what is in it."""
+
+
+class Holdings:
+    """The kept results, and the snapshots of the last two tops."""
+
+    def __init__(self) -> None:
+        self.journal = Journal()
+        self.snapshots: dict[int, Snapshot] = {}
+        self.top = OPENING
+        """The last that the script has passed, or the one at which it is to resume."""
+        self.frozen: Callable[[Snapshot], dict[str, Tensor] | None] = lambda snapshot: None
+        """The parameters that a snapshot lacks; None if they are not to be had."""
+
+    def drop_before(self, top: int) -> None:
+        self.snapshots = {one: kept for one, kept in self.snapshots.items() if one >= top}
+        self.journal.drop_before(top)
+
+    def close(self) -> None:
+        """Keep nothing any more."""
+        self.snapshots, self.frozen = {}, lambda snapshot: None
+        self.journal.close()
+
+    def note_of(self, rank: int, top: int) -> Note | None:
+        """They travel with the first collective after their top."""
+        entry = self.journal.find((WORLD, top), 0)
+        notes = decode_notes(entry.notes[rank]) if entry else []
+        return next((one for one in notes if one.top == top), None)
+
+    def standing(self, *, is_new: bool, obstacle: str) -> Standing:
+        sections = self.journal.sections
+        trained = [top for (_, top), each in sections.items() if any(e.has_gradients for e in each)]
+        return Standing(
+            is_new=is_new,
+            top=self.top,
+            kept_from=self.journal.kept_from,
+            snapshots=tuple(t for t, one in self.snapshots.items() if self.frozen(one) is not None),
+            noted=tuple(top for name, top in sections if name == WORLD and self.note_of(0, top)),
+            trained=max(trained, default=OPENING),
+            results=tuple((section, len(each)) for section, each in sections.items()),
+            obstacle=obstacle,
+        )
+
+    def exchange(self, group: RankGroup, plan: Resume, on_progress: Callable[[int], None]) -> None:
+        """Carry out a plan, with all ranks. A newcomer takes nothing unless it gets all.
+
+        Raises:
+            CollectiveBroken: a rank is gone.
+        """
+
+        def deliver(source: int, targets: list[int], contents: Callable[[], object]) -> Any:
+            parcel = _packed(contents() if group.rank == source else None, group.world_size)
+            delivery = THROUGH_THE_HOST._replace(on_progress=on_progress)
+            parcel = share(group, parcel, source, targets, delivery)
+            return _unpacked(parcel) if group.rank in targets else None
+
+        arrived = {}
+        for source, targets, sections in plan.deliveries:
+            own = {one: self.journal.sections.get(one) for one in sections}
+            arrived.update(deliver(source, targets, own.copy) or {})
+        targets = [rank for rank in plan.newcomers if rank != plan.source]
+        state = deliver(plan.source, targets, lambda: self._state_at(plan.top))
+        self.journal.merge(arrived)
+        if group.rank in plan.newcomers:
+            snapshot, frozen = state or self._state_at(plan.top)
+            self.snapshots, self.frozen = {plan.top: snapshot}, lambda snapshot: frozen
+            self.top = plan.top
+            self.journal.drop_before(plan.top)
+
+    def hand_over(self, path: Path, world_size: int) -> None:
+        """Raises ``DistroMLError`` where the file cannot be written."""
+        usable = {t: one for t, one in self.snapshots.items() if self.frozen(one) is not None}
+        if usable:
+            frozen, journal = self.frozen(usable[min(usable)]), self.journal
+            contents = usable, frozen, journal.sections, journal.kept_from
+            parcels.write(_packed(contents, world_size), path)
+
+    def take_over(self, path: Path, world_size: int) -> None:
+        """Undo ``hand_over``, unless the number of ranks has changed. Raises ``DistroMLError`` where the file is damaged."""
+        parcel = parcels.read(path)
+        if parcel.world_size == world_size and _PICKLE in parcel.own:
+            self.snapshots, frozen, sections, self.journal.kept_from = _unpacked(parcel)
+            self.frozen = lambda snapshot: frozen
+            self.journal.merge(sections)
+
+    def _state_at(self, top: int) -> tuple[Snapshot, dict[str, Tensor] | None]:
+        return self.snapshots[top], self.frozen(self.snapshots[top])
+
+
+def decode_notes(data: bytes) -> list[Note]:
+    return msgspec.msgpack.decode(data, type=list[Note]) if data else []
+
+
+def _packed(contents: object, world_size: int) -> parcels.Snapshot:
+    """In the form that ``distroml.elastic`` sends and writes."""
+    tensors: dict[str, Tensor] = {}
+
+    def refer(thing: object) -> Hashable | None:
+        if not isinstance(thing, Tensor) or not thing.numel():
+            return None
+        tensors[name := f"model/{len(tensors)}"] = thing
+        return name
+
+    data = pickling.dumps(contents, refer)
+    return parcels.Snapshot(0, StateBlob(tensors, {}), {_PICKLE: [data]}, world_size)
+
+
+def _unpacked(parcel: parcels.Snapshot) -> Any:
+    return pickling.loads(parcel.own[_PICKLE][0], parcel.shared.tensors.__getitem__)

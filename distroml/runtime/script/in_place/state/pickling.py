@@ -1,0 +1,89 @@
+"""Pickles in which tensors are plain bytes, or references to what is kept elsewhere.
+
+They go only between the ranks of one job, as those of torch's own collectives do.
+"""
+
+from __future__ import annotations
+
+import io
+import pickle
+from collections.abc import Callable, Hashable
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from distroml.errors import DistroMLError
+from distroml.runtime.training.state.values.memory_layout import kept_strides, laid_out
+from distroml.runtime.training.state.values.tensor_bytes import tensor_view, why_not_storable
+
+Refer = Callable[[Any], Hashable | None]
+"""Gives the key under which an object is kept outside of the pickle, or None. It is not asked about builtin values."""
+
+
+def dumps(value: object, refer: Refer = lambda thing: None) -> bytes:
+    """Raises whatever pickling an object in it does."""
+    file = io.BytesIO()
+    _Pickler(file, refer).dump(value)
+    return file.getvalue()
+
+
+def loads(data: bytes, find: Callable[[Any], object] = {}.__getitem__) -> Any:
+    """Undo ``dumps``; ``find`` gives the object for a key."""
+    return _Unpickler(io.BytesIO(data), find).load()
+
+
+def check_storable(tensor: Tensor) -> None:
+    """Raises ``DistroMLError`` unless it is dense and has memory of its own."""
+    if kind := why_not_storable(tensor):
+        raise DistroMLError(f"one of its tensors is {kind}")
+
+
+def form_of(tensor: Tensor) -> tuple[str, tuple[int, ...] | None]:
+    """What a contiguous copy in host memory loses."""
+    strides = None if tensor.is_contiguous() else tuple(kept_strides(tensor))
+    return "cpu" if tensor.is_cpu else tensor.device.type, strides
+
+
+def formed(copy: Tensor, form: tuple[str, tuple[int, ...] | None]) -> Tensor:
+    """A new tensor with the values of ``copy``, as ``form_of`` has described it."""
+    device, strides = form
+    tensor = copy.to(device, copy=True)
+    return tensor if strides is None else laid_out(tensor, strides)
+
+
+class _Pickler(pickle.Pickler):
+    def __init__(self, file: io.BytesIO, refer: Refer) -> None:
+        super().__init__(file, pickle.HIGHEST_PROTOCOL)
+        self._refer = refer
+
+    def reducer_override(self, thing: Any) -> Any:
+        if (key := self._refer(thing)) is not None:
+            return kept_elsewhere, (key,)
+        if isinstance(thing, Tensor):
+            check_storable(thing)
+            data = bytearray(tensor_view(thing)) if thing.numel() else None
+            return tensor_from, (data, thing.dtype, tuple(thing.shape), form_of(thing))
+        return NotImplemented
+
+
+class _Unpickler(pickle.Unpickler):
+    def __init__(self, file: io.BytesIO, find: Callable[[Any], object]) -> None:
+        super().__init__(file)
+        self._find = find
+
+    def find_class(self, module: str, name: str) -> Any:
+        if (module, name) == (__name__, kept_elsewhere.__name__):
+            return self._find
+        return super().find_class(module, name)
+
+
+def kept_elsewhere(key: Hashable) -> object:
+    """Stands in a pickle for the ``find`` of ``loads``."""
+    raise pickle.UnpicklingError(f"{key!r} is kept outside of this pickle")
+
+
+def tensor_from(data: bytearray | None, dtype: torch.dtype, shape: tuple[int, ...], form: Any) -> Tensor:
+    """How a pickle makes a tensor."""
+    flat = torch.frombuffer(data, dtype=dtype) if data else torch.empty(0, dtype=dtype)
+    return formed(flat.view(shape), form)

@@ -1,0 +1,325 @@
+"""A rank's state at the top of a step, in two parts.
+
+What is the same on all ranks is large, and is copied within each rank: a ``Snapshot``. What only this rank has is small, and goes
+to all others: a ``Note``. A new process needs any rank's snapshot and the note of the one that it replaces.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Callable, Collection, Hashable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple, Protocol
+
+import msgspec
+import torch
+from blake3 import blake3
+from torch import Tensor, nn
+from torch.nn.parallel import DistributedDataParallel
+from torch.optim import Optimizer
+
+from distroml.errors import DistroMLError
+from distroml.runtime.script.elastic.snapshots.randomness import Randomness
+from distroml.runtime.script.in_place.state import pickling
+from distroml.runtime.script.in_place.state.memory import Memory
+from distroml.runtime.script.in_place.state.variables import Variables
+from distroml.runtime.training import torch_compat
+from distroml.runtime.training.state.values.tensor_bytes import flat_bytes, tensor_view
+
+MAX_OWN_BYTES = 2**20
+"""What a rank sends all others in each step."""
+LARGE_BYTES = 64 * 1024
+"""Of a larger buffer or variable only the digest is sent: a new process takes another rank's, if that is the same."""
+MAX_COPIED_FROZEN_BYTES = 2**20
+"""Frozen parameters up to this size in all are copied in each step. Beyond it only those are that were seen to change."""
+
+
+class Stateful(Protocol):
+    def state_dict(self) -> Any: ...
+
+    def load_state_dict(self, state: Any, /) -> object: ...
+
+
+class Accessors(NamedTuple):
+    """A ``Stateful`` made of two functions."""
+
+    state_dict: Callable[[], Any]
+    load_state_dict: Callable[[Any], object]
+
+
+@dataclass(eq=False)
+class State:
+    """All that the steps of one loop change. Make it once."""
+
+    models: Sequence[nn.Module]
+    optimizers: Sequence[Any]
+    """Those of torch, or wrappers that have one as ``optimizer``."""
+    own: Mapping[str, Stateful | Accessors] = field(default_factory=dict)
+    """Each rank's own, pickled and sent in each step; restored in this order, after all else."""
+    shared: Mapping[str, Stateful | Accessors] = field(default_factory=dict)
+    """A new process gets those of another rank. ``state_dict`` must return what later steps do not change."""
+    watched: Sequence[object] = ()
+    """Objects whose attributes are carried once they change, as the variables of the user's code are."""
+    ignored: Collection[str] = frozenset()
+    """Names of attributes and variables that are not."""
+
+
+class Note(msgspec.Struct, array_like=True):
+    """What a rank tells the others of itself."""
+
+    top: int | None
+    """None: it is about the end of training."""
+    sample: int
+    """A checksum of some elements of all weights and of the optimizers' state."""
+    checksum: int | None
+    """Of all their elements, now and then."""
+    generators: int = 0
+    """A checksum of the global random generators."""
+    own: bytes = b""
+
+
+class Snapshot(NamedTuple):
+    """Shares no memory with the objects of the script."""
+
+    top: int
+    step: int
+    position: Any
+    parameters: dict[str, Tensor]
+    optimizers: bytes
+    """A pickle that refers to ``slots`` by their index."""
+    slots: list[Tensor]
+    large: dict[Hashable, Tensor]
+    """What this rank's note refers to."""
+    shared: dict[str, Any]
+
+
+class _Parts(NamedTuple):
+    modules: list[nn.Module]
+    parameters: dict[str, nn.Parameter]
+    buffers: dict[str, tuple[dict[str, Any], str]]
+    """Each with its module's table and its name there."""
+
+
+class Snapshots:
+    """Takes and restores the snapshots of one ``State``. Each overwrites the last but one.
+
+    Args:
+        wrappers: gives the process's DDP objects.
+    """
+
+    def __init__(self, state: State, wrappers: Callable[[], list[DistributedDataParallel]]) -> None:
+        self.state, self._wrappers = state, wrappers
+        self._optimizers = [_innermost(one) for one in state.optimizers]
+        self._memories = [Memory(), Memory()]
+        self._randomness = Randomness({})
+        self._changing: set[str] = set()
+        self._versions: dict[str, int] = {}
+        parts = self._parts()
+        frozen = [one for one in parts.parameters.values() if not one.requires_grad]
+        if sum(one.nbytes for one in frozen) <= MAX_COPIED_FROZEN_BYTES:
+            self._changing |= parts.parameters.keys()
+        kept: dict[str, object] = {f"parameter {name}": one for name, one in parts.parameters.items()}
+        kept |= {f"buffer {name}": table[key] for name, (table, key) in parts.buffers.items()}
+        kept |= {f"optimizer {at}": one for at, one in enumerate(self._optimizers)}
+        kept |= {f"wrapper {at}": one for at, one in enumerate(wrappers())}
+        wrapping = [one for one in state.optimizers if one not in self._optimizers]
+        kept |= {f"optimizer's wrapper {at}": one for at, one in enumerate(wrapping)}
+        models = [one.module if one in wrappers() else one for one in state.models]
+        roots = [*models, *state.watched]
+        named = {f"{type(one).__name__}#{at}": one for at, one in enumerate(roots)}
+        self._variables = Variables(named, kept, state.ignored)
+
+    @property
+    def size_bytes(self) -> int:
+        """Of all parameters."""
+        return sum(one.nbytes for one in self._parts().parameters.values())
+
+    def take(self, top: int, step: int, position: Any, *, thorough: bool) -> tuple[Snapshot, Note]:
+        """Raises ``DistroMLError``, or what the script's objects raise, where something cannot be copied."""
+        parts, memory = self._parts(), self._memories[top % 2]
+        parameters = self._changing_of(parts.parameters)
+        slots: list[Tensor] = []
+
+        def refer(thing: Any) -> Hashable | None:
+            if not isinstance(thing, Tensor):
+                return None
+            slots.append(thing)
+            return len(slots) - 1, pickling.form_of(thing)
+
+        optimizers = pickling.dumps([_state_of(one) for one in self._optimizers], refer)
+        copies = memory.copy([*parameters.values(), *slots])
+        large: dict[Hashable, Tensor] = {}
+        generators = pickling.dumps(self._randomness.state_dict())
+        own = self._own(parts, generators, large)
+        shared = {name: one.state_dict() for name, one in self.state.shared.items()}
+        weights, rest = dict(zip(parameters, copies, strict=False)), copies[len(parameters) :]
+        checksum = memory.checksum() if thorough else None
+        return (
+            Snapshot(top, step, position, weights, optimizers, rest, large, shared),
+            Note(top, memory.sample(), checksum, zlib.crc32(generators), own),
+        )
+
+    def last_note(self) -> Note:
+        """For the end of training: it covers all parameters."""
+        digest = blake3()
+        for one in self._parts().parameters.values():
+            digest.update(tensor_view(one) if one.numel() else b"")
+        return Note(None, 0, int.from_bytes(digest.digest(7)))
+
+    def frozen(self, snapshot: Snapshot) -> dict[str, Tensor] | None:
+        """The parameters that are not in ``snapshot``; None if one of them has changed since."""
+        found = {n: one for n, one in self._parts().parameters.items() if n not in snapshot.parameters}
+        for name, one in found.items():
+            if name in self._changing or self._versions.get(name) != torch_compat.version_of(one):
+                return None
+        return {name: one.detach() for name, one in found.items()}
+
+    def restore(self, snapshot: Snapshot, frozen: Mapping[str, Tensor], note: Note) -> None:
+        """Raises ``DistroMLError``, or what the script's objects raise, where it does not fit."""
+
+        def find_large(key: Any) -> Tensor:
+            if key not in snapshot.large:
+                raise DistroMLError(
+                    f"the lost rank had a tensor of shape {key[1]} that no other has, and only those of up to "
+                    f"{LARGE_BYTES >> 10} KiB are sent in each step"
+                )
+            return pickling.formed(snapshot.large[key], key[2])
+
+        parts = self._parts()
+        variables, data = msgspec.msgpack.decode(note.own, type=tuple[bytes, bytes])
+        generators, flags, buffers, own = pickling.loads(data, find_large)
+        self._restore_parameters(parts, {**frozen, **snapshot.parameters})
+        self._changing = set(snapshot.parameters)
+        self._versions = {name: torch_compat.version_of(parts.parameters[name]) for name in frozen}
+        for (thing, name), value in zip(self._flags(parts), flags, strict=True):
+            setattr(thing, name, bool(value))
+        _restore_buffers(parts, *buffers)
+        states = pickling.loads(
+            snapshot.optimizers, lambda key: pickling.formed(snapshot.slots[key[0]], key[1])
+        )
+        for optimizer, state in zip(self._optimizers, states, strict=True):
+            _restore_optimizer(optimizer, state)
+        self._variables.restore(variables, find_large)
+        for name, one in self.state.shared.items():
+            one.load_state_dict(pickling.loads(pickling.dumps(snapshot.shared[name])))
+        for name, one in self.state.own.items():
+            one.load_state_dict(own[name])
+        self._randomness.load_state_dict(pickling.loads(generators))
+
+    def _own(self, parts: _Parts, generators: bytes, large: dict[Hashable, Tensor]) -> bytes:
+        def refer(thing: Any) -> Hashable | None:
+            if not isinstance(thing, Tensor) or thing.nbytes <= LARGE_BYTES:
+                return None
+            pickling.check_storable(thing)
+            copy = thing.detach().to("cpu", copy=True, memory_format=torch.contiguous_format)
+            digest = blake3(tensor_view(copy)).digest()
+            key = digest, tuple(thing.shape), pickling.form_of(thing), str(thing.dtype)
+            large[key] = copy
+            return key
+
+        flags = bytes(bool(getattr(thing, name)) for thing, name in self._flags(parts))
+        own = {name: one.state_dict() for name, one in self.state.own.items()}
+        data = pickling.dumps((generators, flags, _buffers_of(parts), own), refer)
+        data = msgspec.msgpack.encode((self._variables.changed(refer), data))
+        if len(data) > MAX_OWN_BYTES:
+            raise DistroMLError(
+                f"a rank's own buffers and changing variables take more than {MAX_OWN_BYTES >> 20} MiB"
+            )
+        return data
+
+    def _flags(self, parts: _Parts) -> Iterator[tuple[object, str]]:
+        yield from ((one, "training") for one in parts.modules)
+        yield from ((one, "requires_grad") for one in parts.parameters.values())
+        for one in self._wrappers():
+            yield from ((one, "require_forward_param_sync"), (one, "require_backward_grad_sync"))
+
+    def _parts(self) -> _Parts:
+        """Anew each time, since a step may replace any of them; ``named_parameters`` would take five times as long."""
+        parts, seen = _Parts([], {}, {}), set()
+        unvisited = [(str(at), one) for at, one in enumerate(self.state.models)]
+        for path, module in unvisited:
+            if module is None or id(module) in seen:
+                continue
+            seen.add(id(module))
+            parts.modules.append(module)
+            for name, one in torch_compat.parameter_table(module).items():
+                if one is not None and id(one) not in seen:
+                    seen.add(id(one))
+                    parts.parameters[f"{path}.{name}"] = one
+            for name, one in (table := torch_compat.buffer_table(module)).items():
+                if one is not None:
+                    parts.buffers[f"{path}.{name}"] = table, name
+            for name, one in torch_compat.module_table(module).items():
+                unvisited.append((f"{path}.{name}", one))
+        groups = (group for one in self._optimizers for group in one.param_groups)
+        for at, one in enumerate(one for group in groups for one in group["params"]):
+            if id(one) not in seen:
+                parts.parameters[f"optimized {at}"] = one
+        return parts
+
+    def _changing_of(self, parameters: dict[str, nn.Parameter]) -> dict[str, nn.Parameter]:
+        for name in parameters.keys() - self._changing:
+            version = torch_compat.version_of(parameters[name])
+            if parameters[name].requires_grad or self._versions.setdefault(name, version) != version:
+                self._changing.add(name)
+        return {name: one for name, one in parameters.items() if name in self._changing}
+
+    def _restore_parameters(self, parts: _Parts, saved: Mapping[str, Tensor]) -> None:
+        if other := sorted(saved.keys() ^ parts.parameters.keys()):
+            raise DistroMLError(f"only one of the two processes has the parameter {other[0]}")
+        for name, one in parts.parameters.items():
+            if (one.shape, one.dtype) != (saved[name].shape, saved[name].dtype):
+                raise DistroMLError(f"the parameter {name} has changed its shape or dtype")
+            one.data.copy_(saved[name])
+            one.grad = None
+
+
+def _innermost(optimizer: Any) -> Optimizer:
+    while isinstance(inner := getattr(optimizer, "optimizer", None), Optimizer):
+        optimizer = inner
+    return optimizer  # type: ignore[no-any-return]
+
+
+def _state_of(optimizer: Optimizer) -> dict[str, Any]:
+    state = optimizer.state_dict()
+    return state | {"state": dict(sorted(state["state"].items()))} if "state" in state else state
+
+
+def _restore_optimizer(optimizer: Optimizer, saved: dict[str, Any]) -> None:
+    optimizer.load_state_dict(saved)
+    if type(optimizer).load_state_dict is Optimizer.load_state_dict:
+        # It has cast each tensor to its parameter's dtype, which rounds the float32 state of bfloat16 weights.
+        parameters = [one for group in optimizer.param_groups for one in group["params"]]
+        for index, slots in saved["state"].items():
+            if isinstance(index, int):
+                optimizer.state[parameters[index]] = slots
+
+
+def _buffers_of(parts: _Parts) -> tuple[dict[str, Any], bytes]:
+    """Small buffers as one row of bytes, which takes one wait for a device; the dict has their forms, and the large ones."""
+    described: dict[str, Any] = {}
+    small = []
+    for name, (table, key) in parts.buffers.items():
+        one = described[name] = table[key]
+        if 0 < one.nbytes <= LARGE_BYTES:
+            described[name] = one.dtype, tuple(one.shape), pickling.form_of(one)
+            small.append(flat_bytes(one.detach()))
+    if len({one.device for one in small}) > 1:
+        small = [one.cpu() for one in small]
+    return described, bytes(tensor_view(torch.cat(small))) if small else b""
+
+
+def _restore_buffers(parts: _Parts, described: dict[str, Any], data: bytes) -> None:
+    if other := sorted(described.keys() ^ parts.buffers.keys()):
+        raise DistroMLError(f"only one of the two processes has the buffer {other[0]}")
+    at = 0
+    for name, saved in described.items():
+        if not isinstance(saved, Tensor):
+            dtype, shape, form = saved
+            end = at + dtype.itemsize * torch.Size(shape).numel()
+            saved, at = pickling.tensor_from(bytearray(data[at:end]), dtype, shape, form), end  # noqa: PLW2901
+        table, key = parts.buffers[name]
+        if (table[key].shape, table[key].dtype) != (saved.shape, saved.dtype):
+            table[key] = saved
+        elif not torch.equal(table[key], saved):  # an expanded one cannot be written to
+            table[key].data.copy_(saved)
