@@ -26,8 +26,10 @@ from distroml.runtime.control.worker_side.link import PROGRESS_INTERVAL_S, end_p
 from distroml.runtime.script.elastic.options import within_job
 from distroml.runtime.script.relay_wire import (
     Channel,
+    Done,
     HandOver,
     Leaving,
+    Restarting,
     ToScript,
     Waiting,
     Welcome,
@@ -142,6 +144,16 @@ class Worker:
         self.report()
         self._left.set()
         self._channel.send(Leaving())
+
+    def restart(self, reason: str) -> None:
+        """Have the scripts of all ranks killed and started anew."""
+        self._left.set()
+        self._channel.send(Restarting(reason=reason))
+
+    def finish(self) -> None:
+        """All ranks have come to the end of the script, so that a death from now on is no failure."""
+        self._channel.send(Done())
+        self.leave()
 
     def _pulse(self) -> None:
         while not self._left.wait(PROGRESS_INTERVAL_S):

@@ -48,7 +48,7 @@ class Member:
         """Whether it replaces a lost rank, and has yet to come to a collective without a kept result."""
         self.has_recovered = False
         """Whether the run has outlived a generation, and with it torch's own groups."""
-        self.obstacle = ""
+        self._obstacle = ""
         """While it is set, a failure leads to a restart for this reason."""
         self._changed = threading.Condition()
         self._is_new = self._is_meeting = True
@@ -67,6 +67,18 @@ class Member:
         with self._changed:
             self._changed.wait_for(lambda: not self._is_meeting)
             yield self.holdings
+
+    @contextmanager
+    def unrecoverable(self, reason: str) -> Iterator[None]:
+        """A failure meanwhile leads to a restart, unless one was recovered from already."""
+        with self.steady():
+            before = self._obstacle
+            if not self.has_recovered:
+                self._obstacle = reason
+        try:
+            yield
+        finally:
+            self._obstacle = before
 
     def open_group(self) -> RankGroup:
         """Wait for a generation in which all ranks have caught up. Whoever needs one has done so.
@@ -112,7 +124,7 @@ class Member:
         """Have all ranks start anew."""
         with self._changed:
             if self.is_behind:  # the others wait for its word
-                self.obstacle = reason
+                self._obstacle = reason
                 self._changed.notify_all()
                 self._changed.wait_for(lambda: False)
         self._restart(reason)
@@ -136,21 +148,16 @@ class Member:
             if self._has_left:
                 return False
             self._is_open, self._is_meeting = False, True
-        if not self._is_new and (self.obstacle or not self.holdings.snapshots):
-            self._restart(self.obstacle or "a rank was lost before the first step")
+        if not self._is_new and (self._obstacle or not self.holdings.snapshots):
+            self._restart(self._obstacle or self.holdings.lack)
         return True
 
     def _next_group(self) -> RankGroup:
-        old, path = self.group, self._worker.handover_path
+        old = self.group
         waiting, left_at = Waiting(reason=old.broken or "", pinned=True), old.broken_at
         old.close()
         if (group := self._worker.next_group(waiting)) is None:
-            assert path is not None
-            say(f"distroml: rank {old.rank} hands its state to a new process: its place changes")
-            self.holdings.hand_over(path, old.world_size)
-            self._worker.leave()
-            time.sleep(ORDER_TIMEOUT_S)
-            end_process("its rank or the world size has changed")
+            self._restart("a rank's number or the world size has changed")
         self._marks = Marks(left_at=left_at)
         # A rank may wait for hours at its exit. Whether a job hangs is the coordinator's to say.
         group.patience_s, group.on_abort = SLOWEST_TIMEOUT_S, self._wake
@@ -158,10 +165,9 @@ class Member:
         return group
 
     def _meet(self, group: RankGroup) -> None:
-        self._take_over(group.world_size)
         group.open()
         met_at, everybody = host_time(), Transport(group, group.ranks, "meeting")
-        own = self.holdings.standing(is_new=self._is_new, obstacle=self.obstacle), self.step
+        own = self.holdings.standing(is_new=self._is_new, obstacle=self._obstacle), self.step
         told = everybody.gather(msgspec.msgpack.encode(own))
         rows = [msgspec.msgpack.decode(one, type=tuple[Standing, int]) for one in told]
         decided = plan([standing for standing, _ in rows])
@@ -179,24 +185,14 @@ class Member:
         with self._changed:
             self._is_new = self._is_meeting = False
             self._changed.notify_all()
-            self._changed.wait_for(lambda: not self.is_behind or self.obstacle or group.broken)
-        if decided is not None and (obstacle := max(everybody.gather(self.obstacle.encode()))):
+            self._changed.wait_for(lambda: not self.is_behind or self._obstacle or group.broken)
+        if decided is not None and (obstacle := max(everybody.gather(self._obstacle.encode()))):
             self._restart_together(everybody, obstacle.decode())
         if self._marks.restored_at is None:
             self.restored(self.step)
         with self._changed:
             self._is_open = True
             self._changed.notify_all()
-
-    def _take_over(self, world_size: int) -> None:
-        path = self._worker.handover_path
-        if self._is_new and path is not None and path.exists():
-            try:
-                self.holdings.take_over(path, world_size)
-            except DistroMLError as error:
-                say(f"distroml: {error}")
-            path.unlink()  # or it would be taken for the newest state after a later failure
-            self.step = max((one.step for one in self.holdings.snapshots.values()), default=0)
 
     def _restart_together(self, everybody: Transport, reason: str) -> NoReturn:
         with suppress(CollectiveBroken):

@@ -1,9 +1,8 @@
-"""What a rank keeps for a recovery, and how that gets to other ranks or to the next process of its worker."""
+"""What a rank keeps for a recovery, and how that gets to other ranks."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable
-from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -21,8 +20,7 @@ from distroml.runtime.training.state.train_state import StateBlob
 
 WORLD = "world"
 """The name of the default group, whose collectives carry the notes."""
-_PICKLE = "in place 1"
-"""With the version of what is in it."""
+_PICKLE = "pickle"
 
 
 class Holdings:
@@ -33,6 +31,8 @@ class Holdings:
         self.snapshots: dict[int, Snapshot] = {}
         self.top = OPENING
         """The last that the script has passed, or the one at which it is to resume."""
+        self.lack = "a rank was lost before the first step"
+        """Why it has no snapshot, while that is so."""
         self.frozen: Callable[[Snapshot], dict[str, Tensor] | None] = lambda snapshot: None
         """The parameters that a snapshot lacks; None if they are not to be had."""
 
@@ -82,30 +82,13 @@ class Holdings:
         for source, targets, sections in plan.deliveries:
             own = {one: self.journal.sections.get(one) for one in sections}
             arrived.update(deliver(source, targets, own.copy) or {})
-        targets = [rank for rank in plan.newcomers if rank != plan.source]
-        state = deliver(plan.source, targets, lambda: self._state_at(plan.top))
+        state = deliver(plan.source, plan.newcomers, lambda: self._state_at(plan.top))
         self.journal.merge(arrived)
         if group.rank in plan.newcomers:
-            snapshot, frozen = state or self._state_at(plan.top)
+            snapshot, frozen = state
             self.snapshots, self.frozen = {plan.top: snapshot}, lambda snapshot: frozen
             self.top = plan.top
             self.journal.drop_before(plan.top)
-
-    def hand_over(self, path: Path, world_size: int) -> None:
-        """Raises ``DistroMLError`` where the file cannot be written."""
-        usable = {t: one for t, one in self.snapshots.items() if self.frozen(one) is not None}
-        if usable:
-            frozen, journal = self.frozen(usable[min(usable)]), self.journal
-            contents = usable, frozen, journal.sections, journal.kept_from
-            parcels.write(_packed(contents, world_size), path)
-
-    def take_over(self, path: Path, world_size: int) -> None:
-        """Undo ``hand_over``, unless the number of ranks has changed. Raises ``DistroMLError`` where the file is damaged."""
-        parcel = parcels.read(path)
-        if parcel.world_size == world_size and _PICKLE in parcel.own:
-            self.snapshots, frozen, sections, self.journal.kept_from = _unpacked(parcel)
-            self.frozen = lambda snapshot: frozen
-            self.journal.merge(sections)
 
     def _state_at(self, top: int) -> tuple[Snapshot, dict[str, Tensor] | None]:
         return self.snapshots[top], self.frozen(self.snapshots[top])
@@ -116,7 +99,7 @@ def decode_notes(data: bytes) -> list[Note]:
 
 
 def _packed(contents: object, world_size: int) -> parcels.Snapshot:
-    """In the form that ``distroml.elastic`` sends and writes."""
+    """In the form that ``distroml.elastic`` sends."""
     tensors: dict[str, Tensor] = {}
 
     def refer(thing: object) -> Hashable | None:

@@ -55,7 +55,7 @@ def plan(standings: Sequence[Standing]) -> Resume | Restart | None:
     """None: all are new, and start at the top of the script."""
     if obstacle := max(one.obstacle for one in standings):
         return Restart(obstacle)
-    if all(one.is_new and not one.snapshots for one in standings):
+    if all(one.is_new for one in standings):
         return None
     floor = max(one.kept_from for one in standings)
     noted = {top for one in standings for top in one.noted}

@@ -7,7 +7,7 @@ to all others: a ``Note``. A new process needs any rank's snapshot and the note 
 from __future__ import annotations
 
 import zlib
-from collections.abc import Callable, Collection, Hashable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple, Protocol
 
@@ -22,14 +22,13 @@ from distroml.errors import DistroMLError
 from distroml.runtime.script.elastic.snapshots.randomness import Randomness
 from distroml.runtime.script.in_place.state import pickling
 from distroml.runtime.script.in_place.state.memory import Memory
-from distroml.runtime.script.in_place.state.variables import Variables
 from distroml.runtime.training import torch_compat
 from distroml.runtime.training.state.values.tensor_bytes import flat_bytes, tensor_view
 
-MAX_OWN_BYTES = 2**20
+MAX_OWN_BYTES = 16 * 2**20
 """What a rank sends all others in each step."""
-LARGE_BYTES = 64 * 1024
-"""Of a larger buffer or variable only the digest is sent: a new process takes another rank's, if that is the same."""
+LARGE_BUFFER_BYTES, LARGE_TENSOR_BYTES = 64 * 1024, 2**20
+"""Of a larger buffer, or other tensor of a rank's own, only the digest is sent: a new process takes another rank's equal one."""
 MAX_COPIED_FROZEN_BYTES = 2**20
 """Frozen parameters up to this size in all are copied in each step. Beyond it only those are that were seen to change."""
 
@@ -58,10 +57,6 @@ class State:
     """Each rank's own, pickled and sent in each step; restored in this order, after all else."""
     shared: Mapping[str, Stateful | Accessors] = field(default_factory=dict)
     """A new process gets those of another rank. ``state_dict`` must return what later steps do not change."""
-    watched: Sequence[object] = ()
-    """Objects whose attributes are carried once they change, as the variables of the user's code are."""
-    ignored: Collection[str] = frozenset()
-    """Names of attributes and variables that are not."""
 
 
 class Note(msgspec.Struct, array_like=True):
@@ -118,16 +113,6 @@ class Snapshots:
         frozen = [one for one in parts.parameters.values() if not one.requires_grad]
         if sum(one.nbytes for one in frozen) <= MAX_COPIED_FROZEN_BYTES:
             self._changing |= parts.parameters.keys()
-        kept: dict[str, object] = {f"parameter {name}": one for name, one in parts.parameters.items()}
-        kept |= {f"buffer {name}": table[key] for name, (table, key) in parts.buffers.items()}
-        kept |= {f"optimizer {at}": one for at, one in enumerate(self._optimizers)}
-        kept |= {f"wrapper {at}": one for at, one in enumerate(wrappers())}
-        wrapping = [one for one in state.optimizers if one not in self._optimizers]
-        kept |= {f"optimizer's wrapper {at}": one for at, one in enumerate(wrapping)}
-        models = [one.module if one in wrappers() else one for one in state.models]
-        roots = [*models, *state.watched]
-        named = {f"{type(one).__name__}#{at}": one for at, one in enumerate(roots)}
-        self._variables = Variables(named, kept, state.ignored)
 
     @property
     def size_bytes(self) -> int:
@@ -180,14 +165,13 @@ class Snapshots:
         def find_large(key: Any) -> Tensor:
             if key not in snapshot.large:
                 raise DistroMLError(
-                    f"the lost rank had a tensor of shape {key[1]} that no other has, and only those of up to "
-                    f"{LARGE_BYTES >> 10} KiB are sent in each step"
+                    f"the lost rank had a tensor of shape {key[1]} that no other rank has, and that is too large to be "
+                    "sent in each step"
                 )
             return pickling.formed(snapshot.large[key], key[2])
 
         parts = self._parts()
-        variables, data = msgspec.msgpack.decode(note.own, type=tuple[bytes, bytes])
-        generators, flags, buffers, own = pickling.loads(data, find_large)
+        generators, flags, buffers, own = pickling.loads(note.own, find_large)
         self._restore_parameters(parts, {**frozen, **snapshot.parameters})
         self._changing = set(snapshot.parameters)
         self._versions = {name: torch_compat.version_of(parts.parameters[name]) for name in frozen}
@@ -199,7 +183,6 @@ class Snapshots:
         )
         for optimizer, state in zip(self._optimizers, states, strict=True):
             _restore_optimizer(optimizer, state)
-        self._variables.restore(variables, find_large)
         for name, one in self.state.shared.items():
             one.load_state_dict(pickling.loads(pickling.dumps(snapshot.shared[name])))
         for name, one in self.state.own.items():
@@ -207,10 +190,15 @@ class Snapshots:
         self._randomness.load_state_dict(pickling.loads(generators))
 
     def _own(self, parts: _Parts, generators: bytes, large: dict[Hashable, Tensor]) -> bytes:
+        buffers = _buffers_of(parts)
+        large_buffers = {id(one) for one in buffers[0].values()}
+
         def refer(thing: Any) -> Hashable | None:
-            if not isinstance(thing, Tensor) or thing.nbytes <= LARGE_BYTES:
+            if not isinstance(thing, Tensor):
                 return None
             pickling.check_storable(thing)
+            if thing.nbytes <= (0 if id(thing) in large_buffers else LARGE_TENSOR_BYTES):
+                return None
             copy = thing.detach().to("cpu", copy=True, memory_format=torch.contiguous_format)
             digest = blake3(tensor_view(copy)).digest()
             key = digest, tuple(thing.shape), pickling.form_of(thing), str(thing.dtype)
@@ -219,8 +207,7 @@ class Snapshots:
 
         flags = bytes(bool(getattr(thing, name)) for thing, name in self._flags(parts))
         own = {name: one.state_dict() for name, one in self.state.own.items()}
-        data = pickling.dumps((generators, flags, _buffers_of(parts), own), refer)
-        data = msgspec.msgpack.encode((self._variables.changed(refer), data))
+        data = pickling.dumps((generators, flags, buffers, own), refer)
         if len(data) > MAX_OWN_BYTES:
             raise DistroMLError(
                 f"a rank's own buffers and changing variables take more than {MAX_OWN_BYTES >> 20} MiB"
@@ -301,7 +288,7 @@ def _buffers_of(parts: _Parts) -> tuple[dict[str, Any], bytes]:
     small = []
     for name, (table, key) in parts.buffers.items():
         one = described[name] = table[key]
-        if 0 < one.nbytes <= LARGE_BYTES:
+        if 0 < one.nbytes <= LARGE_BUFFER_BYTES:
             described[name] = one.dtype, tuple(one.shape), pickling.form_of(one)
             small.append(flat_bytes(one.detach()))
     if len({one.device for one in small}) > 1:

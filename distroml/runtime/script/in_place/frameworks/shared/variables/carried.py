@@ -18,8 +18,7 @@ from torch.utils.data import DataLoader
 
 from distroml.errors import DistroMLError
 from distroml.runtime.script.elastic.snapshots.randomness import Randomness
-from distroml.runtime.script.elastic.snapshots.randomness import _set_state as set_state
-from distroml.runtime.script.elastic.snapshots.randomness import _state_of as state_of
+from distroml.runtime.script.elastic.snapshots.randomness import set_state, state_of
 from distroml.runtime.script.in_place.frameworks.shared.variables.reachable import (
     Ignores,
     Path,

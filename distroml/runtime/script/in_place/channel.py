@@ -1,0 +1,236 @@
+"""The collectives of one group, in the order in which the script makes them, through all generations."""
+
+from __future__ import annotations
+
+import os
+import queue
+import sys
+import threading
+import traceback
+from collections import deque
+from collections.abc import Callable, Sequence
+from contextlib import nullcontext, suppress
+from typing import Any, NamedTuple
+
+import torch
+import torch.distributed as c10d
+from torch import Tensor
+from torch.futures import Future
+
+from distroml.runtime.script.in_place.collectives.journal import OPENING, Entry, Section
+from distroml.runtime.script.in_place.collectives.operation import Kind, Operation
+from distroml.runtime.script.in_place.collectives.transport import Transport
+from distroml.runtime.script.in_place.loop import Loop
+from distroml.runtime.script.in_place.recovery.holdings import WORLD
+from distroml.runtime.training.communication.rendezvous import CollectiveBroken
+from distroml.runtime.training.state.seeding import accelerator_in_use
+from distroml.runtime.training.state.values.tensor_bytes import flat_bytes
+
+MAX_QUEUED = 1024
+"""Asynchronous collectives under way; one more waits for them."""
+MAX_KEPT_WEIGHTS_BYTES = 32 * 2**20
+"""Of the first weights that DDP sends. With more, a new process keeps its own until it gets the snapshot."""
+
+
+class _Call(NamedTuple):
+    operation: Operation
+    deliver: Callable[[Tensor], object]
+    plain: Callable[[], Any]
+    section: Section
+    number: int
+    is_first_weights: bool
+    stream: torch.Stream | None
+    future: Future[Any]
+
+
+class _Work(c10d.Work):
+    """Whoever waits carries out what is queued, which saves two changes of thread."""
+
+    def __init__(self, future: Future[Any], drain: Callable[[Future[Any]], None]) -> None:
+        super().__init__()
+        self._future, self._drain = future, drain
+
+    def wait(self, timeout: object = None) -> bool:
+        self._drain(self._future)
+        self._future.wait()
+        return True
+
+    def get_future(self) -> Future[Any]:
+        return self._future
+
+    def is_completed(self) -> bool:
+        return self._future.done()
+
+    def result(self) -> Any:
+        return self._future.value()
+
+
+class Channel:
+    """Asynchronous collectives are carried out by a thread, one after the other, so that they overlap with computing.
+
+    Args:
+        name: the same in each process.
+        members: the ranks of the group.
+    """
+
+    def __init__(self, loop: Loop, name: str, members: Sequence[int]) -> None:
+        self._loop, self._member, self.name, self.members = loop, loop.member, name, members
+        self.rank = members.index(loop.member.group.rank)
+        self.has_fallen_back = False
+        """Whether all of its ranks know, by one and the same collective, that one has given up recovery in place."""
+        self._calls: deque[_Call] = deque()
+        self._issuing, self._running = threading.Lock(), threading.RLock()
+        self._wakes: queue.SimpleQueue[None] | None = None
+        self._transport: Transport | None = None
+        self._top, self._count = OPENING, 0
+        """Its collectives since that top."""
+
+    @property
+    def is_plain(self) -> bool:
+        """Whether the next collective goes to torch's own group."""
+        return self.has_fallen_back and not self._member.has_recovered and not self._calls
+
+    def submit(
+        self,
+        operation: Operation,
+        deliver: Callable[[Tensor], object],
+        plain: Callable[[], Any],
+        *,
+        waits: bool,
+    ) -> c10d.Work:
+        """Start a collective; ``plain`` starts it in torch's own group, should it come to that.
+
+        Args:
+            deliver: gets the result, and returns the value of the work's future.
+        """
+        loop, future = self._loop, Future[Any]()
+        loop.check_thread()
+        stream = torch.accelerator.current_stream() if accelerator_in_use() else None
+        with self._issuing:
+            if self._top != loop.top:
+                self._top, self._count = loop.top, 0
+            if self.name == WORLD:
+                operation.notes = loop.take_notes()
+            place = (self.name, self._top), self._count, loop.sends_first_weights
+            self._calls.append(_Call(operation, deliver, plain, *place, stream, future))
+            self._count += not loop.is_joining
+        if waits or loop.is_joining or len(self._calls) > MAX_QUEUED:
+            self.drain(future)
+        else:
+            self._wake()
+        return _Work(future, self.drain)
+
+    def drain(self, until: Future[Any] | None = None) -> None:
+        """Carry out what is queued, or as much of it as ``until`` needs."""
+        while self._calls and not (until is not None and until.done()):
+            with self._running:
+                if self._calls and not (until is not None and until.done()):
+                    self._run(self._calls[0])
+        if until is None:
+            with self._running:  # the last one's result may be on its way
+                pass
+
+    def leave_together(self) -> None:
+        """After the last collective: a rank that ended at once could cut off another's part in that."""
+        if self._transport is not None:
+            with suppress(CollectiveBroken):
+                self._transport.gather(b"")
+
+    def _wake(self) -> None:
+        if self._wakes is None:
+            self._wakes = queue.SimpleQueue()
+            threading.Thread(target=self._serve, name="in-place-channel", daemon=True).start()
+        self._wakes.put(None)
+
+    def _serve(self) -> None:
+        assert self._wakes is not None
+        while True:
+            self._wakes.get()
+            try:
+                self.drain()
+            except Exception:
+                # DDP's reducer would take a failed future for a result.
+                traceback.print_exc()
+                sys.stderr.flush()
+                os._exit(1)
+
+    def _run(self, call: _Call) -> None:
+        try:
+            if self.has_fallen_back and not self._member.has_recovered:
+                value = _value_of(call.plain())
+            else:
+                result = self._result(call)
+                with call.stream or nullcontext():
+                    value = call.deliver(result)
+        finally:
+            self._calls.popleft()
+        call.future.set_result(value)
+
+    def _result(self, call: _Call) -> Tensor:
+        operation, loop = call.operation, self._loop
+        if len(self.members) == 1:
+            return self._alone(operation).clone()
+        if loop.is_joining:
+            entry = self._of_opening(operation)
+        else:
+            entry = self._complete(call)
+            loop.check(operation, entry, self.rank)
+        return self._alone(operation) if entry is None or entry.result is None else entry.result
+
+    def _alone(self, operation: Operation) -> Tensor:
+        """As if all ranks had sent what this one does."""
+        return operation.combine([flat_bytes(operation.sent)] * len(self.members))
+
+    def _of_opening(self, operation: Operation) -> Entry | None:
+        """A new process finds caches filled and checkpoints absent, so it may leave collectives out, and add barriers."""
+        if self._loop.is_steered:
+            return None
+        with self._member.steady() as holdings:
+            entries = holdings.journal.sections.get((self.name, OPENING), [])
+        for number in range(self._count, len(entries)):
+            if entries[number].signature == operation.signature:
+                self._count = number + 1
+                return entries[number]
+            if operation.kind is Kind.BARRIER:
+                break
+        if operation.kind is not Kind.BARRIER:
+            self._member.restart(
+                f"the new process makes {operation.signature} before its first step, which the lost one did not"
+            )
+        return None
+
+    def _complete(self, call: _Call) -> Entry:
+        member, operation = self._member, call.operation
+        while True:
+            with member.steady() as holdings:
+                journal = holdings.journal
+                if entry := journal.find(call.section, call.number):
+                    return entry
+            group = member.open_group()
+            with member.steady():
+                if journal.find(call.section, call.number):  # another rank had completed it
+                    continue
+                is_gradients = operation.kind is Kind.GRADIENTS
+                memory = journal.spare_memory(operation.sent.nbytes) if is_gradients else None
+            if self._transport is None or self._transport.group is not group:
+                self._transport = Transport(group, self.members, self.name, may_share=self.name == WORLD)
+            try:
+                entry, reason = self._transport.exchange(operation, self._loop.reason, memory)
+            except CollectiveBroken:
+                continue
+            with member.steady():
+                if member.group is not group:  # the next generation was not told of it
+                    continue
+                is_bulky = call.is_first_weights and entry.size_bytes > MAX_KEPT_WEIGHTS_BYTES
+                journal.add(call.section, entry._replace(result=None) if is_bulky else entry)
+            if reason:
+                self.has_fallen_back = True
+                self._loop.fall_back(reason)
+            return entry
+
+
+def _value_of(work: c10d.Work | None) -> object:
+    if work is None:
+        return None
+    work.wait()
+    return work.get_future().value()

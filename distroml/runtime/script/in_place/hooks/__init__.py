@@ -1,0 +1,1 @@
+"""Where recovery in place meets torch: its process groups and DDP."""

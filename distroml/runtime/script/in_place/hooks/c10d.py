@@ -1,0 +1,131 @@
+"""Has ``torch.distributed`` make our groups, under the name of the backend that the script asks for."""
+
+from __future__ import annotations
+
+import inspect
+import multiprocessing
+import os
+from collections.abc import Callable
+from typing import Any
+
+import torch
+import torch.distributed as c10d
+from torch.distributed import distributed_c10d
+
+from distroml.runtime.script.elastic.launchers import place_in_environment
+from distroml.runtime.script.in_place.hooks.group import WaitingGroup
+from distroml.runtime.script.in_place.session import session
+from distroml.runtime.script.inside.imports import wrap
+from distroml.runtime.script.relay_wire import ADDRESS_VARIABLE
+from distroml.runtime.training import torch_compat
+from distroml.runtime.training.communication.device import vendor
+
+
+def install() -> None:
+    wrap(distributed_c10d, torch_compat.NEW_GROUP, _new_group)
+    for name, around in (
+        ("init_process_group", _init_process_group),
+        ("broadcast_object_list", _broadcast_object_list),
+    ):
+        wrap(distributed_c10d, name, around)
+        setattr(c10d, name, getattr(distributed_c10d, name))
+
+
+def _given(function: Callable[..., Any], *arguments: Any, **named: Any) -> dict[str, Any]:
+    bound = inspect.signature(function).bind(*arguments, **named)
+    bound.apply_defaults()
+    return bound.arguments
+
+
+def _init_process_group(init: Callable[..., None], /, *arguments: Any, **named: Any) -> None:
+    given = _given(init, *arguments, **named)
+    if session.member is None and not session.reason:
+        address = os.environ.get(ADDRESS_VARIABLE, "")  # a standby process waits here
+        if reason := _why_not(address, given):
+            session.fall_back(reason)
+        else:
+            if accelerator := torch.accelerator.current_accelerator():
+                vendor(accelerator).configure(os.environ)  # or NCCL's watchdog ends survivors
+            session.connect(address)
+    if session.member is None:
+        init(*arguments, **named)
+        return
+    with session.making_groups() as has_plain:
+        if not has_plain:  # the others do not come to a rendezvous
+            rank, world_size = place_in_environment()
+            given |= {"init_method": None, "store": c10d.HashStore()}
+            given |= {"rank": rank, "world_size": world_size}
+        init(**given)
+
+
+def _why_not(address: str, given: dict[str, Any]) -> str:
+    rank, world_size = place_in_environment()
+    if not address:
+        return "no worker has started it"
+    has_launcher = os.environ.get("TORCHELASTIC_RUN_ID") != os.environ.get("DISTROML_JOB_ID")
+    is_elsewhere = given["rank"] not in (-1, rank) or given["world_size"] not in (-1, world_size)
+    if has_launcher or is_elsewhere or multiprocessing.parent_process() is not None:
+        return "it starts or numbers its ranks by itself"
+    if world_size == 1:
+        return "it has only one rank, so none would survive"
+    if str(given["backend"]).lower() in ("mpi", "fake"):
+        return f"the backend {given['backend']} is not covered"
+    return ""
+
+
+def _new_group(
+    make: Callable[..., Any],
+    size: int,
+    rank: int,
+    members: list[int],
+    backend: str,
+    store: c10d.Store,
+    name: Any,
+    *more: Any,
+    **named: Any,
+) -> Any:
+    member = session.member
+    if member is None:
+        return make(size, rank, members, backend, store, name, *more, **named)
+    plain, tag = None, named.get("pg_tag")
+    with session.making_groups() as has_plain:
+        if has_plain:
+            plain, store = make(size, rank, members, backend, store, name, *more, **named)
+            if isinstance(plain, WaitingGroup) or plain == c10d.GroupMember.NON_GROUP_MEMBER:
+                return plain, store
+            _unregister(plain)
+        elif members and member.group.rank not in members:
+            return c10d.GroupMember.NON_GROUP_MEMBER, None
+        else:
+            store = c10d.PrefixStore(f"{name}/", store)
+    description = named.get("group_desc") or "undefined"
+    group = WaitingGroup(session.channel(members), plain, backend, name, description)
+    if named.get("device_id") is not None:
+        group.bound_device_id = named["device_id"]
+    config = str(distributed_c10d.BackendConfig(c10d.Backend(backend)))
+    tagged = {"pg_tag": f"user:{tag}"} if tag else {"add_to_default_tag": True}
+    torch_compat.register_group(group, backend, store, name, config, **tagged)
+    return group, store
+
+
+def _unregister(group: c10d.ProcessGroup) -> None:
+    """Ours takes its place; ``destroy_process_group`` would also shut it down."""
+    known = torch_compat.known_groups
+    torch_compat.unregister_group(known.pg_names.pop(group))
+    for table in (known.pg_map, known.pg_backend_config, known.pg_to_tag):
+        del table[group]
+    for groups in known.tags_to_pg.values():
+        groups[:] = [one for one in groups if one is not group]
+
+
+def _broadcast_object_list(broadcast: Callable[..., None], /, *arguments: Any, **named: Any) -> None:
+    """As one collective, so that a new process which was the source gets what the lost one had sent."""
+    given = _given(broadcast, *arguments, **named)
+    group = given["group"] or c10d.group.WORLD
+    source, root = given["src"], given["group_src"]
+    if not isinstance(group, WaitingGroup) or (source is not None and root is not None):
+        broadcast(*arguments, **named)
+        return
+    if root is None:
+        root = c10d.get_group_rank(group, source or 0)
+    group.broadcast_objects(given["object_list"], root, lambda: broadcast(*arguments, **named))

@@ -1,0 +1,87 @@
+"""DDP as it is, but with buckets that never change.
+
+Its reducer regroups them after the first step, so that of a new process would not make the collectives of the survivors'. Here
+that happens at once, for gradients that come in the reverse order of their parameters, as they mostly do.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from torch.distributed.algorithms.join import Join
+from torch.nn.parallel import DistributedDataParallel
+
+from distroml.runtime.script.in_place.hooks.group import GradientGroup, WaitingGroup
+from distroml.runtime.script.in_place.session import session
+from distroml.runtime.script.inside.imports import wrap
+from distroml.runtime.training import torch_compat
+
+
+def install() -> None:
+    wrap(DistributedDataParallel, "__init__", _construct)
+    wrap(DistributedDataParallel, torch_compat.MAKE_REDUCER, _make_reducer)
+    wrap(DistributedDataParallel, "no_sync", _no_sync)
+    for name, what in (
+        ("register_comm_hook", "a communication hook"),
+        (torch_compat.BUILTIN_HOOK, "a communication hook"),
+        (torch_compat.STATIC_GRAPH, "static_graph"),
+    ):
+        wrap(DistributedDataParallel, name, _refusing(what))
+    wrap(Join, "__enter__", _join)
+
+
+def _construct(construct: Callable[..., None], /, *arguments: Any, **named: Any) -> None:
+    with session.sending_first_weights():
+        construct(*arguments, **named)
+
+
+def _make_reducer(
+    make: Callable[..., None],
+    wrapper: DistributedDataParallel,
+    parameters: list[Any],
+    is_sparse: list[bool],
+    names: dict[int, str],
+    static_graph: bool,
+) -> None:
+    group = wrapper.process_group
+    if isinstance(group, WaitingGroup) and any(is_sparse):
+        _give_up(group, "sparse gradients")
+    if not isinstance(group, WaitingGroup) or group.channel.is_plain or static_graph:
+        make(wrapper, parameters, is_sparse, names, static_graph)
+        return
+    if not wrapper.find_unused_parameters:  # else the first buckets stay, and have that order
+        names = {len(parameters) - 1 - at: name for at, name in names.items()}
+        parameters, is_sparse = parameters[::-1], is_sparse[::-1]
+    wrapper.process_group = GradientGroup(group.channel, group.plain, *group.names)
+    session.wrappers[wrapper] = wrapper.process_group  # torch keeps only the part that is in C++
+    try:
+        make(wrapper, parameters, is_sparse, names, static_graph)
+    finally:
+        wrapper.process_group = group
+    torch_compat.assume_order(wrapper.reducer)
+    torch_compat.rebuild_buckets(wrapper.reducer)
+
+
+def _no_sync(no_sync: Callable[..., Any], wrapper: DistributedDataParallel) -> Any:
+    session.is_between_steps = False
+    return no_sync(wrapper)
+
+
+def _refusing(what: str) -> Callable[..., Any]:
+    def around(call: Callable[..., Any], wrapper: Any, /, *arguments: Any, **named: Any) -> Any:
+        if isinstance(wrapper.process_group, WaitingGroup):
+            _give_up(wrapper.process_group, what)
+        return call(wrapper, *arguments, **named)
+
+    return around
+
+
+def _join(enter: Callable[..., Any], join: Join) -> Any:
+    session.fall_back("ranks with uneven inputs (Join) are not covered")
+    return enter(join)
+
+
+def _give_up(group: WaitingGroup, what: str) -> None:
+    session.needs_plain(f"DDP with {what} is not covered")
+    group.barrier().wait()  # it tells all ranks, so that the next collective is torch's own

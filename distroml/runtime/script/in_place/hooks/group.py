@@ -1,0 +1,224 @@
+"""The process group that a script gets. What is covered goes to its channel, and all else to the group that torch has made."""
+
+from __future__ import annotations
+
+import pickle
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import torch
+import torch.distributed as c10d
+from torch import Tensor
+
+from distroml.runtime.script.in_place.channel import Channel
+from distroml.runtime.script.in_place.collectives.operation import (
+    REDUCTIONS,
+    Kind,
+    Operation,
+    tensor_of,
+)
+from distroml.runtime.script.in_place.session import session
+from distroml.runtime.training import torch_compat
+from distroml.runtime.training.state.values.tensor_bytes import tensor_view, why_not_storable
+
+_MESSAGES = ("send", "recv", "recv_anysource")
+_UNCOVERED = (
+    *_MESSAGES,
+    *torch_compat.FORMER_COLLECTIVES,
+    "all_gather_single_coalesced",
+    "all_to_all_single",
+    "allgather_coalesced",
+    "allgather_into_tensor_coalesced",
+    "allreduce_coalesced",
+    "alltoall",
+    "alltoall_base",
+    "reduce_scatter",
+    "reduce_scatter_single",
+    "reduce_scatter_single_coalesced",
+    "reduce_scatter_tensor_coalesced",
+    "scatter",
+)
+
+_Prepared = tuple[Operation, Callable[[Tensor], object]] | None
+"""A collective, and what puts its result where the script wants it. None: it is not covered in this form."""
+
+
+def _covered(prepare: Callable[..., _Prepared]) -> Callable[..., Any]:
+    name = prepare.__name__
+
+    def collective(self: WaitingGroup, *arguments: Any, **named: Any) -> Any:
+        def plain() -> Any:
+            return getattr(self.plain, name)(*arguments, **named)
+
+        if self.channel.is_plain:
+            return plain()
+        try:
+            prepared = prepare(self, *arguments, **named)
+        except (AttributeError, TypeError, ValueError):  # another overload, or torch's to refuse
+            prepared = None
+        if prepared is None:
+            return self.uncovered(name, f"this form of {name}", *arguments, **named)
+        options = named.get("opts", arguments[-1] if arguments else None)
+        return self.channel.submit(*prepared, plain, waits=not getattr(options, "asyncOp", True))
+
+    return collective
+
+
+class WaitingGroup(c10d.ProcessGroup):
+    """Its collectives outlast the loss of a rank. The names of its methods are torch's.
+
+    Args:
+        plain: None in a process that has joined survivors.
+    """
+
+    def __init__(
+        self,
+        channel: Channel,
+        plain: c10d.ProcessGroup | None,
+        backend: str,
+        name: str,
+        description: str,
+    ) -> None:
+        super().__init__(channel.rank, len(channel.members))
+        self.channel, self.plain = channel, plain
+        self.names = str(backend), name, description
+        if plain is not None:
+            for device in torch_compat.devices_of(plain):
+                kind = c10d.Backend.backend_type_map.get(backend, self.BackendType.CUSTOM)
+                torch_compat.set_backend(self, device, kind, torch_compat.backend_of(plain, device))
+
+    def getBackendName(self) -> str:  # noqa: N802
+        return self.names[0]
+
+    @property
+    def group_name(self) -> Any:
+        return self.names[1]
+
+    @property
+    def group_desc(self) -> str:
+        return self.names[2]
+
+    def shutdown(self) -> None:
+        self.channel.drain()
+        if self.plain is not None and not session.has_recovered:
+            self.plain.shutdown()
+
+    def uncovered(self, name: str, what: str, *arguments: Any, **named: Any) -> Any:
+        """Leave a call to torch's own group."""
+        session.needs_plain(f"it uses {what} of torch.distributed, which is not covered")
+        if name not in _MESSAGES:
+            self.channel.drain()
+        return getattr(self.plain, name)(*arguments, **named)
+
+    def broadcast_objects(self, objects: list[Any], root: int, plain: Callable[[], None]) -> None:
+        self.channel.drain()
+        if self.channel.is_plain:
+            plain()
+            return
+        own = pickle.dumps(list(objects)) if self.rank() == root else b""
+
+        def deliver(result: Tensor) -> None:
+            if (data := bytes(tensor_view(result))) and data != own:
+                for at, one in enumerate(pickle.loads(data)):
+                    objects[at] = one
+
+        self.channel.submit(Operation(Kind.OBJECTS, tensor_of(own), root), deliver, plain, waits=True)
+
+    def monitored_barrier(self, timeout: Any = None, wait_all_ranks: bool = False) -> None:
+        """A missing rank is the coordinator's to notice."""
+        self.barrier().wait()
+
+    @_covered
+    def barrier(self, opts: Any = None) -> _Prepared:
+        return Operation(Kind.BARRIER), lambda result: []
+
+    @_covered
+    def broadcast(self, tensors: list[Tensor], opts: Any) -> _Prepared:
+        operation = Operation(Kind.BROADCAST, _sent(tensors), opts.rootRank)
+        is_source = opts.rootRank == self.rank() and not session.is_behind
+        return operation, lambda result: tensors if is_source else _fill(tensors, result)
+
+    @_covered
+    def allreduce(self, tensors: list[Tensor], opts: Any = None) -> _Prepared:
+        return self._reduction(tensors, opts or c10d.AllreduceOptions(), takes=True)
+
+    @_covered
+    def reduce(self, tensors: list[Tensor], opts: Any) -> _Prepared:
+        return self._reduction(tensors, opts, takes=opts.rootRank == self.rank())
+
+    @_covered
+    def allgather(self, outputs: list[list[Tensor]], tensors: list[Tensor], opts: Any = None) -> _Prepared:
+        (rows,) = outputs
+        return self._gathering(rows, tensors, parts=self.size())
+
+    @_covered
+    def all_gather_single(self, output: Tensor, tensor: Tensor, opts: Any = None) -> _Prepared:
+        return self._gathering([output], [tensor], parts=1)
+
+    @_covered
+    def gather(self, outputs: list[list[Tensor]], tensors: list[Tensor], opts: Any) -> _Prepared:
+        if opts.rootRank != self.rank():
+            return Operation(Kind.GATHER, _sent(tensors)), lambda result: []
+        return self._gathering(outputs[0], tensors, parts=self.size())
+
+    def _gathering(self, outputs: list[Tensor], tensors: list[Tensor], parts: int) -> _Prepared:
+        sent = _sent(tensors)
+        form = sent.dtype, len(sent) * self.size() // parts
+        if [(one.dtype, one.numel()) for one in outputs] != [form] * parts:
+            return None
+        return Operation(Kind.GATHER, sent), lambda result: _fill(outputs, result)
+
+    def _reduction(self, tensors: list[Tensor], opts: Any, *, takes: bool) -> _Prepared:
+        sent, name = _sent(tensors), opts.reduceOp.op.name
+        if name not in REDUCTIONS or (name == "AVG" and not sent.is_floating_point()):
+            return None
+
+        def deliver(result: Tensor) -> list[Tensor]:
+            if takes:
+                _fill(tensors, result)
+                if name == "AVG":
+                    tensors[0].data.div_(self.size())
+            return tensors
+
+        return Operation(Kind.REDUCE, sent, reduction=name), deliver
+
+
+class GradientGroup(WaitingGroup):
+    """The same group for DDP's reducer, which takes a sum from wherever it is. So the kept result is not copied."""
+
+    @_covered
+    def allreduce(self, tensors: list[Tensor], opts: Any) -> _Prepared:
+        (bucket,) = tensors
+        if not bucket.is_floating_point():  # which parameters were used
+            return self._reduction(tensors, opts, takes=True)
+        session.is_between_steps = False
+        is_repeatable = bucket.is_cpu or torch.are_deterministic_algorithms_enabled()
+        operation = Operation(Kind.GRADIENTS, _sent(tensors), None, "SUM", is_repeatable)
+        if bucket.is_cpu:
+            return operation, lambda result: [result.view(bucket.dtype).view(bucket.shape)]
+        return operation, lambda result: _fill(tensors, result)
+
+
+def _sent(tensors: list[Tensor]) -> Tensor:
+    """Raises ``ValueError`` unless it is a list of one dense tensor."""
+    if not isinstance(tensors, list) or len(tensors) != 1 or why_not_storable(tensors[0]):
+        raise ValueError(tensors)
+    flat = tensors[0].detach().cpu().contiguous()
+    return flat.as_strided((flat.numel(),), (1,))
+
+
+def _fill(tensors: Sequence[Tensor], result: Tensor) -> Sequence[Tensor]:
+    """Through ``data``, as torch's backends do: DDP sends buffers that autograd has saved."""
+    if len(result):
+        with torch.inference_mode(tensors[0].is_inference()):
+            for one, part in zip(tensors, result.view(tensors[0].dtype).chunk(len(tensors)), strict=True):
+                one.data.copy_(part.view(one.shape))
+    return tensors
+
+
+def _uncovered(name: str) -> Callable[..., Any]:
+    return lambda self, *arguments, **named: self.uncovered(name, name, *arguments, **named)
+
+
+for _each in _UNCOVERED:
+    setattr(WaitingGroup, _each, _uncovered(_each))

@@ -1,0 +1,215 @@
+"""The steps of a script: a snapshot at the top of each, and the checks that a new process continues the lost one's run."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+import msgspec
+from torch.nn.parallel import DistributedDataParallel
+
+from distroml.runtime.control.worker_side.console import say
+from distroml.runtime.script import log
+from distroml.runtime.script.in_place.collectives.journal import OPENING, Entry
+from distroml.runtime.script.in_place.collectives.operation import Operation
+from distroml.runtime.script.in_place.member import Member
+from distroml.runtime.script.in_place.recovery.holdings import decode_notes
+from distroml.runtime.script.in_place.state.snapshot import Note, Snapshots, State
+from distroml.runtime.training import torch_compat
+
+THOROUGH_EVERY = 100
+"""Tops between two comparisons of all weights. At the others, ranks compare a sample."""
+THOROUGH_AFTER_MEETING = 4
+"""Tops at which they do after a recovery: those that a new process repeats, and the next ones."""
+GRADIENT_EXCHANGES_KEPT = 4
+"""The kept results have room for the gradients of two steps with two synchronized backward passes each."""
+
+
+class ResumePoint(NamedTuple):
+    """The top of a step to which a new process is to be steered."""
+
+    step: int
+    position: Any
+
+
+class Loop:
+    """Lives as long as ``member``.
+
+    Args:
+        wrappers: gives the process's DDP objects.
+    """
+
+    def __init__(self, member: Member, wrappers: Callable[[], list[DistributedDataParallel]]) -> None:
+        self.member, self._wrappers = member, wrappers
+        self.top = OPENING
+        self.step = 0
+        self.is_joining = member.is_behind
+        """Whether it replaces a lost rank, and has yet to come to the top at which it resumes."""
+        self.is_steered = self.sends_first_weights = False
+        self.reason = ""
+        """Why it has fallen back."""
+        self._snapshots: Snapshots | None = None
+        self._notes: list[Note] = []
+        self._has_ended = self._has_overflowed = False
+        self._generation = self._thorough_until = 0
+        self._thread = threading.current_thread()
+
+    @property
+    def resume_point(self) -> ResumePoint | None:
+        if not self.is_joining:
+            return None
+        with self.member.steady() as holdings:
+            snapshot = holdings.snapshots[holdings.top]
+        return ResumePoint(snapshot.step, snapshot.position)
+
+    @property
+    def is_replaying(self) -> bool:
+        """Whether the lost rank had passed the next top."""
+        if not self.member.is_behind:
+            return False
+        with self.member.steady() as holdings:
+            return any(top > self.top for _, top in holdings.journal.sections)
+
+    def fall_back(self, reason: str) -> None:
+        """Be a script like any other from now on."""
+        if self.member.is_behind:
+            self.member.restart(reason)
+        if not self.reason:
+            self.reason, self._snapshots, self._notes = reason, None, []
+            log.fall_back(reason)
+            log.count_steps(None)
+            self.member.leave()
+
+    def pass_top(self, step: int, state: State, position: Any) -> None:
+        """No collective is under way."""
+        if self._snapshots is not None and (state is not self._snapshots.state or self._has_ended):
+            self.fall_back("it has a second training loop, to which a new process could not be steered")
+        if self.reason:
+            return
+        log.keep_saves()
+        is_first = self._snapshots is None
+        try:
+            snapshots = self._snapshots = self._snapshots or Snapshots(state, self._wrappers)
+            if self.is_joining:
+                self._restore(snapshots, ResumePoint(step, position))
+            else:
+                self.top += 1
+            self._take(snapshots, step, position, is_first=is_first)
+        except Exception as error:  # the script's objects may raise anything
+            self.fall_back(f"its state at step {step} cannot be given to a new process: {error}")
+            return
+        self.step = step
+        self.member.stepped(step)
+        if is_first:
+            log.caught_up()
+
+    def end(self) -> None:
+        """Training is over: have the ranks compare all weights."""
+        if self._snapshots is not None and not self._has_ended:
+            self._has_ended = True
+            with suppress(Exception):  # the script may have taken its model apart
+                self._notes.append(self._snapshots.last_note())
+
+    def take_notes(self) -> bytes:
+        """For the next collective of all ranks."""
+        notes, self._notes = self._notes, []
+        return msgspec.msgpack.encode(notes) if notes else b""
+
+    def made_group(self) -> None:
+        if self.top != OPENING and not self._has_ended:
+            self.fall_back("it makes a process group during training, which a new process would not have")
+
+    def check_thread(self) -> None:
+        in_backward = torch_compat.graph_task_id() != -1  # a device's has a thread of its own
+        if self.top != OPENING and threading.current_thread() is not self._thread and not in_backward:
+            self.fall_back("it makes collectives in several threads, whose order a new process could not repeat")
+
+    def check(self, operation: Operation, entry: Entry, rank: int) -> None:
+        """Of each collective that is complete, before the script gets its result. ``rank`` is that within its group."""
+        member = self.member
+        if member.is_behind and (difference := _difference(operation, entry, rank)):
+            member.restart(
+                f"after step {self.step} the new process of rank {member.group.rank} {difference}. The script has state that "
+                "was not carried, or does not compute the same twice"
+            )
+        if any(entry.notes) and not self.reason:
+            self._compare([decode_notes(one) for one in entry.notes])
+        if excess := member.holdings.journal.excess:
+            self._overflow(excess)
+
+    def _compare(self, notes: list[list[Note]]) -> None:
+        if len({tuple(one.top for one in each) for each in notes}) > 1:
+            self.fall_back("its ranks do not begin and end their steps together")
+        elif not all(map(_have_equal_weights, zip(*notes, strict=True))):
+            reason = f"its ranks have different weights or optimizer states after step {self.step}"
+            if self.member.has_recovered:
+                self.member.restart(reason)
+            self.fall_back(reason)
+
+    def _overflow(self, excess: str) -> None:
+        if self.top == OPENING:
+            self.fall_back(f"it makes {excess} before its first step, which are too many to keep")
+            return
+        with self.member.steady() as holdings:
+            holdings.drop_before(self.top)
+            if holdings.journal.excess is None:  # the step before has made room
+                return
+            holdings.drop_before(self.top + 1)
+            holdings.lack = f"there were {excess} since the top of the step, which are too many to keep"
+        if not self._has_overflowed and self.member.group.rank == 0:
+            self._has_overflowed = True
+            say(
+                f"distroml: after step {self.step} the script makes {excess}, which are too many to keep. A failure from "
+                "such a point to the next step restarts it."
+            )
+
+    def _restore(self, snapshots: Snapshots, here: ResumePoint) -> None:
+        member = self.member
+        if here != (there := self.resume_point):
+            member.restart(f"the new process has come to {here}, not to {there}")
+        with member.steady() as holdings:
+            snapshot, note = holdings.snapshots[holdings.top], holdings.note_of(member.group.rank, holdings.top)
+            frozen = holdings.frozen(snapshot)
+        assert note is not None and frozen is not None
+        snapshots.restore(snapshot, frozen, note)
+        self.top, self.is_joining = snapshot.top, False
+        say(f"distroml: rank {member.group.rank} recovers in place, and repeats what the lost one did after step {here.step}")
+        member.restored(here.step)
+
+    def _take(self, snapshots: Snapshots, step: int, position: Any, *, is_first: bool) -> None:
+        member = self.member
+        with member.steady() as holdings:
+            if self._generation != member.group.generation:
+                self._generation = member.group.generation
+                self._thorough_until = self.top + THOROUGH_AFTER_MEETING
+            thorough = self.top < self._thorough_until or self.top % THOROUGH_EVERY == 0
+            holdings.drop_before(self.top - 1)
+            holdings.snapshots[self.top], note = snapshots.take(self.top, step, position, thorough=thorough)
+            holdings.top, holdings.frozen = self.top, snapshots.frozen
+            if is_first or thorough:
+                holdings.journal.gradient_room_bytes = GRADIENT_EXCHANGES_KEPT * snapshots.size_bytes
+        self._notes, self._thread = [note], threading.current_thread()
+
+
+def _difference(operation: Operation, entry: Entry, rank: int) -> str:
+    """In what a new process differs from the lost one, whose part ``entry`` has; empty if in nothing."""
+    if operation.signature != entry.signature:
+        return f"makes {operation.signature}, where the lost one made {entry.signature}"
+    own, lost = decode_notes(operation.notes), decode_notes(entry.notes[rank])
+    if [one.top for one in own] != [one.top for one in lost]:
+        return "has not ended the step where the lost one did"
+    for pair in zip(own, lost, strict=True):
+        if not _have_equal_weights(pair):
+            return "has other weights or another optimizer state than the lost one had"
+        if pair[0].generators != pair[1].generators:
+            return "has drawn other random numbers than the lost one"
+    if operation.is_repeatable and operation.digest(rank) != entry.digests[rank]:
+        return f"sends other values in {operation.signature} than the lost one did"
+    return ""
+
+
+def _have_equal_weights(notes: tuple[Note, ...]) -> bool:
+    checksums = {one.checksum for one in notes} - {None}
+    return len({one.sample for one in notes}) == 1 and len(checksums) <= 1

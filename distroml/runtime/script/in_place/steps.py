@@ -1,0 +1,96 @@
+"""What the support of a framework calls. All of it is harmless in a script that does not recover in place."""
+
+from __future__ import annotations
+
+from typing import Any, NoReturn, TypeVar
+
+from distroml.errors import DistroMLError
+from distroml.runtime.script.in_place.loop import ResumePoint
+from distroml.runtime.script.in_place.session import session
+from distroml.runtime.script.in_place.state.snapshot import Accessors, State, Stateful
+
+__all__ = [
+    "Accessors",
+    "ResumePoint",
+    "State",
+    "Stateful",
+    "decide",
+    "end_of_training",
+    "fall_back",
+    "is_active",
+    "is_between_steps",
+    "is_replaying",
+    "restart",
+    "resume_point",
+    "steer",
+    "top_of_step",
+]
+
+T = TypeVar("T")
+
+
+def is_active() -> bool:
+    """Whether the ranks have met, and this one has not fallen back."""
+    return session.active_loop is not None
+
+
+def fall_back(reason: str) -> None:
+    """From now on a failure restarts the script, and the log says why. Before ``init_process_group`` it leaves all to torch."""
+    session.fall_back(reason)
+
+
+def restart(reason: str) -> NoReturn:
+    """Have all ranks restart from the script's own save.
+
+    Raises:
+        DistroMLError: the ranks have not met.
+    """
+    if session.member is None:
+        raise DistroMLError(reason)
+    session.member.restart(reason)
+
+
+def resume_point() -> ResumePoint | None:
+    """Where this process is to resume, if it replaces a lost rank and has yet to get there."""
+    return None if (loop := session.active_loop) is None else loop.resume_point
+
+
+def steer() -> ResumePoint | None:
+    """The same, for a process that now leaves the path that the others took.
+
+    Until its ``top_of_step``, its collectives end as if all ranks had sent what it does.
+    """
+    if (loop := session.active_loop) is not None:
+        loop.is_steered = True
+    return resume_point()
+
+
+def top_of_step(step: int, state: State, position: Any = None) -> None:
+    """All ranks call this before a step, where no gradient counts any more. A new process gets its state here.
+
+    Args:
+        step: how many are complete.
+        position: what ``resume_point`` is to say beside that; small, and comparable.
+    """
+    session.pass_top(step, state, position)
+
+
+def end_of_training() -> None:
+    """The ranks compare their weights with their next collective. Without this call they do at the script's exit."""
+    if (loop := session.active_loop) is not None:
+        loop.end()
+
+
+def is_replaying() -> bool:
+    """Whether this process repeats a step that the lost rank had finished, with all of its files."""
+    return (loop := session.active_loop) is not None and loop.is_replaying
+
+
+def is_between_steps() -> bool:
+    """Whether there was no backward pass through DDP since the last top or step of an optimizer."""
+    return session.is_between_steps
+
+
+def decide(value: T) -> T:
+    """Rank 0's value, once all ranks have it. A new process gets what the lost one did, whatever it would decide itself."""
+    return session.decide(value)

@@ -1,0 +1,68 @@
+"""``python -m ... MODULE ...``: imports these once, and forks a script for each line of its input."""
+
+from __future__ import annotations
+
+import gc
+import importlib
+import json
+import os
+
+import signal
+import sys
+from contextlib import suppress
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+from distroml.runtime.script import in_place
+from tests.runtime.script.in_place import traps
+
+
+def _serve() -> dict[str, Any]:
+    """Returns in each child."""
+    folders: dict[int, str] = {}
+
+    def reap(*_: object) -> None:
+        for pid, folder in list(folders.items()):
+            with suppress(ChildProcessError):
+                ended, status = os.waitpid(pid, os.WNOHANG)
+                if ended:
+                    del folders[pid]
+                    os.symlink(str(os.waitstatus_to_exitcode(status)), Path(folder, f"exit {pid}"))
+
+    signal.signal(signal.SIGCHLD, reap)
+    for line in sys.stdin:
+        request: dict[str, Any] = json.loads(line)
+        if (pid := os.fork()) == 0:
+            signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+            return request
+        folders[pid] = request["control"]
+        reap()
+        os.write(1, b"%d\n" % pid)
+    os._exit(0)
+
+
+def _run(request: dict[str, Any]) -> None:
+    log = os.open(Path(request["control"], "log"), os.O_WRONLY | os.O_APPEND)
+    os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
+    os.dup2(log, 1)
+    os.dup2(log, 2)
+    os.environ.update(request["environ"])
+    os.chdir(request["folder"])
+    if request["in_place"]:
+        traps.install()
+        in_place.install()
+    sys.argv = request["argv"]
+    sys.path.insert(0, str(Path(sys.argv[0]).parent))
+    # Not runpy, which clears the script's globals before the exit handlers run.
+    main = sys.modules["__main__"] = ModuleType("__main__")
+    main.__file__ = sys.argv[0]
+    exec(compile(Path(sys.argv[0]).read_text(), sys.argv[0], "exec"), vars(main))  # noqa: S102
+
+
+if __name__ == "__main__":
+    for name in ("torch._dynamo", "distroml.runtime.script.in_place.hooks.installing", *sys.argv[1:]):
+        importlib.import_module(name)
+    gc.freeze()
+    _self = sys.modules[__name__]
+    _run(_serve())
