@@ -213,7 +213,9 @@ class Channel:
                 is_gradients = operation.kind is Kind.GRADIENTS
                 memory = journal.spare_memory(operation.sent.nbytes) if is_gradients else None
             if self._transport is None or self._transport.group is not group:
-                self._transport = Transport(group, self.members, self.name, may_share=self.name == WORLD)
+                self._transport = Transport(
+                    group, self.members, self.name, may_share=self.name == WORLD
+                )
             try:
                 entry, reason = self._transport.exchange(operation, self._loop.reason, memory)
             except CollectiveBroken:

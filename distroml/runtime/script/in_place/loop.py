@@ -41,7 +41,9 @@ class Loop:
         wrappers: gives the process's DDP objects.
     """
 
-    def __init__(self, member: Member, wrappers: Callable[[], list[DistributedDataParallel]]) -> None:
+    def __init__(
+        self, member: Member, wrappers: Callable[[], list[DistributedDataParallel]]
+    ) -> None:
         self.member, self._wrappers = member, wrappers
         self.top = OPENING
         self.step = 0
@@ -85,7 +87,9 @@ class Loop:
     def pass_top(self, step: int, state: State, position: Any) -> None:
         """No collective is under way."""
         if self._snapshots is not None and (state is not self._snapshots.state or self._has_ended):
-            self.fall_back("it has a second training loop, to which a new process could not be steered")
+            self.fall_back(
+                "it has a second training loop, to which a new process could not be steered"
+            )
         if self.reason:
             return
         log.keep_saves()
@@ -119,12 +123,20 @@ class Loop:
 
     def made_group(self) -> None:
         if self.top != OPENING and not self._has_ended:
-            self.fall_back("it makes a process group during training, which a new process would not have")
+            self.fall_back(
+                "it makes a process group during training, which a new process would not have"
+            )
 
     def check_thread(self) -> None:
-        in_backward = torch_compat.graph_task_id() != -1  # a device's has a thread of its own
-        if self.top != OPENING and threading.current_thread() is not self._thread and not in_backward:
-            self.fall_back("it makes collectives in several threads, whose order a new process could not repeat")
+        in_backward = torch_compat.current_backward_id() != -1  # a device's has a thread of its own
+        if (
+            self.top != OPENING
+            and threading.current_thread() is not self._thread
+            and not in_backward
+        ):
+            self.fall_back(
+                "it makes collectives in several threads, whose order a new process could not repeat"
+            )
 
     def check(self, operation: Operation, entry: Entry, rank: int) -> None:
         """Of each collective that is complete, before the script gets its result. ``rank`` is that within its group."""
@@ -157,7 +169,9 @@ class Loop:
             if holdings.journal.excess is None:  # the step before has made room
                 return
             holdings.drop_before(self.top + 1)
-            holdings.lack = f"there were {excess} since the top of the step, which are too many to keep"
+            holdings.lack = (
+                f"there were {excess} since the top of the step, which are too many to keep"
+            )
         if not self._has_overflowed and self.member.group.rank == 0:
             self._has_overflowed = True
             say(
@@ -170,12 +184,17 @@ class Loop:
         if here != (there := self.resume_point):
             member.restart(f"the new process has come to {here}, not to {there}")
         with member.steady() as holdings:
-            snapshot, note = holdings.snapshots[holdings.top], holdings.note_of(member.group.rank, holdings.top)
+            snapshot, note = (
+                holdings.snapshots[holdings.top],
+                holdings.note_of(member.group.rank, holdings.top),
+            )
             frozen = holdings.frozen(snapshot)
         assert note is not None and frozen is not None
         snapshots.restore(snapshot, frozen, note)
         self.top, self.is_joining = snapshot.top, False
-        say(f"distroml: rank {member.group.rank} recovers in place, and repeats what the lost one did after step {here.step}")
+        say(
+            f"distroml: rank {member.group.rank} recovers in place, and repeats what the lost one did after step {here.step}"
+        )
         member.restored(here.step)
 
     def _take(self, snapshots: Snapshots, step: int, position: Any, *, is_first: bool) -> None:
@@ -186,10 +205,14 @@ class Loop:
                 self._thorough_until = self.top + THOROUGH_AFTER_MEETING
             thorough = self.top < self._thorough_until or self.top % THOROUGH_EVERY == 0
             holdings.drop_before(self.top - 1)
-            holdings.snapshots[self.top], note = snapshots.take(self.top, step, position, thorough=thorough)
+            holdings.snapshots[self.top], note = snapshots.take(
+                self.top, step, position, thorough=thorough
+            )
             holdings.top, holdings.frozen = self.top, snapshots.frozen
             if is_first or thorough:
-                holdings.journal.gradient_room_bytes = GRADIENT_EXCHANGES_KEPT * snapshots.size_bytes
+                holdings.journal.gradient_room_bytes = (
+                    GRADIENT_EXCHANGES_KEPT * snapshots.size_bytes
+                )
         self._notes, self._thread = [note], threading.current_thread()
 
 

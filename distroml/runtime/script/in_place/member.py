@@ -90,7 +90,9 @@ class Member:
             if self.is_behind:
                 self.is_behind = False
                 self._changed.notify_all()
-            self._changed.wait_for(lambda: self._has_left or (self._is_open and not self.group.broken))
+            self._changed.wait_for(
+                lambda: self._has_left or (self._is_open and not self.group.broken)
+            )
             self.group.check()
             return self.group
 
@@ -200,7 +202,9 @@ class Member:
         self._restart(reason)
 
     def _restart(self, reason: str) -> NoReturn:
-        say(f"distroml: no recovery in place; all ranks restart from the script's own save: {reason}")
+        say(
+            f"distroml: no recovery in place; all ranks restart from the script's own save: {reason}"
+        )
         with suppress(Exception):
             sys.stdout.flush()
         self._worker.restart(reason)

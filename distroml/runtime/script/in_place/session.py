@@ -123,7 +123,9 @@ class Session:
                 channel.drain()
             loop.pass_top(step, state, position)
             self._updates, self.is_between_steps = 0, True
-        if is_first and loop.top <= OPENING + 1:  # so that the notes of the first top are known at once
+        if (
+            is_first and loop.top <= OPENING + 1
+        ):  # so that the notes of the first top are known at once
             self.meet(Kind.BARRIER)
 
     def updated(self) -> None:

@@ -61,7 +61,11 @@ def _run(request: dict[str, Any]) -> None:
 
 
 if __name__ == "__main__":
-    for name in ("torch._dynamo", "distroml.runtime.script.in_place.hooks.installing", *sys.argv[1:]):
+    for name in (
+        "torch._dynamo",
+        "distroml.runtime.script.in_place.hooks.installing",
+        *sys.argv[1:],
+    ):
         importlib.import_module(name)
     gc.freeze()
     _self = sys.modules[__name__]

@@ -173,10 +173,16 @@ class Ranks:
         marks = [one.relay.progress.marks for one in self._seats if one.relay.progress]
         if has_survivors:
             self.resumed += [one.resume_step for one in marks if one and one.restored_at][:1]
-        parked = [seat.relay.await_parked(self.generation, TIMEOUT_S) for seat in self._seats]
-        restarts = any(seat.relay.restarting for seat in self._seats)
-        for seat, is_parked in zip(self._seats, parked, strict=True):
-            if restarts or not is_parked or not seat.alive:
+        relays = [seat.relay for seat in self._seats]
+
+        def have_left() -> bool:
+            parked = [one.await_parked(self.generation, 0) or not one.attached for one in relays]
+            return all(parked) or any(one.restarting for one in relays)
+
+        self._await("the survivors to park", have_left)
+        restarts = any(one.restarting for one in relays)
+        for seat in self._seats:
+            if restarts or not seat.relay.attached or not seat.alive:
                 self._clear(seat)
         return codes
 
@@ -238,7 +244,7 @@ class Ranks:
         seat.kill()
         self._await("a killed script to end", lambda: not seat.alive)
         seat.pid = 0
-        seat.relay.detach()
+        seat.relay.forget()
 
     def _is_over(self) -> bool:
         codes = [seat.exit_code for seat in self._seats]

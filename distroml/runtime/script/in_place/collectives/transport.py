@@ -55,7 +55,9 @@ class Transport:
     ) -> None:
         self.group, self._peers = group, group.sub(members, name)
         self._rank, self._size = self._peers.rank, len(members)
-        self._calls_to_sharing = SHARE_AFTER if may_share and self._size <= MAX_SHARING_RANKS else -1
+        self._calls_to_sharing = (
+            SHARE_AFTER if may_share and self._size <= MAX_SHARING_RANKS else -1
+        )
         self._slots: list[list[Tensor]] = []
         """By turn and rank. A slot is written again only behind the next barrier, before which all have read it."""
         self._views: list[list[memoryview]] = []
@@ -132,7 +134,9 @@ class Transport:
         others = [rank for rank in range(self._size) if rank != self._rank]
         own = parts[self._rank]
         rows = [torch.empty_like(own) if rank in others else own for rank in range(self._size)]
-        self._peers.transfer([(parts[one], one) for one in others], [(rows[one], one) for one in others])
+        self._peers.transfer(
+            [(parts[one], one) for one in others], [(rows[one], one) for one in others]
+        )
         sums = result.split([len(one) for one in parts])
         operation.reduce(rows, sums[self._rank])
         self._peers.transfer(

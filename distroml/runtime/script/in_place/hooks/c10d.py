@@ -118,7 +118,9 @@ def _unregister(group: c10d.ProcessGroup) -> None:
         groups[:] = [one for one in groups if one is not group]
 
 
-def _broadcast_object_list(broadcast: Callable[..., None], /, *arguments: Any, **named: Any) -> None:
+def _broadcast_object_list(
+    broadcast: Callable[..., None], /, *arguments: Any, **named: Any
+) -> None:
     """As one collective, so that a new process which was the source gets what the lost one had sent."""
     given = _given(broadcast, *arguments, **named)
     group = given["group"] or c10d.group.WORLD

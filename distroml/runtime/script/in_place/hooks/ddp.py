@@ -53,7 +53,8 @@ def _make_reducer(
     if not wrapper.find_unused_parameters:  # else the first buckets stay, and have that order
         names = {len(parameters) - 1 - at: name for at, name in names.items()}
         parameters, is_sparse = parameters[::-1], is_sparse[::-1]
-    wrapper.process_group = GradientGroup(group.channel, group.plain, *group.names)
+    # Under the name of one of torch's backends, DDP's logger would look for that.
+    wrapper.process_group = GradientGroup(group.channel, group.plain, "distroml", *group.names[1:])
     session.wrappers[wrapper] = wrapper.process_group  # torch keeps only the part that is in C++
     try:
         make(wrapper, parameters, is_sparse, names, static_graph)

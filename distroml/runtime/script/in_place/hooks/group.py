@@ -122,7 +122,9 @@ class WaitingGroup(c10d.ProcessGroup):
                 for at, one in enumerate(pickle.loads(data)):
                     objects[at] = one
 
-        self.channel.submit(Operation(Kind.OBJECTS, tensor_of(own), root), deliver, plain, waits=True)
+        self.channel.submit(
+            Operation(Kind.OBJECTS, tensor_of(own), root), deliver, plain, waits=True
+        )
 
     def monitored_barrier(self, timeout: Any = None, wait_all_ranks: bool = False) -> None:
         """A missing rank is the coordinator's to notice."""
@@ -147,7 +149,9 @@ class WaitingGroup(c10d.ProcessGroup):
         return self._reduction(tensors, opts, takes=opts.rootRank == self.rank())
 
     @_covered
-    def allgather(self, outputs: list[list[Tensor]], tensors: list[Tensor], opts: Any = None) -> _Prepared:
+    def allgather(
+        self, outputs: list[list[Tensor]], tensors: list[Tensor], opts: Any = None
+    ) -> _Prepared:
         (rows,) = outputs
         return self._gathering(rows, tensors, parts=self.size())
 
@@ -211,7 +215,9 @@ def _fill(tensors: Sequence[Tensor], result: Tensor) -> Sequence[Tensor]:
     """Through ``data``, as torch's backends do: DDP sends buffers that autograd has saved."""
     if len(result):
         with torch.inference_mode(tensors[0].is_inference()):
-            for one, part in zip(tensors, result.view(tensors[0].dtype).chunk(len(tensors)), strict=True):
+            for one, part in zip(
+                tensors, result.view(tensors[0].dtype).chunk(len(tensors)), strict=True
+            ):
                 one.data.copy_(part.view(one.shape))
     return tensors
 

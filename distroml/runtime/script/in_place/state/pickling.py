@@ -83,7 +83,9 @@ def kept_elsewhere(key: Hashable) -> object:
     raise pickle.UnpicklingError(f"{key!r} is kept outside of this pickle")
 
 
-def tensor_from(data: bytearray | None, dtype: torch.dtype, shape: tuple[int, ...], form: Any) -> Tensor:
+def tensor_from(
+    data: bytearray | None, dtype: torch.dtype, shape: tuple[int, ...], form: Any
+) -> Tensor:
     """How a pickle makes a tensor."""
     flat = torch.frombuffer(data, dtype=dtype) if data else torch.empty(0, dtype=dtype)
     return formed(flat.view(shape), form)

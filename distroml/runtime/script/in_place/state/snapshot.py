@@ -153,7 +153,9 @@ class Snapshots:
 
     def frozen(self, snapshot: Snapshot) -> dict[str, Tensor] | None:
         """The parameters that are not in ``snapshot``; None if one of them has changed since."""
-        found = {n: one for n, one in self._parts().parameters.items() if n not in snapshot.parameters}
+        found = {
+            n: one for n, one in self._parts().parameters.items() if n not in snapshot.parameters
+        }
         for name, one in found.items():
             if name in self._changing or self._versions.get(name) != torch_compat.version_of(one):
                 return None
@@ -247,7 +249,10 @@ class Snapshots:
     def _changing_of(self, parameters: dict[str, nn.Parameter]) -> dict[str, nn.Parameter]:
         for name in parameters.keys() - self._changing:
             version = torch_compat.version_of(parameters[name])
-            if parameters[name].requires_grad or self._versions.setdefault(name, version) != version:
+            if (
+                parameters[name].requires_grad
+                or self._versions.setdefault(name, version) != version
+            ):
                 self._changing.add(name)
         return {name: one for name, one in parameters.items() if name in self._changing}
 

@@ -1,0 +1,123 @@
+"""What ``train.py`` does beside training, by the name of a feature."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Collection, Sequence
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.distributed import _functional_collectives as functional
+from torch.distributed.algorithms.ddp_comm_hooks import powerSGD_hook
+from torch.nn.parallel import DistributedDataParallel
+
+from distroml.runtime.script.in_place import steps
+from distroml.runtime.script.in_place.collectives import journal
+from tests.runtime.script.in_place.traps import trap
+
+LONG_STEP = 3
+_hidden = {"scale": itertools.count(1), "updates": itertools.count(1)}
+"""State that nobody is told of."""
+
+
+def before_training(features: Collection[str], wrapped: DistributedDataParallel) -> None:
+    if "long_opening" in features or "long_step" in features:
+        journal.MAX_KEPT_RESULTS = 40
+    if "long_opening" in features:
+        _many_barriers()
+    if "hook" in features:
+        hook_state = powerSGD_hook.PowerSGDState(None, start_powerSGD_iter=2)
+        wrapped.register_comm_hook(hook_state, powerSGD_hook.batched_powerSGD_hook)
+    if "untried" in features:
+        steps.fall_back("this version was not tried")
+
+
+def loss_scale(features: Collection[str]) -> float:
+    return next(_hidden["scale"]) if "hidden_now" in features else 1
+
+
+def after_update(
+    features: Collection[str],
+    step: int,
+    model: nn.Module,
+    loss: Tensor,
+    pairs: Sequence[dist.ProcessGroup],
+) -> object:
+    """What all ranks log."""
+    if "hidden_later" in features and next(_hidden["updates"]) == 8:
+        model.last.bias.data.mul_(2)
+    if "long_step" in features and step == LONG_STEP:
+        _many_barriers()
+        trap("long step")
+    for rank, pair in enumerate(pairs):
+        if dist.get_rank() in (rank, rank + 1):
+            trap(f"pair {rank} of {step}")
+            dist.all_reduce(loss, group=pair)
+    for name in sorted(UNCOVERED.keys() & features):
+        if step >= LONG_STEP:
+            UNCOVERED[name](loss)
+    if "covered" in features:
+        return _covered(loss)
+    dist.all_reduce(loss, dist.ReduceOp.MAX)
+    return loss.item()
+
+
+def _many_barriers() -> None:
+    for _ in range(50):
+        dist.barrier()
+
+
+def _covered(loss: Tensor) -> object:
+    """Each kind of collective, with tensors that fit into a header, into one slot, and into neither."""
+    rank, size, found = dist.get_rank(), dist.get_world_size(), []
+    for length in (0, 3, 5_000, 300_001):
+        own = (
+            torch.arange(length, device=loss.device) % 7 * (1000 * loss).round().clamp(max=99)
+        ).float()
+        total, largest, reduced, sent = own.clone(), own.long(), own.clone(), own.clone()
+        work = dist.all_reduce(total, async_op=True)
+        dist.all_reduce(largest, dist.ReduceOp.MAX)
+        work.wait()
+        dist.broadcast(sent, size - 1)
+        dist.reduce(reduced, 0)
+        dist.broadcast(reduced, 0)
+        rows, joined = [torch.empty_like(own) for _ in range(size)], own.repeat(size)
+        dist.all_gather(rows, own)
+        dist.all_gather_single(joined, own)
+        dist.gather(own, [torch.empty_like(own) for _ in rows] if rank == 0 else None)
+        found += [
+            one.double().cumsum(0).sum().item()
+            for one in (total, largest, sent, reduced, joined, *rows)
+        ]
+    objects = [None] * size
+    dist.all_gather_object(objects, {"rank": "x" * 30_000 * rank})
+    dist.monitored_barrier()
+    return found, [len(one["rank"]) for one in objects]
+
+
+def _messages(loss: Tensor) -> None:
+    if dist.get_rank() == 0:
+        dist.send(loss, 1)
+    else:
+        assert dist.recv(loss) == 0
+
+
+def _functional(loss: Tensor) -> None:
+    gathered = functional.all_gather_single(loss.view(1), 0, dist.group.WORLD)
+    loss += gathered.sum() + functional.all_reduce(loss, "sum", dist.group.WORLD)
+
+
+def _coalesced(loss: Tensor) -> None:
+    with dist._coalescing_manager():
+        dist.all_reduce(loss)
+
+
+UNCOVERED = {
+    "messages": _messages,
+    "functional": _functional,
+    "coalesced": _coalesced,
+    "reduce_scatter": lambda loss: dist.reduce_scatter_single(loss.view(1), loss.repeat(2)),
+    "all_to_all": lambda loss: dist.all_to_all_single(loss.repeat(2), loss.repeat(2)),
+    "sparse": lambda loss: dist.all_reduce(torch.eye(2).to_sparse()),
+}

@@ -1,0 +1,162 @@
+"""Ranks of ``train.py`` are killed; what they leave is compared with a calm run, on two ranks with plain torch's."""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from distroml.runtime.script.log import NOT_IN_PLACE
+from tests.runtime.script.in_place.features import UNCOVERED
+from tests.runtime.script.in_place.ranks import RESTART, Forkserver, Ranks
+
+pytestmark = pytest.mark.slow
+
+SCRIPT = Path(__file__).with_name("train.py")
+Start = Callable[..., Ranks]
+Calm = Callable[..., list[Any]]
+
+
+@pytest.fixture(scope="module")
+def server() -> Iterator[Forkserver]:
+    with Forkserver(["tests.runtime.script.in_place.features"]) as started:
+        yield started
+
+
+@pytest.fixture
+def start(server: Forkserver, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Start]:
+    with ExitStack() as jobs:
+        yield lambda size, *features, **environ: jobs.enter_context(
+            Ranks(server, tmp_path_factory.mktemp("job"), size, SCRIPT, *features, environ=environ)
+        )
+
+
+@pytest.fixture(scope="module")
+def calm(server: Forkserver, tmp_path_factory: pytest.TempPathFactory) -> Calm:
+    @cache
+    def run(size: int, *features: str, **environ: str) -> list[Any]:
+        folder = tmp_path_factory.mktemp("calm")
+        # With more ranks, Gloo adds in another order.
+        with Ranks(
+            server, folder, size, SCRIPT, *features, environ=environ, in_place=size > 2
+        ) as job:
+            return results(job)
+
+    return run
+
+
+def results(job: Ranks, **kills: Any) -> list[Any]:
+    job.finish(**kills)
+    assert len({one.read_text() for one in job.folder.glob("name *")}) == 1
+    return [json.loads(one.read_text()) for one in sorted(job.folder.glob("result *"))]
+
+
+def assert_in_place(job: Ranks, processes: int) -> None:
+    assert (job.restarts, job.started) == (0, processes), job.log
+    assert NOT_IN_PLACE not in job.log
+
+
+@pytest.mark.quick("plain")
+@pytest.mark.parametrize("features", ["plain", "no_sync unused", "views covered"])
+def test_kills_leave_the_bits_of_plain_ddp(start: Start, calm: Calm, features: str) -> None:
+    job = start(2, *features.split())
+    traps = [
+        (1, "top 0"),
+        (0, "gradients 2"),
+        (1, "after gradients 3"),
+        (0, "update 5"),
+        (1, "end of 7"),
+    ]
+    for rank, place in traps:
+        job.trap(rank, place)
+    assert results(job) == calm(2, *features.split())
+    assert_in_place(job, 2 + len(traps))
+
+
+@pytest.mark.parametrize("place", ["end", "save", "exit"])
+def test_rank_0_is_replaced_after_training(start: Start, calm: Calm, place: str) -> None:
+    job = start(2, "plain")
+    job.trap(0, place)
+    assert results(job) == calm(2, "plain")
+    assert_in_place(job, 3)
+
+
+@pytest.mark.parametrize(
+    "second", [(1, "transfer"), (1, "replay"), (0, "transfer"), (0, "end of 3")], ids=str
+)
+def test_a_second_rank_dies_during_the_recovery_or_at_once(
+    start: Start, calm: Calm, second: tuple[int, str]
+) -> None:
+    job = start(3, "groups")
+    job.trap(1, "end of 3")
+    job.trap(*second)
+    assert results(job) == calm(3, "groups")
+    assert_in_place(job, 5)
+
+
+def test_all_members_of_a_subgroup_are_lost(start: Start, calm: Calm) -> None:
+    job = start(3, "groups")
+    job.trap(2, "pair 1 of 2")
+    job.trap(0, "end of 5")
+    job.trap(1, "end of 5")
+    assert results(job) == calm(3, "groups")
+    assert_in_place(job, 6)
+
+
+def test_kills_at_random_moments(start: Start, calm: Calm) -> None:
+    kills = int(os.environ.get("KILLS", "4"))
+    sizes = {"STEPS": str(12 * kills), "WIDTH": "64"}
+    job = start(3, "groups", "no_sync", "unused", **sizes)
+    found = results(job, kills=kills, seed=1, within_s=0.02)
+    assert found == calm(3, "groups", "no_sync", "unused", **sizes)
+    assert job.kills
+    assert_in_place(job, 3 + job.kills)
+
+
+@pytest.mark.parametrize(
+    ("features", "place", "reason"),
+    [
+        ("hidden_now", "top 4", "sends other values in an exchange of gradients"),
+        ("hidden_later", "top 4", "different weights"),
+        ("hidden_later no_end", "top 4", "different weights"),
+        ("long_step", "long step", "too many to keep"),
+        ("plain", "opening", "before the first step"),
+    ],
+)
+def test_what_cannot_be_recovered_restarts(
+    start: Start, calm: Calm, features: str, place: str, reason: str
+) -> None:
+    job = start(2, *features.split())
+    job.trap(1, place)
+    assert results(job) == calm(2, *features.split())
+    assert job.restarts == 1, job.log
+    assert any(RESTART in line and reason in line for line in job.log.splitlines()), job.log
+
+
+def test_the_step_after_too_many_collectives_recovers_again(start: Start, calm: Calm) -> None:
+    job = start(2, "long_step")
+    job.trap(0, "update 4")
+    assert results(job) == calm(2, "long_step")
+    assert_in_place(job, 3)
+
+
+@pytest.mark.parametrize("feature", [*UNCOVERED, "hook", "static_graph", "untried", "long_opening"])
+def test_what_is_not_covered_works_and_says_so(start: Start, calm: Calm, feature: str) -> None:
+    job = start(2, feature)
+    assert results(job) == calm(2, feature)
+    assert (job.generation, NOT_IN_PLACE in job.log) == (1, True), job.log
+
+
+def test_what_is_not_covered_restarts_if_it_comes_after_a_recovery(
+    start: Start, calm: Calm
+) -> None:
+    job = start(2, "messages")
+    job.trap(1, "top 1")
+    assert results(job) == calm(2, "messages")
+    assert job.restarts == 1, job.log
