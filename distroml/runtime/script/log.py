@@ -77,6 +77,18 @@ def keep_saves() -> None:
         rank.keep_saves()
 
 
+def step_committed() -> None:
+    """For ``distroml.elastic``: no rank will repeat this step, so what was saved in it is finished."""
+    if (rank := _rank()) is not None:
+        rank.step_committed()
+
+
+def loop_ended() -> None:
+    """No ``step_committed`` follows any more."""
+    if (rank := _rank()) is not None:
+        rank.loop_ended()
+
+
 def _checked(step: SupportsIndex) -> int:
     try:
         if 0 <= (number := operator.index(step)) <= LAST_STEP:

@@ -42,7 +42,7 @@ from distroml.runtime.script.elastic.recovery.replicated import ReplicatedState
 from distroml.runtime.script.elastic.recovery.sharded import ShardedState, StateLost
 from distroml.runtime.script.elastic.recovery.state import State
 from distroml.runtime.script.elastic.snapshots.saving import Saver
-from distroml.runtime.script.log import log
+from distroml.runtime.script.log import log, loop_ended, step_committed
 from distroml.runtime.script.relay_wire import Waiting
 from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.communication.backends.nccl import DeviceGroup
@@ -135,6 +135,7 @@ class Member:
             raise
         finally:
             atexit.unregister(self._save_on_leaving)
+            loop_ended()
             self._watch.close()
             self._keeping.close()
             if self._has_threads():
@@ -326,6 +327,7 @@ class Member:
         self.step = done
         if saves:
             self._keeping.save(group)
+        step_committed()
         return stop
 
     # --- reporting----------------------------------------------------------------------------------------------

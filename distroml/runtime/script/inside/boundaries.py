@@ -65,10 +65,18 @@ class Boundaries:
             has_worker = now_s - heard_s < UNWATCHED_S and now_s - began_s < DECLARATION_S
 
     def watch_saves(self, *, watches: bool = True) -> None:
-        """From now on a save of the calling thread lasts until ``keep``."""
+        """From now on a save of the calling thread lasts until ``end_save`` or ``keep``."""
         if watches or self._threads is not None:
             self._own_fields()
             self._saving_threads().end_trainers_save(watches_on=watches)
+
+    def end_save(self) -> None:
+        """The calling thread is between two saves, although no optimizer has made a step since the last."""
+        if self._threads is None or self._threads.trainers_save != []:
+            self.watch_saves()
+            _await_tick()
+            with contextlib.suppress(OSError):
+                _touch(os.path.join(self._directory, line.SAVED))
 
     def keep(self) -> None:
         """If this thread has saved, return when the node's files are committed, in this generation or a later one."""

@@ -120,14 +120,20 @@ class Rank:
             os.environ.pop(JOINS, None)
             self._guard.end()
         self._boundaries.watch_saves()
-        atexit.register(self._boundaries.watch_saves, watches=False)
+        atexit.register(self.loop_ended)
         self._line.tell("CaughtUp")
 
     def keep_saves(self) -> None:
         self._boundaries.keep()
 
-    def falls_back(self, reason: str) -> None:
+    def step_committed(self) -> None:
+        self._boundaries.end_save()
+
+    def loop_ended(self) -> None:
         self._boundaries.watch_saves(watches=False)
+
+    def falls_back(self, reason: str) -> None:
+        self.loop_ended()
         self._line.tell("FallsBack", reason[:MAX_REASON_CHARACTERS])
 
     def log(self, values: dict[str, float], step: int | None) -> None:
