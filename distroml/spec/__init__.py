@@ -24,6 +24,7 @@ from distroml.spec.checks import option_value as option_value
 from distroml.spec.checks import value_types
 from distroml.spec.datasets import DatasetChoice
 from distroml.spec.fields import Scope, Since
+from distroml.spec.frameworks.huggingface import HuggingFace
 from distroml.spec.gpus import VISIBLE_GPUS
 from distroml.spec.labels import Group, Notes, Params, Tags, with_plain_tags
 from distroml.spec.messages import (
@@ -577,6 +578,7 @@ class JobSpec(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only
         Since(12),
         Scope.SCRIPTS,
     ] = False
+    huggingface: Annotated[HuggingFace | None, Since(12)] = None
 
     @property
     def backend(self) -> str:
@@ -621,12 +623,15 @@ def parse_spec(body: bytes, document: Any = None) -> JobSpec:
 def _decoded(body: bytes, document: Any) -> JobSpec:
     try:
         spec = msgspec.json.decode(body, type=JobSpec)
-        if spec.compression.method is not None:  # only the document tells whether 'enabled' is set
+        # Only the document tells whether 'enabled', or a field that an argument stands for, is set.
+        if spec.compression.method is not None or spec.huggingface is not None:
             return convert_spec(document)
         check(spec)
     except (msgspec.ValidationError, InvalidSpec) as error:
         has_program = isinstance(document, dict) and document.get("entrypoint") is not None
-        is_short = isinstance(document, dict) and ("tags" in document or "compression" in document)
+        is_short = isinstance(document, dict) and (
+            "tags" in document or "compression" in document or "huggingface" in document
+        )
         if make_whole(document, value_types(JobSpec, has_program=has_program)) or is_short:
             return convert_spec(document)
         if isinstance(error, InvalidSpec):
@@ -642,7 +647,15 @@ def convert_spec(document: Any) -> JobSpec:
     try:
         spec = msgspec.convert(with_plain_compression(with_plain_tags(document)), type=JobSpec)
     except msgspec.ValidationError as error:
+        if isinstance(document, dict) and "huggingface" in document:
+            from distroml.spec.frameworks.trainer_arguments import refuse_unsupported
+
+            refuse_unsupported(document)
         raise wrong_field(error, document, JobSpec) from None
+    if spec.huggingface is not None and spec.script is None:
+        from distroml.spec.frameworks.trainer_arguments import with_arguments_applied
+
+        spec = with_arguments_applied(spec, document)
     check(spec)
     return _with_one_node(spec, document)
 

@@ -13,7 +13,6 @@ from distroml.common.text.lookalikes import lookalike
 from distroml.common.text.suggestions import MAX_SHOWN, field_types, meant
 from distroml.errors import InvalidSpec, NotBuilt
 from distroml.spec.datasets import check_dataset, check_transform, dataset_text, is_built_in
-from distroml.spec.frameworks.arrays import check_array_framework
 from distroml.spec.gpus import check_gpus
 from distroml.spec.node_labels import check_selector
 from distroml.spec.scripts import check_script
@@ -129,7 +128,7 @@ def check(spec: JobSpec) -> None:
     _check_backend(spec)
     check_gpus(spec)
     _check_choices(spec)
-    check_array_framework(spec)
+    _check_framework(spec)
     check_dataset(spec)
     check_strategy(spec)
     if spec.script is not None:
@@ -164,7 +163,20 @@ def check(spec: JobSpec) -> None:
                 field="entrypoint",
             )
         return
-    _check_built_in_model(spec)
+    if spec.huggingface is None:
+        _check_built_in_model(spec)
+
+
+def _check_framework(spec: JobSpec) -> None:
+    """These checks are imported only for the jobs that need them, since every command imports this module."""
+    if spec.framework == "huggingface" or spec.huggingface is not None:
+        from distroml.spec.frameworks.trainer_arguments import check_fine_tune
+
+        check_fine_tune(spec)
+    elif spec.framework != "pytorch":
+        from distroml.spec.frameworks.arrays import check_array_framework
+
+        check_array_framework(spec)
 
 
 def _check_built_in_model(spec: JobSpec) -> None:
@@ -247,7 +259,10 @@ def _check_choices(spec: JobSpec) -> None:
     for path, parent, name, available, planned in _CHOICE_FIELDS:
         part = getattr(spec, parent) if parent else spec
         value = None if part is None else getattr(part, name)
-        if value is None or value in available or (path == "model" and spec.entrypoint is not None):
+        is_free = path == "model" and (
+            spec.entrypoint is not None or spec.framework == "huggingface"
+        )
+        if value is None or value in available or is_free:
             continue
         _refuse_choice(path, value, available, planned)
 

@@ -24,9 +24,9 @@ ALWAYS = {"cyclopts", "distroml", "msgspec"}
 @pytest.mark.parametrize(
     ("command", "most", "libraries"),
     [
-        ("--help", 54, ALWAYS),
-        ("jobs", 168, ALWAYS | {"aiohttp", "blake3", "rich"}),
-        ("submit examples/digits.json", 175, ALWAYS | {"aiohttp", "blake3"}),
+        ("--help", 56, ALWAYS),
+        ("jobs", 170, ALWAYS | {"aiohttp", "blake3", "rich"}),
+        ("submit examples/digits.json", 177, ALWAYS | {"aiohttp", "blake3"}),
     ],
     ids=["help", "jobs", "submit"],
 )

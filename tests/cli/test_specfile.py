@@ -191,8 +191,8 @@ def test_standard_input_may_be_json_or_yaml(monkeypatch: pytest.MonkeyPatch, tex
 
 
 def test_what_is_not_built_stays_told_apart(tmp_path: Path) -> None:
-    with pytest.raises(NotBuilt, match=r"s\.json: .*not available in this version"):
-        read_spec(write(tmp_path, "s.json", '{"framework": "jax"}'))
+    with pytest.raises(NotBuilt, match=r"s\.json: .*not available for jobs"):
+        read_spec(write(tmp_path, "s.json", '{"distributed": {"backend": "mpi"}}'))
 
 
 @pytest.mark.parametrize(

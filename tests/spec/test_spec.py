@@ -43,7 +43,7 @@ def test_every_field_has_a_default() -> None:
         ({"resources": {"workers": 1025}}, "resources.workers", InvalidSpec),
         ({"resources": None}, "resources", InvalidSpec),
         ({"resources": {"gpus_per_worker": 2}}, "resources.gpus_per_worker", NotBuilt),
-        ({"framework": "jax"}, "framework", NotBuilt),
+        ({"framework": "jax"}, "entrypoint", InvalidSpec),
         ({"framework": "lisp"}, "framework", InvalidSpec),
         ({"distributed": {"strategy": "magic"}}, "distributed.strategy", InvalidSpec),
         ({"distributed": {"backend": "mpi"}}, "distributed.backend", NotBuilt),

@@ -19,7 +19,16 @@ from typing import Any
 import msgspec
 
 from tests import standin
-from tests.warm.process import CHANNEL, GPU_WORKERS, NODES, TORCH, WORKERS, Request, python_path
+from tests.warm.process import (
+    CHANNEL,
+    GPU_WORKERS,
+    NODES,
+    TORCH,
+    TRANSFORMERS,
+    WORKERS,
+    Request,
+    python_path,
+)
 
 ROOT = Path(__file__).resolve().parents[2]
 ADDRESS = "WARM_PROCESS"
@@ -34,7 +43,7 @@ ENVIRONMENT = {
     NODES: {"OMP_NUM_THREADS": "1"},
 }
 """What is read only when an interpreter or a library starts: as agents start their forkservers, and clusters their nodes."""
-ENVIRONMENT[TORCH] = ENVIRONMENT[GPU_WORKERS] = ENVIRONMENT[WORKERS]
+ENVIRONMENT[TORCH] = ENVIRONMENT[TRANSFORMERS] = ENVIRONMENT[GPU_WORKERS] = ENVIRONMENT[WORKERS]
 NODE_PARENTS = 3
 """The nodes of a cluster come from different interpreters: with one seed for hashes they would agree on the order of sets."""
 
@@ -90,6 +99,13 @@ def warm(
     _fork_nodes()
     added = {ADDRESS: name(environ or {}), NODE_VARIABLE: module}
     return {**options, "module": _WARM_NODE, "environ": {**(environ or {}), **added}}
+
+
+def warm_for_transformers(**options: Any) -> dict[str, Any]:
+    """The same, where workers need not import Transformers either."""
+    _fork_nodes()
+    added = {ADDRESS: _start(TRANSFORMERS), NODE_VARIABLE: "distroml.node"}
+    return {**options, "module": _WARM_NODE, "environ": added}
 
 
 def warm_earlier(environ: Mapping[str, str]) -> dict[str, Any]:
@@ -148,7 +164,9 @@ def _start(kind: str, number: int = 0) -> str:
     """Returns once it has done its imports: no test is to wait for that in vain."""
     from distroml.common.host.memory.huge_pages import MALLOC_TUNABLES  # earlier commits lack it
 
-    added = {"GLIBC_TUNABLES": MALLOC_TUNABLES} if kind in (WORKERS, GPU_WORKERS) else {}
+    added = (
+        {"GLIBC_TUNABLES": MALLOC_TUNABLES} if kind in (WORKERS, GPU_WORKERS, TRANSFORMERS) else {}
+    )
     if kind == GPU_WORKERS:
         added["PYTHONPATH"] = str(standin.installed())
     own = f"distroml-warm-{os.getpid()}-{kind}-{number}"

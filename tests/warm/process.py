@@ -26,6 +26,8 @@ MAX_REQUEST_BYTES = 128 * 1024
 WORKERS, NODES = "workers", "nodes"
 GPU_WORKERS = "gpu-workers"
 """Their torch has the stand-in accelerator."""
+TRANSFORMERS = "transformers"
+"""For workers of the framework huggingface."""
 TORCH = "torch"
 """For forkservers of earlier commits, which must find nothing of today's package imported."""
 
@@ -43,7 +45,8 @@ def main() -> None:
     """Serve until nobody is left who could ask. What is forked continues from here."""
     kind, listener = sys.argv[1], socket.socket(fileno=int(sys.argv[2]))
     gc.disable()
-    {NODES: _prepare_nodes, TORCH: _prepare_torch}.get(kind, _prepare_workers)()
+    special = {NODES: _prepare_nodes, TORCH: _prepare_torch, TRANSFORMERS: _prepare_transformers}
+    special.get(kind, _prepare_workers)()
     gc.freeze()  # a collection in what is forked would copy every page
     gc.enable()
     request, descriptors = _serve(listener)
@@ -57,6 +60,14 @@ def _prepare_workers() -> None:
     from distroml.runtime.worker.forkserver import preload
 
     preload()
+
+
+def _prepare_transformers() -> None:
+    _prepare_workers()
+    for name in ("distroml.runtime.training.frameworks.huggingface.adapter", "peft"):
+        importlib.import_module(name)
+    for name in ("bert", "llama", "t5"):
+        importlib.import_module(f"transformers.models.{name}.modeling_{name}")
 
 
 def _prepare_torch() -> None:

@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from itertools import takewhile
 from typing import Any
 
+from msgspec import to_builtins
 from msgspec.structs import asdict
 
 from distroml.model.datasets.dataset import PinnedDataset
@@ -65,16 +66,32 @@ def _of_adapter(spec: JobSpec) -> dict[str, Value]:
         ("dataset", dataset_text(spec.dataset), spec.dataset_options, dataset_options_of(spec)),
     ):
         options = given
-        if spec.entrypoint is None:
+        if spec.huggingface is not None:
+            params[part] = spec.huggingface.model if part == "model" else name
+        elif spec.entrypoint is None:
             params[part] = name
             options = {option: one.default for option, one in known.items()} | given
         params |= {f"{part}_options.{option}": value for option, value in options.items()}
     params |= asdict(spec.hyperparameters) | asdict(spec.distributed)
     params |= {"steps": spec.steps, "seed": spec.seed, "precision": spec.precision}
+    if spec.huggingface is not None:
+        params |= _flat("huggingface", to_builtins(spec.huggingface))
     for part in ("init_from", "early_stopping"):
         if (fields := getattr(spec, part)) is not None:
             params |= {f"{part}.{name}": value for name, value in asdict(fields).items()}
     return {name: value for name, value in params.items() if value is not None}
+
+
+def _flat(path: str, value: Any) -> dict[str, Any]:
+    if isinstance(value, dict):
+        return {
+            at: one
+            for name, part in value.items()
+            for at, one in _flat(f"{path}.{name}", part).items()
+        }
+    if isinstance(value, list | tuple):
+        value = ",".join(map(str, value))
+    return {} if value == "" else {path: value}
 
 
 def _of_script(command: str) -> dict[str, Value]:

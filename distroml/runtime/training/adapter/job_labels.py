@@ -83,4 +83,5 @@ def held_out(dataset: Dataset, trained: Dataset, spec: JobSpec) -> Dataset:
 def _has_only_outputs_for(field: str, spec: JobSpec) -> bool:
     options = spec.dataset_options
     is_target = field == (options.get("targets") or "label") and spec.model != "transformer"
-    return spec.entrypoint is None and is_target and not options.get("classes")
+    is_built_in = spec.entrypoint is None and spec.huggingface is None
+    return is_built_in and is_target and not options.get("classes")

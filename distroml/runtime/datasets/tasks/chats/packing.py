@@ -23,7 +23,7 @@ from distroml.runtime.datasets.tasks.chats.templates import Template
 from distroml.runtime.datasets.tasks.documents import Document, DocumentPacker, Source
 from distroml.runtime.datasets.tasks.packing import Unfit, load_tokenizer, refuse_surrogates
 
-_WITH_STRUCTS: Final = ("parquet", "arrow", PREPARED)
+WITH_STRUCTS: Final = ("parquet", "arrow", PREPARED)
 
 
 class _Named(Struct):
@@ -87,7 +87,7 @@ class ChatPacker(DocumentPacker):
             )
         added = {one.content for one in tokenizer.get_added_tokens_decoder().values()}
         self._ends = tuple(one.strip() for one in added if one.strip())
-        self._how, self._has_structs = how, format in _WITH_STRUCTS
+        self._how, self._has_structs = how, format in WITH_STRUCTS
         padding = tokenizer.token_to_id(tokens.get("pad_token") or tokens.get("eos_token", ""))
         super().__init__(tokenizer, how, padding or 0)
 
@@ -104,7 +104,7 @@ class ChatPacker(DocumentPacker):
             may_split = self._how.split_turns
             rendered = answers.by_prompts(template, chat, self._ends, may_split=may_split)
         if texts := [one.text for one in rendered]:
-            _check_written(template, chat, "".join(texts))
+            check_written(template, chat, "".join(texts))
         return _ChatSource(number, texts, rendered, template.has_marks)
 
     def documents(self, source: _ChatSource, encodings: Sequence[Any]) -> list[Document]:
@@ -116,7 +116,7 @@ class ChatPacker(DocumentPacker):
         return documents
 
 
-def _check_written(template: Template, chat: Chat, text: str) -> None:
+def check_written(template: Template, chat: Chat, text: str) -> None:
     """Jinja passes in silence over what a template does not expect."""
     refuse_surrogates(text, "its chat")
     used = ["tools"] * ("tools" in chat.variables)

@@ -66,6 +66,16 @@ def weights_for(model: nn.Module, file: str) -> Mapping[str, Any]:
     return _weights(model, file, writes=False)
 
 
+def new_in(model: nn.Module, file: str) -> list[str]:
+    """The model's tensors that ``file`` has no values for, such as those of a new head. Logs nothing.
+
+    Raises:
+        InvalidSpec: as ``weights_for``.
+    """
+    outline = Outline(model)
+    return _missing(outline, _of_model(outline, snapshot_of(Path(file)), writes=False)[0])
+
+
 def untie(model: nn.Module, file: str) -> None:
     """Part the tied weights of a model of Hugging Face that differ in ``file``, as ``from_pretrained`` does.
 

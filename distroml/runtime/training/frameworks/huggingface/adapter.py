@@ -1,0 +1,209 @@
+"""The adapter of ``framework: huggingface``.
+
+The model is built on the meta device and gets its weights as by ``init_from.file``, so no worker of ``fsdp`` ever holds all.
+"""
+
+from __future__ import annotations
+
+import copy
+import math
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any, Final
+
+import transformers
+from msgspec.structs import replace
+from torch import Tensor, nn
+
+from distroml.errors import InvalidDataset
+from distroml.runtime.control.messages import WorkerPlan
+from distroml.runtime.control.worker_side.console import say
+from distroml.runtime.datasets.tasks.packing import Unfit
+from distroml.runtime.training.adapter.base import FrameworkAdapter
+from distroml.runtime.training.adapter.job_data import pinned_dataset, transformed
+from distroml.runtime.training.batches.indexed import schedule_of
+from distroml.runtime.training.batches.min_batch import least_samples
+from distroml.runtime.training.batches.registered import Registered
+from distroml.runtime.training.frameworks.huggingface import model as models
+from distroml.runtime.training.frameworks.huggingface import optimization, source
+from distroml.runtime.training.frameworks.huggingface.companions import Companions
+from distroml.runtime.training.frameworks.huggingface.tasks.base import Batch, Sample, Task
+from distroml.runtime.training.frameworks.huggingface.tasks.causal import CausalTask
+from distroml.runtime.training.frameworks.huggingface.tasks.classification import ClassificationTask
+from distroml.runtime.training.frameworks.huggingface.tasks.masked import MaskedTask
+from distroml.runtime.training.frameworks.huggingface.tasks.seq2seq import Seq2SeqTask
+from distroml.runtime.training.state.initialization.weights_file import new_in
+from distroml.runtime.training.state.train_state import TrainState
+from distroml.runtime.training.step.dist import Dist
+from distroml.spec import InitFrom, JobSpec
+from distroml.spec.datasets import dataset_text
+from distroml.spec.frameworks.huggingface import CAUSAL, CLASSIFICATION, MASKED, SEQ2SEQ
+from distroml.spec.frameworks.trainer_arguments import ARGS
+
+TRIED_SAMPLES: Final = 64
+"""Are tokenized before the first step, so that data which does not fit fails the job at once."""
+_TASKS: Final[dict[str, type[Task]]] = {
+    CAUSAL: CausalTask,
+    MASKED: MaskedTask,
+    SEQ2SEQ: Seq2SeqTask,
+    CLASSIFICATION: ClassificationTask,
+}
+_MAX_EXPONENT: Final = 700.0
+_EXACT_HEX_DIGITS: Final = 13
+"""So many fit into the float64 in which ranks exchange numbers."""
+
+
+class HuggingFaceAdapter(FrameworkAdapter):
+    """Fine-tunes ``spec.huggingface.model`` on ``spec.dataset``."""
+
+    _have_same_weights = True
+    _has_told_of_waste = False
+
+    def init_distributed(self, plan: WorkerPlan) -> None:
+        spec = self.spec
+        assert spec.huggingface is not None
+        self._section = section = spec.huggingface
+        self.evaluation_batch = section.args.per_device_eval_batch_size
+        self._source = found = source.fetch(section)
+        if found.commit:
+            say(f"huggingface: {section.model} at revision {found.commit}")
+        self.spec = replace(spec, init_from=spec.init_from or InitFrom(file=str(found.folder)))
+        config = models.load_config(section, found.folder)
+        self.companions = Companions(section, found, models.load_tokenizer(section, found.folder))
+        self._dataset = dataset = transformed(pinned_dataset(plan), spec)
+        with self._naming_the_dataset():
+            self._task = task = _TASKS[section.task](spec, config, self.companions, dataset)
+            tried = dataset[:TRIED_SAMPLES]
+            if not any(task.has_target(row) for sample in tried for row in task.rows(sample)):
+                raise InvalidDataset(
+                    f"None of the first {len(tried)} samples of {dataset!r} has anything to learn within its first "
+                    f"{task.max_length:,} tokens. Check the data, or raise {ARGS}.max_length."
+                )
+            self._stop_tokens = task.stop_tokens(tried[0])
+
+    @contextmanager
+    def _naming_the_dataset(self) -> Iterator[None]:
+        try:
+            yield
+        except Unfit as error:
+            held_out = self.spec.dataset_options.get("evaluate_on")
+            names = dataset_text(self.spec.dataset) + (f" or {held_out}" if held_out else "")
+            raise InvalidDataset(f"A sample of {names} {error}.") from None
+
+    # --- data --------------------------------------------------------------------------------------------------
+
+    def build_dataset(self, spec: JobSpec) -> Registered:
+        return Registered(self._dataset, collate=self.collate)
+
+    def collate(self, samples: list[Sample]) -> Batch:
+        task = self._task
+        with self._naming_the_dataset():
+            rows = [row for sample in samples for row in task.rows(sample)]
+            if not (self._has_told_of_waste or all(map(task.has_target, rows))):
+                self._has_told_of_waste = True
+                say(
+                    f"huggingface: some samples have nothing to learn within their first {task.max_length:,} tokens, and add "
+                    f"nothing to the loss. {ARGS}.max_length sets that limit."
+                )
+            return task.joined(rows)
+
+    # --- the model ---------------------------------------------------------------------------------------------
+
+    def build_model(self, spec: JobSpec) -> nn.Module:
+        section, args, folder = self._section, self._section.args, self._source.folder
+        model = models.empty_model(section, self._task.config)
+        # Only now: an embedding that is built with a pad token never learns it, and it may be the one that ends a text.
+        text, pad = model.config.get_text_config(), self.companions.tokenizer.pad_token_id
+        if (
+            args.pad_token
+            or section.task == CLASSIFICATION
+            or getattr(text, "pad_token_id", None) is None
+        ):
+            text.pad_token_id = pad
+        config, generation, lora = copy.deepcopy(model.config), self._generation_config(model), None
+        if hasattr(text, "use_cache"):
+            text.use_cache = False
+        if args.activation_checkpointing or args.gradient_checkpointing:
+            if not model.supports_gradient_checkpointing:
+                raise source.refusal(section, f"does not support {ARGS}.activation_checkpointing")
+            model.activation_checkpointing_enable({"use_reentrant": False})
+        if section.lora is not None:
+            model = models.with_lora(
+                model, models.lora_config(section, section.lora, model, new_in(model, str(folder)))
+            )
+            lora = copy.deepcopy(model.active_peft_config)
+            lora.base_model_name_or_path, lora.revision = section.model, self._source.commit
+            lora.inference_mode = True
+        self.companions.record(config, generation, lora)
+        self._least_samples = least_samples(model)
+        built: nn.Module = model.train()
+        return built
+
+    def _generation_config(self, model: Any) -> Any:
+        """The pretrained model's, which also stops at the tokens that the job teaches it to end with."""
+        if not model.can_generate():
+            return None
+        kind, folder = transformers.GenerationConfig, self._source.folder
+        is_saved = (folder / "generation_config.json").exists()
+        generation = (
+            kind.from_pretrained(folder) if is_saved else copy.deepcopy(model.generation_config)
+        )
+        own = generation.eos_token_id
+        ends = [] if own is None else [own] if isinstance(own, int) else list(own)
+        if added := [one for one in dict.fromkeys(self._stop_tokens) if one not in ends]:
+            generation.eos_token_id = [*ends, *added]
+        if generation.pad_token_id is None or self._section.args.pad_token:
+            generation.pad_token_id = self.companions.tokenizer.pad_token_id
+        generation._from_model_config = False
+        return generation
+
+    def tensor_plan(self, model: nn.Module) -> dict[str, str]:
+        return models.tensor_plan(self._section, model)
+
+    def build_optimizer(self, spec: JobSpec, model: nn.Module) -> Any:
+        return optimization.optimizer_for(model, spec.hyperparameters, self._section.args)
+
+    def build_scheduler(self, spec: JobSpec, optimizer: Any) -> Any:
+        knobs = spec.hyperparameters
+        epoch = schedule_of(
+            len(self._dataset), knobs.batch_size, knobs.drop_last, self._least_samples
+        )
+        steps = spec.steps or knobs.epochs * epoch.batches_per_epoch
+        return optimization.schedule_for(optimizer, self._section.args, steps)
+
+    # --- steps -------------------------------------------------------------------------------------------------
+
+    def set_up(self, dist: Dist) -> None:
+        own = [int(self._source.weights_sha256[:_EXACT_HEX_DIGITS], 16)]
+        self._have_same_weights = all(one == own for one in dist.all_gather(own))
+
+    def train_step(
+        self, state: TrainState, batch: Batch, dist: Dist
+    ) -> tuple[TrainState, dict[str, Any]]:
+        # Later the weights come from the state, whatever has become of the files.
+        if state.step == 0 and not self._have_same_weights:
+            raise source.refusal(
+                self._section,
+                "has other weights on some nodes. Set huggingface.revision, or copy its folder again",
+            )
+        return super().train_step(state, batch, dist)
+
+    def forward(self, module: nn.Module, batch: Batch) -> Any:
+        if self.companions.problem is not None:
+            raise self.companions.problem
+        return self._task.forward(module, batch)
+
+    def loss(self, outputs: Any, batch: Batch) -> Tensor:
+        return self._task.loss(outputs, batch)
+
+    def loss_count(self, batch: Batch) -> Tensor | float:
+        return self._task.count(batch)
+
+    def measure(self, outputs: Any, batch: Batch) -> dict[str, Tensor]:
+        return self._task.measure(outputs, batch)
+
+    def evaluate(self, state: TrainState, dist: Dist) -> dict[str, float]:
+        metrics = super().evaluate(state, dist)
+        if metrics and self._task.predicts_tokens:
+            metrics["perplexity"] = math.exp(min(metrics["eval_loss"], _MAX_EXPONENT))
+        return metrics

@@ -1,0 +1,126 @@
+"""A checkpoint as a folder that ``from_pretrained`` loads. It needs neither the hub nor the model that the job began with."""
+
+from __future__ import annotations
+
+import tempfile
+import warnings
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, Final
+
+import peft
+import torch
+import transformers
+from safetensors.torch import load_file, save_file
+from torch import Tensor, nn
+
+from distroml.errors import InvalidRequest
+from distroml.runtime.training.frameworks.huggingface import companions
+from distroml.runtime.training.frameworks.huggingface import model as models
+from distroml.runtime.training.frameworks.huggingface.companions import ADAPTER_CONFIG
+from distroml.spec.frameworks.exports import Export
+from distroml.spec.frameworks.huggingface import HuggingFace
+
+FILES: Final = "values/carried/companions/files"
+BASE: Final = "base"
+"""Beside an adapter, the folder with the model's config.json. In the adapter's own, it would be taken for a whole model."""
+_CONFIG: Final = "config.json"
+
+
+def export(request: Export) -> None:
+    """Raises InvalidRequest if the options do not fit the job, or the checkpoint does not fit its model."""
+    section = request.spec.huggingface
+    assert section is not None
+    if request.merge and section.lora is None:
+        raise InvalidRequest("--merge is for a job with huggingface.lora.", field="--merge")
+    transformers.logging.disable_progress_bar()  # type: ignore[no-untyped-call]
+    with warnings.catch_warnings():
+        # PEFT warns of the name of a temporary folder, and of tied weights, which are parted here.
+        warnings.filterwarnings("ignore", module="peft")
+        _export(request, section)
+
+
+def _export(request: Export, section: HuggingFace) -> None:
+    tensors = load_file(request.weights)
+    files = companions.unpacked(tensors[FILES])
+    with tempfile.TemporaryDirectory() as scratch:
+        companions.write(files, Path(scratch))
+        model = models.empty_model(
+            section, transformers.AutoConfig.from_pretrained(scratch, trust_remote_code=False)
+        )
+        if section.lora is not None:
+            model = models.with_lora(model, peft.LoraConfig.from_pretrained(scratch))
+    _assign(model, {name: one for name, one in tensors.items() if not name.startswith("values/")})
+    if section.lora is not None and not request.merge:
+        _write_adapter(model, files, request.output, getattr(torch, request.dtype or "float32"))
+    else:
+        whole = model if section.lora is None else _merged(model)
+        _write_whole(whole, files, request.output, getattr(torch, request.dtype or section.dtype))
+
+
+def _assign(model: nn.Module, tensors: Mapping[str, Tensor]) -> None:
+    """Give a model of the meta device its tensors. Tied ones stay so unless they differ, as Flan-T5's do."""
+    own = model.state_dict(keep_vars=True)
+    stored = {own[name]: tensors[name] for name in reversed(own) if name in tensors}
+    unfit = [
+        name for name, one in own.items() if one not in stored or stored[one].shape != one.shape
+    ]
+    if unfit := unfit + sorted(tensors.keys() - own.keys()):
+        raise InvalidRequest(
+            f"The checkpoint does not fit the model that Transformers {transformers.__version__} builds here, first in "
+            f"{unfit[0]}. Install the versions of transformers and peft that the nodes have."
+        )
+    made: dict[Tensor, Tensor] = {}
+    for name, empty in own.items():
+        value = tensors.get(name, stored[empty])
+        if empty in made and torch.equal(made[empty], value):
+            value = made[empty]
+        elif isinstance(empty, nn.Parameter):
+            value = nn.Parameter(value, requires_grad=False)
+        made.setdefault(empty, value)
+        holder, _, leaf = name.rpartition(".")
+        setattr(model.get_submodule(holder), leaf, value)
+
+
+def _merged(model: Any) -> Any:
+    for module in model.modules():
+        if isinstance(module, peft.tuners.lora.LoraLayer):
+            # A copy, since what is tied to this weight has not had the LoRA; float32, so that the sum is rounded once.
+            base = module.get_base_layer()
+            base.weight = nn.Parameter(
+                base.weight.to(torch.float32, copy=True), requires_grad=False
+            )
+    return model.merge_and_unload(safe_merge=True)
+
+
+def _write_whole(model: Any, files: Mapping[str, bytes], output: Path, dtype: torch.dtype) -> None:
+    for parameter in model.parameters():
+        parameter.data = _cast(parameter.data, dtype)
+    head = model.get_output_embeddings()
+    if (
+        head is not None
+        and head.weight is not model.get_input_embeddings().weight
+        and not model.config.is_encoder_decoder
+    ):
+        model.config.tie_word_embeddings = False
+    model.save_pretrained(output)
+    companions.write(files, output, without=(_CONFIG, ADAPTER_CONFIG))
+
+
+def _write_adapter(
+    model: Any, files: Mapping[str, bytes], output: Path, dtype: torch.dtype
+) -> None:
+    trained = peft.get_peft_model_state_dict(model, save_embedding_layers=False)
+    companions.write(files, output, without=(_CONFIG,))
+    companions.write({_CONFIG: files[_CONFIG]}, output / BASE)
+    tensors = {name: _cast(one, dtype).clone() for name, one in trained.items()}
+    save_file(tensors, output / "adapter_model.safetensors", {"format": "pt"})
+
+
+def _cast(tensor: Tensor, dtype: torch.dtype) -> Tensor:
+    cast = tensor.to(dtype) if tensor.is_floating_point() else tensor
+    if cast is not tensor and (cast.isinf() & tensor.isfinite()).any():
+        raise InvalidRequest(
+            f"Some weights are too large for {dtype}; use bfloat16 or float32.", field="--dtype"
+        )
+    return cast

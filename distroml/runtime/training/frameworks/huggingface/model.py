@@ -1,0 +1,193 @@
+"""The model of a task, without weights: its configuration, its tokenizer and its LoRA."""
+
+from __future__ import annotations
+
+import copy
+import warnings
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+import msgspec
+import torch
+import transformers
+from torch import nn
+
+from distroml.common.text.suggestions import meant
+from distroml.errors import InvalidSpec
+from distroml.runtime.training.frameworks.huggingface.source import refusal
+from distroml.spec.frameworks.huggingface import (
+    CAUSAL,
+    CLASSIFICATION,
+    MASKED,
+    SEQ2SEQ,
+    HuggingFace,
+    Lora,
+)
+
+
+class _Kind(NamedTuple):
+    """A task by its names in Transformers and PEFT."""
+
+    auto_class: str
+    mapping: str
+    peft_task: str | None
+
+
+_KINDS: Final = {
+    CAUSAL: _Kind("AutoModelForCausalLM", "MODEL_FOR_CAUSAL_LM_MAPPING", "CAUSAL_LM"),
+    MASKED: _Kind("AutoModelForMaskedLM", "MODEL_FOR_MASKED_LM_MAPPING", None),
+    SEQ2SEQ: _Kind(
+        "AutoModelForSeq2SeqLM", "MODEL_FOR_SEQ_TO_SEQ_CAUSAL_LM_MAPPING", "SEQ_2_SEQ_LM"
+    ),
+    CLASSIFICATION: _Kind(
+        "AutoModelForSequenceClassification", "MODEL_FOR_SEQUENCE_CLASSIFICATION_MAPPING", "SEQ_CLS"
+    ),
+}
+_HEADS: Final = ("classifier", "score")
+"""Ends of the names of modules that PEFT trains and saves by itself for a classification."""
+_SLICED: Final = ("colwise", "rowwise")
+
+
+def load_config(section: HuggingFace, folder: Path) -> Any:
+    """Raises InvalidSpec if Transformers does not know the model, or not for the task."""
+    try:
+        own = transformers.AutoConfig.from_pretrained(folder, trust_remote_code=False)
+    except (OSError, ValueError) as error:
+        why = str(error).partition("\n")[0].rstrip(".")
+        raise refusal(
+            section, f"is no model that this version of Transformers has: {why}"
+        ) from None
+    for name in section.config:
+        if not hasattr(own, name):
+            field = f"huggingface.config.{name}"
+            advice = meant(name, tuple(own.to_dict()))
+            raise InvalidSpec(f"{field} is no setting of {own.model_type}{advice}.", field=field)
+    if getattr(own, "quantization_config", None):
+        raise refusal(section, "is quantized; name the model that it was made from")
+    config = transformers.AutoConfig.from_pretrained(
+        folder, trust_remote_code=False, **section.config
+    )
+    if section.task not in (tasks := _tasks_of(config)):
+        raise InvalidSpec(
+            f"huggingface.task is {section.task}, and {section.model} ({config.model_type}) is for: "
+            f"{', '.join(tasks) or 'none of the tasks'}.",
+            field="huggingface.task",
+        )
+    return config
+
+
+def _tasks_of(config: Any) -> list[str]:
+    known = [
+        task for task, kind in _KINDS.items() if type(config) in getattr(transformers, kind.mapping)
+    ]
+    # Transformers also builds a causal model of these: an encoder that sees what it is to predict, or half a model.
+    is_encoder = MASKED in known and not getattr(config, "is_decoder", False)
+    unfit = CAUSAL if is_encoder or config.is_encoder_decoder else MASKED
+    return [task for task in known if task != unfit]
+
+
+def load_tokenizer(section: HuggingFace, folder: Path) -> Any:
+    """With the job's special tokens and chat template. Raises InvalidSpec."""
+    try:
+        tokenizer: Any = transformers.AutoTokenizer.from_pretrained(folder, trust_remote_code=False)
+    except (OSError, ValueError, TypeError, ImportError) as error:
+        raise refusal(
+            section, f"has no tokenizer that can be loaded: {error}".rstrip(".")
+        ) from None
+    files = list(tokenizer.vocab_files_names.values())
+    if files and not any((folder / name).exists() for name in ("tokenizer.json", *files)):
+        # Transformers then makes one that knows only the special tokens.
+        raise refusal(section, "has no tokenizer; save it into the same folder")
+    args = section.args
+    for name in ("eos_token", "pad_token"):
+        if (token := getattr(args, name)) is not None:
+            if token not in tokenizer.get_vocab():
+                raise _wrong(f"args.{name}", f"{token!r} is no token of {section.model}")
+            setattr(tokenizer, name, token)
+    if section.task == CAUSAL and tokenizer.eos_token is None:
+        raise _wrong(
+            "args.eos_token", f"{section.model} has none, so name the token that ends a text"
+        )
+    if tokenizer.pad_token is None:
+        if tokenizer.eos_token is None:
+            raise _wrong("args.pad_token", f"{section.model} has none, so name one")
+        tokenizer.pad_token = tokenizer.eos_token
+    if args.chat_template_path is not None:
+        try:
+            tokenizer.chat_template = Path(args.chat_template_path).expanduser().read_text("utf-8")
+        except (OSError, ValueError) as error:
+            raise _wrong(
+                "args.chat_template_path", f"cannot be read on this node: {error}"
+            ) from None
+    return tokenizer
+
+
+def empty_model(section: HuggingFace, config: Any) -> Any:
+    """On the meta device, in training mode, with its own copy of ``config``."""
+    auto_class = getattr(transformers, _KINDS[section.task].auto_class)
+    with torch.device("meta"):
+        return auto_class.from_config(copy.deepcopy(config), dtype=getattr(torch, section.dtype))
+
+
+def lora_config(section: HuggingFace, lora: Lora, model: nn.Module, new: Iterable[str]) -> Any:
+    """Raises InvalidSpec for a name that matches no module, which PEFT lets pass.
+
+    Args:
+        new: the parameters that the pretrained model lacks. Frozen, they would stay random and be missing from the adapter.
+    """
+    import peft
+
+    names = [name for name, _ in model.named_modules()]
+    for field in ("target_modules", "exclude_modules", "modules_to_save"):
+        ends = getattr(lora, field)
+        for end in ends if isinstance(ends, tuple) else ():
+            if not any(f".{name}".endswith(f".{end}") for name in names):
+                advice = meant(end, tuple({name.rpartition(".")[2] for name in names}))
+                raise _wrong(f"lora.{field}", f"{section.model} has no module '{end}'{advice}")
+    saved = list(lora.modules_to_save)
+    covering = (*saved, *(_HEADS if section.task == CLASSIFICATION else ()))
+    for module in sorted({name.rpartition(".")[0] for name in new}):
+        parts = module.split(".")
+        around = (".".join(parts[:count]) for count in range(1, len(parts) + 1))
+        if not any(name.endswith(covering) for name in around):
+            saved.append(module)
+            covering += (module,)
+    fields = {
+        name: list(value) if isinstance(value, tuple) else value
+        for name, value in msgspec.structs.asdict(lora).items()
+    }
+    fields["modules_to_save"] = saved or None
+    return peft.LoraConfig(**fields, task_type=_KINDS[section.task].peft_task)
+
+
+def with_lora(model: nn.Module, config: Any) -> Any:
+    """Of a model on the meta device. What is trained is float32, whatever the base is. Raises InvalidSpec."""
+    import peft
+
+    try:
+        with torch.device("meta"), warnings.catch_warnings():
+            warnings.filterwarnings("ignore", "fan_in_fan_out")  # PEFT sets it by itself
+            wrapped = peft.get_peft_model(model, config)  # type: ignore[arg-type]
+    except (ValueError, TypeError) as error:
+        raise _wrong("lora", str(error).rstrip(".")) from None
+    for parameter in wrapped.parameters():
+        if parameter.requires_grad and parameter.dtype != torch.float32:
+            parameter.data = parameter.data.float()
+    return wrapped
+
+
+def tensor_plan(section: HuggingFace, model: Any) -> dict[str, str]:
+    """The model's own plan. Raises InvalidSpec if it has none that fits."""
+    plan = model.config.base_model_tp_plan or {}
+    if not plan or any(style not in _SLICED for style in plan.values()):
+        raise InvalidSpec(
+            f"distributed.strategy cannot slice {section.model}: {model.config.model_type} has no base_model_tp_plan of "
+            f"{' and '.join(_SLICED)} layers. Use fsdp.",
+            field="distributed.strategy",
+        )
+    return {f"{model.base_model_prefix}.{name}": style for name, style in plan.items()}
+
+
+def _wrong(name: str, why: str) -> InvalidSpec:
+    return InvalidSpec(f"huggingface.{name}: {why}.", field=f"huggingface.{name}")

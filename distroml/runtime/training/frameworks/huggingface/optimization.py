@@ -1,0 +1,50 @@
+"""The optimizer and the schedule that Transformers' Trainer makes of the same arguments."""
+
+from __future__ import annotations
+
+import math
+from typing import Any, Final
+
+import torch
+from torch import nn
+from torch.optim import Optimizer
+from transformers.optimization import get_scheduler
+from transformers.trainer_pt_utils import get_parameter_names
+
+from distroml.errors import InvalidSpec
+from distroml.spec import Hyperparameters
+from distroml.spec.frameworks.huggingface import Arguments
+from distroml.spec.frameworks.trainer_arguments import ARGS
+
+_NOT_DECAYED: Final = [r"bias", r"layernorm", r"rmsnorm", r"(?:^|\.)norm(?:$|\.)", r"_norm(?:$|\.)"]
+"""Trainer has these in a method, and importing it takes seconds."""
+
+
+def optimizer_for(model: nn.Module, knobs: Hyperparameters, args: Arguments) -> Optimizer:
+    decayed = set(get_parameter_names(model, [nn.LayerNorm], _NOT_DECAYED))  # type: ignore[no-untyped-call]
+    trained = [(name, one) for name, one in model.named_parameters() if one.requires_grad]
+    groups = [
+        {"params": members, "weight_decay": knobs.weight_decay if decays else 0.0}
+        for decays in (True, False)
+        if (members := [one for name, one in trained if (name in decayed) == decays])
+    ]
+    if knobs.optimizer == "sgd":
+        return torch.optim.SGD(groups, knobs.lr, momentum=knobs.momentum)
+    kind = torch.optim.Adam if knobs.optimizer == "adam" else torch.optim.AdamW
+    betas = args.adam_beta1, args.adam_beta2
+    return kind(groups, knobs.lr, betas, args.adam_epsilon, fused=args.optim != "adamw_torch")
+
+
+def schedule_for(optimizer: Optimizer, args: Arguments, steps: int) -> Any:
+    """Raises InvalidSpec if ``lr_scheduler_kwargs`` do not fit."""
+    warmup = args.warmup_steps
+    count = int(warmup) if warmup >= 1 else math.ceil(steps * warmup)
+    try:
+        return get_scheduler(
+            args.lr_scheduler_type, optimizer, count, steps, dict(args.lr_scheduler_kwargs)
+        )
+    except (TypeError, ValueError) as error:
+        field = f"{ARGS}.lr_scheduler_kwargs"
+        raise InvalidSpec(
+            f"{field} do not fit '{args.lr_scheduler_type}': {error}", field=field
+        ) from None

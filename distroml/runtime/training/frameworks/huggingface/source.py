@@ -1,0 +1,102 @@
+"""Where the pretrained model is on this node, and what tells one version of it from another."""
+
+from __future__ import annotations
+
+import hashlib
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from huggingface_hub import constants, errors, snapshot_download
+from huggingface_hub.utils.tqdm import disable_progress_bars
+
+from distroml.errors import DistroMLError, InvalidSpec
+from distroml.spec.frameworks.huggingface import HuggingFace
+
+FIELD: Final = "huggingface.model"
+SAMPLED_BLOCKS, BLOCK_BYTES = 256, 4096
+"""What is read of each file of weights to recognize it; hashing all would delay every recovery."""
+
+_TEXTS: Final = ["*.json", "*.txt", "*.model", "*.spm", "*.codes", "*.tiktoken", "*.jinja"]
+_WEIGHTS: Final = (["model.safetensors", "model*-of-*.safetensors"], ["pytorch_model*.bin"])
+"""The first kind that a model has is used. Repositories often have more copies, in other formats."""
+
+
+@dataclass(frozen=True)
+class Source:
+    folder: Path
+    commit: str | None
+    """None: it is not from the hub."""
+    config_sha256: str
+    weights_sha256: str
+    """Of the sizes of its files, and of blocks all over them."""
+
+
+def fetch(section: HuggingFace) -> Source:
+    """The model's files, downloaded into the hub's cache unless they are there.
+
+    Raises:
+        InvalidSpec: there is no such model, or it is incomplete.
+        DistroMLError: the hub cannot be reached.
+    """
+    folder = Path(section.model).expanduser() if section.is_folder else _download(section)
+    if not folder.is_dir():
+        raise refusal(section, "is no folder on this node; every node needs it")
+    if not (folder / "config.json").is_file():
+        is_adapter = (folder / "adapter_config.json").exists()
+        advice = "; it is a LoRA, which 'checkpoint export --merge' adds to its base" * is_adapter
+        raise refusal(section, f"has no config.json{advice}")
+    weights = next(filter(None, (_files(folder, kind) for kind in _WEIGHTS)), None)
+    if weights is None:
+        raise refusal(section, "has neither model.safetensors nor pytorch_model.bin")
+    config = hashlib.sha256((folder / "config.json").read_bytes()).hexdigest()
+    return Source(folder, None if section.is_folder else folder.name, config, _sampled(weights))
+
+
+def refusal(section: HuggingFace, why: str) -> InvalidSpec:
+    return InvalidSpec(f"{FIELD}: {section.model} {why}.", field=FIELD)
+
+
+def _download(section: HuggingFace) -> Path:
+    disable_progress_bars()
+    try:
+        folder = Path(
+            snapshot_download(section.model, revision=section.revision, allow_patterns=_TEXTS)
+        )
+        for kind in _WEIGHTS:
+            # By its commit, since the branch may move between two requests.
+            snapshot_download(section.model, revision=folder.name, allow_patterns=kind)
+            if _files(folder, kind):
+                break
+    except errors.GatedRepoError:
+        raise refusal(
+            section, "is gated: accept its terms, and give the job the secret HF_TOKEN"
+        ) from None
+    except errors.RevisionNotFoundError:
+        raise refusal(section, f"has no revision {section.revision!r}") from None
+    except errors.RepositoryNotFoundError:
+        raise refusal(
+            section,
+            "is not on the hub. A private model needs the secret HF_TOKEN, and a folder its absolute path",
+        ) from None
+    except OSError as error:
+        raise DistroMLError(
+            f"{FIELD}: {section.model} could not be downloaded from {constants.ENDPOINT}: {error}"
+        ) from error
+    return folder
+
+
+def _files(folder: Path, patterns: list[str]) -> list[Path]:
+    return sorted(one for pattern in patterns for one in folder.glob(pattern))
+
+
+def _sampled(files: list[Path]) -> str:
+    digest = hashlib.sha256()
+    for path in files:
+        size = path.stat().st_size
+        digest.update(f"{path.name} {size}".encode())
+        with path.open("rb", buffering=0) as file:
+            for offset in range(0, size, max(BLOCK_BYTES, size // SAMPLED_BLOCKS)):
+                file.seek(offset)
+                digest.update(file.read(BLOCK_BYTES))
+    return digest.hexdigest()

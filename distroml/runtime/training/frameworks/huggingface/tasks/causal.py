@@ -1,0 +1,212 @@
+"""Predicting the next token: of texts, prompts with completions, chats, or tokens that were prepared. As in TRL's SFTTrainer."""
+
+from __future__ import annotations
+
+from itertools import pairwise
+from typing import Any, Final
+
+import numpy as np
+from torch import Tensor, nn
+from torch.nn import functional
+
+from distroml.errors import InvalidDataset
+from distroml.runtime.datasets.formats import packed
+from distroml.runtime.datasets.reading.dataset import Dataset
+from distroml.runtime.datasets.tasks.chats.messages import USUAL_FIELDS
+from distroml.runtime.datasets.tasks.chats.packing import WITH_STRUCTS
+from distroml.runtime.datasets.tasks.packing import Unfit
+from distroml.runtime.training.frameworks.huggingface.companions import Companions
+from distroml.runtime.training.frameworks.huggingface.tasks.base import (
+    LABELS,
+    Batch,
+    Row,
+    Sample,
+    Task,
+    field_of,
+    text_of,
+)
+from distroml.runtime.training.frameworks.huggingface.tasks.chats import Chats, Tokens, after_prompt
+from distroml.runtime.training.step.weighting.shares import IGNORED
+from distroml.spec import JobSpec
+from distroml.spec.frameworks.trainer_arguments import ARGS
+
+POSITIONS: Final = "position_ids"
+SEPARATE_BY_POSITIONS: Final = frozenset(
+    (
+        "llama",
+        "mistral",
+        "qwen2",
+        "qwen3",
+        "gemma",
+        "phi",
+        "olmo2",
+        "gpt2",
+        "gpt_neox",
+        "opt",
+        "falcon",
+    )
+)
+"""Models whose attention is known to end where positions restart. All others get a row for each packed document."""
+_USUAL: Final = (packed.INPUT_IDS, "tokens", *USUAL_FIELDS, "prompt", "text")
+
+
+class CausalTask(Task):
+    """The ``labels`` of its rows are shifted: each is the token that follows."""
+
+    def __init__(
+        self, spec: JobSpec, config: Any, companions: Companions, dataset: Dataset
+    ) -> None:
+        super().__init__(spec, config, companions, dataset)
+        self._has_structs = any(one.index.summary.format in WITH_STRUCTS for one in dataset.members)
+        self._known_chats: Chats | None = None
+        text = config.get_text_config()
+        has_router = hasattr(text, "output_router_logits")
+        self._router_weight = getattr(text, "router_aux_loss_coef", 0.0) if has_router else 0.0
+        for member in dataset.members:
+            size = member.index.summary.settings.get("vocabulary")
+            if size and size not in (len(self.tokenizer), getattr(text, "vocab_size", None)):
+                raise InvalidDataset(
+                    f"{member.name} was tokenized with a vocabulary of {size:,}, and {self.section.model} has "
+                    f"{len(self.tokenizer):,}. Prepare it with that model's tokenizer."
+                )
+
+    def usual_length(self) -> int:
+        return self.positions
+
+    @property
+    def _chats(self) -> Chats:
+        if self._known_chats is None or self._known_chats.tokenizer is not self.tokenizer:
+            self._known_chats = Chats(self.tokenizer, self.section, has_structs=self._has_structs)
+        return self._known_chats
+
+    def rows(self, sample: Sample) -> list[Row]:
+        field = self._field(sample)
+        if field == packed.INPUT_IDS and packed.is_packed(sample):
+            return [self._of_packed(sample)]
+        if self._is_chat(sample, field):
+            ids, learned = self._chats.tokens(sample, None if field == "prompt" else field)
+        elif isinstance(sample[field], str):
+            ids, learned = self._of_text(sample, field)
+        else:
+            ids, learned = self._of_tokens(sample, field)
+        labels = [
+            one if is_learned else IGNORED for one, is_learned in zip(ids, learned, strict=True)
+        ]
+        if field == "tokens":  # prepare gives these one token more than the context
+            return [self._whole({"input_ids": ids[:-1], LABELS: labels[1:]})]
+        end = self.max_length
+        return [{"input_ids": ids[:end], LABELS: [*labels[1:end], IGNORED]}]
+
+    def _field(self, sample: Sample) -> str:
+        usual = [name for name in _USUAL if name != "prompt" or "completion" in sample]
+        return field_of(sample, "".join(self.inputs), usual, "inputs")
+
+    def _is_chat(self, sample: Sample, field: str) -> bool:
+        value = sample[field]
+        is_list = isinstance(value, list | tuple | np.ndarray)
+        return field in USUAL_FIELDS or (is_list and len(value) > 0 and isinstance(value[0], dict))
+
+    def _of_text(self, sample: Sample, field: str) -> Tokens:
+        is_pair = field == "prompt" and "completion" in sample
+        if self.args.assistant_only_loss:
+            raise Unfit(f"is no chat, which {ARGS}.assistant_only_loss needs")
+        if self.args.completion_only_loss and not is_pair:
+            raise Unfit(f"has no prompt and completion, which {ARGS}.completion_only_loss needs")
+        text = sample[field] + (text_of(sample, "completion", ()) if is_pair else "")
+        ids, eos = self._encoded(text), self.tokenizer.eos_token_id
+        while ids[-2:] == [eos, eos]:  # the text has one, and the tokenizer has added another
+            ids.pop()
+        ids += [eos] * (ids[-1:] != [eos])
+        if is_pair and self.args.completion_only_loss is not False:
+            return after_prompt(self._encoded(sample[field]), ids)
+        return ids, [True] * len(ids)
+
+    def _encoded(self, text: str) -> list[int]:
+        ids: list[int] = self.tokenizer(text, verbose=False)["input_ids"]
+        return ids[1:] if ids[:2] == [self.tokenizer.bos_token_id] * 2 else ids
+
+    def _of_tokens(self, sample: Sample, field: str) -> Tokens:
+        ids = np.asarray(sample[field])
+        if ids.ndim != 1 or ids.dtype.kind not in "iu":
+            raise Unfit(
+                f"has neither text, messages nor tokens in {field!r}, but {sample[field]!r:.60}"
+            )
+        masks = {"attention_mask": None, "assistant_masks": self.args.assistant_only_loss or None}
+        masks["completion_mask"] = self.args.completion_only_loss
+        learned = np.ones(len(ids), np.bool_)
+        for name in (
+            LABELS,
+            *(name for name, is_wanted in masks.items() if is_wanted is not False),
+        ):
+            if sample.get(name) is None:
+                if masks.get(name) and sample.get(LABELS) is None:
+                    raise Unfit(
+                        f"has tokens with neither labels nor {name}, so all of them would be learned"
+                    )
+                continue
+            values = np.asarray(sample[name])
+            if values.shape != ids.shape:
+                raise Unfit(f"has not as many {name} as tokens")
+            if name == LABELS and ((values != ids) & (values != IGNORED)).any():
+                raise Unfit(
+                    f"has labels that are neither its tokens nor {IGNORED}; do not shift them"
+                )
+            learned &= values != (IGNORED if name == LABELS else 0)
+        present = np.asarray(
+            True if (mask := sample.get("attention_mask")) is None else mask, np.bool_
+        )
+        present = np.broadcast_to(present, ids.shape)
+        return ids[present].tolist(), learned[present].tolist()
+
+    def _of_packed(self, sample: Sample) -> Row:
+        ids, labels, positions = (np.asarray(sample[name]) for name in packed.FIELDS)
+        following = np.where(positions[1:] == 0, IGNORED, labels[1:]).tolist()
+        return self._whole(
+            {
+                "input_ids": ids.tolist(),
+                LABELS: [*following, IGNORED],
+                POSITIONS: positions.tolist(),
+            }
+        )
+
+    def _whole(self, row: Row) -> Row:
+        if (length := len(row["input_ids"])) > self.positions:
+            raise Unfit(
+                f"has {length:,} tokens, and the model takes {self.positions:,}. Prepare it with a smaller --context"
+            )
+        if length > self.max_length:
+            raise Unfit(
+                f"has {length:,} prepared tokens, which are never cut. Raise {ARGS}.max_length, or make it null"
+            )
+        return row
+
+    def joined(self, rows: list[Row]) -> Batch:
+        if self.config.model_type in SEPARATE_BY_POSITIONS and all(
+            POSITIONS in row for row in rows
+        ):
+            return self.padded(
+                rows
+            )  # with an attention mask, Transformers would not look at the positions
+        return super().joined([document for row in rows for document in _documents(row)])
+
+    def forward(self, model: nn.Module, batch: Batch) -> Any:
+        inputs = {name: one for name, one in batch.items() if name != LABELS}
+        more = {"output_router_logits": True} if self._router_weight else {}
+        return model(**inputs, **more, use_cache=False)
+
+    def loss(self, outputs: Any, batch: Batch) -> Tensor:
+        loss = functional.cross_entropy(
+            outputs.logits.float().flatten(0, 1), batch[LABELS].flatten()
+        )
+        return loss + self._router_weight * outputs.aux_loss if self._router_weight else loss
+
+    def stop_tokens(self, sample: Sample) -> list[int]:
+        field = self._field(sample)
+        has_turns = self._is_chat(sample, field) or packed.is_packed(sample)
+        return [self.tokenizer.eos_token_id, *(self._chats.end_of_turn() if has_turns else ())]
+
+
+def _documents(row: Row) -> list[Row]:
+    begins = [at for at, position in enumerate(row.get(POSITIONS, ())) if at and not position]
+    spans = pairwise([0, *begins, len(row["input_ids"])])
+    return [{name: row[name][begin:end] for name in ("input_ids", LABELS)} for begin, end in spans]

@@ -1,0 +1,103 @@
+"""A class, several classes or a score for a text, or for a pair of texts."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from functools import partial
+from typing import Any, Final
+
+import torch
+from torch import Tensor
+
+from distroml.errors import InvalidSpec
+from distroml.runtime.control.worker_side.console import say
+from distroml.runtime.datasets.reading.dataset import Dataset
+from distroml.runtime.datasets.schema.labels import shown
+from distroml.runtime.training.frameworks.huggingface.companions import Companions
+from distroml.runtime.training.frameworks.huggingface.tasks.base import (
+    LABELS,
+    Batch,
+    Row,
+    Sample,
+    Task,
+    field_of,
+    text_of,
+)
+from distroml.runtime.training.frameworks.huggingface.tasks.labels import labels_for
+from distroml.spec import JobSpec
+from distroml.spec.frameworks.trainer_arguments import MULTI, REGRESSION, SINGLE
+
+MAX_SCANNED: Final = 200_000
+"""Samples that a worker reads at its start to find the classes."""
+_AT_ONCE: Final = 1024
+_USUAL: Final = ("label", "labels")
+
+
+class ClassificationTask(Task):
+    predicts_tokens = False
+
+    def __init__(
+        self, spec: JobSpec, config: Any, companions: Companions, dataset: Dataset
+    ) -> None:
+        super().__init__(spec, config, companions, dataset)
+        self._field = field_of(dataset[0], self.targets, _USUAL, "targets")
+        is_classifier = any(
+            one.endswith("ForSequenceClassification") for one in config.architectures or ()
+        )
+        known = [name for _, name in sorted(config.id2label.items())] if is_classifier else []
+        classes = dataset.classes.get(self._field, ())
+        self._labels = labels = labels_for(
+            self.section, classes, known, partial(self._values, dataset)
+        )
+        config.id2label = dict(enumerate(labels.names))
+        config.label2id = {name: at for at, name in enumerate(labels.names)}
+        config.problem_type = labels.problem_type
+        classes_told = f" with the classes {shown(labels.names)}" * (
+            labels.problem_type != REGRESSION
+        )
+        say(f"huggingface: {labels.problem_type}{classes_told}")
+        if len(known) == len(labels.names) > 1 and tuple(known) != labels.names:
+            say(
+                f"huggingface: the model's head was trained on {shown(known)}, and its outputs now mean these."
+            )
+
+    def _values(self, dataset: Dataset) -> Iterator[Any]:
+        yield self._label(dataset[0])
+        if len(dataset) > MAX_SCANNED:
+            raise InvalidSpec(
+                f"huggingface.labels is missing, and {dataset!r} is too large to be searched for its classes. List them, or "
+                f"set huggingface.problem_type to {REGRESSION}.",
+                field="huggingface.labels",
+            )
+        for begin in range(1, len(dataset), _AT_ONCE):
+            yield from map(self._label, dataset[begin : begin + _AT_ONCE])
+
+    def _label(self, sample: Sample) -> Any:
+        value = sample[field_of(sample, self._field, (), "targets")]
+        return value.tolist() if hasattr(value, "tolist") else value
+
+    def rows(self, sample: Sample) -> list[Row]:
+        texts = [text_of(sample, name, ("text", "sentence")) for name in self.inputs or ("",)]
+        encoding = self.tokenizer(
+            *texts, truncation=True, max_length=self.max_length, return_attention_mask=False
+        )
+        return [{**encoding, LABELS: self._labels.target(self._label(sample))}]
+
+    def has_target(self, row: Row) -> bool:
+        return True
+
+    def joined(self, rows: list[Row]) -> Batch:
+        texts = [{name: one for name, one in row.items() if name != LABELS} for row in rows]
+        return super().joined(texts) | {LABELS: torch.tensor([row[LABELS] for row in rows])}
+
+    def count(self, batch: Batch) -> int:
+        return len(batch[LABELS])
+
+    def measure(self, outputs: Any, batch: Batch) -> dict[str, Tensor]:
+        if self._labels.problem_type == SINGLE:
+            return {"accuracy": (outputs.logits.argmax(-1) == batch[LABELS]).double().mean()}
+        if self._labels.problem_type == MULTI:
+            return {
+                "accuracy": ((outputs.logits > 0) == batch[LABELS].bool()).all(-1).double().mean()
+            }
+        return {}

@@ -1,0 +1,131 @@
+"""What the outputs of a classifier mean, from the job, the dataset and the pretrained model. Pure."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Any
+
+from distroml.runtime.datasets.schema.labels import shown
+from distroml.runtime.datasets.tasks.packing import Unfit
+from distroml.spec.frameworks.huggingface import MAX_LABELS, HuggingFace
+from distroml.spec.frameworks.trainer_arguments import MULTI, REGRESSION, SINGLE
+
+
+@dataclass(frozen=True)
+class Labels:
+    """Classes, or a score.
+
+    Args:
+        names: of the model's outputs, in their order.
+        numbered: the names that the dataset's numbers stand for.
+    """
+
+    problem_type: str
+    names: tuple[str, ...]
+    numbered: tuple[str, ...] = ()
+
+    def target(self, value: Any) -> int | float | list[float]:
+        """What the model is to give for a sample's label. Raises ``Unfit``."""
+        if self.problem_type == REGRESSION:
+            if not isinstance(value, int | float) or not math.isfinite(value):
+                raise Unfit(f"has the label {value!r:.40}, and a regression needs a finite number")
+            return float(value)
+        if isinstance(value, list) != (self.problem_type == MULTI):
+            raise Unfit(f"has the label {value!r:.40}, which does not fit {self.problem_type}")
+        if self.problem_type == SINGLE:
+            return self._output(value)
+        if _is_multi_hot(value):
+            raise Unfit(
+                f"has the labels {value!r:.40}, which look like a 0 or 1 for each class; list its classes instead"
+            )
+        outputs = set(map(self._output, value))
+        return [float(at in outputs) for at in range(len(self.names))]
+
+    @cached_property
+    def _outputs(self) -> dict[str, int]:
+        return {name: at for at, name in enumerate(self.names)}
+
+    def _output(self, value: Any) -> int:
+        name = value
+        if _is_whole(value) and 0 <= value < len(self.numbered):
+            name = self.numbered[int(value)]
+        if not isinstance(name, str) or name not in self._outputs:
+            raise Unfit(
+                f"has the label {value!r:.40}, and the classes are {shown(self.names)}. List all in huggingface.labels, or "
+                "register the dataset without such samples"
+            )
+        return self._outputs[name]
+
+
+def labels_for(
+    section: HuggingFace,
+    classes: Sequence[str],
+    known: Sequence[str],
+    values: Callable[[], Iterable[Any]],
+) -> Labels:
+    """Raises ``Unfit``.
+
+    Args:
+        classes: the names that the dataset has for its numbers, if any.
+        known: those of the pretrained model's outputs, if it is a classifier.
+        values: reads the labels of the samples; only as many as are needed.
+    """
+    if section.problem_type == REGRESSION:
+        return Labels(REGRESSION, ("LABEL_0",))
+    kind = section.problem_type or (MULTI if isinstance(next(iter(values())), list) else SINGLE)
+    numbered = tuple(classes)
+    if section.labels:
+        return Labels(kind, section.labels, numbered or section.labels)
+    if not (names := numbered):
+        found = _distinct(values())
+        if any(isinstance(one, float) for one in found) and section.problem_type is None:
+            if kind == MULTI or all(map(_is_whole, found)):
+                raise Unfit(
+                    "has a label that may be a class or a score. Set huggingface.problem_type"
+                )
+            return Labels(REGRESSION, ("LABEL_0",))
+        if all(isinstance(one, str) for one in found):
+            names = tuple(sorted(found))
+        else:
+            names = numbered = _names_of_numbers(found, known)
+    if set(names) <= set(known):  # a head that has learned these keeps its order
+        names = tuple(known)
+    if len(names) < 2:
+        raise Unfit(
+            f"and all others have the same class, {shown(names)}. List the classes in huggingface.labels"
+        )
+    return Labels(kind, names, numbered)
+
+
+def _distinct(values: Iterable[Any]) -> set[Any]:
+    """Stops at a fraction, which settles that there are no classes."""
+    found: set[Any] = set()
+    for value in values:
+        for one in value if isinstance(value, list) else [value]:
+            if not isinstance(one, str | int | float):
+                raise Unfit(f"has the label {value!r:.40}, which is neither a name nor a number")
+            found.add(one)
+            if isinstance(one, float) and not one.is_integer():
+                return found
+        if len(found) > MAX_LABELS:
+            raise Unfit(f"is one of more than {MAX_LABELS:,} with different labels")
+    return found
+
+
+def _names_of_numbers(found: set[Any], known: Sequence[str]) -> tuple[str, ...]:
+    for one in found:
+        if not _is_whole(one) or not 0 <= one < MAX_LABELS:
+            raise Unfit(f"has the label {one!r:.40}; classes are all names, or all numbers from 0")
+    count = int(max(found)) + 1
+    return tuple(known) if len(known) == count else tuple(map(str, range(count)))
+
+
+def _is_whole(value: Any) -> bool:
+    return isinstance(value, int) or (isinstance(value, float) and value.is_integer())
+
+
+def _is_multi_hot(value: list[Any]) -> bool:
+    return all(one in (0, 1) for one in value) and len(set(value)) < len(value)

@@ -1,0 +1,152 @@
+"""The section ``huggingface`` of a specification. Arguments have the names and defaults that Transformers, TRL and PEFT give them.
+
+One that has a field of the job as its counterpart is None unless it is written; ``trainer_arguments`` sets that field from it.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Any
+
+from msgspec import Meta, Struct
+
+MAX_LABELS = 65_536
+DEFAULT_MAX_LENGTH = 1024
+CAUSAL, MASKED, SEQ2SEQ, CLASSIFICATION = "causal_lm", "masked_lm", "seq2seq", "classification"
+
+_Text = Annotated[str, Meta(min_length=1, max_length=4096)]
+_Names = Annotated[tuple[_Text, ...], Meta(max_length=256)]
+_Count = Annotated[int, Meta(ge=1, le=1_000_000_000)]
+_Fraction = Annotated[float, Meta(ge=0.0, lt=1.0)]
+_Amount = Annotated[float, Meta(ge=0.0, le=1e9)]
+
+
+def _about(text: str) -> Meta:
+    return Meta(description=text)
+
+
+class Arguments(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only=True):
+    """As in TrainingArguments and SFTConfig."""
+
+    per_device_train_batch_size: Annotated[
+        _Count | None, _about("samples that a worker computes at a time; null: 8")
+    ] = None
+    gradient_accumulation_steps: Annotated[
+        _Count | None, _about("how often it does so in a step; null: 1")
+    ] = None
+    num_train_epochs: Annotated[_Amount | None, _about("a whole number; null: 3")] = None
+    max_steps: Annotated[
+        Annotated[int, Meta(ge=-1)] | None, _about("total steps; null or -1: epochs decide")
+    ] = None
+    learning_rate: Annotated[
+        _Amount | None, _about("its peak; null: 2e-5 for causal_lm, else 5e-5")
+    ] = None
+    lr_scheduler_type: Annotated[str, _about("linear, cosine, constant, ...")] = "linear"
+    lr_scheduler_kwargs: Annotated[
+        Annotated[dict[_Text, int | float | _Text], Meta(max_length=16)],
+        _about("further arguments of that schedule"),
+    ] = {}
+    warmup_steps: Annotated[_Amount, _about("below 1: a share of all steps")] = 0.0
+    optim: Annotated[
+        str | None, _about("adamw_torch_fused, adamw_torch or sgd; null: the first")
+    ] = None
+    weight_decay: Annotated[_Amount | None, _about("spares biases and norms; null: 0")] = None
+    adam_beta1: Annotated[_Fraction, _about("decay of the gradients' average")] = 0.9
+    adam_beta2: Annotated[_Fraction, _about("decay of their squares' average")] = 0.999
+    adam_epsilon: Annotated[_Fraction, _about("is added to the denominator")] = 1e-8
+    max_grad_norm: Annotated[_Amount | None, _about("0: not clipped; null: 1")] = None
+    bf16: Annotated[bool | None, _about("sets precision")] = None
+    fp16: Annotated[bool | None, _about("sets precision")] = None
+    activation_checkpointing: Annotated[
+        bool, _about("compute activations again instead of keeping them")
+    ] = False
+    gradient_checkpointing: Annotated[bool, _about("the same, by its former name")] = False
+    seed: Annotated[Annotated[int, Meta(ge=0)] | None, _about("sets seed")] = None
+    dataloader_drop_last: Annotated[bool | None, _about("sets hyperparameters.drop_last")] = None
+    eval_strategy: Annotated[
+        str | None, _about("no, epoch or steps; null: as evaluate_on and eval_steps imply")
+    ] = None
+    eval_steps: Annotated[_Count | None, _about("sets evaluate_every_n_steps")] = None
+    per_device_eval_batch_size: Annotated[_Count, _about("held-out samples at a time")] = 8
+    save_steps: Annotated[_Count | None, _about("sets checkpointing.every_n_steps")] = None
+    save_total_limit: Annotated[_Count | None, _about("sets checkpointing.keep_last")] = None
+    max_length: Annotated[
+        _Count | None, _about("tokens to which a sample is cut; null: as many as the model takes")
+    ] = DEFAULT_MAX_LENGTH
+    dataset_text_field: Annotated[
+        _Text | None, _about("the same as dataset_options.inputs; null: the usual one")
+    ] = None
+    assistant_only_loss: Annotated[
+        bool, _about("causal_lm: of a chat, learn only the assistant's responses")
+    ] = False
+    completion_only_loss: Annotated[
+        bool | None, _about("causal_lm: learn no prompt; null: so where samples have one")
+    ] = None
+    chat_template_path: Annotated[
+        _Text | None, _about("causal_lm: a Jinja file on the nodes; null: the tokenizer's template")
+    ] = None
+    eos_token: Annotated[_Text | None, _about("causal_lm: null: the tokenizer's")] = None
+    pad_token: Annotated[_Text | None, _about("null: the tokenizer's, else its eos_token")] = None
+    mlm_probability: Annotated[
+        float, Meta(gt=0.0, le=1.0, description="masked_lm: share of the tokens to predict")
+    ] = 0.15
+    source_prefix: Annotated[
+        str, Meta(max_length=4096, description="seq2seq: is put before each input")
+    ] = ""
+    max_target_length: Annotated[
+        _Count | None, _about("seq2seq: tokens to which a target is cut; null: max_length")
+    ] = None
+
+
+class Lora(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only=True):
+    """As in LoraConfig."""
+
+    r: Annotated[_Count, _about("rank")] = 8
+    lora_alpha: Annotated[
+        float, Meta(gt=0.0, le=1e9, description="the update is scaled by lora_alpha / r")
+    ] = 8.0
+    lora_dropout: Annotated[_Fraction, _about("of the input of a LoRA")] = 0.0
+    target_modules: Annotated[
+        _Names | _Text | None,
+        _about("ends of names, a regular expression, or all-linear; null: the usual ones"),
+    ] = None
+    exclude_modules: Annotated[_Names | _Text | None, _about("those that get no LoRA")] = None
+    modules_to_save: Annotated[_Names, _about("are trained whole; a new head always is")] = ()
+    bias: Annotated[str, _about("biases that are trained: none, all or lora_only")] = "none"
+    use_rslora: Annotated[bool, _about("scale by lora_alpha / sqrt(r)")] = False
+    use_dora: Annotated[bool, _about("learn magnitudes apart from directions")] = False
+
+
+class HuggingFace(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only=True):
+    """What a job of the framework huggingface fine-tunes, and how."""
+
+    model: Annotated[
+        _Text, _about("its name on the hub, or the absolute path of its folder on the nodes")
+    ]
+    revision: Annotated[_Text | None, _about("branch, tag or commit; null: main")] = None
+    task: Annotated[str, _about("causal_lm, masked_lm, seq2seq or classification")] = CAUSAL
+    args: Arguments = Arguments()
+    lora: Lora | None = None
+    config: Annotated[
+        Annotated[dict[_Text, Any], Meta(max_length=32)],
+        _about("values that replace those of the model's config.json"),
+    ] = {}
+    dtype: Annotated[
+        str, _about("of the frozen weights under a LoRA: float32, or bfloat16 with bf16")
+    ] = "float32"
+    labels: Annotated[
+        Annotated[tuple[_Text, ...], Meta(max_length=MAX_LABELS)],
+        _about("classification: the classes in their order; empty: those of the dataset"),
+    ] = ()
+    problem_type: Annotated[
+        str | None,
+        _about(
+            "classification: single_label_classification, multi_label_classification or regression; null: by the labels"
+        ),
+    ] = None
+    chat_date: Annotated[
+        _Text | None, _about("causal_lm: today for a chat template that asks, such as 2026-01-31")
+    ] = None
+
+    @property
+    def is_folder(self) -> bool:
+        return self.model.startswith(("/", "~"))

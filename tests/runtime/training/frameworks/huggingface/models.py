@@ -1,0 +1,98 @@
+"""Tiny pretrained models in folders, and samples for them."""
+
+from __future__ import annotations
+
+import random
+from pathlib import Path
+from typing import Any
+
+import torch
+import transformers
+from tokenizers import Tokenizer, processors
+
+from tests.runtime.datasets.tasks.chat_models import MARKED, said, write_model
+
+VOCABULARY = 272
+_ENCODER = {
+    "hidden_size": 16,
+    "num_hidden_layers": 2,
+    "num_attention_heads": 2,
+    "intermediate_size": 32,
+}
+_WORDS = ("ab", "cat", "sat", "on", "a", "mat", "é")
+
+
+def llama(folder: Path, *, seed: int = 0, template: Any = MARKED, **settings: Any) -> Path:
+    """As many are: bfloat16, tied embeddings, a tokenizer that adds a BOS and has no pad token."""
+    config = transformers.LlamaConfig(
+        **{
+            "vocab_size": VOCABULARY,
+            "max_position_embeddings": 256,
+            "tie_word_embeddings": True,
+            **_ENCODER,
+            **settings,
+        }
+    )
+    model = _drawn(transformers.LlamaForCausalLM, config, seed).to(torch.bfloat16)
+    model.generation_config.max_new_tokens = 7
+    model.save_pretrained(folder)
+    return _with_tokenizer(folder, "<s> $A", template, pad_token=None)
+
+
+def bert(folder: Path, classes: tuple[str, ...] = ()) -> Path:
+    """A masked model, which has no pooler; with ``classes`` a classifier."""
+    config = transformers.BertConfig(
+        vocab_size=VOCABULARY,
+        hidden_dropout_prob=0,
+        attention_probs_dropout_prob=0,
+        max_position_embeddings=64,
+        **_ENCODER,
+    )
+    kind = transformers.BertForMaskedLM
+    if classes:
+        kind, config.id2label = transformers.BertForSequenceClassification, dict(enumerate(classes))
+    _drawn(kind, config).save_pretrained(folder)
+    return _with_tokenizer(folder, "<s> $A </s>", None, mask_token="<turn>")
+
+
+def flan(folder: Path) -> Path:
+    """Its head differs from the embedding to which its configuration ties it."""
+    config = transformers.T5Config(
+        vocab_size=VOCABULARY, d_model=16, d_kv=8, d_ff=32, num_layers=1, num_heads=2, dropout_rate=0, eos_token_id=2,
+        decoder_start_token_id=0, tie_word_embeddings=False,
+    )  # fmt: skip
+    model = _drawn(transformers.T5ForConditionalGeneration, config)
+    model.lm_head.weight = torch.nn.Parameter(torch.randn_like(model.lm_head.weight) / 4)
+    model.save_pretrained(folder)
+    return _with_tokenizer(folder, "$A </s>", None)
+
+
+def _drawn(kind: Any, config: Any, seed: int = 0) -> Any:
+    """Biases and norms too, so that it shows whether they decay."""
+    torch.manual_seed(seed)
+    model = kind(config)
+    for parameter in model.parameters():
+        parameter.data += torch.randn_like(parameter) / 10
+    return model
+
+
+def _with_tokenizer(folder: Path, single: str, template: Any, **settings: Any) -> Path:
+    write_model(folder, template, tokenizer_class="TokenizersBackend", **settings)
+    tokenizer = Tokenizer.from_file(str(folder / "tokenizer.json"))
+    special = [("<s>", 1), ("</s>", 2)]
+    tokenizer.post_processor = processors.TemplateProcessing(
+        single, f"{single} $B:1 </s>:1", special
+    )
+    tokenizer.save(str(folder / "tokenizer.json"))
+    return folder
+
+
+def texts(count: int, seed: int = 0) -> list[str]:
+    """Of very different lengths."""
+    draw = random.Random(seed)
+    return [" ".join(draw.choices(_WORDS, k=draw.choice((1, 2, 9)))) for _ in range(count)]
+
+
+def chats(count: int) -> list[dict[str, Any]]:
+    turns = zip(*(texts(count, seed) for seed in range(4)), strict=True)
+    return [{"messages": said(*one[: 4 if at % 3 else 2])} for at, one in enumerate(turns)]
