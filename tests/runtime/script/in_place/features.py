@@ -92,6 +92,7 @@ def _covered(loss: Tensor) -> object:
         ]
     objects = [None] * size
     dist.all_gather_object(objects, {"rank": "x" * 30_000 * rank})
+    dist.gather_object(loss, [None] * size if rank == 0 else None)
     dist.monitored_barrier()
     return found, [len(one["rank"]) for one in objects]
 

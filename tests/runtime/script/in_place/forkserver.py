@@ -6,7 +6,6 @@ import gc
 import importlib
 import json
 import os
-
 import signal
 import sys
 from contextlib import suppress
@@ -57,7 +56,7 @@ def _run(request: dict[str, Any]) -> None:
     # Not runpy, which clears the script's globals before the exit handlers run.
     main = sys.modules["__main__"] = ModuleType("__main__")
     main.__file__ = sys.argv[0]
-    exec(compile(Path(sys.argv[0]).read_text(), sys.argv[0], "exec"), vars(main))  # noqa: S102
+    exec(compile(Path(sys.argv[0]).read_text(), sys.argv[0], "exec"), vars(main))
 
 
 if __name__ == "__main__":

@@ -63,7 +63,9 @@ def assert_in_place(job: Ranks, processes: int) -> None:
 
 
 @pytest.mark.quick("plain")
-@pytest.mark.parametrize("features", ["plain", "no_sync unused", "views covered"])
+@pytest.mark.parametrize(
+    "features", ["plain", "no_sync unused", "views covered", "watched hidden_now hidden_later"]
+)
 def test_kills_leave_the_bits_of_plain_ddp(start: Start, calm: Calm, features: str) -> None:
     job = start(2, *features.split())
     traps = [

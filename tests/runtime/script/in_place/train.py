@@ -71,6 +71,8 @@ state = steps.State(
     [optimizer],
     own={"scheduler": scheduler, "own": steps.Accessors(own.copy, own.update)},
     shared={"history": steps.Accessors(history.copy, history.extend)},
+    watched=[] if "watched" in FEATURES else None,
+    ignored={"history", "resumed"},
 )
 extras.before_training(FEATURES, wrapped)
 trap("opening")

@@ -33,7 +33,7 @@ class Kind(Enum):
 
     BARRIER = "a barrier"
     BROADCAST = "a broadcast"
-    OBJECTS = "a broadcast of objects"
+    OBJECTS = "an exchange of objects"
     GATHER = "a gather"
     REDUCE = "a reduction"
     GRADIENTS = "an exchange of gradients"
@@ -59,6 +59,8 @@ class Operation:
     reduction: str | None = None
     is_repeatable: bool = True
     """Whether a new process with the same state would send the same bits."""
+    contents: bytes | None = None
+    """What the digest is of, where equal values may be sent as different bytes."""
     notes: bytes = b""
     """What else this rank has to tell all others; it saves a collective of its own."""
 
@@ -81,7 +83,7 @@ class Operation:
             return 0
         if self.kind is Kind.GRADIENTS:
             return sum_of_words(flat_bytes(self.sent))
-        return zlib.crc32(tensor_view(self.sent))
+        return zlib.crc32(self.contents or tensor_view(self.sent))
 
     def combine(self, rows: Sequence[Tensor]) -> Tensor:
         """The result, from the bytes of each rank."""

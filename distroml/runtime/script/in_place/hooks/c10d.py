@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 import multiprocessing
 import os
 from collections.abc import Callable
@@ -13,7 +12,9 @@ import torch.distributed as c10d
 from torch.distributed import distributed_c10d
 
 from distroml.runtime.script.elastic.launchers import place_in_environment
+from distroml.runtime.script.in_place.hooks import objects
 from distroml.runtime.script.in_place.hooks.group import WaitingGroup
+from distroml.runtime.script.in_place.hooks.objects import arguments_of
 from distroml.runtime.script.in_place.session import session
 from distroml.runtime.script.inside.imports import wrap
 from distroml.runtime.script.relay_wire import ADDRESS_VARIABLE
@@ -23,22 +24,13 @@ from distroml.runtime.training.communication.device import vendor
 
 def install() -> None:
     wrap(distributed_c10d, torch_compat.NEW_GROUP, _new_group)
-    for name, around in (
-        ("init_process_group", _init_process_group),
-        ("broadcast_object_list", _broadcast_object_list),
-    ):
+    for name, around in {"init_process_group": _init_process_group, **objects.HOOKS}.items():
         wrap(distributed_c10d, name, around)
         setattr(c10d, name, getattr(distributed_c10d, name))
 
 
-def _given(function: Callable[..., Any], *arguments: Any, **named: Any) -> dict[str, Any]:
-    bound = inspect.signature(function).bind(*arguments, **named)
-    bound.apply_defaults()
-    return bound.arguments
-
-
 def _init_process_group(init: Callable[..., None], /, *arguments: Any, **named: Any) -> None:
-    given = _given(init, *arguments, **named)
+    given = arguments_of(init, *arguments, **named)
     if session.member is None and not session.reason:
         address = os.environ.get(ADDRESS_VARIABLE, "")  # a standby process waits here
         if reason := _why_not(address, given):
@@ -116,18 +108,3 @@ def _unregister(group: c10d.ProcessGroup) -> None:
         del table[group]
     for groups in known.tags_to_pg.values():
         groups[:] = [one for one in groups if one is not group]
-
-
-def _broadcast_object_list(
-    broadcast: Callable[..., None], /, *arguments: Any, **named: Any
-) -> None:
-    """As one collective, so that a new process which was the source gets what the lost one had sent."""
-    given = _given(broadcast, *arguments, **named)
-    group = given["group"] or c10d.group.WORLD
-    source, root = given["src"], given["group_src"]
-    if not isinstance(group, WaitingGroup) or (source is not None and root is not None):
-        broadcast(*arguments, **named)
-        return
-    if root is None:
-        root = c10d.get_group_rank(group, source or 0)
-    group.broadcast_objects(given["object_list"], root, lambda: broadcast(*arguments, **named))

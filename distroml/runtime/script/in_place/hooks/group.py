@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import pickle
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -15,11 +14,10 @@ from distroml.runtime.script.in_place.collectives.operation import (
     REDUCTIONS,
     Kind,
     Operation,
-    tensor_of,
 )
 from distroml.runtime.script.in_place.session import session
 from distroml.runtime.training import torch_compat
-from distroml.runtime.training.state.values.tensor_bytes import tensor_view, why_not_storable
+from distroml.runtime.training.state.values.tensor_bytes import why_not_storable
 
 _MESSAGES = ("send", "recv", "recv_anysource")
 _UNCOVERED = (
@@ -109,22 +107,6 @@ class WaitingGroup(c10d.ProcessGroup):
         if name not in _MESSAGES:
             self.channel.drain()
         return getattr(self.plain, name)(*arguments, **named)
-
-    def broadcast_objects(self, objects: list[Any], root: int, plain: Callable[[], None]) -> None:
-        self.channel.drain()
-        if self.channel.is_plain:
-            plain()
-            return
-        own = pickle.dumps(list(objects)) if self.rank() == root else b""
-
-        def deliver(result: Tensor) -> None:
-            if (data := bytes(tensor_view(result))) and data != own:
-                for at, one in enumerate(pickle.loads(data)):
-                    objects[at] = one
-
-        self.channel.submit(
-            Operation(Kind.OBJECTS, tensor_of(own), root), deliver, plain, waits=True
-        )
 
     def monitored_barrier(self, timeout: Any = None, wait_all_ranks: bool = False) -> None:
         """A missing rank is the coordinator's to notice."""

@@ -28,6 +28,18 @@ def dumps(value: object, refer: Refer = lambda thing: None) -> bytes:
     return file.getvalue()
 
 
+def contents_of(value: object) -> bytes | None:
+    """Bytes that depend on values alone, unlike a pickle, which tells which objects are one; None if there are none."""
+    file = io.BytesIO()
+    pickler = _Pickler(file, lambda thing: None)
+    pickler.fast = True
+    try:
+        pickler.dump(value)
+    except (DistroMLError, RecursionError, ValueError):  # it contains itself, or a sparse tensor
+        return None
+    return file.getvalue()
+
+
 def loads(data: bytes, find: Callable[[Any], object] = {}.__getitem__) -> Any:
     """Undo ``dumps``; ``find`` gives the object for a key."""
     return _Unpickler(io.BytesIO(data), find).load()

@@ -1,0 +1,105 @@
+"""Torch's collectives of Python objects, each as one collective of ours.
+
+Torch's own send a size first, and pad with whatever was in memory. A new process could not repeat that, and as the source of a
+broadcast it would not get what the lost one had sent, such as the name of a directory for logs.
+"""
+
+from __future__ import annotations
+
+import inspect
+import io
+import pickle
+from collections.abc import Callable
+from typing import Any
+
+import torch.distributed as c10d
+from torch import Tensor
+
+from distroml.runtime.script.in_place.collectives.operation import Kind, Operation, tensor_of
+from distroml.runtime.script.in_place.hooks.group import WaitingGroup
+from distroml.runtime.script.in_place.state.pickling import contents_of
+from distroml.runtime.training.state.values.tensor_bytes import tensor_view
+
+
+def arguments_of(function: Callable[..., Any], *arguments: Any, **named: Any) -> dict[str, Any]:
+    """All that a call gives ``function``, by name."""
+    bound = inspect.signature(function).bind(*arguments, **named)
+    bound.apply_defaults()
+    return bound.arguments
+
+
+def _broadcast(call: Callable[..., None], /, *arguments: Any, **named: Any) -> None:
+    given = arguments_of(call, *arguments, **named)
+    if (group := _ours(given["group"])) is None or None not in (given["src"], given["group_src"]):
+        call(**given)
+        return
+    objects, root = given["object_list"], _root(group, given["src"], given["group_src"])
+    operation = (
+        _sending(list(objects), root)
+        if group.rank() == root
+        else Operation(Kind.OBJECTS, root=root)
+    )
+
+    def deliver(result: Tensor) -> None:
+        if len(result) and not result.equal(operation.sent):
+            for at, one in enumerate(pickle.loads(tensor_view(result))):
+                objects[at] = one
+
+    group.channel.submit(operation, deliver, lambda: call(**given), waits=True)
+
+
+def _all_gather(call: Callable[..., None], /, *arguments: Any, **named: Any) -> None:
+    given = arguments_of(call, *arguments, **named)
+    if (group := _ours(given["group"])) is None:
+        call(**given)
+    else:
+        _gather_into(given["object_list"], given["obj"], group, lambda: call(**given))
+
+
+def _gather(call: Callable[..., None], /, *arguments: Any, **named: Any) -> None:
+    given = arguments_of(call, *arguments, **named)
+    group, objects = _ours(given["group"]), given["object_gather_list"]
+    # A list on any rank but the destination, or none there, is torch's to refuse.
+    if group and bool(objects) == (_root(group, given["dst"], given["group_dst"]) == group.rank()):
+        _gather_into(objects or [], given["obj"], group, lambda: call(**given))
+    else:
+        call(**given)
+
+
+def _gather_into(
+    objects: list[Any], own: object, group: WaitingGroup, plain: Callable[[], None]
+) -> None:
+    def deliver(result: Tensor) -> None:
+        pickles = io.BytesIO(tensor_view(result))
+        for rank in range(group.size() if objects else 0):
+            objects[rank] = pickle.load(pickles)
+
+    group.channel.submit(_sending(own, None), deliver, plain, waits=True)
+
+
+def _ours(group: c10d.ProcessGroup | None) -> WaitingGroup | None:
+    """None: the call is torch's."""
+    group = group or c10d.group.WORLD
+    if not isinstance(group, WaitingGroup):
+        return None
+    group.channel.drain()
+    return None if group.channel.is_plain else group
+
+
+def _root(group: WaitingGroup, in_world: int | None, in_group: int | None) -> int:
+    if in_world is not None:
+        return c10d.get_group_rank(group, in_world)
+    return c10d.get_group_rank(group, 0) if in_group is None else in_group
+
+
+def _sending(value: object, root: int | None) -> Operation:
+    return Operation(
+        Kind.OBJECTS, tensor_of(pickle.dumps(value)), root, contents=contents_of(value)
+    )
+
+
+HOOKS = {
+    "broadcast_object_list": _broadcast,
+    "all_gather_object": _all_gather,
+    "gather_object": _gather,
+}
