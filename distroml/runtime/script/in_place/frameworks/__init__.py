@@ -9,8 +9,6 @@ import importlib
 import sys
 from typing import NamedTuple
 
-from distroml.runtime.script.inside.imports import Imports
-
 
 class Framework(NamedTuple):
     """A row of the table."""
@@ -22,7 +20,7 @@ class Framework(NamedTuple):
     tried: dict[str, tuple[str, ...]]
     """By package, the minor releases that the tests have run with. Only packages that the script has imported count."""
 
-    def install(self, imported: object) -> None:
+    def install(self) -> None:
         importlib.import_module(f"{__name__}.{self.support}").install(
             self.module.rpartition(".")[0]
         )
@@ -49,12 +47,3 @@ PYTORCH_LIGHTNING = Framework(
 )
 ACCELERATE = Framework("accelerate.accelerator", "accelerate", {"accelerate": ("1.16",)})
 FRAMEWORKS = (TRAINER, LIGHTNING, PYTORCH_LIGHTNING, ACCELERATE)
-
-
-def install() -> None:
-    """Install the support of each framework once it is imported, which may have happened already."""
-    imports = Imports(notes="")
-    # Behind the worker's own finder, which must see each import in order to note it for standby processes.
-    sys.meta_path.insert(sum(isinstance(one, Imports) for one in sys.meta_path), imports)
-    for framework in FRAMEWORKS:
-        imports.after(framework.module, framework.install)
