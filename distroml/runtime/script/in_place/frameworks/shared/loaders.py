@@ -20,9 +20,7 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset, Sampler
 
 from distroml.runtime.script.elastic.snapshots import values
-from distroml.runtime.script.elastic.snapshots.randomness import Randomness
-from distroml.runtime.script.elastic.snapshots.randomness import _set_state as set_state
-from distroml.runtime.script.elastic.snapshots.randomness import _state_of as state_of
+from distroml.runtime.script.elastic.snapshots.randomness import Randomness, set_state, state_of
 from distroml.runtime.script.in_place.frameworks.shared.variables.carried import (
     NotCarried,
     Variables,
