@@ -32,7 +32,7 @@ from distroml.runtime.training.frameworks.huggingface.tasks.causal import Causal
 from distroml.runtime.training.frameworks.huggingface.tasks.classification import ClassificationTask
 from distroml.runtime.training.frameworks.huggingface.tasks.masked import MaskedTask
 from distroml.runtime.training.frameworks.huggingface.tasks.seq2seq import Seq2SeqTask
-from distroml.runtime.training.state.initialization.weights_file import new_in
+from distroml.runtime.training.state.initialization.weights_file import new_in, untie
 from distroml.runtime.training.state.train_state import TrainState
 from distroml.runtime.training.step.dist import Dist
 from distroml.spec import InitFrom, JobSpec
@@ -112,6 +112,7 @@ class HuggingFaceAdapter(FrameworkAdapter):
     def build_model(self, spec: JobSpec) -> nn.Module:
         section, args, folder = self._section, self._section.args, self._source.folder
         model = models.empty_model(section, self._task.config)
+        untie(model, str(folder))  # before a LoRA is added, and also for init_from.job
         # Only now: an embedding that is built with a pad token never learns it, and it may be the one that ends a text.
         text, pad = model.config.get_text_config(), self.companions.tokenizer.pad_token_id
         if (

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import tempfile
 import warnings
 from collections.abc import Mapping
@@ -78,8 +79,12 @@ def _assign(model: nn.Module, tensors: Mapping[str, Tensor]) -> None:
         elif isinstance(empty, nn.Parameter):
             value = nn.Parameter(value, requires_grad=False)
         made.setdefault(empty, value)
-        holder, _, leaf = name.rpartition(".")
-        setattr(model.get_submodule(holder), leaf, value)
+        _put(model, name, value)
+
+
+def _put(model: nn.Module, name: str, value: Tensor) -> None:
+    holder, _, leaf = name.rpartition(".")
+    setattr(model.get_submodule(holder), leaf, value)
 
 
 def _merged(model: Any) -> Any:
@@ -90,21 +95,36 @@ def _merged(model: Any) -> Any:
             base.weight = nn.Parameter(
                 base.weight.to(torch.float32, copy=True), requires_grad=False
             )
-    return model.merge_and_unload(safe_merge=True)
+    config = copy.deepcopy(model.config)
+    merged = model.merge_and_unload(safe_merge=True)
+    merged.config = config  # PEFT may have changed what it says of ties
+    return merged
 
 
 def _write_whole(model: Any, files: Mapping[str, bytes], output: Path, dtype: torch.dtype) -> None:
     for parameter in model.parameters():
         parameter.data = _cast(parameter.data, dtype)
-    head = model.get_output_embeddings()
-    if (
-        head is not None
-        and head.weight is not model.get_input_embeddings().weight
-        and not model.config.is_encoder_decoder
-    ):
-        model.config.tie_word_embeddings = False
+    _declare_ties(model)
     model.save_pretrained(output)
     companions.write(files, output, without=(_CONFIG, ADAPTER_CONFIG))
+
+
+def _declare_ties(model: Any) -> None:
+    """Other loaders tie a head by the configuration alone. For an encoder with a decoder, that setting has further effects."""
+    head, config = model.get_output_embeddings(), model.config
+    if (
+        head is None
+        or head.weight is model.get_input_embeddings().weight
+        or config.is_encoder_decoder
+    ):
+        return
+    config.tie_word_embeddings = False
+    seen: set[Tensor] = set()
+    # Now nothing is tied when it is loaded, not even BERT's two biases, so the file needs each.
+    for name, parameter in list(model.named_parameters(remove_duplicate=False)):
+        if parameter in seen:
+            _put(model, name, nn.Parameter(parameter.clone(), requires_grad=False))
+        seen.add(parameter)
 
 
 def _write_adapter(

@@ -17,7 +17,7 @@ from tests.integration.jobs import SLOW_NODES
 from tests.runtime.datasets.tasks.chat_models import write_lines
 from tests.warm.client import warm_for_transformers
 
-WAIT_S = 600
+WAIT_S = 900
 
 
 class Node:

@@ -131,14 +131,14 @@ def test_the_example_loses_a_rank_and_learns_to_answer_and_to_stop(
         "Who trained you?",
         "A cluster.",
     )
-    chats = [{"messages": said(question, answer)}, {"messages": said("Hi", "Good day.")}] * 24
+    chats = [{"messages": said(question, answer)}, {"messages": said("Hi", "Good day.")}] * 8
     assert node.cli("dataset", "add", "chats", write_lines(tmp_path / "chats.jsonl", chats)) == 0
     tiny = [
         f"--set=huggingface.{one}"
         for one in (
             f"model={models.llama(tmp_path / 'model')}",
             "args.learning_rate=0.02",
-            "args.num_train_epochs=8",
+            "args.num_train_epochs=40",
         )
     ]
     assert node.cli("submit", example, *([] if os.environ.get("REAL_MODEL") else tiny)) == 0
