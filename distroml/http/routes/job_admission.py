@@ -26,6 +26,8 @@ from distroml.model.accounts import Role
 from distroml.model.commands import SubmitJob
 from distroml.model.commands.datasets import StartDatasetTask
 from distroml.model.datasets.dataset import Pin
+from distroml.model.nodes.inventory import Inventory
+from distroml.runtime.coordinator.scheduling.eligibility import missing_framework
 from distroml.runtime.integrations.trackers.permissions import check_target
 from distroml.spec import JobSpec, Resources, parse_spec, without_implied_one_node
 from distroml.spec.datasets import is_built_in
@@ -94,6 +96,8 @@ async def admit(call: Call, body: bytes, document: Any) -> Admission:
         traceparent=call.request.get(REQUEST_SPAN, ""),
     )
     supported = not levels.refusal(state.level, command)
+    if spec.framework != "pytorch" and supported:
+        _check_framework(call, spec)
     if spec.webhook is not None and supported:
         await check_receiver(call, spec.webhook)
     if spec.tracking is not None and supported:
@@ -118,6 +122,18 @@ def bytes_of(spec: JobSpec) -> bytes:
     """Bytes that are the same for equal specifications, on nodes of all versions: a retry may reach
     another one."""
     return msgspec.json.encode(levels.oldest_encoding(spec), order="deterministic")
+
+
+def _check_framework(call: Call, spec: JobSpec) -> None:
+    observed = call.services.observed()
+    # A node that is away counts too: it may be the one that has the framework.
+    nodes = {
+        name: observed[name].report.inventory if name in observed else Inventory()
+        for name, node in call.services.state().nodes.items()
+        if node.slots
+    }
+    if why := missing_framework(spec, nodes):
+        raise InvalidSpec(why, field="framework")
 
 
 async def _pins(

@@ -6,6 +6,8 @@ from typing import Final
 
 from msgspec import Struct
 
+from distroml.common.missing_packages import FOR_FRAMEWORKS
+
 UV: Final = "uv"
 EXTRAS: Final = {
     "aiobotocore": "s3",
@@ -16,6 +18,7 @@ EXTRAS: Final = {
     "soundfile": "data",
     "tokenizers": "data",
     "sklearn": "digits",
+    **{module: extra for extra, modules in FOR_FRAMEWORKS.items() for module in modules},
 }
 """The optional modules that nodes look for, each with the extra of distroml that installs it."""
 

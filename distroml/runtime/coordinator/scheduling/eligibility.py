@@ -8,14 +8,16 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from msgspec.structs import replace
 
+from distroml.common.missing_packages import lack_of
 from distroml.model import GONE, Job, JobStatus
 from distroml.model.nodes.inventory import EXTRAS, Inventory
 from distroml.runtime.coordinator.gpu_allocation.pools import need_of
 from distroml.runtime.coordinator.gpu_allocation.reasons import why_none_suits
-from distroml.runtime.coordinator.scheduling.needs import Needs, needs_of
+from distroml.runtime.coordinator.scheduling.needs import Needs, framework_packages, needs_of
 from distroml.runtime.coordinator.scheduling.pending_reason import MAX_NAMED, named
+from distroml.spec import JobSpec
 from distroml.spec.names import DEFAULT_PROJECT
-from distroml.spec.node_labels import NAME_LABEL, Term, terms_of
+from distroml.spec.node_labels import NAME_LABEL, Term, selector_text, terms_of
 
 if TYPE_CHECKING:
     from distroml.runtime.coordinator.scheduling.node_survey import NodeView, Survey
@@ -64,6 +66,20 @@ def fits_without(job: Job, survey: Survey, nodes: Set[str]) -> bool:
 def suits(needs: Needs, name: str, has: Inventory) -> bool:
     """Whether a node matches the selector and lacks nothing, whatever its state."""
     return not _unmet_term(needs.selector, name, has) and not any(_missing(needs, has))
+
+
+def missing_framework(spec: JobSpec, nodes: Mapping[str, Inventory]) -> str:
+    """Why a job is refused: each of these nodes that its selector matches lacks its framework. Empty if one may have it."""
+    selector, wanted = selector_text(spec.node_selector), framework_packages(spec)
+    lacking = {
+        name: [one for one in wanted if has.packages.get(one) is False]
+        for name, has in nodes.items()
+        if not _unmet_term(selector, name, has)
+    }
+    if not lacking or not all(lacking.values()):
+        return ""
+    missing = [one for one in wanted if any(one in some for some in lacking.values())]
+    return lack_of(spec.framework, missing, named(sorted(lacking)))
 
 
 def closed_to(barred: Set[str], hosts: Mapping[str, Host]) -> dict[str, Host]:

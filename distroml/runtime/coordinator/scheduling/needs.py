@@ -12,12 +12,14 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from distroml.common.missing_packages import FOR_FRAMEWORKS
 from distroml.consensus.accounting.usage import takes_gpus
 from distroml.errors import UNDECODABLE
 from distroml.model import Job
 from distroml.model.datasets.task_jobs import ORDER_VARIABLE, Order, runs_the_program
 from distroml.model.nodes.inventory import UV
 from distroml.runtime.coordinator.gpu_allocation.pools import GpuNeed, need_of
+from distroml.spec import JobSpec
 from distroml.spec.node_labels import selector_text
 
 _MODULES: Final = {
@@ -75,10 +77,16 @@ def _packages(job: Job) -> Iterator[str]:
     if spec.script is None:
         if spec.dataset == "digits" and spec.entrypoint is None:
             yield "sklearn"
+        yield from framework_packages(spec)
     elif spec.environment is not None and spec.environment.rpartition("/")[2] == "uv.lock":
         yield UV
     elif runs_the_program(spec):
         yield from _of_order(str(spec.env.get(ORDER_VARIABLE)))
+
+
+def framework_packages(spec: JobSpec) -> tuple[str, ...]:
+    """Those that nodes must have for a job's framework; with a path of its own it may bring them."""
+    return () if "PYTHONPATH" in spec.env else FOR_FRAMEWORKS.get(spec.framework, ())
 
 
 def _reads_with_the_nodes(job: Job) -> bool:

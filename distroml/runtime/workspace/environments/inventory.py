@@ -5,8 +5,10 @@ from __future__ import annotations
 import math
 import os
 import shutil
+import site
 import time
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Final
@@ -29,7 +31,10 @@ _OTHER_DRIVERS: Final = ("dev/kfd", "dev/dxg", "dev/nvgpu", "dev/nvhost-gpu")
 
 
 class InventoryCache:
-    """Keeps a node's ``Inventory`` current while jobs come or wait. In an idle cluster it does not poll."""
+    """Keeps a node's ``Inventory`` current while jobs come or wait. In an idle cluster it only looks for new packages.
+
+    A job that is refused for lack of them leaves no trace in the log, and is submitted again once they are installed.
+    """
 
     def __init__(
         self,
@@ -42,13 +47,19 @@ class InventoryCache:
     ) -> None:
         self._secrets_dir, self._state, self._monotonic = secrets_dir, state, monotonic
         self._inventory = Inventory(labels=labels, projects=projects)
-        self._next_s = -math.inf
+        self._next_s = self._next_look_s = -math.inf
         self._idle_at: int | None = None
         """The log index of the last check, if no job waited then."""
+        self._installed: list[int] = []
 
     def current(self) -> Inventory:
         state = self._state()
-        if state.index != self._idle_at and (now_s := self._monotonic()) >= self._next_s:
+        now_s = self._monotonic()
+        if now_s >= self._next_look_s:
+            self._next_look_s, installed = now_s + REFRESH_S, _installation_times()
+            if installed != self._installed:
+                self._installed, self._idle_at = installed, None
+        if state.index != self._idle_at and now_s >= self._next_s:
             waits = not WAITING.isdisjoint([job.status for job in state.jobs.values()])
             self._next_s, self._idle_at = now_s + REFRESH_S, None if waits else state.index
             self._inventory = replace(
@@ -79,6 +90,15 @@ def count_gpus(root: Path = Path("/"), environ: Mapping[str, str] = os.environ) 
     ):
         return None
     return 0
+
+
+def _installation_times() -> list[int]:
+    """When the folders of packages last got or lost one."""
+    times = []
+    for folder in (*site.getsitepackages(), site.getusersitepackages()):
+        with suppress(OSError):
+            times.append(os.stat(folder).st_mtime_ns)
+    return times
 
 
 def _is_installed(module: str) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 
 import msgspec
@@ -32,6 +33,20 @@ def test_it_names_secrets_by_project_and_looks_again_only_when_jobs_may_need_the
     (tmp_path / "LATE").write_text("hush")
     now[0] += REFRESH_S
     assert not cache.current().lacks_secret("default", "LATE")
+
+
+def test_an_idle_node_notices_a_new_package_and_does_not_import_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setattr("site.getsitepackages", lambda: [str(tmp_path)])
+    os.utime(tmp_path, (0, 0))
+    log, now = Log(), [0.0]
+    cache = InventoryCache({}, tmp_path, lambda: log.state, monotonic=lambda: now[0])
+    assert not cache.current().packages["optax"]
+    (tmp_path / "optax.py").write_text("raise SystemExit")
+    now[0] += REFRESH_S
+    assert cache.current().packages["optax"]
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,128 @@
+"""Tests that import JAX; ``test_engine`` runs them in a process that has it."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+from flax import linen, nnx
+
+import distroml
+from distroml.errors import DistroMLError, InvalidDataset, InvalidSpec
+from distroml.runtime.training.frameworks.arrays.engine import Part, Weights
+from distroml.runtime.training.frameworks.jax.engine import JaxEngine
+from distroml.spec import JobSpec
+
+ONES = np.ones((4, 3), np.float32)
+
+
+def built(model: Any = None, loss: Any = None, optimizer: Any = None, **more: Any) -> tuple[JaxEngine, Weights, Any]:
+    methods = {
+        "spec": JobSpec(),
+        "build_model": lambda *_: {"w": jnp.ones(3)} if model is None else model,
+        "loss": staticmethod(loss or (lambda model, batch, *_: (model["w"] * batch).mean())),
+    }
+    if optimizer is not None:
+        methods["build_optimizer"] = lambda *_: optimizer
+    engine = JaxEngine(type("Adapter", (distroml.JaxAdapter,), methods | more)())
+    weights = engine.build_model(0, lambda: ONES)
+    return engine, weights, engine.build_optimizer(weights)
+
+
+def step(engine: JaxEngine, weights: Weights, slots: Any, batch: Any = ONES) -> Any:
+    found = engine.differentiate(weights, batch, 0, Part())
+    return engine.update(weights.trained, found.of_trained, slots)
+
+
+class TwoMasks(linen.Module):
+    @linen.compact
+    def __call__(self, inputs, train):
+        inputs = inputs * self.param("scale", linen.initializers.ones, ())
+        self.sow("intermediates", "inputs", inputs)
+        self.sow("losses", "size", inputs.sum())
+        return [linen.Dropout(0.5, deterministic=not train)(inputs) for _ in range(2)]
+
+
+class TwoNnxMasks(nnx.Module):
+    def __init__(self):
+        self.scale = nnx.Param(jnp.ones(()))
+        self.layers = nnx.List([nnx.Dropout(0.5, rngs=nnx.Rngs(0)) for _ in range(2)])
+
+    def __call__(self, inputs, train):
+        self.sow(nnx.Intermediate, "inputs", inputs)
+        return [layer(inputs * self.scale) for layer in self.layers]
+
+
+@pytest.mark.parametrize("model", [TwoMasks, TwoNnxMasks])
+def test_masks_differ_by_layer_and_by_each_bit_of_the_seed_and_evaluations_have_none(model: Any) -> None:
+    def loss(model, batch, train, key):
+        first, second = (one @ jnp.sqrt(jnp.arange(one.shape[1])) for one in model(batch, train))
+        return first.sum(), {"second": second.sum()}
+
+    (engine, weights, _), batch = built(model(), loss), np.ones((1, 64), np.float32)
+    found = [engine.differentiate(weights, batch, seed, Part()) for seed in (1, 1, 2, 1 + 2**40)]
+    assert found[0].loss == found[1].loss
+    assert len({number for one in found for number in (one.loss, one.means["second"])}) == 6
+    assert found[0].statistics == weights.statistics == {}
+    measured = engine.summarize(engine.measure(weights, batch, 1, 1))
+    assert measured["eval_loss"] == measured["eval_second"]
+
+
+def test_only_what_the_filter_names_is_trained_and_the_rest_is_not_exchanged() -> None:
+    model = nnx.LoRALinear(3, 2, lora_rank=1, rngs=nnx.Rngs(0))
+    model.table = nnx.data(jnp.ones(2))
+    parts = built(model, lambda model, batch, *_: (model(batch) * model.table).mean(), trains=nnx.LoRAParam)
+    assert list(map(sorted, parts[1])) == [
+        ["params/lora/lora_a", "params/lora/lora_b"],
+        ["params/bias", "params/kernel", "params/table"],
+        [],
+    ]
+    assert step(*parts).trained["params/lora/lora_b"].any()
+
+
+def test_an_integer_that_jax_would_cut_is_refused() -> None:
+    parts = built(loss=lambda model, batch, *_: (model["w"] * batch["id"]).mean())
+    step(*parts, {"id": np.array([2**31 - 1]), "text": np.array(["left out"])})
+    with pytest.raises(InvalidDataset, match=r"batch\['id'\] holds 1099511627776.*make it 0.*JAX_ENABLE_X64"):
+        step(*parts, {"id": np.array([2**40])})
+
+
+@pytest.mark.parametrize(
+    "optimizer",
+    [
+        optax.MultiSteps(optax.sgd(0.5), 1),
+        optax.apply_if_finite(optax.inject_hyperparams(optax.sgd)(0.5), 3),
+        optax.inject_hyperparams(optax.adam, hyperparam_dtype=jnp.float32)(0.5),
+    ],
+)
+def test_optimizers_move_weights_of_bfloat16(optimizer: Any) -> None:
+    update = step(*built({"w": jnp.ones(3, jnp.bfloat16)}, optimizer=optimizer))
+    assert update.trained["params/w"].dtype == jnp.bfloat16
+    assert (update.trained["params/w"].astype(float) < 1).all()
+    assert update.learning_rate == (None if isinstance(optimizer, optax.MultiSteps) else 0.5)
+
+
+@pytest.mark.parametrize(
+    ("wrong", "told"),
+    [
+        ({"loss": lambda model, batch, *_: model["w"] * batch}, r"one number, and has the shape \[4, 3\]"),
+        ({"loss": lambda *_: None}, "The loss must be one number, not a NoneType"),
+        ({"loss": lambda *_: (0.0, {"count": 1})}, "a name that the runtime uses"),
+        ({"build_model": distroml.JaxAdapter.build_model}, r"must define build_model\(self, spec, key\)"),
+        ({"optimizer": optax.adam}, "must return an Optax transformation"),
+        ({"optimizer": optax.lbfgs()}, "needs more, as a line search does"),
+        ({"trains": nnx.Param}, "is for NNX models"),
+        ({"model": (linen.Dense(1), {"kernel": ONES})}, "have no 'params'"),
+        (
+            {"model": {"w": jnp.ones(3, jnp.bfloat16)}, "optimizer": optax.inject_hyperparams(optax.adam)(0.1)},
+            "hyperparam_dtype=jnp.float32",
+        ),
+    ],
+)
+def test_a_mistake_is_named(wrong: dict[str, Any], told: str) -> None:
+    with pytest.raises(InvalidSpec, match=told):
+        step(*built(**wrong))

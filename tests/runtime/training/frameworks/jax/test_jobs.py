@@ -1,0 +1,57 @@
+"""JAX jobs on a real node, from submit to export, against Flax's own loops. One of them is the example."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from distroml.cli.main import run
+from distroml.local_cluster import LocalCluster
+from tests.integration.jobs import SLOW_NODES
+from tests.runtime.training.frameworks.extras import TIMEOUT_S, run_python, with_extras
+from tests.warm.client import ROOT, warm
+
+pytestmark = pytest.mark.slow
+
+HERE, EXAMPLES = Path(__file__).parent, ROOT / "examples" / "frameworks"
+JOBS: dict[str, dict[str, Any]] = {
+    "Tagger": {
+        "resources": {"workers": 2},
+        "hyperparameters": {"batch_size": 12, "epochs": 5, "accumulate": 2, "clip_norm": 0.5},
+    },
+    "Normalized": {
+        "hyperparameters": {"batch_size": 20, "epochs": 10, "optimizer": "adamw", "lr": 0.01, "weight_decay": 0.1}
+    },
+    "Regression": {
+        "dataset": "line",
+        "hyperparameters": {"batch_size": 16, "epochs": 20, "optimizer": "sgd", "lr": 0.2},
+    },
+}
+
+
+async def test_jobs_train_as_plain_loops_do_and_orbax_restores_them(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (line := tmp_path / "line").mkdir()
+    rows = ({"x": at / 16, "y": 3 * at / 16 + 1, "note": f"row {at}"} for at in range(-16, 16))
+    (line / "rows.jsonl").write_text("\n".join(map(json.dumps, rows)))
+    flags = [*SLOW_NODES, f"--start-timeout-ms={TIMEOUT_S * 1000}"]
+    options = warm(nodes=1, slots=2, arguments=flags, environ=with_extras(HERE))
+    async with LocalCluster(tmp_path / "nodes", **options) as cluster, cluster.client() as client:
+        monkeypatch.setenv("DISTROML_URL", cluster.urls[0])
+        await client.wait_for_dataset((await client.add_dataset("line", line, workers=1))["job_id"], TIMEOUT_S)
+        for name, fields in JOBS.items():
+            await client.submit({"name": name, "framework": "jax", "entrypoint": f"jax_adapters:{name}"} | fields)
+        assert await asyncio.to_thread(run, ["submit", str(EXAMPLES / "flax_rings.yaml")]) == 0
+        results = {}
+        for job_id in (one["job_id"] for one in (await client.jobs())["jobs"] if one["name"] in (*JOBS, "rings")):
+            job = await client.wait(job_id, TIMEOUT_S)
+            assert job["status"] == "COMPLETED", (job["reason"], await client.logs(job_id))
+            told = await client.metrics(job_id, name="lr")
+            results[job["name"]] = {"job_id": job_id, "metrics": (await client.metrics(job_id))["latest"], "lr": told["series"][0]["values"]}
+        (file := tmp_path / "results.json").write_text(json.dumps(results))
+        await asyncio.to_thread(run_python, HERE / "plain_loops.py", file, folder=EXAMPLES)
