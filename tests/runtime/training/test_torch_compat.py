@@ -66,6 +66,35 @@ NOT_OF_TORCH = {
 }
 """Members of DistroML's own classes and of those of transformers, and ends of words."""
 IN_SCRIPTS = "runtime/script/inside/"
+LIBRARIES_OF = {
+    "runtime/script/in_place/frameworks/": (
+        "accelerate",
+        "lightning",
+        "peft",
+        "transformers",
+        "trl",
+    ),
+    "runtime/training/frameworks/huggingface/": ("peft", "transformers"),
+}
+"""Folders that may use the private names which these libraries define."""
+DEFINITION = re.compile(r"^\s*(?:def |class |(?:self\.)?(?=\w+(?::| = )))(_\w+)", re.MULTILINE)
+
+
+@cache
+def defined_by(library: str) -> frozenset[str]:
+    """Read from its source, but for the hundreds of single models."""
+    root = Path(importlib.util.find_spec(library).origin).parent
+    files = (one for one in root.rglob("*.py") if one.relative_to(root).parts[0] != "models")
+    return frozenset(name for one in files for name in DEFINITION.findall(one.read_text()))
+
+
+def is_of_a_framework(name: str, file: str) -> bool:
+    libraries = [
+        one for folder, some in LIBRARIES_OF.items() if file.startswith(folder) for one in some
+    ]
+    parts = re.findall(r"\b_\w+(?<!__)\b", name)
+    is_defined = all(any(part in defined_by(one) for one in libraries) for part in parts)
+    return bool(libraries) and is_defined and not name.startswith("torch.")
 
 
 @cache
@@ -80,6 +109,7 @@ def found_in_package() -> dict[str, set[str]]:
                 name
                 for name in names
                 if not any(one.fullmatch(name) for one in (OF_PYTHON, OF_OTHER_LIBRARIES, OURS))
+                and not is_of_a_framework(name, file)
             }
     return {file: names for file, names in found.items() if names}
 

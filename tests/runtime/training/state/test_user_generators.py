@@ -10,7 +10,11 @@ import pytest
 import torch
 
 from distroml.runtime.training.state.seeding import key_unseeded_generators, seed_all
-from distroml.runtime.training.state.user_generators import MAX_SEARCHED, OwnGenerators
+from distroml.runtime.training.state.user_generators import (
+    MAX_SEARCHED,
+    OwnGenerators,
+    generators_in,
+)
 
 KINDS: dict[str, tuple[Callable[[], Any], Callable[[Any], Any]]] = {
     "torch": (torch.Generator, lambda one: torch.rand(3, generator=one).tolist()),
@@ -74,3 +78,9 @@ def test_numpys_generators_without_a_seed_take_it_from_random(
         drawn.append([np.random.default_rng().random() for _ in range(2)])
     assert drawn[0] == drawn[1]
     assert drawn[0][0] != drawn[0][1]
+
+
+def test_an_object_that_only_pretends_to_be_a_dict_is_searched_like_any_other() -> None:
+    proxy = type("Proxy", (), {"__class__": dict})()  # as those in a Keras model
+    proxy.rng = random.Random()
+    assert generators_in({"model": proxy}) == {"model.rng": proxy.rng}

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from functools import cached_property, partial
 from itertools import islice
@@ -20,6 +20,7 @@ from distroml.runtime.training.adapter.builtin.adapter import without_dataset
 from distroml.runtime.training.adapter.job_data import pinned_dataset
 from distroml.runtime.training.batches.collated import join
 from distroml.runtime.training.batches.indexed import as_dataset
+from distroml.runtime.training.batches.registered import Registered
 from distroml.runtime.training.batches.streamed import is_stream
 from distroml.runtime.training.frameworks.arrays.adapter import ArrayAdapter
 from distroml.runtime.training.frameworks.arrays.data import Columns, as_numpy, has_columns, shaped
@@ -62,7 +63,9 @@ class Bridge(FrameworkAdapter):
 
     def build_holdout(self, spec: JobSpec) -> Any:
         data = self.user.build_holdout(spec)
-        return None if data is None else self._samples(data, "holdout")
+        # The worker numbers the classes of a registered one as those of training, and shapes it alike.
+        is_alike = isinstance(data, RegisteredDataset) and isinstance(self._data, Registered)
+        return data if data is None or is_alike else self._samples(data, "holdout")
 
     def collate(self, samples: list[Any]) -> Any:
         return self.user.collate(samples)
@@ -70,8 +73,8 @@ class Bridge(FrameworkAdapter):
     def first_batch(self, samples: int) -> Any:
         """At most so many of the first training samples, the same in each process."""
         seed_build(self.spec.seed, "data")
-        if is_stream(self._data):  # the one that it trains on may not begin again
-            first = list(islice(self.build_dataset(self.spec), samples))
+        if is_stream(self._data):
+            first = list(islice(self._another_stream(), samples))
             batch = join(first, self.collate) if first else None
         else:
             dataset = as_dataset(self._data, self.collate)
@@ -79,6 +82,15 @@ class Bridge(FrameworkAdapter):
         if batch is None:
             raise InvalidDataset("The training dataset is empty.")
         return as_numpy(batch)
+
+    def _another_stream(self) -> Iterable[Any]:
+        before, stream = self._data, self.build_dataset(self.spec)
+        if stream is before and isinstance(stream, Iterator):
+            raise InvalidDataset(
+                "build_dataset returns the same iterator each time, so a look at its first samples would take them from "
+                "training. Make a new one in each call."
+            )
+        return stream
 
     def _samples(self, data: Any, name: str) -> Any:
         collates = type(self.user).collate is not ArrayAdapter.collate

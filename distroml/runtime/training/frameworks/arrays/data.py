@@ -20,6 +20,8 @@ from distroml.runtime.training.frameworks.arrays.adapter import like
 from distroml.runtime.training.frameworks.arrays.memory import as_array
 from distroml.spec import JobSpec
 
+MAX_SHOWN = 5
+
 
 class Columns:
     """Arrays in tuples and dicts, each with a row for each sample. Memory maps stay on their disk.
@@ -32,7 +34,10 @@ class Columns:
         self._lengths: dict[str, int] = {}
         self._columns = _mapped(self._column, columns, name)
         if len(set(self._lengths.values())) != 1:
-            rows = ", ".join(f"{at} has {length}" for at, length in self._lengths.items())
+            first_with = {length: at for at, length in reversed(self._lengths.items())}
+            rows = ", ".join(
+                f"{first_with[one]} has {one}" for one in sorted(first_with)[:MAX_SHOWN]
+            )
             raise InvalidDataset(
                 f"All arrays of a dataset need one row for each sample: {rows or f'{name} has no array'}."
             )

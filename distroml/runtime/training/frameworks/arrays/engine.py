@@ -114,7 +114,7 @@ class Engine(ABC):
         return {}
 
     def describe(self) -> str:
-        """What an exporter needs beside the weights. It is in checkpoints and the digest, so equal in each process."""
+        """What an exporter needs beside the weights. Each checkpoint has it."""
         return ""
 
     def samples_of(self, data: Any) -> Any:

@@ -22,7 +22,7 @@ from distroml.runtime.training.frameworks.arrays.engine import (
     Weights,
 )
 from distroml.runtime.training.frameworks.jax.adapter import JaxAdapter
-from distroml.runtime.training.frameworks.jax.models import model_of
+from distroml.runtime.training.frameworks.jax.models import linen_streams, model_of
 from distroml.runtime.training.frameworks.jax.names import PARAMS, path_of
 from distroml.runtime.training.frameworks.jax.trees import (
     Structure,
@@ -37,6 +37,7 @@ _LOSS, _COUNT = "loss", "count"
 _RESERVED: Final = (_LOSS, _COUNT, "stop", "lr", "step_time", "throughput")
 _RATE: Final = ["hyperparams", "learning_rate"]
 """Where ``optax.inject_hyperparams`` keeps the rate of the last update."""
+_DECAYS: Final = ("b1", "b2", "b3", "decay", "momentum")
 
 
 class JaxEngine(Engine):
@@ -65,7 +66,7 @@ class JaxEngine(Engine):
             init = linen.init(
                 lambda bound, batch: self.adapter.loss(bound, batch, True, key), module
             )
-            return jax.jit(init)(key, numbers_of(example()))
+            return jax.jit(init)(linen_streams(key), numbers_of(example()))
 
         built = self.adapter.build_model(self.adapter.spec, key)
         self._model, weights = model_of(built, self.adapter.trains, initialize)
@@ -86,6 +87,7 @@ class JaxEngine(Engine):
             weights.trained
         )
         self._state, slots = Structure(state), on_host(named(state))
+        _refuse_rounded_decay(slots)
         rates = (
             name for name, one in slots.items() if path_of(name)[-2:] == _RATE and one.ndim == 0
         )
@@ -181,6 +183,16 @@ def _described_by(knobs: Hyperparameters) -> optax.GradientTransformation:
         if knobs.weight_decay
         else plain
     )
+
+
+def _refuse_rounded_decay(slots: Arrays) -> None:
+    """``inject_hyperparams`` gives them the type of the weights, and 0.999 is 1 in bfloat16: Adam then divides by zero."""
+    for name, value in slots.items():
+        *_, parent, leaf = ["", *path_of(name)]
+        if parent == _RATE[0] and leaf in _DECAYS and value.itemsize < 4 and (value == 1).all():
+            raise _invalid(
+                f"optax.inject_hyperparams has rounded {leaf} to 1 in {value.dtype}. Pass it hyperparam_dtype=jnp.float32."
+            )
 
 
 def _loss_and_means(returned: Any) -> tuple[Any, dict[str, Any]]:

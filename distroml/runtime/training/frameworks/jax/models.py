@@ -52,33 +52,42 @@ def model_of(
         return _Linen.of(built, initialize(built))
     if isinstance(built, tuple) and len(built) == 2 and isinstance(built[0], linen.Module):
         return _Linen.of(*built)
+    _refuse_hidden_state(built)
     return _Pytree.of(built)
+
+
+def _refuse_hidden_state(tree: Any) -> None:
+    """As a plain pytree, its statistics would be trained and its dropout masks would never change."""
+
+    def is_module(one: Any) -> bool:
+        return isinstance(one, nnx.Module | nnx.BatchStat | nnx.RngState | linen.Module)
+
+    has_modules = any(map(is_module, jax.tree.leaves(tree, is_leaf=is_module)))
+    if has_modules or (isinstance(tree, Mapping) and "batch_stats" in tree):
+        raise InvalidSpec(
+            f"build_model returns a {type(tree).__name__} with modules or their statistics in it. Return one module that "
+            "has all others, or the pair (Linen module, variables).",
+            field="entrypoint",
+        )
 
 
 class _Nnx(Model):
     """Random streams are no state: each shard needs its own, and they follow from the place in the run."""
 
     kind = NNX
+    _PREFIXES = (PARAMS, PARAMS, STATE)
 
-    def __init__(
-        self, graph: Any, streams: Any, trained: Any, frozen: Any, statistics: Any
-    ) -> None:
-        self._graph, self._streams = graph, streams
-        states = (trained, frozen, statistics)
+    def __init__(self, module: nnx.Module, trains: Any) -> None:
+        self._kinds = (nnx.RngState, trains, nnx.Any(nnx.Param, nnx.Not(nnx.Variable)), ...)
+        self._graph, self._streams, *states = self._split(module)
         self._variables = list(map(jax.tree.structure, states))
-        self._structures = list(map(Structure, map(nnx.pure, states), (PARAMS, PARAMS, STATE)))
+        self._structures = list(map(Structure, map(nnx.as_pure, states), self._PREFIXES))
         self.trained = self._structures[0]
 
     @classmethod
     def of(cls, module: nnx.Module, trains: Any) -> tuple[Model, Weights]:
-        kinds = (nnx.RngState, trains, nnx.Any(nnx.Param, nnx.Not(nnx.Variable)), ...)
-        graph, streams, trained, frozen, statistics = nnx.split(module, *kinds)
-        weights = Weights(
-            named(nnx.pure(trained), PARAMS),
-            named(nnx.pure(frozen), PARAMS),
-            named(nnx.pure(statistics), STATE),
-        )
-        return cls(graph, streams, trained, frozen, statistics), weights
+        model = cls(module, trains)
+        return model, model.weights_of(module)
 
     def call(
         self, use: Use, weights: Weights, key: jax.Array, *, train: bool
@@ -93,11 +102,15 @@ class _Nnx(Model):
         if not train:
             module.eval()
         result = use(module)
-        return result, self._statistics_of(module)
+        return result, self.weights_of(module).statistics
 
-    def _statistics_of(self, module: nnx.Module) -> Arrays:
-        others = nnx.Any(nnx.RngState, nnx.Param, nnx.Intermediate, nnx.Not(nnx.Variable))
-        return named(nnx.pure(nnx.state(module, nnx.Not(others))), STATE)
+    def weights_of(self, module: nnx.Module) -> Weights:
+        _, _, *states = self._split(module)
+        return Weights(*map(named, map(nnx.as_pure, states), self._PREFIXES))
+
+    def _split(self, module: nnx.Module) -> tuple[Any, ...]:
+        nnx.pop(module, nnx.Intermediate)  # they are of one call
+        return nnx.split(module, *self._kinds)
 
 
 def _reseeded(streams: Any, key: jax.Array) -> Any:
@@ -141,8 +154,7 @@ class _Linen(Model):
             weights.statistics
         )
         apply = linen.apply(use, self._module, mutable=linen.DenyList(PARAMS))
-        # Each stream that is not given, such as 'dropout', falls back to this one.
-        result, changed = apply(variables, rngs={PARAMS: key})
+        result, changed = apply(variables, rngs=linen_streams(key))
         return result, named(
             {
                 name: one
@@ -150,6 +162,11 @@ class _Linen(Model):
                 if name in self._collections or not _is_sown(one)
             }
         )
+
+
+def linen_streams(key: jax.Array) -> dict[str, jax.Array]:
+    """Other streams fall back to ``params``. A ``scan`` over shared weights splits only that of dropout."""
+    return dict(zip((PARAMS, "dropout"), jax.random.split(key), strict=True))
 
 
 def _is_sown(collection: Any) -> bool:

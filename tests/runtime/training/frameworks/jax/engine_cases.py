@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Any
 
-import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
@@ -12,7 +11,7 @@ import pytest
 from flax import linen, nnx
 
 import distroml
-from distroml.errors import DistroMLError, InvalidDataset, InvalidSpec
+from distroml.errors import InvalidDataset, InvalidSpec
 from distroml.runtime.training.frameworks.arrays.engine import Part, Weights
 from distroml.runtime.training.frameworks.jax.engine import JaxEngine
 from distroml.spec import JobSpec
@@ -20,7 +19,9 @@ from distroml.spec import JobSpec
 ONES = np.ones((4, 3), np.float32)
 
 
-def built(model: Any = None, loss: Any = None, optimizer: Any = None, **more: Any) -> tuple[JaxEngine, Weights, Any]:
+def built(
+    model: Any = None, loss: Any = None, optimizer: Any = None, **more: Any
+) -> tuple[JaxEngine, Weights, Any]:
     methods = {
         "spec": JobSpec(),
         "build_model": lambda *_: {"w": jnp.ones(3)} if model is None else model,
@@ -58,7 +59,9 @@ class TwoNnxMasks(nnx.Module):
 
 
 @pytest.mark.parametrize("model", [TwoMasks, TwoNnxMasks])
-def test_masks_differ_by_layer_and_by_each_bit_of_the_seed_and_evaluations_have_none(model: Any) -> None:
+def test_masks_differ_by_layer_and_by_each_bit_of_the_seed_and_evaluations_have_none(
+    model: Any,
+) -> None:
     def loss(model, batch, train, key):
         first, second = (one @ jnp.sqrt(jnp.arange(one.shape[1])) for one in model(batch, train))
         return first.sum(), {"second": second.sum()}
@@ -75,7 +78,9 @@ def test_masks_differ_by_layer_and_by_each_bit_of_the_seed_and_evaluations_have_
 def test_only_what_the_filter_names_is_trained_and_the_rest_is_not_exchanged() -> None:
     model = nnx.LoRALinear(3, 2, lora_rank=1, rngs=nnx.Rngs(0))
     model.table = nnx.data(jnp.ones(2))
-    parts = built(model, lambda model, batch, *_: (model(batch) * model.table).mean(), trains=nnx.LoRAParam)
+    parts = built(
+        model, lambda model, batch, *_: (model(batch) * model.table).mean(), trains=nnx.LoRAParam
+    )
     assert list(map(sorted, parts[1])) == [
         ["params/lora/lora_a", "params/lora/lora_b"],
         ["params/bias", "params/kernel", "params/table"],
@@ -87,7 +92,9 @@ def test_only_what_the_filter_names_is_trained_and_the_rest_is_not_exchanged() -
 def test_an_integer_that_jax_would_cut_is_refused() -> None:
     parts = built(loss=lambda model, batch, *_: (model["w"] * batch["id"]).mean())
     step(*parts, {"id": np.array([2**31 - 1]), "text": np.array(["left out"])})
-    with pytest.raises(InvalidDataset, match=r"batch\['id'\] holds 1099511627776.*make it 0.*JAX_ENABLE_X64"):
+    with pytest.raises(
+        InvalidDataset, match=r"batch\['id'\] holds 1099511627776.*make it 0.*JAX_ENABLE_X64"
+    ):
         step(*parts, {"id": np.array([2**40])})
 
 
@@ -109,16 +116,26 @@ def test_optimizers_move_weights_of_bfloat16(optimizer: Any) -> None:
 @pytest.mark.parametrize(
     ("wrong", "told"),
     [
-        ({"loss": lambda model, batch, *_: model["w"] * batch}, r"one number, and has the shape \[4, 3\]"),
+        (
+            {"loss": lambda model, batch, *_: model["w"] * batch},
+            r"one number, and has the shape \[4, 3\]",
+        ),
         ({"loss": lambda *_: None}, "The loss must be one number, not a NoneType"),
         ({"loss": lambda *_: (0.0, {"count": 1})}, "a name that the runtime uses"),
-        ({"build_model": distroml.JaxAdapter.build_model}, r"must define build_model\(self, spec, key\)"),
+        (
+            {"build_model": distroml.JaxAdapter.build_model},
+            r"must define build_model\(self, spec, key\)",
+        ),
         ({"optimizer": optax.adam}, "must return an Optax transformation"),
         ({"optimizer": optax.lbfgs()}, "needs more, as a line search does"),
+        ({"model": [nnx.Dropout(0.5, rngs=nnx.Rngs(0))]}, "Return one module that has all others"),
         ({"trains": nnx.Param}, "is for NNX models"),
         ({"model": (linen.Dense(1), {"kernel": ONES})}, "have no 'params'"),
         (
-            {"model": {"w": jnp.ones(3, jnp.bfloat16)}, "optimizer": optax.inject_hyperparams(optax.adam)(0.1)},
+            {
+                "model": {"w": jnp.ones(3, jnp.bfloat16)},
+                "optimizer": optax.inject_hyperparams(optax.adam)(0.1),
+            },
             "hyperparam_dtype=jnp.float32",
         ),
     ],

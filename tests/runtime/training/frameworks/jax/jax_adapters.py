@@ -50,7 +50,11 @@ class Noisy(distroml.JaxAdapter):
 
     def build_optimizer(self, spec):
         adam = optax.inject_hyperparams(optax.adam)(optax.exponential_decay(0.01, 100, 0.5))
-        return optax.chain(optax.add_noise(1e-4, 0.5, key=jax.random.key(1)), adam)
+        noise = optax.add_noise(1e-4, 0.5, key=jax.random.key(1))
+        of_head = optax.masked(
+            noise, lambda tree: jax.tree.map(lambda one: one.shape == (3,), tree)
+        )
+        return optax.chain(of_head, adam)
 
     def loss(self, model, batch, train, key):
         scale = jnp.sin(jnp.arange(1 << 20) * jax.random.uniform(key)).sum()

@@ -32,9 +32,13 @@ def exported(name):
 def batches(columns, name, batch_size, epochs):
     samples = len(jax.tree.leaves(columns)[0])
     for epoch in range(epochs):
-        order = np.array([sample_at(at, samples, round_keys(name, 0, epoch)) for at in range(samples)])
+        order = np.array(
+            [sample_at(at, samples, round_keys(name, 0, epoch)) for at in range(samples)]
+        )
         for begin in range(0, samples, batch_size):
-            yield jax.tree.map(lambda one, rows=order[begin : begin + batch_size]: one[rows], columns)
+            yield jax.tree.map(
+                lambda one, rows=order[begin : begin + batch_size]: one[rows], columns
+            )
 
 
 def assert_close(ours, theirs):
@@ -58,7 +62,9 @@ def check_nnx():
     nnx.update(ours, nnx.restore_int_paths(exported("Tagger")))
     assert_close(nnx.state(ours), nnx.state(model))
     assert_close(metrics["loss"], losses[-1])
-    assert_close(metrics["eval_loss"], adapter.loss(model, adapter.build_holdout(None), False, None))
+    assert_close(
+        metrics["eval_loss"], adapter.loss(model, adapter.build_holdout(None), False, None)
+    )
     assert_close(JOBS["Tagger"]["lr"], [adapter.schedule(step) for step in range(len(losses))])
 
 
@@ -71,16 +77,23 @@ def check_linen():
     @jax.jit
     def step(state, statistics, batch):
         def loss(params):
-            scores, changed = net.apply({"params": params, **statistics}, batch[0], True, mutable=["batch_stats"])
+            scores, changed = net.apply(
+                {"params": params, **statistics}, batch[0], True, mutable=["batch_stats"]
+            )
             return jax_adapters.entropy(scores, batch[1])[0], changed
 
         gradients, changed = jax.grad(loss, has_aux=True)(state.params)
         return state.apply_gradients(grads=gradients), changed
 
     statistics = {"batch_stats": variables["batch_stats"]}
-    for batch in batches(jax_adapters.table(40), hashlib.sha256(b"builtins.list/40").hexdigest(), 20, epochs=10):
+    for batch in batches(
+        jax_adapters.table(40), hashlib.sha256(b"builtins.list/40").hexdigest(), 20, epochs=10
+    ):
         state, statistics = step(state, statistics, batch)
-    variables, (inputs, classes) = {"params": state.params, **statistics}, adapter.build_holdout(None)
+    variables, (inputs, classes) = (
+        {"params": state.params, **statistics},
+        adapter.build_holdout(None),
+    )
     assert_close(exported("Normalized"), variables)
     loss, means = jax_adapters.entropy(net.apply(variables, inputs, False), classes)
     assert_close([metrics["eval_loss"], metrics["eval_accuracy"]], [loss, means["accuracy"]])

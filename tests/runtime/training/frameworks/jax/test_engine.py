@@ -10,4 +10,12 @@ pytestmark = pytest.mark.slow
 
 
 def test_the_cases_that_import_jax() -> None:
-    run_python("-m", "pytest", "-q", "--noconftest", "-p", "no:cacheprovider", Path(__file__).with_name("engine_cases.py"))
+    run_python(
+        "-m",
+        "pytest",
+        "-q",
+        "--noconftest",
+        "-p",
+        "no:cacheprovider",
+        Path(__file__).with_name("engine_cases.py"),
+    )

@@ -24,7 +24,13 @@ JOBS: dict[str, dict[str, Any]] = {
         "hyperparameters": {"batch_size": 12, "epochs": 5, "accumulate": 2, "clip_norm": 0.5},
     },
     "Normalized": {
-        "hyperparameters": {"batch_size": 20, "epochs": 10, "optimizer": "adamw", "lr": 0.01, "weight_decay": 0.1}
+        "hyperparameters": {
+            "batch_size": 20,
+            "epochs": 10,
+            "optimizer": "adamw",
+            "lr": 0.01,
+            "weight_decay": 0.1,
+        }
     },
     "Regression": {
         "dataset": "line",
@@ -43,15 +49,27 @@ async def test_jobs_train_as_plain_loops_do_and_orbax_restores_them(
     options = warm(nodes=1, slots=2, arguments=flags, environ=with_extras(HERE))
     async with LocalCluster(tmp_path / "nodes", **options) as cluster, cluster.client() as client:
         monkeypatch.setenv("DISTROML_URL", cluster.urls[0])
-        await client.wait_for_dataset((await client.add_dataset("line", line, workers=1))["job_id"], TIMEOUT_S)
+        await client.wait_for_dataset(
+            (await client.add_dataset("line", line, workers=1))["job_id"], TIMEOUT_S
+        )
         for name, fields in JOBS.items():
-            await client.submit({"name": name, "framework": "jax", "entrypoint": f"jax_adapters:{name}"} | fields)
+            await client.submit(
+                {"name": name, "framework": "jax", "entrypoint": f"jax_adapters:{name}"} | fields
+            )
         assert await asyncio.to_thread(run, ["submit", str(EXAMPLES / "flax_rings.yaml")]) == 0
         results = {}
-        for job_id in (one["job_id"] for one in (await client.jobs())["jobs"] if one["name"] in (*JOBS, "rings")):
+        for job_id in (
+            one["job_id"]
+            for one in (await client.jobs())["jobs"]
+            if one["name"] in (*JOBS, "rings")
+        ):
             job = await client.wait(job_id, TIMEOUT_S)
             assert job["status"] == "COMPLETED", (job["reason"], await client.logs(job_id))
             told = await client.metrics(job_id, name="lr")
-            results[job["name"]] = {"job_id": job_id, "metrics": (await client.metrics(job_id))["latest"], "lr": told["series"][0]["values"]}
+            results[job["name"]] = {
+                "job_id": job_id,
+                "metrics": (await client.metrics(job_id))["latest"],
+                "lr": told["series"][0]["values"],
+            }
         (file := tmp_path / "results.json").write_text(json.dumps(results))
         await asyncio.to_thread(run_python, HERE / "plain_loops.py", file, folder=EXAMPLES)
