@@ -34,8 +34,12 @@ OF_PYTHON = re.compile(
     r"|_thread|_active|_execute_child)"
 )
 OF_OTHER_LIBRARIES = re.compile(r"(jax|h5py|numpy|np)\..*|_resolve_filesystem_and_path")
-OURS = re.compile(r"_distroml_.*|_T")
+OURS = re.compile(r"_distroml_.*|_T|distroml\..*|before\._\w+")
+"""``before`` is an earlier object of the same class."""
 NOT_OF_TORCH = {
+    "runtime/script/in_place/frameworks/accelerate/accelerators.py": {"_plugin", "_plugins"},
+    "runtime/script/in_place/frameworks/lightning/fit.py": {"_Trainer__setup_profiler"},
+    "runtime/script/in_place/frameworks/lightning/logged.py": {"_update_count"},
     "runtime/script/progress/metrics/line_forms.py": {"_epoch"},
     "runtime/training/batches/indexed.py": {"_samples"},
     "runtime/training/communication/communicator.py": {
@@ -64,7 +68,9 @@ NOT_OF_TORCH = {
         "model._adjust_missing_and_unexpected_keys",
     },
 }
-"""Members of DistroML's own classes and of those of transformers, and ends of words."""
+"""Members of DistroML's own classes and of those of other frameworks, and ends of words."""
+OF_KERAS = "runtime/training/frameworks/tensorflow/keras_compat.py"
+"""It has no object of torch."""
 IN_SCRIPTS = "runtime/script/inside/"
 LIBRARIES_OF = {
     "runtime/script/in_place/frameworks/": (
@@ -77,7 +83,7 @@ LIBRARIES_OF = {
     "runtime/training/frameworks/huggingface/": ("peft", "transformers"),
 }
 """Folders that may use the private names which these libraries define."""
-DEFINITION = re.compile(r"^\s*(?:def |class |(?:self\.)?(?=\w+(?::| = )))(_\w+)", re.MULTILINE)
+DEFINITION = re.compile(r"(?:def |class )(_\w+)|(?:  |\n|\.)(_\w+)(?::| = )")
 
 
 @cache
@@ -85,7 +91,7 @@ def defined_by(library: str) -> frozenset[str]:
     """Read from its source, but for the hundreds of single models."""
     root = Path(importlib.util.find_spec(library).origin).parent
     files = (one for one in root.rglob("*.py") if one.relative_to(root).parts[0] != "models")
-    return frozenset(name for one in files for name in DEFINITION.findall(one.read_text()))
+    return frozenset(a or b for one in files for a, b in DEFINITION.findall(one.read_text()))
 
 
 def is_of_a_framework(name: str, file: str) -> bool:
@@ -103,7 +109,7 @@ def found_in_package() -> dict[str, set[str]]:
     found = {}
     for path in PACKAGE.rglob("*.py"):
         file, source = path.relative_to(PACKAGE).as_posix(), path.read_text()
-        if WITH_TORCH.match(file) or NAMES_TORCH.search(source):
+        if (WITH_TORCH.match(file) and file != OF_KERAS) or NAMES_TORCH.search(source):
             names = private_names(source, may_declare=path == Path(torch_compat.__file__))
             found[file] = {
                 name

@@ -4,9 +4,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.runtime.training.frameworks.extras import run_python
+from tests.runtime.training.frameworks.extras import TIMEOUT_S, run_python
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(2 * TIMEOUT_S)]
 
 
 def test_the_cases_that_import_jax() -> None:

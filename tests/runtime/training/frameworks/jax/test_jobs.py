@@ -15,7 +15,7 @@ from tests.integration.jobs import SLOW_NODES
 from tests.runtime.training.frameworks.extras import TIMEOUT_S, run_python, with_extras
 from tests.warm.client import ROOT, warm
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(2 * TIMEOUT_S)]
 
 HERE, EXAMPLES = Path(__file__).parent, ROOT / "examples" / "frameworks"
 JOBS: dict[str, dict[str, Any]] = {

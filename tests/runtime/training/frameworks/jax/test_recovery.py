@@ -8,10 +8,10 @@ import pytest
 
 from distroml.spec import convert_spec
 from tests.runtime.training.frameworks.extras import with_extras
-from tests.runtime.training.frameworks.jobs import Disturbed, assert_as_calm
+from tests.runtime.training.frameworks.jobs import KILLS, Disturbed, assert_as_calm
 from tests.runtime.worker.agent_stub import AgentStub
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600 + 60 * KILLS)]
 
 
 def test_kills_a_spare_fewer_ranks_and_fewer_processors_change_no_bit(agent: AgentStub) -> None:
