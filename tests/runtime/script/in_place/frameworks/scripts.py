@@ -1,0 +1,49 @@
+"""Runs one script on two ranks: disturbed, and once undisturbed for each set of arguments."""
+
+from __future__ import annotations
+
+import functools
+import os
+import tempfile
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from tests.runtime.script.in_place.frameworks.outcomes import files_in
+from tests.runtime.script.in_place.ranks import Forkserver, Ranks
+
+KILLS = int(os.environ.get("KILLS", "3"))
+
+
+class Outcome(NamedTuple):
+    files: dict[str, Any]
+    started: int
+    restarts: int
+    log: str
+
+
+class Script:
+    def __init__(self, server: Forkserver, path: Path, scratch: Path) -> None:
+        self._server, self._path, self._scratch = server, path, scratch
+        self.calm = functools.cache(lambda *words, **named: self.run(*words, **named).files)
+
+    def run(
+        self,
+        *arguments: str,
+        deaths: tuple[tuple[int, str], ...] = (),
+        kills: int = 0,
+        in_place: bool = True,
+        folder: Path | None = None,
+    ) -> Outcome:
+        """``deaths`` are ranks and places."""
+        folder = folder or Path(tempfile.mkdtemp(dir=self._scratch))
+        with Ranks(self._server, folder, 2, self._path, *arguments, in_place=in_place) as job:
+            for rank, place in deaths:
+                job.trap(rank, place)
+            job.finish(kills=kills, seed=36)
+            return Outcome(files_in(folder), job.started, job.restarts, job.log)
+
+    def recovers(self, *arguments: str, deaths: tuple[tuple[int, str], ...]) -> None:
+        """Only the dead are replaced, and all files equal the calm run's."""
+        outcome = self.run(*arguments, deaths=deaths)
+        assert (outcome.restarts, outcome.started) == (0, 2 + len(deaths)), outcome.log
+        assert outcome.files == self.calm(*arguments), outcome.log
