@@ -24,7 +24,12 @@ class Outcome(NamedTuple):
 class Script:
     def __init__(self, server: Forkserver, path: Path, scratch: Path) -> None:
         self._server, self._path, self._scratch = server, path, scratch
-        self.calm = functools.cache(lambda *words, **named: self.run(*words, **named).files)
+        self.calm = functools.cache(self._calm)
+
+    def _calm(self, *arguments: str, in_place: bool = True) -> dict[str, Any]:
+        outcome = self.run(*arguments, in_place=in_place)
+        assert "does not recover in place" not in outcome.log, outcome.log
+        return outcome.files
 
     def run(
         self,

@@ -58,9 +58,15 @@ def test_hidden_state_ends_in_a_restart(script: Script) -> None:
 
 @pytest.mark.parametrize(
     ("way", "told"),
-    [("range", "lacks the line"), ("islice", "pass through islice"), ("evaluate-first", "does not train")],
+    [
+        ("range", "lacks the line"),
+        ("islice", "pass through islice"),
+        ("evaluate-first", "does not train"),
+    ],
 )
-def test_what_is_not_covered_says_so_and_trains_as_ever(script: Script, way: str, told: str) -> None:
+def test_what_is_not_covered_says_so_and_trains_as_ever(
+    script: Script, way: str, told: str
+) -> None:
     outcome = script.run(way)
     assert told in outcome.log
     assert outcome.files == script.calm(way, in_place=False)

@@ -49,7 +49,9 @@ def test_a_death_changes_no_file(script: Script, when: str) -> None:
     script.recovers(deaths=DEATHS[when])
 
 
-@pytest.mark.parametrize("way", ["manual", "often reload bar", "workers noise", "impatient old-name"])
+@pytest.mark.parametrize(
+    "way", ["manual", "often reload bar", "workers noise", "impatient old-name"]
+)
 def test_other_ways_to_train_recover_too(script: Script, way: str) -> None:
     script.recovers(*way.split(), deaths=((0, "gradients 6"), (1, "validation 2.1")))
 
@@ -63,11 +65,15 @@ def test_a_run_that_resumed_from_a_checkpoint_recovers(script: Script, tmp_path:
     calm = script.run("resume", "often", folder=folder)
     shutil.rmtree(folder)
     shutil.copytree(first, folder)
-    outcome = script.run("resume", "often", deaths=((0, "validation 2.1"), (1, "after fit")), folder=folder)
+    outcome = script.run(
+        "resume", "often", deaths=((0, "validation 2.1"), (1, "after fit")), folder=folder
+    )
     assert (outcome.restarts, outcome.files) == (0, calm.files), outcome.log
 
 
-@pytest.mark.parametrize(("state", "told"), [("iterator", "'Model.counter' has changed"), ("hidden", "restart")])
+@pytest.mark.parametrize(
+    ("state", "told"), [("iterator", "'Model.counter' has changed"), ("hidden", "restart")]
+)
 def test_hidden_state_ends_in_a_restart(script: Script, state: str, told: str) -> None:
     outcome = script.run(state, deaths=((1, "top 3"),))
     assert (outcome.restarts, told in outcome.log) == (1, True), outcome.log
@@ -75,8 +81,12 @@ def test_hidden_state_ends_in_a_restart(script: Script, state: str, told: str) -
     assert weights == script.calm(state)["result-1.json"]["weights"]
 
 
-@pytest.mark.parametrize(("way", "told"), [("stream", "IterableDataset"), ("twice", "fit() a second time")])
-def test_what_is_not_covered_says_so_and_trains_as_ever(script: Script, way: str, told: str) -> None:
+@pytest.mark.parametrize(
+    ("way", "told"), [("stream", "IterableDataset"), ("twice", "fit() a second time")]
+)
+def test_what_is_not_covered_says_so_and_trains_as_ever(
+    script: Script, way: str, told: str
+) -> None:
     outcome = script.run(way, "short")
     assert told in outcome.log
     assert outcome.files == script.calm(way, "short", in_place=False)

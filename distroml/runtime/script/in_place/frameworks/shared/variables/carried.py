@@ -17,8 +17,7 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
 from distroml.errors import DistroMLError
-from distroml.runtime.script.elastic.snapshots.randomness import Randomness
-from distroml.runtime.script.elastic.snapshots.randomness import set_state, state_of
+from distroml.runtime.script.elastic.snapshots.randomness import Randomness, set_state, state_of
 from distroml.runtime.script.in_place.frameworks.shared.variables.reachable import (
     Ignores,
     Path,
@@ -28,9 +27,11 @@ from distroml.runtime.script.in_place.frameworks.shared.variables.reachable impo
 )
 from distroml.runtime.script.in_place.frameworks.shared.variables.summaries import (
     SCALARS,
+    can_change,
     size_of,
     summary,
 )
+from distroml.runtime.script.in_place.frameworks.shared.variables.watch import Watch
 from distroml.runtime.training.state.user_generators import GENERATORS
 
 MAX_BYTES = 8 << 20
@@ -59,7 +60,11 @@ class Variables:
         always_sent: Callable[[Path, object], bool] = lambda path, value: False,
     ) -> None:
         self._walk = lambda: Reachable(roots(), apart(), ignores)
-        self._always_sent = always_sent
+        self._roots, self._always_sent = roots, always_sent
+        self._watch: Watch | None = None
+        self._restless: set[int] = set()
+        self._gone: list[_Entry] = []
+        self._summaries: list[_Entry] = []
         self._first: dict[Path, tuple[type, object]] = {}
         self._first_arrays: weakref.WeakValueDictionary[Path, Any] = weakref.WeakValueDictionary()
         self._changed: set[Path] = set()
@@ -72,6 +77,7 @@ class Variables:
         self._begin({path: one for path, one in self._walk().variables.items() if path[0] == root})
 
     def _begin(self, variables: dict[Path, Variable]) -> None:
+        self._watch = None
         for path, (_, _, value) in variables.items():
             self._first[path] = _mark(value)
             if isinstance(value, Tensor | np.ndarray):
@@ -80,19 +86,32 @@ class Variables:
                 self._changed.add(path)
 
     def state_dict(self) -> dict[str, list[_Entry]]:
-        found, room = self._walk(), MAX_BYTES
-        entries: list[_Entry] = []
-        for path, variable in found.variables.items():
-            if path in self._changed or self._has_changed(path, variable.value):
+        values = None if self._watch is None else self._watch.values(self._roots())
+        entries = [] if values is None else self._entries(values)
+        # What cannot travel as a whole may have gained parts that can.
+        if values is None or _summaries_in(entries) != self._summaries:
+            found = self._walk()
+            entries = self._entries([(path, one.value) for path, one in found.variables.items()])
+            gone = self._first.keys() - found.variables.keys()
+            self._gone = [
+                (path, _GONE, None) for path in sorted(gone, key=repr) if path[:-1] in found.holders
+            ]
+            self._summaries = _summaries_in(entries)
+            self._watch = Watch(found, self._restless, self._is_due)
+        return {"changed": entries + self._gone}
+
+    def _entries(self, values: list[tuple[Path, Any]]) -> list[_Entry]:
+        entries, room = [], MAX_BYTES
+        for path, value in values:
+            if path in self._changed or self._has_changed(path, value):
                 self._changed.add(path)
-                how, data, size = self._packed(path, variable.value, room)
+                how, data, size = self._packed(path, value, room)
                 entries.append((path, how, _without_factories(data)))
                 room -= size
-        gone = self._first.keys() - found.variables.keys()
-        entries += [
-            (path, _GONE, None) for path in sorted(gone, key=repr) if path[:-1] in found.holders
-        ]
-        return {"changed": entries}
+        return entries
+
+    def _is_due(self, path: Path, value: object) -> bool:
+        return path in self._changed or can_change(value) or _state_of(value) is not None
 
     def load_state_dict(self, state: dict[str, list[_Entry]]) -> None:
         """Raises:
@@ -108,7 +127,7 @@ class Variables:
     def load_what_fits(self, state: dict[str, list[_Entry]]) -> list[Path]:
         """Returns the variables that are still not as they were."""
         entries, found = state["changed"], self._walk()
-        self._changed = {path for path, _, _ in entries}
+        self._changed, self._watch = {path for path, _, _ in entries}, None
         amiss = [
             path
             for path, how, data in entries
@@ -145,6 +164,10 @@ class Variables:
             return _STATE, state, size
         is_same = value is not None and self._first_arrays.get(path) is value
         return _CONTENTS if is_same or isinstance(value, nn.Parameter) else _VALUE, value, size
+
+
+def _summaries_in(entries: list[_Entry]) -> list[_Entry]:
+    return [one for one in entries if one[1] == _SUMMARY]
 
 
 def _state_of(value: Any) -> Any:

@@ -26,7 +26,7 @@ MAX_FOLLOWED = 256
 
 _OF_LOADERS = ("base_dataloader", "dataset", "collate_fn", "sampler", "batch_sampler", "generator")
 _RECORDS = (SimpleNamespace, Namespace, Dataset, Sampler)
-_OF_EVERY_MODULE = frozenset(vars(nn.Module())) - {"training"}
+_OF_EVERY_MODULE = frozenset(vars(nn.Module()))
 
 Ignores = Callable[[object, str], bool]
 """Whether a name of an object, or of a dict of globals or locals, is left alone."""
@@ -37,6 +37,16 @@ class Variable(NamedTuple):
     """A dict, list, tuple, class or closure's cell."""
     key: Any
     value: Any
+
+    def read(self) -> Any:
+        """Its present value."""
+        if isinstance(self.holder, type):
+            return vars(self.holder)[self.key]
+        return (
+            self.holder.cell_contents
+            if isinstance(self.holder, CellType)
+            else self.holder[self.key]
+        )
 
     def assign(self, value: object) -> None:
         if isinstance(self.holder, type | CellType):
@@ -63,6 +73,9 @@ class Reachable:
         self.variables: dict[Path, Variable] = {}
         self.holders: dict[Path, Any] = {}
         """What takes a new variable whose path begins so."""
+        self.tables: list[Any] = []
+        """All holders with names: dicts and classes."""
+        self.roots = roots
         self._apart = {id(one) for one in apart}
         self._seen = {id(one): one for one in roots.values()}
         self._ignores = ignores
@@ -101,8 +114,10 @@ class Reachable:
         elif kind is functools.partial:
             yield (*path, "#parts"), (one.func, *one.args, one.keywords)
         elif issubclass(kind, DataLoader) or hasattr(kind, "get_sampler"):
+            self.tables.append(vars(one))
             for name in _OF_LOADERS:
-                yield from self._note((*path, name), Variable((), name, getattr(one, name, None)))
+                if name in vars(one):
+                    yield from self._note((*path, name), Variable(vars(one), name, vars(one)[name]))
         elif is_entered(kind) and hasattr(one, "__dict__"):
             yield from self._enter(path, one, vars(one))
 
@@ -113,7 +128,9 @@ class Reachable:
         yield path, sys.modules.get(function.__globals__["__name__"])
         yield from self._enter(path, function, vars(function))
         for place, default in enumerate(function.__defaults__ or ()):
-            yield from self._note((*path, "#default", place), Variable((), place, default))
+            yield from self._note(
+                (*path, "#default", place), Variable(function.__defaults__, place, default)
+            )
         for name, cell in zip(
             function.__code__.co_freevars, function.__closure__ or (), strict=True
         ):
@@ -127,6 +144,7 @@ class Reachable:
         if isinstance(holder, list | tuple | deque):
             items = enumerate(holder)
         else:
+            self.tables.append(holder)
             items = (vars(holder) if isinstance(holder, type) else holder).items()
         is_module = issubclass(type(owner), nn.Module)
         for place, (key, value) in enumerate(list(items)):
@@ -139,7 +157,12 @@ class Reachable:
                 continue
             yield from self._note((*path, name), Variable(holder, key, value))
         if is_module:
+            if is_users(type(owner).__module__):
+                yield from self._note(
+                    (*path, "training"), Variable(holder, "training", owner.training)
+                )
             for table in (parameter_table(owner), buffer_table(owner), module_table(owner)):
+                self.tables.append(table)
                 for key, value in table.items():
                     yield from self._note((*path, key), Variable(table, key, value))
         if owner is not holder:

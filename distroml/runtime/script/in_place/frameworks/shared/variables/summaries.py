@@ -23,9 +23,11 @@ from distroml.runtime.training.torch_compat import version_of
 
 MAX_ITEMS = 1 << 16
 """Elements of the containers in one value that travels."""
-MAX_SUMMARIZED = 1024
+MAX_SUMMARIZED = 256
 """Elements that a summary looks at, where it does not look at all."""
-MAX_HASHED_BYTES = 1 << 20
+SAMPLES = 4
+"""Those of a container that has more, such as a dataset."""
+MAX_HASHED_BYTES = 1 << 16
 MAX_DEPTH = 16
 
 SCALARS = frozenset((type(None), bool, int, float, complex, str, bytes, torch.dtype, torch.device))
@@ -42,7 +44,26 @@ def is_array(value: object) -> bool:
 
 def is_data(value: object) -> bool:
     """Whether it looks like plain data; of a large container, only the first elements are seen."""
-    return all(_is_plain(one) for one in itertools.islice(_parts(value), MAX_SUMMARIZED))
+    return type(value) in SCALARS or all(
+        map(_is_plain, itertools.islice(_parts(value), MAX_SUMMARIZED))
+    )
+
+
+def is_flat(value: object) -> bool:
+    """Whether it is a little plain data without arrays, which ``==`` compares."""
+    parts = list(itertools.islice(_parts(value), MAX_SUMMARIZED))
+    return len(parts) < MAX_SUMMARIZED and all(
+        _is_plain(one) and not is_array(one) for one in parts
+    )
+
+
+def can_change(value: object) -> bool:
+    """Whether its summary may change while it stays the same object."""
+    kind = type(value)
+    if kind is tuple and is_flat(value):
+        return not all(type(one) in SCALARS or type(one) is tuple for one in _parts(value))
+    is_container = issubclass(kind, dict | list | tuple | set | deque | Iterator)
+    return is_container or is_array(value) or (kind not in SCALARS and bool(_slots_of(kind)))
 
 
 def size_of(value: object) -> int | None:
@@ -117,6 +138,8 @@ def _elements_outline(values: Any, budget: int, depth: int) -> object:
     if type(values) is list and 0 < count <= MAX_ITEMS and type(values[0]) in (bool, int, float):
         with suppress(TypeError, OverflowError):
             return blake3(msgspec.msgpack.encode(values)).digest()
+    if count > MAX_SUMMARIZED:
+        budget = min(budget, SAMPLES)
     if isinstance(values, Mapping):
         chosen = list(itertools.islice(values.items(), budget))
     elif isinstance(values, deque):
@@ -132,8 +155,8 @@ def _array_outline(value: Any) -> object:
     if value.nbytes > MAX_HASHED_BYTES:
         if isinstance(value, Tensor) and not value.is_inference():
             writes = version_of(value)
-        count = value.numel() if isinstance(value, Tensor) else value.size
-        places = np.unravel_index(np.arange(0, count, 1 + count // MAX_SUMMARIZED), value.shape)
+        each = round(MAX_SUMMARIZED ** (1 / max(1, sum(length > 1 for length in value.shape))))
+        places = tuple(slice(None, None, 1 + length // each) for length in value.shape)
         seen = value.detach()[places] if isinstance(value, Tensor) else value[places]
     else:
         seen = value

@@ -66,6 +66,7 @@ def process() -> Any:
 def hand_over(change: Callable[[Any], object], on_its_way: Callable[[Any], object] = id) -> Any:
     lost, new = process(), process()
     sender, receiver = Variables(lambda: {"script": lost}), Variables(lambda: {"script": new})
+    sender.state_dict(), sender.state_dict()  # steps in which nothing changes
     change(lost)
     on_its_way(new)
     sent = values.encode(sender, "variables")
@@ -126,3 +127,37 @@ def test_what_cannot_travel_is_named(name: str) -> None:
 def test_one_changed_element_of_a_large_tensor_is_noticed() -> None:
     with pytest.raises(NotCarried, match=r"'script\.data'"):
         hand_over(lambda one: one.data[1].add_(1))
+
+
+def test_a_change_deep_in_a_librarys_layers_is_noticed_in_any_step() -> None:
+    model = nn.Sequential(nn.Sequential(nn.Linear(2, 2), nn.Dropout(0.1)))
+    variables = Variables(lambda: {"model": model}, apart=model.parameters)
+    assert variables.state_dict() == variables.state_dict() == {"changed": []}
+    model.get_submodule("0.1").p = 0.2
+    assert [(path, value) for path, _, value in variables.state_dict()["changed"]] == [
+        (("model", "0", "1", "p"), 0.2)
+    ]
+
+
+def test_each_step_gives_what_a_full_walk_would() -> None:
+    one = process()
+    stepwise, walking = Variables(lambda: {"script": one}), Variables(lambda: {"script": one})
+    changes: list[Callable[[], object]] = [
+        *[lambda: one.history.append(1.0), one.count, one.generator.random] * 2,
+        *[lambda: setattr(one, "best", torch.rand(2)), lambda: one.best.add_(1)] * 2,
+        lambda: one.history.append(Meter()),
+        lambda: setattr(one.history[-1], "total", 1.0),
+        lambda: one.meters.update({("train", 0): Meter()}),
+        lambda: setattr(one.meters["train", 0], "total", 2.0),
+        lambda: setattr(type(one.layer), "made", 1),
+        lambda: one.layer.weight.data.add_(1),
+        lambda: one.by_name["loss"].append(1),
+        lambda: setattr(one, "added", 1),
+        lambda: delattr(one, "temporary"),
+        lambda: next(one.items),
+    ]
+    for change in changes:
+        stepwise.state_dict()
+        change()
+        walking.begin_with("no root")  # so it walks
+        assert values.encode(stepwise, "") == values.encode(walking, "")
