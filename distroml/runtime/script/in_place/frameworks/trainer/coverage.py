@@ -1,0 +1,80 @@
+"""Which trainers can recover in place. Each function gives the reason against it, as a clause for the job's log, or None."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Mapping
+from typing import Any
+
+from distroml.runtime.script.in_place.frameworks import TRAINER
+from distroml.runtime.script.in_place.frameworks.shared.loaders import why_not_steerable
+from distroml.runtime.script.in_place.frameworks.shared.variables.reachable import is_users
+
+LOOP = (
+    "_inner_training_loop",
+    "_init_training_state",
+    "_prepare_for_training",
+    "_run_epoch",
+    "_finalize_training",
+    "get_batch_samples",
+    "get_resumed_dataloader",
+)
+"""The methods that make up the loop. Steering relies on what they do."""
+_OF_TRL = frozenset(("SFTTrainer", "DPOTrainer", "_BaseTrainer"))
+_KNOWN_OPTIMIZERS = ("torch.optim.", "transformers.optimization")
+
+
+def why_not_arguments(args: Any) -> str | None:
+    """Known before the ranks meet."""
+    reasons = {
+        "fsdp": "FSDP is not covered",
+        "deepspeed": "DeepSpeed is not covered",
+        "auto_find_batch_size": "auto_find_batch_size is not covered",
+        "precompute_ref_log_probs": "precompute_ref_log_probs is not covered: its cache changes what the ranks exchange",
+    }
+    return next((reason for name, reason in reasons.items() if getattr(args, name, None)), None)
+
+
+def why_not_trainer(trainer: Any, loop: Mapping[str, object], trial: object) -> str | None:
+    """Known as ``train`` is called.
+
+    Args:
+        loop: by name, the methods that the loop must consist of.
+    """
+    of_trl = [one.__name__ for one in type(trainer).__mro__ if one.__module__.startswith("trl.")]
+    uses = {"trl": of_trl, "peft": hasattr(trainer.model, "peft_config")}
+    if reason := TRAINER.why_untried(*(name for name, is_used in uses.items() if not is_used)):
+        return reason
+    if others := [name for name in of_trl if name not in _OF_TRL]:
+        return f"of TRL, SFTTrainer and DPOTrainer are covered, but not {others[0]}"
+    for name, method in loop.items():
+        if inspect.getattr_static(trainer, name) is not method:
+            return f"{type(trainer).__name__} replaces {name}, which is part of the Trainer's loop"
+    if trial is not None:
+        return "a search for hyperparameters is not covered"
+    return why_not_arguments(trainer.args) or _why_not_data_parallel(trainer)
+
+
+def why_not_prepared(optimizer: Any, loader: Any) -> str | None:
+    """Known just before the first step."""
+    if reason := why_not_steerable(loader):
+        return reason
+    if not hasattr(loader, "rng_types"):
+        return "its loader was not prepared; have get_train_dataloader return self.accelerator.prepare(loader)"
+    # Optimizers of other libraries may have state beside their state_dict, or work in hooks.
+    kind = type(getattr(optimizer, "optimizer", optimizer))
+    if not (kind.__module__.startswith(_KNOWN_OPTIMIZERS) or is_users(kind.__module__)):
+        return (
+            f"its optimizer, {kind.__name__} of {kind.__module__.partition('.')[0]}, was not tried"
+        )
+    return None
+
+
+def _why_not_data_parallel(trainer: Any) -> str | None:
+    """These can also come from Accelerate's variables, or with the model."""
+    if trainer.is_fsdp_enabled or trainer.is_deepspeed_enabled:
+        return f"{'FSDP' if trainer.is_fsdp_enabled else 'DeepSpeed'} is not covered"
+    parts = trainer.get_tp_size() * trainer.get_cp_size() * trainer.get_sp_size()
+    if parts > 1 or trainer.is_distributed_loading_by_transformers or trainer.is_model_parallel:
+        return "a model that is split over devices is not covered"
+    return None

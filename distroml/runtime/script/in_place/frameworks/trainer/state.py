@@ -1,0 +1,109 @@
+"""What a Trainer holds between two steps, beside its model and optimizer."""
+
+from __future__ import annotations
+
+import functools
+from collections import Counter
+from typing import Any
+
+from transformers.data.data_collator import DataCollatorMixin
+from transformers.trainer_callback import TrainerState
+
+from distroml.runtime.script.in_place import steps
+from distroml.runtime.script.in_place.frameworks.shared.loaders import samples_among
+from distroml.runtime.script.in_place.frameworks.shared.variables.carried import (
+    NotCarried,
+    Variables,
+)
+from distroml.runtime.script.in_place.frameworks.trainer.history import History
+
+_CARRIED_APART = frozenset(
+    ("optimizer", "lr_scheduler", "model_wrapped", "gather_function", "_eval_dataloaders")
+)
+_LOGGERS = ("transformers.integrations.", "transformers.utils.notebook")
+_PROGRESS_BARS = ("ProgressCallback", "RichProgressCallback")
+
+
+class Held:
+    """Make it as the loop begins, before that reads a checkpoint: what changes from then on is carried to a newcomer."""
+
+    def __init__(self, trainer: Any, started_evaluations: set[str]) -> None:
+        self._trainer, self._started_evaluations = trainer, started_evaluations
+        self.history = History(trainer)
+        self._variables = Variables(self._roots, self._apart, self._ignores)
+
+    def state(self, **own: Any) -> steps.State:
+        """Once optimizer and scheduler exist."""
+        trainer = self._trainer
+        own |= {
+            "scheduler": trainer.lr_scheduler,
+            "scaler": trainer.accelerator.scaler,
+            "history": self.history.own,
+            "trainer": steps.Accessors(self._save, self._load),
+        }
+        follows = getattr(trainer.args, "sync_ref_model", False)  # else DPO's reference is constant
+        return steps.State(
+            [trainer.model, trainer.ref_model] if follows else [trainer.model],
+            [trainer.optimizer],
+            own={name: one for name, one in own.items() if one is not None},
+            shared={"history": self.history.shared},
+        )
+
+    def _save(self) -> dict[str, Any]:
+        return {
+            "callbacks": list(self._callbacks()),
+            "variables": self._variables.state_dict(),
+            "started_evaluations": self._started_evaluations,
+            "has_evaluated": not isinstance(self._trainer.gather_function, functools.partial),
+        }
+
+    def _load(self, saved: dict[str, Any]) -> None:
+        trainer, callbacks = self._trainer, self._callbacks()
+        for name in saved["callbacks"]:
+            if name not in callbacks:
+                steps.restart(f"the callback {name} was added during training")
+        # Restoring them from a checkpoint changes their order, and some remove themselves.
+        trainer.callback_handler.callbacks[:] = [callbacks[name] for name in saved["callbacks"]]
+        self._started_evaluations.update(saved["started_evaluations"])
+        if saved["has_evaluated"]:
+            trainer.gather_function = trainer.accelerator.gather_for_metrics
+        try:
+            self._variables.load_state_dict(saved["variables"])
+        except NotCarried as error:
+            steps.restart(str(error))
+
+    def _callbacks(self) -> dict[str, Any]:
+        seen: Counter[str] = Counter()
+        named = {}
+        for one in self._trainer.callback_handler.callbacks:
+            name = type(one).__name__
+            named[f"{name} {seen[name] + 1}" if seen[name] else name] = one
+            seen[name] += 1
+        return named
+
+    def _roots(self) -> dict[str, object]:
+        callbacks = {name: one for name, one in self._callbacks().items() if not _only_reports(one)}
+        return {"trainer": self._trainer, **callbacks}
+
+    def _apart(self) -> list[object]:
+        trainer = self._trainer
+        optimizer = getattr(trainer.optimizer, "optimizer", None)
+        apart = [trainer.optimizer, optimizer, trainer.lr_scheduler]
+        apart += samples_among((trainer.train_dataset, trainer.eval_dataset))
+        for model in (trainer.model, getattr(trainer, "ref_model", None)):
+            if model is not None:
+                apart += (*model.parameters(), *model.buffers())
+        return apart
+
+    def _ignores(self, owner: object, name: str) -> bool:
+        if name in _CARRIED_APART:
+            return owner is self._trainer
+        if name == "generator":  # it is made by the first batch, and seeded for each
+            return isinstance(owner, DataCollatorMixin)
+        return name == "log_history" and isinstance(owner, TrainerState)
+
+
+def _only_reports(callback: object) -> bool:
+    """What such a callback holds belongs to its process, and a new one has set up its own."""
+    kind = type(callback)
+    return kind.__module__.startswith(_LOGGERS) or kind.__name__ in _PROGRESS_BARS

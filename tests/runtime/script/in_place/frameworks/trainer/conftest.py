@@ -1,0 +1,61 @@
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.runtime.script.in_place.frameworks.trainer.outcomes import outcome
+from tests.runtime.script.in_place.ranks import Forkserver, Ranks
+
+SCRIPT = Path(__file__).with_name("script.py")
+IMPORTED = [
+    "transformers.trainer",
+    "transformers.models.llama.modeling_llama",
+    "trl.trainer.sft_trainer",
+    "trl.trainer.dpo_trainer",
+]
+OFFLINE = {"HF_HUB_OFFLINE": "1", "HF_HUB_DISABLE_TELEMETRY": "1"}
+
+
+@dataclass
+class Run:
+    files: dict[str, Any]
+    log: str
+    started: int
+    restarts: int
+
+
+class Runner:
+    def __init__(self, server: Forkserver, folders: pytest.TempPathFactory) -> None:
+        self.server, self._folders = server, folders
+
+    def folder(self) -> Path:
+        return self._folders.mktemp("trainer")
+
+    def __call__(
+        self,
+        options: dict[str, Any],
+        *traps: tuple[int, str],
+        in_place: bool = True,
+        ranks: int = 2,
+        folder: Path | None = None,
+        **kills: int,
+    ) -> Run:
+        folder = folder or self.folder()
+        with Ranks(
+            self.server, folder, ranks, SCRIPT, json.dumps(options), in_place=in_place
+        ) as job:
+            for rank, place in traps:
+                job.trap(rank, place)
+            job.finish(**kills)
+            return Run(outcome(folder), job.log, job.started, job.restarts)
+
+
+@pytest.fixture(scope="package")
+def run(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Runner]:
+    with Forkserver(IMPORTED, OFFLINE) as server:
+        yield Runner(server, tmp_path_factory)

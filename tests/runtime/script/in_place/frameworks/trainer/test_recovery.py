@@ -1,0 +1,82 @@
+"""A Trainer script that loses ranks keeps its survivors, and ends with the files of torch's own DDP."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from typing import Any, NamedTuple
+
+import pytest
+
+from tests.runtime.script.in_place.frameworks.trainer.conftest import Runner
+
+KILLS = int(os.environ.get("KILLS", "3"))
+BEST = {"load_best_model_at_end": True, "metric_for_best_model": "loss"}
+SHORT = {"num_train_epochs": 2}
+
+
+class Case(NamedTuple):
+    options: dict[str, Any]
+    traps: list[tuple[int, str]]
+    draws_in_loader: bool = False
+    """Its batches are then seeded otherwise than without recovery in place."""
+
+
+CASES = {
+    "steps": Case(SHORT, [(1, "substep 1"), (0, "after gradients 2"), (0, "save 4"), (1, "top 7"), (0, "update 9")]),
+    "epochs": Case({"eval_strategy": "epoch", "save_strategy": "epoch", "logging_strategy": "epoch"}, [(1, "epoch 5"), (0, "top 6"), (0, "top 10"), (1, "evaluation 15")]),
+    "evaluations": Case(SHORT | {"features": ["evaluate first"], "eval_on_start": True}, [(0, "top 1"), (1, "evaluation 4"), (0, "evaluation 8"), (1, "before the last evaluation")]),
+    "rotation": Case({"max_steps": 6, "save_steps": 1, "save_total_limit": 1}, [(0, "save 2"), (1, "saved 3"), (0, "saved 5")]),
+    "the end": Case(SHORT | BEST | {"save_total_limit": 1, "greater_is_better": False, "learning_rate": 0.3}, [(1, "trained"), (0, "finished"), (1, "exit")]),
+    "early stopping": Case(BEST | {"features": ["early stopping"], "eval_steps": 2}, [(1, "top 5"), (0, "evaluation 8")]),
+    "plateau": Case(SHORT | {"lr_scheduler_type": "reduce_lr_on_plateau", "lr_scheduler_kwargs": {"patience": 1, "threshold": 0.9}, "warmup_steps": 0, "eval_steps": 2}, [(1, "top 6")]),
+    "bf16": Case(SHORT | {"bf16": True, "neftune_noise_alpha": 5.0, "include_num_input_tokens_seen": "all"}, [(1, "top 3"), (0, "substep 7")]),
+    "lengths": Case(SHORT | {"train_sampling_strategy": "group_by_length"}, [(1, "top 4"), (0, "top 8")]),
+    "unseeded order": Case({"accelerator_config": {"use_seedable_sampler": False}}, [(0, "top 3"), (0, "substep 6"), (1, "substep 8")]),
+    "persistent": Case({"dataloader_num_workers": 1, "dataloader_persistent_workers": True}, [(1, "substep 6"), (0, "top 14")]),
+    "masking": Case(SHORT | {"features": ["masking"]}, [(1, "top 3"), (0, "evaluation 8")], draws_in_loader=True),
+    "masking in processes": Case(SHORT | {"features": ["masking"], "dataloader_num_workers": 2}, [(0, "substep 8")], draws_in_loader=True),
+    "own state": Case({"features": ["own loss", "averaging"], "max_steps": 36, "eval_steps": 30, "save_steps": 30}, [(1, "top 7"), (0, "top 32"), (0, "top 35")]),
+    "sft": Case(SHORT | {"features": ["sft", "lora"], "logging_steps": 4} | BEST, [(1, "top 3"), (0, "substep 7"), (0, "trained")]),
+    "dpo": Case(SHORT | {"features": ["dpo", "lora"], "logging_steps": 4}, [(0, "top 3"), (1, "evaluation 8")]),
+    "dpo with a moving reference": Case(SHORT | {"features": ["dpo"], "sync_ref_model": True, "ref_model_sync_steps": 2}, [(1, "top 7")]),
+}  # fmt: skip
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", CASES)
+def test_no_step_is_lost_and_all_files_are_those_of_a_calm_run(run: Runner, name: str) -> None:
+    options, traps, draws_in_loader = CASES[name]
+    calm = run(options, in_place=draws_in_loader)
+    disturbed = run(options, *traps)
+    assert (disturbed.restarts, disturbed.started) == (0, 2 + len(traps)), disturbed.log
+    assert disturbed.files == calm.files
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "more",
+    [{}, {"ignore_data_skip": True, "restore_callback_states_from_checkpoint": True}],
+    ids=["in its epoch", "with its callbacks"],
+)
+def test_a_run_that_resumed_from_a_checkpoint_recovers_too(
+    run: Runner, more: dict[str, Any]
+) -> None:
+    options = (
+        BEST | more | {"features": ["resume", "early stopping"], "eval_steps": 3, "save_steps": 6}
+    )
+    first, second = run.folder(), run.folder()
+    run(options | {"max_steps": 6}, in_place=False, folder=first)
+    shutil.copytree(first, second, dirs_exist_ok=True)
+    calm = run(options, in_place=False, folder=first)
+    disturbed = run(options, (1, "substep 7"), (0, "top 9"), (1, "top 11"), folder=second)
+    assert disturbed.restarts == 0, disturbed.log
+    assert disturbed.files == calm.files
+
+
+@pytest.mark.slow
+def test_three_ranks_are_killed_at_random_moments(run: Runner) -> None:
+    options = BEST | {"features": ["sft", "lora"], "max_steps": 8 * KILLS}
+    disturbed = run(options, ranks=3, kills=KILLS, seed=1)
+    assert disturbed.restarts == 0, disturbed.log
+    assert disturbed.files == run(options, ranks=3).files

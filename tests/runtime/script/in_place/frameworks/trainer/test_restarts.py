@@ -1,0 +1,53 @@
+"""What cannot recover in place restarts, says why, and ends with the weights of a calm run."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from tests.runtime.script.in_place.frameworks.trainer.conftest import Runner
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.mark.parametrize(
+    ("options", "reason"),
+    [
+        ({"features": ["stream"]}, "its data is a stream"),
+        ({"features": ["own loop"]}, "OwnLoop replaces get_batch_samples"),
+        ({"auto_find_batch_size": True}, "auto_find_batch_size is not covered"),
+    ],
+    ids=["a stream", "another loop", "before the ranks meet"],
+)
+def test_what_is_not_covered_says_so_before_its_first_step(
+    run: Runner, options: dict[str, Any], reason: str
+) -> None:
+    options = options | {"max_steps": 4}
+    disturbed = run(options, (1, "substep 2"))
+    assert disturbed.restarts == 1
+    assert reason in disturbed.log
+    assert disturbed.files == run(options, in_place=False).files
+
+
+def test_a_second_training_restarts(run: Runner) -> None:
+    options = {"features": ["train twice"], "max_steps": 4}
+    disturbed = run(options, (0, "top 2"), (1, "before the last evaluation"))
+    assert (disturbed.restarts, disturbed.started) == (1, 5)
+    assert "first train()" in disturbed.log
+    assert disturbed.files == run(options, in_place=False).files
+
+
+@pytest.mark.parametrize(
+    ("options", "named"),
+    [
+        ({"features": ["own loss", "state in a library"]}, ""),
+        ({"features": ["curriculum"]}, "collator.batches"),
+    ],
+    ids=["in a library", "in a collator"],
+)
+def test_hidden_state_ends_in_a_restart(run: Runner, options: dict[str, Any], named: str) -> None:
+    disturbed = run(options, (1, "top 4"))
+    assert disturbed.restarts == 1
+    assert named in disturbed.log
+    assert disturbed.files == run(options, in_place=False).files
