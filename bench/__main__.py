@@ -39,6 +39,7 @@ BENCHMARKS = {
     "strategies": "memory, bytes, CPU time and recovery of sharded jobs, beside FSDP2, ZeRO, DDP and torchft; bf16 on a slow link",
     "memory": "what a worker of each strategy needs, with checkpoints and after recoveries, beside the manual's formula and FSDP2",
     "scripts": "an unmodified script: from a killed rank and from submit to the next step, beside torchrun; sending code",
+    "frameworks": "an unmodified Trainer script with --in-place: from a killed rank to the next step, beside torchrun; a calm step",
     "checkpoint": "saving, the stall for it, and restoring, beside dd, memcpy, DCP, torch.save and safetensors",
     "data": "registered datasets: samples per processor second, first batch, bytes from the bucket, beside litdata, Hugging Face and others",
     "http": "GET requests per processor second, without and with tokens, beside a bare aiohttp route",
@@ -142,6 +143,7 @@ def _module(name: str) -> ModuleType:
     elsewhere = {
         "compare": "compare.command",
         "data": "data.parts",
+        "frameworks": "frameworks.parts",
         "http": "http_reads",
         "memory": "memory.parts",
         "strategies": "strategies.parts",

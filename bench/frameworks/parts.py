@@ -1,0 +1,92 @@
+"""The same Trainer script of two ranks on real nodes, with and without ``in_place``, and under torchrun, in turns."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+from msgspec import Struct
+
+from bench.frameworks.launches import RANKS, by_torchrun, by_us
+from bench.live_job import cluster_at
+from bench.parts import Bench, Part, Say, run_parts, with_rounds
+from bench.table import Aim, Row, alone, compare, median
+
+RECOVERY_AIM = Aim("ratio", ">=", 10)
+STEP_AIM = Aim("ours", "<=", 1.05)
+
+
+class Scale(Struct, frozen=True, kw_only=True):
+    """How much is measured."""
+
+    rounds: int
+    steps: int
+    """Of each calm run."""
+
+
+FULL, QUICK = Scale(rounds=5, steps=100), Scale(rounds=1, steps=15)
+
+
+async def kill(bench: Bench[Scale]) -> list[Row]:
+    """SIGKILL of a rank: the survivor waits in place, or torchrun starts both ranks again."""
+    taken: dict[bool, list[float]] = {True: [], False: []}
+    async with cluster_at(bench.directory) as cluster:
+        for in_place, place in _in_turns(bench):
+            launched = (
+                by_us(cluster, place, in_place=True, standby=True)
+                if in_place
+                else by_torchrun(place)
+            )
+            async with launched as launch:
+                taken[in_place].append(await launch.recovery_s(in_place=in_place))
+            bench.say(
+                f"kill, {'in place' if in_place else 'torchrun'}: {taken[in_place][-1]:.2f} s"
+            )
+    what, peer = f"Trainer: kill -9 of 1 of {RANKS} ranks to the next step", "torchrun, restarting"
+    return [
+        compare(
+            what,
+            "s",
+            "lower",
+            ours=taken[True],
+            peer_name=peer,
+            peer=taken[False],
+            aim=RECOVERY_AIM,
+        )
+    ]
+
+
+async def calm(bench: Bench[Scale]) -> list[Row]:
+    """A step in which nothing fails. No standby process is started, since its imports would compete with the steps."""
+    taken: dict[bool, list[float]] = {True: [], False: []}
+    async with cluster_at(bench.directory) as cluster:
+        for in_place, place in _in_turns(bench):
+            async with by_us(cluster, place, in_place=in_place, standby=False) as launch:
+                taken[in_place].append(await launch.step_s(bench.scale.steps))
+            bench.say(f"calm, {'in place' if in_place else 'plain'}: {taken[in_place][-1]:.4f} s")
+    # The runs of one round are neighbors in time, so a machine that drifts changes both.
+    ratios = [own / plain for own, plain in zip(taken[True], taken[False], strict=True)]
+    note = f"{median(taken[True]) * 1000:.1f} ms beside {median(taken[False]) * 1000:.1f} ms"
+    what = "Trainer: a calm step with --in-place, divided by one without"
+    return [alone(what, ratios, unit="1", aim=STEP_AIM, note=note)]
+
+
+def _in_turns(bench: Bench[Scale]) -> Iterator[tuple[bool, Path]]:
+    """Whether a run is in place, and its folder; who goes first changes from round to round."""
+    for number in range(bench.scale.rounds):
+        for in_place in (False, True) if number % 2 else (True, False):
+            place = bench.directory / f"{number}-{in_place}"
+            place.mkdir()
+            yield in_place, place
+
+
+OPTIONS = frozenset({"rounds"})
+PARTS: dict[str, Part[Scale]] = {"kill": kill, "calm": calm}
+
+
+async def run(
+    quick: bool, directory: Path, say: Say, only: tuple[str, ...] = (), rounds: int | None = None
+) -> tuple[list[Row], list[str]]:
+    """All parts, or those named: rows, and one line for each part that failed."""
+    scale = with_rounds(QUICK if quick else FULL, rounds, "rounds")
+    return await run_parts(PARTS, only, scale, directory, say)
