@@ -12,16 +12,20 @@ import traceback
 import warnings
 from pathlib import Path
 
+import keras
+import keras_models as models
 import numpy as np
 import pytest
 import safetensors.torch
+import tensorflow as tf
+from keras import layers, ops
 
 from distroml import KerasAdapter
 from distroml.errors import DistroMLError, InvalidRequest
 from distroml.runtime.control.messages import WorkerPlan
 from distroml.runtime.training.batches.parts import Parts
 from distroml.runtime.training.frameworks.arrays.engine import Part
-from distroml.runtime.training.frameworks.tensorflow.process import configure
+from distroml.runtime.training.frameworks.tensorflow.export import export
 from distroml.runtime.training.loop.learning_rate import lr_metric
 from distroml.runtime.training.loop.take_step import take_step
 from distroml.runtime.training.step.dist import Dist
@@ -30,15 +34,6 @@ from distroml.runtime.worker.prepared import prepare
 from distroml.spec import convert_spec
 from distroml.spec.frameworks.exports import Export
 from tests.runtime.worker.rank_threads import run_ranks
-
-configure(1)
-
-import keras  # noqa: E402
-import keras_models as models  # noqa: E402
-import tensorflow as tf  # noqa: E402
-from keras import layers, ops  # noqa: E402
-
-from distroml.runtime.training.frameworks.tensorflow.export import export  # noqa: E402
 
 STEPS, BATCH, EVALUATION_BATCH = 6, 11, 16
 """Of 45 samples, the fifth batch has one, and so leaves shards empty."""
@@ -63,7 +58,7 @@ class Job:
         self.spec = convert_spec(
             {
                 "framework": "tensorflow",
-                "entrypoint": "__main__:Entry",
+                "entrypoint": f"{__name__}:Entry",
                 "resources": {"workers": workers, **(resources or {})},
                 "hyperparameters": {"batch_size": BATCH, "accumulate": accumulate},
             }
@@ -438,7 +433,8 @@ def check_what_does_not_add_up_over_parts_is_refused():
     )
 
 
-def main(report, *names):
+def main():
+    report, *names = sys.argv[1:]
     warnings.simplefilter("ignore")
     failures = {}
     for name in names or [one for one in globals() if one.startswith("check_")]:
@@ -451,4 +447,4 @@ def main(report, *names):
 
 
 if __name__ == "__main__":
-    main(*sys.argv[1:])
+    main()

@@ -120,7 +120,7 @@ def tagger_with_topic():
     """One loss is a mean over a mask, and the other over the samples."""
     given = keras.Input((LENGTH,), dtype="int64")
     hidden = layers.Embedding(WORDS, 4, mask_zero=True)(given)
-    topic = layers.Dense(CLASSES, name="topic")(layers.GRU(4)(hidden))
+    topic = layers.Dense(CLASSES, name="topic")(layers.GlobalAveragePooling1D()(hidden))
     model = keras.Model(given, (layers.Dense(CLASSES, name="tags")(hidden), topic))
     model.compile(
         optimizers.SGD(0.3, momentum=0.5), [scores(), scores()], metrics=["accuracy", "accuracy"]
@@ -162,7 +162,7 @@ def reader():
             keras.Input((), dtype="string"),
             split,
             layers.Embedding(WORDS + 2, 4),
-            layers.GlobalAveragePooling1D(),
+            layers.SimpleRNN(4),
             layers.Dense(CLASSES),
         ]
     )

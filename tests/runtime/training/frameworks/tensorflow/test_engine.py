@@ -4,21 +4,23 @@ from __future__ import annotations
 
 import json
 import re
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
-from tests.runtime.training.frameworks.extras import TIMEOUT_S, run_python
+from tests.runtime.training.frameworks.extras import TIMEOUT_S
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(TIMEOUT_S + 60)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(2 * TIMEOUT_S)]
 CHECKS = Path(__file__).with_name("keras_checks.py")
 
 
 @pytest.fixture(scope="module")
-def failures(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
-    """All are run in one process, since TensorFlow takes long to import."""
+def failures(
+    run_with_keras: Callable[..., str], tmp_path_factory: pytest.TempPathFactory
+) -> dict[str, str]:
     report = tmp_path_factory.mktemp("keras") / "report.json"
-    run_python(CHECKS, report, folder=CHECKS.parent)
+    run_with_keras(CHECKS.stem, report)
     return json.loads(report.read_text())
 
 
