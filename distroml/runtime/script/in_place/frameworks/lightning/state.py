@@ -21,6 +21,7 @@ _OF_THE_PROCESS = frozenset(
         *("_last_time_checked", "_last_val_time", "_train_start_time"),  # a host's monotonic clock
         *("_metric_attributes", "_device"),  # addresses, and the number of its GPU
         "_warning_cache",
+        "forward",  # Lightning replaces it during each step, and then assigns the original
         *("_data_fetcher", "_combined_loader", "_results"),  # restored by Data and Logged
     )
 )
