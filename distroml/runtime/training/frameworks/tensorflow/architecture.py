@@ -35,8 +35,10 @@ class Architecture(msgspec.Struct, frozen=True):
     """As Keras serializes a compiled model."""
     weights: list[str]
     """The names of ``model.weights`` in a checkpoint."""
+    trainable: list[bool]
+    """For each of them; the config has that only for whole layers."""
     slots: list[str]
-    """The same for the optimizer's variables."""
+    """The names of the optimizer's variables."""
     assets: dict[int, dict[str, bytes]]
     """Files such as a vocabulary, by the position of their layer."""
 
@@ -56,13 +58,23 @@ def describe(model: keras.Model) -> str:
         raise NotSavable(summary_of(error)) from error
     if _LAMBDA in config:
         raise NotSavable("the model has a Python lambda. Use a named function or a layer.")
+    for layer in keras_compat.layers_in(model):
+        if _saves_more_than_weights(layer):
+            raise NotSavable(f"the layer '{layer.name}' saves values that are none of its weights.")
     numbers: dict[str, int] = {}  # Keras's are addresses
     config = _SHARED.sub(
         lambda found: f'"shared_object_id": {numbers.setdefault(found[1], len(numbers) + 1)}',
         config,
     )
-    names = names_of(model.weights), names_of(model.optimizer.variables)
-    packed = msgspec.msgpack.encode(Architecture(VERSION, config, *names, assets))
+    architecture = Architecture(
+        version=VERSION,
+        config=config,
+        weights=names_of(model.weights),
+        trainable=[one.trainable for one in model.weights],
+        slots=names_of(model.optimizer.variables),
+        assets=assets,
+    )
+    packed = msgspec.msgpack.encode(architecture)
     return base64.b64encode(zlib.compress(packed)).decode()
 
 
@@ -76,10 +88,13 @@ def read(description: str) -> Architecture:
 
 def rebuild(architecture: Architecture, custom_objects: Mapping[str, Any]) -> keras.Model:
     """The compiled model, with new weights. Keras refuses a config that has code in it."""
-    with keras_compat.sharing_objects():
-        model = keras.saving.deserialize_keras_object(
-            json.loads(architecture.config), dict(custom_objects), safe_mode=True
-        )
+    config = json.loads(architecture.config)
+    compiled = config.pop("compile_config")  # its optimizer is built for what is trainable
+    with keras_compat.sharing_objects(), keras.saving.custom_object_scope(dict(custom_objects)):
+        model = keras.saving.deserialize_keras_object(config, safe_mode=True)
+        for weight, is_trainable in zip(model.weights, architecture.trainable, strict=False):
+            weight.trainable = is_trainable
+        model.compile_from_config(compiled)
     layers = keras_compat.layers_in(model)
     for place, files in architecture.assets.items():
         with tempfile.TemporaryDirectory() as folder:
@@ -87,6 +102,11 @@ def rebuild(architecture: Architecture, custom_objects: Mapping[str, Any]) -> ke
                 Path(folder, Path(name).name).write_bytes(content)
             layers[place].load_assets(folder)
     return model
+
+
+def _saves_more_than_weights(layer: keras.Layer) -> bool:
+    is_keras_own = layer.save_own_variables.__module__.partition(".")[0] == "keras"
+    return not is_keras_own or getattr(layer, "output_mode", None) == "tf_idf"
 
 
 def _assets_of(layer: keras.Layer) -> dict[str, bytes]:

@@ -53,12 +53,12 @@ class KerasEngine(Engine):
     # --- building --------------------------------------------------------------------------------------------------
 
     def build_model(self, seed: int, example: Callable[[], Any]) -> Weights:
-        if not batches.are_equal(example(), example()):
+        first, spec = batches.as_batch(example()), self.adapter.spec
+        if not batches.are_equal(first, batches.as_batch(example())):
             say(
                 "The first samples differ each time they are read, so a recovery will change the result. Draw with NumPy in a "
                 "dataset, not with tf.random or keras.random; put Keras's random layers into the model."
             )
-        first, spec = batches.as_batch(example()), self.adapter.spec
         keras.utils.set_random_seed(seed % 2**31)
         _seed_tensorflow(seed)
         keras_compat.restart_names()
@@ -107,6 +107,11 @@ class KerasEngine(Engine):
         found = passes.run(
             traced, batch, values, seed, scales_of(traced.divisors, part.share, shares)
         )
+        if [one is not None for one in found.gradients] != self._connected:
+            raise refusals.refusal(
+                "The loss depends on other weights for this batch than for the first samples. Give all batches the same inputs "
+                "and targets."
+            )
         gradients = zip(self._trained, found.gradients, strict=True)
         return Gradients(
             loss=float(found.loss),

@@ -38,6 +38,10 @@ def export(request: Export) -> None:
     slots = {own_name(name): one for name, one in tensors.items() if name.startswith("optimizer.")}
     weights = {own_name(name): one for name, one in tensors.items() if "." not in name}
     _assign(model.weights, described.weights, weights, "weights")
+    if not model.compiled:
+        raise _cannot(
+            f"{type(model).__name__} overrides compile, and so needs compile_from_config."
+        )
     _assign(model.optimizer.variables, described.slots, slots, "optimizer")
     model.optimizer.finalize_variable_values(model.trainable_weights)  # the averages of use_ema
     model.save(request.output)

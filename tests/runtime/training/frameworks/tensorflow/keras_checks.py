@@ -340,6 +340,20 @@ def check_a_graph_does_not_depend_on_earlier_batches_and_a_spare_has_all():
     )
 
 
+def check_lora_and_a_single_frozen_weight_are_exported():
+    def model():
+        built = models.small()
+        built.layers[0].enable_lora(2)
+        built.layers[1].bias.trainable = False
+        built.compile("adam", models.scores())
+        return built
+
+    job = Job(model, models.table).train(2)
+    trained, x = model(), models.table()[0]
+    trained.set_weights(job.weights())
+    all_close([job.exported()(x)], [trained(x)])
+
+
 def check_bfloat16_and_several_optimizers():
     def model():
         optimizers = keras.optimizers.OptimizerMap(
@@ -413,6 +427,15 @@ def check_state_that_a_recovery_would_lose_is_refused():
         "kept', whose aggregation is 'none'",
         calling(lambda own, x: (own.kept.assign(ops.max(x)), x)[1]),
     )
+
+
+def check_a_checkpoint_with_another_normalization_is_refused():
+    norm = layers.Normalization()
+    norm.adapt(models.table()[0][:, :4])
+    job = Job(lambda: models.small(norm), models.table, workers=1)
+    job.weights()[2] += 1  # as init_from would
+    with pytest.raises(DistroMLError, match="Adapt the Normalization layer"):
+        job.train(1)
 
 
 def check_what_does_not_add_up_over_parts_is_refused():

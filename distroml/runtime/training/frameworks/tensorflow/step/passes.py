@@ -77,6 +77,13 @@ class Passes:
         self.metrics = Metrics(model)
         generators = [*keras_compat.seed_generators_in(model), keras_compat.global_seed_generator()]
         self._seeds = [(one.state, int(one.state.numpy()[0])) for one in generators]
+        norms = [
+            one
+            for one in keras_compat.layers_in(model)
+            if isinstance(one, keras.layers.Normalization)
+        ]
+        self._adapted = self.weights.read([one for norm in norms for one in norm.weights])
+        """These layers compute with constants that they have made of their weights."""
         self._traced: dict[tuple[Mode, str], Traced] = {}
 
     def traced(self, mode: Mode, batch: Batch) -> Traced:
@@ -104,6 +111,12 @@ class Passes:
             scales: of the terms of the loss; None: 1.
             sums: where the metrics begin; None: at 0.
         """
+        for name, adapted in self._adapted.items():
+            if not np.array_equal(weights[name], adapted, equal_nan=True):
+                raise refusal(
+                    f"The checkpoint has other values of '{name}' than build_model gives it. Adapt the Normalization layer to the "
+                    "same data as before."
+                )
         self.weights.assign(weights)
         found = traced.graph(
             as_tensors(batch),
