@@ -52,7 +52,6 @@ def as_tensor(value: Any, name: str) -> Tensor:
     return torch.from_dlpack(array)
 
 
-@torch.no_grad()
 def overwrite(groups: Iterable[tuple[Mapping[str, Tensor], Arrays]]) -> None:
     """Give the tensors of each group the values of its arrays.
 
@@ -64,7 +63,7 @@ def overwrite(groups: Iterable[tuple[Mapping[str, Tensor], Arrays]]) -> None:
     written = {target.data_ptr() for target, _ in pairs}
     pairs = [(target, new.clone() if new.data_ptr() in written else new) for target, new in pairs]
     for target, new in pairs:
-        target.copy_(new)
+        target.detach().copy_(new)
 
 
 def _paired(tensors: Mapping[str, Tensor], arrays: Arrays) -> Iterable[tuple[Tensor, Tensor]]:

@@ -120,7 +120,7 @@ class JaxEngine(Engine):
     def measure(self, weights: Weights, batch: Any, samples: int, seed: int) -> Arrays:
         loss, means, count = on_host(self._measure(weights, numbers_of(batch), _words(seed)))
         count = samples if count is None else float(count)
-        pairs = {name: (float(one), samples) for name, one in means.items()}
+        pairs = {name: (float(one), float(samples)) for name, one in means.items()}
         pairs[_LOSS] = (float(loss) if count else 0.0, count)
         return {name: np.array([mean * weight, weight]) for name, (mean, weight) in pairs.items()}
 

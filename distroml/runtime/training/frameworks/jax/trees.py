@@ -80,8 +80,8 @@ def as_jax_takes(array: Any, name: str) -> Any:
 def numbers_of(batch: Any, name: str = "batch") -> Any:
     """``batch`` as JAX takes it. Fields of a dict that hold no numbers are left out, such as a text beside its tokens."""
     if isinstance(batch, dict):
-        parts = {key: numbers_of(one, f"{name}[{key!r}]") for key, one in batch.items()}
-        return {key: one for key, one in parts.items() if one is not None or batch[key] is None}
+        fields = {key: numbers_of(one, f"{name}[{key!r}]") for key, one in batch.items()}
+        return {key: one for key, one in fields.items() if one is not None or batch[key] is None}
     if isinstance(batch, tuple):
         parts = [numbers_of(one, f"{name}[{at}]") for at, one in enumerate(batch)]
         return type(batch)(*parts) if hasattr(batch, "_fields") else tuple(parts)

@@ -89,6 +89,17 @@ def test_only_what_the_filter_names_is_trained_and_the_rest_is_not_exchanged() -
     assert step(*parts).trained["params/lora/lora_b"].any()
 
 
+def test_a_recurrent_cell_and_keys_that_look_like_numbers() -> None:
+    cell = nnx.LSTMCell(3, 2, keep_rngs=True, rngs=nnx.Rngs(0))
+
+    def loss(model, batch, *_):
+        return model["0"](model["0"].initialize_carry(batch.shape), batch)[1].mean()
+
+    engine, weights, slots = built(nnx.Dict({"0": cell}), loss)
+    assert step(engine, weights, slots).trained.keys() == weights.trained.keys()
+    assert not any("rngs" in name for group in weights for name in group)
+
+
 def test_an_integer_that_jax_would_cut_is_refused() -> None:
     parts = built(loss=lambda model, batch, *_: (model["w"] * batch["id"]).mean())
     step(*parts, {"id": np.array([2**31 - 1]), "text": np.array(["left out"])})

@@ -34,10 +34,10 @@ class Noisy(distroml.JaxAdapter):
     evaluation_batch = 8
 
     def build_dataset(self, spec):
-        return table(75)
+        return table(72)
 
     def build_holdout(self, spec):
-        return table(20, seed=1)
+        return table(16, seed=1)
 
     def build_model(self, spec, key):
         rngs = nnx.Rngs(key)
