@@ -90,12 +90,12 @@ def test_only_what_the_filter_names_is_trained_and_the_rest_is_not_exchanged() -
 
 
 def test_a_recurrent_cell_and_keys_that_look_like_numbers() -> None:
-    cell = nnx.LSTMCell(3, 2, keep_rngs=True, rngs=nnx.Rngs(0))
+    cell = nnx.LSTMCell(3, 2, rngs=nnx.Rngs(0))
 
     def loss(model, batch, *_):
-        return model["0"](model["0"].initialize_carry(batch.shape), batch)[1].mean()
+        return model["0"](batch[None]).mean()
 
-    engine, weights, slots = built(nnx.Dict({"0": cell}), loss)
+    engine, weights, slots = built(nnx.Dict({"0": nnx.RNN(cell)}), loss)
     assert step(engine, weights, slots).trained.keys() == weights.trained.keys()
     assert not any("rngs" in name for group in weights for name in group)
 

@@ -39,6 +39,7 @@ JOBS: dict[str, dict[str, Any]] = {
 }
 
 
+@pytest.mark.usefixtures("quick_compiler")
 async def test_jobs_train_as_plain_loops_do_and_orbax_restores_them(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
