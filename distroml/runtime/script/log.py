@@ -51,8 +51,8 @@ def saved() -> None:
         rank.saved()
 
 
-def count_steps(completed: Callable[[], int]) -> None:
-    """For a loop that reports its steps by itself: optimizers are not watched, and metrics belong to ``completed()``."""
+def count_steps(completed: Callable[[], int] | None) -> None:
+    """For a loop that reports its steps by itself: optimizers are not watched, and metrics belong to ``completed()``. None ends that."""
     if (rank := _rank()) is not None:
         rank.own_count = completed
 
