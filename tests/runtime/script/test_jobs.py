@@ -52,12 +52,12 @@ class Script:
         assert job["status"] == status, (job["reason"], await self.lines(""))
         return job
 
-    async def workers(self, condition):
+    async def workers(self, condition, timeout_s=120):
         job = await self.cluster.until(
             lambda: self.client.job(self.id),
             lambda job: job["workers"] and all(map(condition, job["workers"])),
             "all workers to get there",
-            timeout_s=120,
+            timeout_s=timeout_s,
         )
         return job["workers"]
 

@@ -58,7 +58,7 @@ from distroml.runtime.coordinator.lifecycle.retries import (
 from distroml.runtime.coordinator.monitoring.facts import seats, sighting_of
 from distroml.runtime.coordinator.monitoring.failure_detector import Health
 from distroml.runtime.coordinator.monitoring.gpu_errors import is_out_of_restarts, named
-from distroml.runtime.coordinator.monitoring.hang import find_hang, find_idle, find_mute
+from distroml.runtime.coordinator.monitoring.hang import STANDSTILL, find_hang, find_idle, find_mute
 
 _BEYOND_START = frozenset({WorkerPhase.TRAINING, WorkerPhase.FINISHING, WorkerPhase.FINISHED})
 _ON_THE_WAY = (WorkerPhase.CONNECTING, WorkerPhase.RESTORING)
@@ -344,7 +344,12 @@ def hanging(turn: Turn, run: Running) -> Blame | None:
     culprit = next(m for m in run.generation.members if m.rank == found.rank)
     reason = f"worker {culprit.rank} on node {culprit.node} {found.description}"
     verdict = made_up(turn, run, FailureKind.HANG, reason, [culprit])
-    if found.only_script:  # its worker kills it and keeps the standby process
+    if scripts.holds_state(seen[found.rank]):
+        # Such a script would pass for a survivor, since a thread of its own responds. Any that does not wait may be the one.
+        others = (m for m in run.generation.members if m is not culprit and m.rank in seen)
+        busy = [m for m in others if seen[m.rank].waiting_s <= 0 and STANDSTILL in reason]
+        verdict = made_up(turn, run, FailureKind.HANG, reason, [culprit, *busy])
+    elif found.only_script:  # its worker kills it and keeps the standby process
         cause = replace(verdict.cause, pid=seen[found.rank].program_pid)
         verdict = replace(verdict, cause=cause, culprits=())
     return replace(verdict, observed_at=turn.now.wall_s - found.since_s)

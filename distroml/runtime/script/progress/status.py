@@ -77,7 +77,7 @@ class Status:
             phase=joining if joins else WorkerPhase.TRAINING,
             step=progress.step,
             total_steps=loop.total_steps if loop else None,
-            timing=progress.with_waits(loop.timing) if loop else progress.timing,
+            timing=progress.with_waits(loop.timing) if loop and loop.timing else progress.timing,
             evaluating=observer.evaluating,
             program_pid=observer.pid,
             signs_of_life=observer.signs_of_life + (loop.signs_of_life if loop else 0),

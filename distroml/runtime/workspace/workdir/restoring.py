@@ -153,7 +153,7 @@ class Restorer:
         return (
             not have_survived
             or left.changes.is_being_saved(ranks)
-            or bool(unfinished(ledger, ranks))
+            or bool(unfinished(ledger, left.changes, ranks))
         )
 
     def _without_torn(self, left: Left) -> Left:

@@ -58,6 +58,18 @@ def test_the_same_failure_again_and_again_does_not_cost_the_survivors() -> None:
         trains_again(scene, step)
 
 
+@pytest.mark.parametrize(("waiting", "killed"), [((0, 2), [2]), ((0,), [2, 3])])
+def test_ranks_that_may_hang_are_killed(waiting: tuple[int, ...], killed: list[int]) -> None:
+    scene = training("a", "aaa")
+    for rank in range(3):
+        scene.change(rank, program_pid=200 + rank, waiting_s=100.0 * (rank in waiting))
+    scene.turn()
+    for _ in range(700):
+        if decisions := scene.turn(after_s=1.0):
+            break
+    assert [one.worker for one in only(decisions, c.FailGeneration).culprits] == killed
+
+
 def test_a_drain_replaces_the_ranks_of_that_node_alone() -> None:
     scene = training("abc", "ab", slots=1)
     drain(scene, "a")

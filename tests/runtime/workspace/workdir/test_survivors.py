@@ -75,6 +75,17 @@ def test_a_repeated_save_counts(world: World, nodes: str) -> None:
     world.until_committed(checkpoint(1, "model optimizer rng"))
 
 
+def test_a_newcomer_that_never_catches_up_costs_no_finished_save(world: World) -> None:
+    first, _ = in_place(world, "aa")
+    first.write(checkpoint(1))
+    first.do("keep()")
+    newcomer, _ = world.restart("aa", survivors=(1,), is_joined=True)
+    world.until_committed(checkpoint(1))
+    newcomer.do("shutil.rmtree('checkpoint-1')")
+    newcomer.write(checkpoint(0))
+    assert world.restart("aa")[0].files == checkpoint(1)
+
+
 def test_what_a_survivor_has_deleted_stays_deleted(world: World) -> None:
     first, _, _ = in_place(world, "aab")
     first.write(checkpoint(1))

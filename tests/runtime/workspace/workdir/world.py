@@ -209,7 +209,7 @@ class World:
         return self.restart(nodes)
 
     def restart(
-        self, nodes: str, *, failed_at_start: bool = False, survivors: tuple[int, ...] = ()
+        self, nodes: str, *, failed_at_start: bool = False, survivors: tuple[int, ...] = (), is_joined: bool = False
     ) -> list[Rank]:
         """Kill the scripts but for those of these ranks, and begin the next generation with new workers."""
         stayed = {rank: self.ranks[rank].script for rank in survivors}
@@ -222,7 +222,7 @@ class World:
         for rank, script in stayed.items():
             self.ranks[rank].kill()
             self.ranks[rank].script = script
-        restart = Restart({nodes[rank] for rank in survivors}, failed_at_start)
+        restart = Restart({nodes[rank] for rank in survivors}, failed_at_start, is_joined)
         with ThreadPoolExecutor(len(nodes)) as pool:
             list(pool.map(lambda rank: rank.start(restart), self.ranks))
         return self.ranks

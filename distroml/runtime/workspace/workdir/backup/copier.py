@@ -150,7 +150,7 @@ class Copier:
             return True
         if now_s < self._retry_s:
             return False
-        if changes.has_save and evidence.unfinished(self._ledger, ranks):
+        if changes.has_save and evidence.unfinished(self._ledger, changes, ranks):
             return now_s - self._ledger.began_s >= TORN_FILE_TIMEOUT_S
         if changes.has_save:
             return not evidence.awaits_declaration(self._ledger, ranks)

@@ -31,7 +31,7 @@ def assess(ledger: Ledger, finder: Finder, ranks: Ranks, writers: Writers) -> Le
         return Left(changes, Basis.END)
     if not changes.has_save:
         return Left(changes, ledger.versions[-1].moment.basis)
-    if scripts is not Scripts.STOPPED and (doubt := unfinished(ledger, ranks)):
+    if scripts is not Scripts.STOPPED and (doubt := unfinished(ledger, changes, ranks)):
         return Left(changes, Basis.PAUSE, doubt, finder.torn(changes, 0))
     if basis := _known_complete(ledger, changes, ranks):
         return Left(changes, basis)
@@ -55,10 +55,10 @@ def assess(ledger: Ledger, finder: Finder, ranks: Ranks, writers: Writers) -> Le
     return Left(changes, Basis.PATTERN if is_repeated else Basis.PAUSE, doubt, torn)
 
 
-def unfinished(ledger: Ledger, ranks: Ranks) -> str:
+def unfinished(ledger: Ledger, changes: Changes, ranks: Ranks) -> str:
     """As in the ledger. The first step proves nothing: it may be the repeated one, whose save follows its optimizer's step."""
     is_repeated = ranks.steps > 1 or ranks.saved_ns or ranks.declared_ns
-    return "" if is_repeated else ledger.unfinished
+    return "" if is_repeated or changes.saved_ns < ledger.accepted_ns else ledger.unfinished
 
 
 def awaits_declaration(ledger: Ledger, ranks: Ranks) -> bool:
