@@ -13,7 +13,7 @@ from . import renames, stacks
 from .boundaries import Boundaries
 from .imports import Imports, wrap
 from .in_place import loading
-from .line import DIRECTORY, FILES, GATE, IMPORTS, IN_PLACE, JOINS, ORIGINALS, Line
+from .line import CAUGHT_UP, DIRECTORY, FILES, GATE, IMPORTS, IN_PLACE, JOINS, ORIGINALS, Line
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -41,6 +41,7 @@ def install() -> None:
     gate = _gate(directory, line, imports) if GATE in os.environ else None
     current = Rank(line, gate, Boundaries(directory))
     current.watch(imports)
+    atexit.register(current.loop_ended)  # first, so that it runs after a loop's own handler
     if gate is None:
         current.guard_files(directory)
     else:
@@ -109,7 +110,9 @@ class Rank:
                 os.path.realpath(os.path.join(directory, one)) for one in (FILES, ORIGINALS)
             )
             seen_as = self._boundaries.working_directory()
-            self._guard = Guard(Originals(folder, notes), seen_as, int(began_ns))
+            self._guard = Guard(
+                Originals(folder, notes), seen_as, int(began_ns), os.path.join(directory, CAUGHT_UP)
+            )
             sys.addaudithook(self._guard.on_event)
 
     def caught_up(self) -> None:
@@ -120,7 +123,6 @@ class Rank:
             os.environ.pop(JOINS, None)
             self._guard.end()
         self._boundaries.watch_saves()
-        atexit.register(self.loop_ended)
         self._line.tell("CaughtUp")
 
     def keep_saves(self) -> None:

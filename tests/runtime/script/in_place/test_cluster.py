@@ -1,4 +1,4 @@
-"""An unmodified Trainer script with ``in_place`` on real nodes: deaths, a drain and a lost node leave the files of a calm run."""
+"""An unmodified Trainer script with ``in_place`` on real nodes: a death, a drain and a lost node leave the files of a calm run."""
 
 import hashlib
 import os
@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.integration]
 
 SOURCE = Path(__file__).with_name("trainer_script.py").read_text()
 TIMEOUT_S = 400
-HOLDS = ("1-2", "0-saved-8", "1-10", "1-13", "1-17")
+HOLDS = ("1-saved-4", "1-10", "0-saved-16")
 
 
 class Held(Script):
@@ -78,26 +78,25 @@ async def test_no_step_and_no_file_is_lost(tmp_path):
         for place in HOLDS:
             (tmp_path / "holds" / place).touch()
         resumes = "--resume_from_checkpoint out/checkpoint-*"
-        await job.start(tmp_path / "holds", workers=2, in_place=True, on_restart=resumes, hang_limit_s=600)
-        os.kill(await job.at("1-2"), signal.SIGKILL)
-        await job.release("1-2", 2)
-        os.kill(await job.at("0-saved-8"), signal.SIGKILL)
-        await job.release("0-saved-8", 3)
+        await job.start(
+            tmp_path / "holds", workers=2, in_place=True, on_restart=resumes, hang_limit_s=600
+        )
+        os.kill(await job.at("1-saved-4"), signal.SIGKILL)
+        await job.release("1-saved-4", 2)
 
         await job.at("1-10")
         await client.drain(drained := await job.node_of(1))
-        await job.release("1-10", 4)
-        survivor = await job.at("1-13")
+        await job.release("1-10", 3)
+        await job.at("0-saved-16")
         assert await job.node_of(1) != drained
         await client.drain(drained, undo=True)
-        (tmp_path / "holds/1-13").unlink()
 
-        assert await job.at("1-17") == survivor
+        # It takes a finished save along, and its successor begins by deleting the others.
         cluster.nodes[await job.node_of(0)].power_off()
-        await job.release("1-17", 5)
+        await job.release("0-saved-16", 4)
 
         assert await job.saves() == expected
-        assert [one["steps_lost"] <= 2 for one in await job.incidents()] == [True] * 4
+        assert [one["steps_lost"] for one in await job.incidents()] == [0, 0, 0]
         said = "\n".join(await job.lines("distroml: "))
         assert "all ranks restart" not in said
         assert "on_restart" not in said

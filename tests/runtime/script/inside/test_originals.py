@@ -78,6 +78,13 @@ def test_a_log_that_stays_open_is_continued(folder: Path) -> None:
     assert (folder / "log.txt").read_text() == "1\n2\n3\n"
 
 
+def test_a_child_that_it_started_on_its_way_is_not_undone_later(folder: Path) -> None:
+    start = "child = subprocess.Popen([sys.executable, '-c', 'input(); open(\"log.txt\", \"w\")'], stdin=-1)"
+    join(folder, start, CATCHES_UP, "child.communicate(b'now')")
+    Originals(str(folder), str(folder.parent / "keeping/originals")).put_back()
+    assert (folder / "log.txt").read_text() == ""
+
+
 def test_what_it_adds_stays_and_later_changes_count(folder: Path) -> None:
     join(folder, "open('cache', 'w').close()", CATCHES_UP, "shutil.rmtree('out')")
     assert {path.name for path in folder.iterdir()} == {"cache", "log.txt"}

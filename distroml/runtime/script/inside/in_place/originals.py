@@ -113,10 +113,11 @@ class Guard:
     Args:
         seen_as: the path by which the script knows the working directory.
         began_ns: files that were modified since then are the newcomer's own.
+        over: a file that ``end`` makes, for the guards of the script's other processes.
     """
 
-    def __init__(self, originals: Originals, seen_as: str, began_ns: int) -> None:
-        self._originals, self._began_ns = originals, began_ns
+    def __init__(self, originals: Originals, seen_as: str, began_ns: int, over: str) -> None:
+        self._originals, self._began_ns, self._over = originals, began_ns, over
         self._tops = (os.path.realpath(seen_as), originals.folder)
         self._own = threading.local()
         self._is_over = False
@@ -141,6 +142,8 @@ class Guard:
     def end(self) -> None:
         """Put all back. What this process has open for writing continues at its end."""
         self._is_over = True
+        with open(self._over, "ab"):
+            pass
         paths = set(self._originals.put_back())
         for name in os.listdir("/proc/self/fd") if paths else ():
             with contextlib.suppress(OSError):
@@ -159,7 +162,7 @@ class Guard:
         # A link is written through, but removed itself.
         parent, name = (path, "") if is_rewritten else os.path.split(os.path.normpath(path))
         found = self._within(os.path.normpath(os.path.join(os.path.realpath(parent), name)))
-        if found is not None and "__pycache__" not in found:
+        if found is not None and "__pycache__" not in found and not os.path.exists(self._over):
             self._own.is_noting = True
             try:  # any other error fails the script, which is better than the loss of a file
                 with contextlib.suppress(FileNotFoundError):
