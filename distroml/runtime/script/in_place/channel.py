@@ -18,7 +18,7 @@ from torch import Tensor
 from torch.futures import Future
 
 from distroml.runtime.script.in_place.collectives.journal import OPENING, Entry, Section
-from distroml.runtime.script.in_place.collectives.operation import Kind, Operation
+from distroml.runtime.script.in_place.collectives.operation import OURS, Kind, Operation
 from distroml.runtime.script.in_place.collectives.transport import Transport
 from distroml.runtime.script.in_place.loop import Loop
 from distroml.runtime.script.in_place.recovery.holdings import WORLD
@@ -43,7 +43,7 @@ class _Call(NamedTuple):
     future: Future[Any]
 
 
-class _Work(c10d.Work):
+class Work(c10d.Work):
     """Whoever waits carries out what is queued, which saves two changes of thread."""
 
     def __init__(self, future: Future[Any], drain: Callable[[Future[Any]], None]) -> None:
@@ -118,7 +118,7 @@ class Channel:
             self.drain(future)
         else:
             self._wake()
-        return _Work(future, self.drain)
+        return Work(future, self.drain)
 
     def drain(self, until: Future[Any] | None = None) -> None:
         """Carry out what is queued, or as much of it as ``until`` needs."""
@@ -156,25 +156,33 @@ class Channel:
 
     def _run(self, call: _Call) -> None:
         try:
-            if self.has_fallen_back and not self._member.has_recovered:
+            result = None
+            while result is None and not self._is_for_torch(call.operation):
+                result = self._result(call)
+            if result is None:
                 value = _value_of(call.plain())
             else:
-                result = self._result(call)
                 with call.stream or nullcontext():
                     value = call.deliver(result)
         finally:
             self._calls.popleft()
         call.future.set_result(value)
 
-    def _result(self, call: _Call) -> Tensor:
+    def _is_for_torch(self, operation: Operation) -> bool:
+        return self.has_fallen_back and (operation.kind in OURS or not self._member.has_recovered)
+
+    @torch.inference_mode(False)  # what is allocated here is written to later
+    def _result(self, call: _Call) -> Tensor | None:
+        """None: the ranks have fallen back without completing it."""
         operation, loop = call.operation, self._loop
         if len(self.members) == 1:
             return self._alone(operation).clone()
         if loop.is_joining:
             entry = self._of_opening(operation)
+        elif entry := self._complete(call):
+            loop.check(entry)
         else:
-            entry = self._complete(call)
-            loop.check(operation, entry, self.rank)
+            return None
         return self._alone(operation) if entry is None or entry.result is None else entry.result
 
     def _alone(self, operation: Operation) -> Tensor:
@@ -187,31 +195,36 @@ class Channel:
             return None
         with self._member.steady() as holdings:
             entries = holdings.journal.sections.get((self.name, OPENING), [])
+        is_barrier = operation.kind in (Kind.BARRIER, Kind.AGREEMENT)
         for number in range(self._count, len(entries)):
             if entries[number].signature == operation.signature:
                 self._count = number + 1
                 return entries[number]
-            if operation.kind is Kind.BARRIER:
+            if is_barrier:
                 break
-        if operation.kind is not Kind.BARRIER:
+        if not is_barrier:
             self._member.restart(
                 f"the new process makes {operation.signature} before its first step, which the lost one did not"
             )
         return None
 
-    def _complete(self, call: _Call) -> Entry:
-        member, operation = self._member, call.operation
+    def _kept(self, call: _Call) -> Entry | None:
+        with self._member.steady() as holdings:
+            entry = holdings.journal.find(call.section, call.number)
+        if entry is not None:
+            self._loop.check_repeated(call.operation, entry, self.rank)
+        return entry
+
+    def _complete(self, call: _Call) -> Entry | None:
+        member, operation, journal = self._member, call.operation, self._member.holdings.journal
         while True:
-            with member.steady() as holdings:
-                journal = holdings.journal
-                if entry := journal.find(call.section, call.number):
-                    return entry
+            if entry := self._kept(call):
+                return entry
             group = member.open_group()
-            with member.steady():
-                if journal.find(call.section, call.number):  # another rank had completed it
-                    continue
-                is_gradients = operation.kind is Kind.GRADIENTS
-                memory = journal.spare_memory(operation.sent.nbytes) if is_gradients else None
+            if entry := self._kept(call):  # another rank had completed it
+                return entry
+            is_gradients = operation.kind is Kind.GRADIENTS
+            memory = journal.spare_memory(operation.sent.nbytes) if is_gradients else None
             if self._transport is None or self._transport.group is not group:
                 self._transport = Transport(
                     group, self.members, self.name, may_share=self.name == WORLD
@@ -223,8 +236,9 @@ class Channel:
             with member.steady():
                 if member.group is not group:  # the next generation was not told of it
                     continue
-                is_bulky = call.is_first_weights and entry.size_bytes > MAX_KEPT_WEIGHTS_BYTES
-                journal.add(call.section, entry._replace(result=None) if is_bulky else entry)
+                if entry is not None:
+                    is_bulky = call.is_first_weights and entry.size_bytes > MAX_KEPT_WEIGHTS_BYTES
+                    journal.add(call.section, entry._replace(result=None) if is_bulky else entry)
             if reason:
                 self.has_fallen_back = True
                 self._loop.fall_back(reason)

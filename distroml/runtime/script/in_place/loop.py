@@ -8,6 +8,7 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 import msgspec
+import torch
 from torch.nn.parallel import DistributedDataParallel
 
 from distroml.runtime.control.worker_side.console import say
@@ -69,8 +70,6 @@ class Loop:
     @property
     def is_replaying(self) -> bool:
         """Whether the lost rank had passed the next top."""
-        if not self.member.is_behind:
-            return False
         with self.member.steady() as holdings:
             return any(top > self.top for _, top in holdings.journal.sections)
 
@@ -108,6 +107,7 @@ class Loop:
         self.member.stepped(step)
         if is_first:
             log.caught_up()
+            self._say_limits(snapshots)
 
     def end(self) -> None:
         """Training is over: have the ranks compare all weights."""
@@ -138,18 +138,27 @@ class Loop:
                 "it makes collectives in several threads, whose order a new process could not repeat"
             )
 
-    def check(self, operation: Operation, entry: Entry, rank: int) -> None:
-        """Of each collective that is complete, before the script gets its result. ``rank`` is that within its group."""
-        member = self.member
-        if member.is_behind and (difference := _difference(operation, entry, rank)):
-            member.restart(
-                f"after step {self.step} the new process of rank {member.group.rank} {difference}. The script has state that "
-                "was not carried, or does not compute the same twice"
+    def check_repeated(self, operation: Operation, entry: Entry, rank: int) -> None:
+        """Of a collective whose result was kept. ``rank`` is that within its group."""
+        if difference := _difference(operation, entry, rank):
+            self.member.restart(
+                f"after step {self.step} the new process of rank {self.member.group.rank} {difference}. The script has "
+                "state that was not carried, or does not compute the same twice"
             )
+
+    def check(self, entry: Entry) -> None:
+        """Of each collective that is complete, before the script gets its result."""
         if any(entry.notes) and not self.reason:
             self._compare([decode_notes(one) for one in entry.notes])
-        if excess := member.holdings.journal.excess:
+        if excess := self.member.holdings.journal.excess:
             self._overflow(excess)
+
+    def _say_limits(self, snapshots: Snapshots) -> None:
+        if snapshots.is_on_device and self.member.group.rank == 0 and not self.member.has_recovered:
+            text = "distroml: for recovery in place, gradients and snapshots pass through host memory, which slows steps down"
+            if not torch.are_deterministic_algorithms_enabled():
+                text += "; without torch.use_deterministic_algorithms(True), a new process's gradients are not compared with the lost one's"
+            say(text)
 
     def _compare(self, notes: list[list[Note]]) -> None:
         if len({tuple(one.top for one in each) for each in notes}) > 1:
@@ -158,7 +167,8 @@ class Loop:
             reason = f"its ranks have different weights or optimizer states after step {self.step}"
             if self.member.has_recovered:
                 self.member.restart(reason)
-            self.fall_back(reason)
+            if not self._has_ended:  # after training, one rank may do to its model what it likes
+                self.fall_back(reason)
 
     def _overflow(self, excess: str) -> None:
         if self.top == OPENING:
@@ -189,7 +199,8 @@ class Loop:
                 holdings.note_of(member.group.rank, holdings.top),
             )
             frozen = holdings.frozen(snapshot)
-        assert note is not None and frozen is not None
+        assert note is not None
+        assert frozen is not None
         snapshots.restore(snapshot, frozen, note)
         self.top, self.is_joining = snapshot.top, False
         say(
@@ -204,7 +215,7 @@ class Loop:
                 self._generation = member.group.generation
                 self._thorough_until = self.top + THOROUGH_AFTER_MEETING
             thorough = self.top < self._thorough_until or self.top % THOROUGH_EVERY == 0
-            holdings.drop_before(self.top - 1)
+            holdings.drop_before(self.top - 1, reuses=True)
             holdings.snapshots[self.top], note = snapshots.take(
                 self.top, step, position, thorough=thorough
             )

@@ -64,7 +64,13 @@ class Session:
 
     def connect(self, address: str) -> None:
         """Meet the other ranks."""
-        self.member, self._pid = Member(address), os.getpid()
+        try:
+            self.member, self._pid = Member(address), os.getpid()
+        except DistroMLError:
+            self.fall_back(
+                "it cannot reach its worker, as from a container with a network of its own"
+            )
+            return
         self.loop = loop = Loop(self.member, lambda: list(self.wrappers))
         log.count_steps(lambda: loop.step + (self._updates > 0))
 
@@ -126,7 +132,7 @@ class Session:
         if (
             is_first and loop.top <= OPENING + 1
         ):  # so that the notes of the first top are known at once
-            self.meet(Kind.BARRIER)
+            self.meet(Kind.AGREEMENT)
 
     def updated(self) -> None:
         """An optimizer has made a step."""
@@ -154,9 +160,9 @@ class Session:
             if len(result):
                 found[0] = pickle.loads(tensor_view(result))
 
-        operation = Operation(Kind.OBJECTS, sent, root=0, is_repeatable=False)
+        operation = Operation(Kind.DECISION, sent, root=0, is_repeatable=False)
         world.submit(operation, deliver, lambda: None, waits=True)
-        self.meet(Kind.BARRIER)
+        self.meet(Kind.AGREEMENT)
         return found[0]
 
     def exit(self) -> None:

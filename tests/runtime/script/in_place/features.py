@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import itertools
 from collections.abc import Collection, Sequence
 
@@ -9,7 +10,8 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 from torch.distributed import _functional_collectives as functional
-from torch.distributed.algorithms.ddp_comm_hooks import powerSGD_hook
+from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
+from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 from distroml.runtime.script.in_place import steps
@@ -26,9 +28,12 @@ def before_training(features: Collection[str], wrapped: DistributedDataParallel)
         journal.MAX_KEPT_RESULTS = 40
     if "long_opening" in features:
         _many_barriers()
+    if "covered" in features and dist.get_rank() == 0:
+        copy.deepcopy(wrapped)
     if "hook" in features:
-        hook_state = powerSGD_hook.PowerSGDState(None, start_powerSGD_iter=2)
-        wrapped.register_comm_hook(hook_state, powerSGD_hook.batched_powerSGD_hook)
+        wrapped.register_comm_hook(None, default_hooks.fp16_compress_hook)
+    if "one_rank_only" in features and dist.get_rank() == 1:
+        steps.fall_back("this rank has something that the others lack")
     if "untried" in features:
         steps.fall_back("this version was not tried")
 
@@ -57,8 +62,11 @@ def after_update(
     for name in sorted(UNCOVERED.keys() & features):
         if step >= LONG_STEP:
             UNCOVERED[name](loss)
+    if "one_rank_only" in features and steps.is_active():
+        steps.decide(step)
     if "covered" in features:
-        return _covered(loss)
+        with torch.inference_mode(step == 0):
+            return _covered(loss)
     dist.all_reduce(loss, dist.ReduceOp.MAX)
     return loss.item()
 
@@ -114,7 +122,14 @@ def _coalesced(loss: Tensor) -> None:
         dist.all_reduce(loss)
 
 
+def _fsdp(loss: Tensor) -> None:
+    layer = fully_shard(nn.Linear(4, 4))
+    layer(loss.expand(4)).sum().backward()
+    loss += layer.weight.grad.full_tensor().sum()
+
+
 UNCOVERED = {
+    "fsdp": _fsdp,
     "messages": _messages,
     "functional": _functional,
     "coalesced": _coalesced,

@@ -52,7 +52,8 @@ class Forkserver:
         self._process.communicate()
 
     def fork(self, **request: object) -> int:
-        assert self._process.stdin and self._process.stdout
+        assert self._process.stdin
+        assert self._process.stdout
         print(json.dumps(request), file=self._process.stdin, flush=True)
         while not (line := self._process.stdout.readline()).strip().isdigit():
             assert line, "the forkserver has ended"

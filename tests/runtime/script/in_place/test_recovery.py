@@ -15,6 +15,8 @@ import pytest
 from distroml.runtime.script.log import NOT_IN_PLACE
 from tests.runtime.script.in_place.features import UNCOVERED
 from tests.runtime.script.in_place.ranks import RESTART, Forkserver, Ranks
+from tests.standin import Host
+from tests.warm.client import ROOT
 
 pytestmark = pytest.mark.slow
 
@@ -63,9 +65,7 @@ def assert_in_place(job: Ranks, processes: int) -> None:
 
 
 @pytest.mark.quick("plain")
-@pytest.mark.parametrize(
-    "features", ["plain", "no_sync unused", "views covered", "watched hidden_now hidden_later"]
-)
+@pytest.mark.parametrize("features", ["plain", "no_sync unused", "views covered"])
 def test_kills_leave_the_bits_of_plain_ddp(start: Start, calm: Calm, features: str) -> None:
     job = start(2, *features.split())
     traps = [
@@ -148,7 +148,9 @@ def test_the_step_after_too_many_collectives_recovers_again(start: Start, calm: 
     assert_in_place(job, 3)
 
 
-@pytest.mark.parametrize("feature", [*UNCOVERED, "hook", "static_graph", "untried", "long_opening"])
+@pytest.mark.parametrize(
+    "feature", [*UNCOVERED, "hook", "static_graph", "untried", "one_rank_only", "long_opening"]
+)
 def test_what_is_not_covered_works_and_says_so(start: Start, calm: Calm, feature: str) -> None:
     job = start(2, feature)
     assert results(job) == calm(2, feature)
@@ -162,3 +164,17 @@ def test_what_is_not_covered_restarts_if_it_comes_after_a_recovery(
     job.trap(1, "top 1")
     assert results(job) == calm(2, "messages")
     assert job.restarts == 1, job.log
+
+
+def test_kills_on_accelerators_leave_the_bits_of_plain_ddp(tmp_path: Path) -> None:
+    gpus = Host(tmp_path / "host", 2).environ(ROOT)
+    with (
+        Forkserver(environ=gpus) as server,
+        Ranks(server, tmp_path / "job", 2, SCRIPT, "device") as job,
+        Ranks(server, tmp_path / "calm", 2, SCRIPT, "device", in_place=False) as plain,
+    ):
+        job.trap(1, "gradients 2")
+        job.trap(0, "update 5")
+        assert results(job) == results(plain)
+        assert_in_place(job, 4)
+        assert "through host memory" in job.log

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import hashlib
 import json
 import os
@@ -71,14 +72,13 @@ state = steps.State(
     [optimizer],
     own={"scheduler": scheduler, "own": steps.Accessors(own.copy, own.update)},
     shared={"history": steps.Accessors(history.copy, history.extend)},
-    watched=[] if "watched" in FEATURES else None,
-    ignored={"history", "resumed"},
 )
 extras.before_training(FEATURES, wrapped)
 trap("opening")
 resumed = steps.steer()
 for step in range(resumed.step if resumed else 0, STEPS):
-    steps.top_of_step(step, state, position=step)
+    if steps.is_active():
+        steps.top_of_step(step, state, position=step)
     optimizer.zero_grad()
     for is_last in (False, True)["no_sync" not in FEATURES :]:
         with nullcontext() if is_last else wrapped.no_sync():
@@ -99,3 +99,6 @@ for tensor in [*model.state_dict().values(), *(one["exp_avg"] for one in optimiz
 Path(f"result {rank}").write_text(json.dumps([digest.hexdigest(), own, history]))
 Path(f"name {rank}").write_text(name[0])
 dist.destroy_process_group()
+if "plain" not in FEATURES:  # an interpreter takes longer to end than this script to train
+    atexit._run_exitfuncs()
+    os._exit(0)

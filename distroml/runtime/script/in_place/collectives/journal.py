@@ -44,6 +44,7 @@ class Journal:
         self.sections: dict[Section, list[Entry]] = {}
         self.kept_from = OPENING
         self.gradient_room_bytes = 0
+        self.has_seen_gradients = False
         self._size_bytes = self._count = 0
         self._spare: dict[int, list[Tensor]] = {}
 
@@ -61,6 +62,7 @@ class Journal:
         return entries[index] if index < len(entries) else None
 
     def add(self, section: Section, entry: Entry) -> None:
+        self.has_seen_gradients |= entry.has_gradients
         if section[1] >= self.kept_from:
             self.sections.setdefault(section, []).append(entry)
             self._size_bytes += entry.size_bytes
@@ -73,12 +75,13 @@ class Journal:
             own += entries[len(own) :]
         self._measure()
 
-    def drop_before(self, top: int) -> None:
+    def drop_before(self, top: int, *, reuses: bool = False) -> None:
+        """``reuses``: no backward pass is under way, which might still read its results."""
         self.kept_from = max(self.kept_from, top)
         self._spare = {}
         for section in [one for one in self.sections if OPENING < one[1] < top]:
             for entry in self.sections.pop(section):
-                if entry.has_gradients and entry.result is not None:
+                if reuses and entry.has_gradients and entry.result is not None:
                     self._spare.setdefault(len(entry.result), []).append(entry.result)
         self._measure()
 

@@ -37,7 +37,13 @@ class Kind(Enum):
     GATHER = "a gather"
     REDUCE = "a reduction"
     GRADIENTS = "an exchange of gradients"
+    AGREEMENT = "a barrier of recovery in place"
+    DECISION = "a decision of rank 0"
     EXIT = "the end of the script"
+
+
+OURS = frozenset((Kind.AGREEMENT, Kind.DECISION, Kind.EXIT))
+"""The script does not make these, so ranks that have fallen back leave them out."""
 
 
 def tensor_of(data: bytes | memoryview) -> Tensor:
@@ -72,7 +78,7 @@ class Operation:
             return f"{words} ({self.reduction} of {len(self.sent)} x {self.sent.dtype})"
         if self.kind in (Kind.BROADCAST, Kind.GATHER):
             words += f" of {self.sent.nbytes} bytes"
-        return words if self.root is None else f"{words} from rank {self.root}"
+        return words if self.root is None or self.kind in OURS else f"{words} from rank {self.root}"
 
     def sends(self, rank: int) -> bool:
         return self.root in (None, rank) and len(self.sent) > 0

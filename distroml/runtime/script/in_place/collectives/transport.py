@@ -15,7 +15,7 @@ from torch import Tensor
 
 from distroml.errors import DistroMLError
 from distroml.runtime.script.in_place.collectives.journal import Entry
-from distroml.runtime.script.in_place.collectives.operation import Kind, Operation, tensor_of
+from distroml.runtime.script.in_place.collectives.operation import OURS, Kind, Operation, tensor_of
 from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.communication.backends.same_host import HostLine
 from distroml.runtime.training.communication.backends.shared_memory import share
@@ -32,6 +32,7 @@ MAX_SHARING_RANKS = 8
 SHARE_AFTER = 6
 """Collectives that go through Gloo first, so that setting up shared memory is no part of a recovery."""
 _SIZE = struct.Struct("q")
+_OF_ANY_SIZE = (Kind.OBJECTS, Kind.DECISION)
 
 
 class _Header(msgspec.Struct, array_like=True):
@@ -65,8 +66,10 @@ class Transport:
 
     def exchange(
         self, operation: Operation, falls_back: str, memory: Tensor | None
-    ) -> tuple[Entry, str]:
+    ) -> tuple[Entry | None, str]:
         """Carry out a collective. Also returns why one of its ranks has given up recovery in place, if any has.
+
+        There is no entry if only some ranks were in a collective of ours. The others have to make theirs again.
 
         Args:
             memory: for the result of a reduction.
@@ -75,18 +78,23 @@ class Transport:
             DistroMLError: another rank is in another collective.
         """
         self._share_when_due()
-        is_small = operation.sent.nbytes <= INLINE_BYTES or operation.kind is Kind.OBJECTS
+        is_small = operation.sent.nbytes <= INLINE_BYTES or operation.kind in _OF_ANY_SIZE
         inline = tensor_view(operation.sent) if is_small and operation.sends(self._rank) else b""
         signature, digest = operation.signature, operation.digest(self._rank)
         own = msgspec.msgpack.encode((signature, digest, falls_back, operation.notes, inline))
         headers = [msgspec.msgpack.decode(one, type=_Header) for one in self.gather(own)]
-        self._check(signature, [one.signature for one in headers])
+        reason, signatures = (
+            max(one.falls_back for one in headers),
+            [one.signature for one in headers],
+        )
+        if len(set(signatures)) > 1:
+            return None, self._why_apart(signature, signatures, reason)
         if is_small:
             result = operation.combine([tensor_of(one.inline) for one in headers])
         else:
             result = self._large(operation, memory)
         digests, notes = [one.digest for one in headers], [one.notes for one in headers]
-        return Entry(signature, digests, notes, result), max(one.falls_back for one in headers)
+        return Entry(signature, digests, notes, result), reason
 
     def gather(self, data: bytes) -> list[bytes]:
         """The ``data`` of each rank, of whatever size."""
@@ -102,17 +110,18 @@ class Transport:
         self._peers.all_gather_parts(rests, tensor_of(data[FIRST_BYTES:]))
         return [row + rest.numpy().tobytes() for row, rest in zip(rows, rests, strict=True)]
 
-    def _check(self, own: str, signatures: list[str]) -> None:
-        for rank, theirs in zip(self._peers.ranks, signatures, strict=True):
-            if theirs == own:
-                continue
-            if Kind.EXIT.value in signatures and own != Kind.EXIT.value:
-                # The cause is that rank's to report.
+    def _why_apart(self, own: str, signatures: list[str], reason: str) -> str:
+        """A reason to fall back, if the script is not to blame that its ranks are in different collectives."""
+        if Kind.EXIT.value in signatures and not reason:
+            if own != Kind.EXIT.value:  # the cause is that rank's to report
                 raise self.group.break_off(own, "connection closed by peer, whose script has ended")
-            raise DistroMLError(
-                f"Rank {self.group.rank} is at {own} while rank {rank} is at {theirs}. All ranks of a group must make the same "
-                "collectives in the same order."
-            )
+        elif any(kind.value in signatures for kind in OURS):
+            return reason or "its ranks do not begin their steps together"
+        at = next(at for at, one in enumerate(signatures) if one != own)
+        raise DistroMLError(
+            f"Rank {self.group.rank} is at {own} while rank {self._peers.ranks[at]} is at {signatures[at]}. All ranks of a "
+            "group must make the same collectives in the same order."
+        )
 
     def _large(self, operation: Operation, memory: Tensor | None) -> Tensor:
         sent = flat_bytes(operation.sent)
@@ -147,10 +156,14 @@ class Transport:
 
     def _share_when_due(self) -> None:
         self._calls_to_sharing -= 1
-        if self._calls_to_sharing == 0 and (pieces := share(self.group, 2 * SLOT_BYTES)):
-            HostLine.of(self.group).open_early()
-            self._slots = [[piece.chunk(2)[turn] for piece in pieces] for turn in (0, 1)]
-            self._views = [[tensor_view(one) for one in slots] for slots in self._slots]
+        if self._calls_to_sharing != 0:
+            return
+        with torch.device("cpu"):  # the script may have set another default
+            if pieces := share(self.group, 2 * SLOT_BYTES):
+                HostLine.of(self.group).open_early()
+                HostLine.of(self.group).barrier()
+                self._slots = [[piece.chunk(2)[turn] for piece in pieces] for turn in (0, 1)]
+                self._views = [[tensor_view(one) for one in slots] for slots in self._slots]
 
     def _next_turn(self) -> int:
         self._turn ^= 1

@@ -5,9 +5,9 @@ from __future__ import annotations
 import multiprocessing
 import os
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
-import torch
 import torch.distributed as c10d
 from torch.distributed import distributed_c10d
 
@@ -17,9 +17,11 @@ from distroml.runtime.script.in_place.hooks.group import WaitingGroup
 from distroml.runtime.script.in_place.hooks.objects import arguments_of
 from distroml.runtime.script.in_place.session import session
 from distroml.runtime.script.inside.imports import wrap
+from distroml.runtime.script.inside.line import DIRECTORY
 from distroml.runtime.script.relay_wire import ADDRESS_VARIABLE
 from distroml.runtime.training import torch_compat
-from distroml.runtime.training.communication.device import vendor
+
+_MARKER = "in-place"
 
 
 def install() -> None:
@@ -36,8 +38,6 @@ def _init_process_group(init: Callable[..., None], /, *arguments: Any, **named: 
         if reason := _why_not(address, given):
             session.fall_back(reason)
         else:
-            if accelerator := torch.accelerator.current_accelerator():
-                vendor(accelerator).configure(os.environ)  # or NCCL's watchdog ends survivors
             session.connect(address)
     if session.member is None:
         init(*arguments, **named)
@@ -62,7 +62,17 @@ def _why_not(address: str, given: dict[str, Any]) -> str:
         return "it has only one rank, so none would survive"
     if str(given["backend"]).lower() in ("mpi", "fake"):
         return f"the backend {given['backend']} is not covered"
-    return ""
+    return "" if _is_first_to_meet() else "it has several programs that make a process group"
+
+
+def _is_first_to_meet() -> bool:
+    """A worker takes one process into a generation, and a shell may start several, one after the other."""
+    if directory := os.environ.get(DIRECTORY):
+        try:
+            Path(directory, _MARKER).touch(exist_ok=False)
+        except OSError:
+            return False
+    return True
 
 
 def _new_group(

@@ -8,8 +8,9 @@ from typing import Any
 import torch
 import torch.distributed as c10d
 from torch import Tensor
+from torch.futures import Future
 
-from distroml.runtime.script.in_place.channel import Channel
+from distroml.runtime.script.in_place.channel import Channel, Work
 from distroml.runtime.script.in_place.collectives.operation import (
     REDUCTIONS,
     Kind,
@@ -163,7 +164,8 @@ class WaitingGroup(c10d.ProcessGroup):
             if takes:
                 _fill(tensors, result)
                 if name == "AVG":
-                    tensors[0].data.div_(self.size())
+                    with torch.inference_mode(tensors[0].is_inference()):
+                        tensors[0].data.div_(self.size())
             return tensors
 
         return Operation(Kind.REDUCE, sent, reduction=name), deliver
@@ -171,6 +173,12 @@ class WaitingGroup(c10d.ProcessGroup):
 
 class GradientGroup(WaitingGroup):
     """The same group for DDP's reducer, which takes a sum from wherever it is. So the kept result is not copied."""
+
+    def broadcast(self, tensors: list[Tensor], opts: Any) -> c10d.Work:
+        """Of the order of buckets, which is the same on all ranks anyway. One of them alone may copy a DDP object."""
+        future = Future[Any]()
+        future.set_result(tensors)
+        return Work(future, lambda until: None)
 
     @_covered
     def allreduce(self, tensors: list[Tensor], opts: Any) -> _Prepared:

@@ -11,7 +11,7 @@ from torch import Tensor
 from distroml.runtime.script.elastic.recovery.agreement import share
 from distroml.runtime.script.elastic.snapshots import snapshot as parcels
 from distroml.runtime.script.in_place.collectives.journal import OPENING, Journal
-from distroml.runtime.script.in_place.recovery.plan import Resume, Standing
+from distroml.runtime.script.in_place.recovery.plan import TOO_EARLY, Resume, Standing
 from distroml.runtime.script.in_place.state import pickling
 from distroml.runtime.script.in_place.state.snapshot import Note, Snapshot
 from distroml.runtime.training.communication.backends.gloo import RankGroup
@@ -31,14 +31,14 @@ class Holdings:
         self.snapshots: dict[int, Snapshot] = {}
         self.top = OPENING
         """The last that the script has passed, or the one at which it is to resume."""
-        self.lack = "a rank was lost before the first step"
+        self.lack = TOO_EARLY
         """Why it has no snapshot, while that is so."""
         self.frozen: Callable[[Snapshot], dict[str, Tensor] | None] = lambda snapshot: None
         """The parameters that a snapshot lacks; None if they are not to be had."""
 
-    def drop_before(self, top: int) -> None:
+    def drop_before(self, top: int, *, reuses: bool = False) -> None:
         self.snapshots = {one: kept for one, kept in self.snapshots.items() if one >= top}
-        self.journal.drop_before(top)
+        self.journal.drop_before(top, reuses=reuses)
 
     def close(self) -> None:
         """Keep nothing any more."""
@@ -60,7 +60,7 @@ class Holdings:
             kept_from=self.journal.kept_from,
             snapshots=tuple(t for t, one in self.snapshots.items() if self.frozen(one) is not None),
             noted=tuple(top for name, top in sections if name == WORLD and self.note_of(0, top)),
-            trained=max(trained, default=OPENING),
+            trained=max(trained, default=OPENING if self.journal.has_seen_gradients else None),
             results=tuple((section, len(each)) for section, each in sections.items()),
             obstacle=obstacle,
         )

@@ -9,6 +9,8 @@ from msgspec import Struct
 
 from distroml.runtime.script.in_place.collectives.journal import OPENING, Section
 
+TOO_EARLY = "a rank was lost before the first step"
+
 
 class Standing(Struct, frozen=True, kw_only=True):
     """What a rank has."""
@@ -22,8 +24,8 @@ class Standing(Struct, frozen=True, kw_only=True):
     """The tops of those that it can send."""
     noted: tuple[int, ...] = ()
     """The tops for which it has the notes of all ranks."""
-    trained: int = OPENING
-    """The last top after which it has a complete exchange of gradients."""
+    trained: int | None = None
+    """The last top after which it has a complete exchange of gradients; None if there never was one."""
     results: tuple[tuple[Section, int], ...] = ()
     """How many it has of each section."""
     obstacle: str = ""
@@ -60,11 +62,18 @@ def plan(standings: Sequence[Standing]) -> Resume | Restart | None:
     floor = max(one.kept_from for one in standings)
     noted = {top for one in standings for top in one.noted}
     tops = sorted({top for one in standings for top in one.snapshots if top >= floor} & noted)
+    if not tops and floor == OPENING:
+        return Restart(TOO_EARLY)
     if not tops or any(not one.is_new and one.top < floor for one in standings):
         return Restart("no rank has a complete snapshot with all results since")
     # Only by repeating an exchange of gradients can a newcomer show that it computes what the lost rank did.
-    trained = max(one.trained for one in standings)
-    top = max((one for one in tops if one <= trained), default=tops[0])
+    if trained := [one.trained for one in standings if one.trained is not None]:
+        tops = [one for one in tops if one <= max(trained)]
+        if not tops:
+            return Restart(
+                "no kept exchange of gradients could show that a new process computes the same"
+            )
+    top = tops[-1] if trained else tops[0]
     holders = [rank for rank, one in enumerate(standings) if top in one.snapshots]
     source = max(holders, key=lambda rank: standings[rank].top)
     newcomers = [rank for rank, one in enumerate(standings) if one.is_new]

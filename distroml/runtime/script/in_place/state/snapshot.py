@@ -7,7 +7,7 @@ to all others: a ``Note``. A new process needs any rank's snapshot and the note 
 from __future__ import annotations
 
 import zlib
-from collections.abc import Callable, Collection, Hashable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple, Protocol
 
@@ -22,7 +22,6 @@ from distroml.errors import DistroMLError
 from distroml.runtime.script.elastic.snapshots.randomness import Randomness
 from distroml.runtime.script.in_place.state import pickling
 from distroml.runtime.script.in_place.state.memory import Memory
-from distroml.runtime.script.in_place.state.variables import Variables
 from distroml.runtime.training import torch_compat
 from distroml.runtime.training.state.values.tensor_bytes import flat_bytes, tensor_view
 
@@ -58,10 +57,6 @@ class State:
     """Each rank's own, pickled and sent in each step; restored in this order, after all else."""
     shared: Mapping[str, Stateful | Accessors] = field(default_factory=dict)
     """A new process gets those of another rank. ``state_dict`` must return what later steps do not change."""
-    watched: Sequence[object] | None = None
-    """Objects whose attributes are carried once they change, as are the variables of the user's code. None: neither are."""
-    ignored: Collection[str] = frozenset()
-    """Names of attributes and variables to leave out."""
 
 
 class Note(msgspec.Struct, array_like=True):
@@ -118,14 +113,15 @@ class Snapshots:
         frozen = [one for one in parts.parameters.values() if not one.requires_grad]
         if sum(one.nbytes for one in frozen) <= MAX_COPIED_FROZEN_BYTES:
             self._changing |= parts.parameters.keys()
-        self._variables = (
-            None if state.watched is None else self._find_variables(parts, state.watched)
-        )
 
     @property
     def size_bytes(self) -> int:
         """Of all parameters."""
         return sum(one.nbytes for one in self._parts().parameters.values())
+
+    @property
+    def is_on_device(self) -> bool:
+        return not all(one.is_cpu for one in self._parts().parameters.values())
 
     def take(self, top: int, step: int, position: Any, *, thorough: bool) -> tuple[Snapshot, Note]:
         """Raises ``DistroMLError``, or what the script's objects raise, where something cannot be copied."""
@@ -181,7 +177,7 @@ class Snapshots:
             return pickling.formed(snapshot.large[key], key[2])
 
         parts = self._parts()
-        generators, flags, buffers, variables, own = pickling.loads(note.own, find_large)
+        generators, flags, buffers, own = pickling.loads(note.own, find_large)
         self._restore_parameters(parts, {**frozen, **snapshot.parameters})
         self._changing = set(snapshot.parameters)
         self._versions = {name: torch_compat.version_of(parts.parameters[name]) for name in frozen}
@@ -193,25 +189,11 @@ class Snapshots:
         )
         for optimizer, state in zip(self._optimizers, states, strict=True):
             _restore_optimizer(optimizer, state)
-        if self._variables is not None:
-            self._variables.restore(variables, find_large)
         for name, one in self.state.shared.items():
             one.load_state_dict(pickling.loads(pickling.dumps(snapshot.shared[name])))
         for name, one in self.state.own.items():
             one.load_state_dict(own[name])
         self._randomness.load_state_dict(pickling.loads(generators))
-
-    def _find_variables(self, parts: _Parts, watched: Sequence[object]) -> Variables:
-        wrappers = self._wrappers()
-        kept: dict[str, object] = {
-            f"parameter {name}": one for name, one in parts.parameters.items()
-        }
-        kept |= {f"buffer {name}": table[key] for name, (table, key) in parts.buffers.items()}
-        others = [*self._optimizers, *self.state.optimizers, *wrappers]
-        kept |= {f"kept {at}": one for at, one in enumerate(others)}
-        models = [one.module if one in wrappers else one for one in self.state.models]
-        roots = {f"{type(one).__name__}#{at}": one for at, one in enumerate([*models, *watched])}
-        return Variables(roots, kept, self.state.ignored)
 
     def _own(self, parts: _Parts, generators: bytes, large: dict[Hashable, Tensor]) -> bytes:
         buffers = _buffers_of(parts)
@@ -231,8 +213,7 @@ class Snapshots:
 
         flags = bytes(bool(getattr(thing, name)) for thing, name in self._flags(parts))
         own = {name: one.state_dict() for name, one in self.state.own.items()}
-        variables = self._variables and self._variables.changed(refer)
-        data = pickling.dumps((generators, flags, buffers, variables, own), refer)
+        data = pickling.dumps((generators, flags, buffers, own), refer)
         if len(data) > MAX_OWN_BYTES:
             raise DistroMLError(
                 f"a rank's own buffers and changing variables take more than {MAX_OWN_BYTES >> 20} MiB"
@@ -242,7 +223,8 @@ class Snapshots:
     def _flags(self, parts: _Parts) -> Iterator[tuple[object, str]]:
         yield from ((one, "training") for one in parts.modules)
         yield from ((one, "requires_grad") for one in parts.parameters.values())
-        for one in self._wrappers():
+        newest = {id(one.module): one for one in self._wrappers()}
+        for one in (newest[id(module)] for module in parts.modules if id(module) in newest):
             yield from ((one, "require_forward_param_sync"), (one, "require_backward_grad_sync"))
 
     def _parts(self) -> _Parts:

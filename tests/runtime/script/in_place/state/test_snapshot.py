@@ -1,0 +1,58 @@
+"""A snapshot and a note make another process's objects what this one's were."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+from torch import nn
+
+from distroml.errors import DistroMLError
+from distroml.runtime.script.in_place.state.snapshot import Snapshots, State
+
+
+class Rank:
+    def __init__(self, seed: int) -> None:
+        torch.manual_seed(seed)
+        self.trained = nn.Conv2d(3, 4, 2).to(torch.bfloat16, memory_format=torch.channels_last)
+        self.frozen = nn.Linear(600, 600).requires_grad_(False)
+        self.model = nn.Sequential(self.trained, self.frozen)
+        self.model.register_buffer("large", torch.zeros(20_000))
+        self.optimizer = torch.optim.SGD(self.trained.parameters(), lr=0.1)
+        self.snapshots = Snapshots(State([self.model], [self.optimizer]), list)
+
+    def take(self, top: int = 1):  # type: ignore[no-untyped-def]
+        return self.snapshots.take(top, top, None, thorough=True)
+
+
+def test_dtypes_strides_and_flags_come_back() -> None:
+    lost, new = Rank(0), Rank(1)
+    exact = lost.optimizer.state[lost.trained.weight]["sum"] = (
+        lost.trained.weight.float().detach() / 3
+    )
+    lost.trained.bias.requires_grad_(False)
+    lost.frozen.eval()
+    snapshot, note = lost.take()
+    new.snapshots.restore(snapshot, lost.snapshots.frozen(snapshot), note)
+    restored = new.optimizer.state[new.trained.weight]["sum"]
+    assert (restored.dtype, restored.stride()) == (torch.float32, exact.stride())
+    assert restored.equal(exact)
+    assert new.frozen.weight.equal(lost.frozen.weight)
+    assert not new.trained.bias.requires_grad
+    assert (new.trained.training, new.frozen.training) == (True, False)
+
+
+def test_frozen_weights_are_copied_only_once_they_change() -> None:
+    rank = Rank(0)
+    first, _ = rank.take(1)
+    assert "0.1.weight" not in first.parameters
+    rank.frozen.weight.mul_(2)
+    assert rank.snapshots.frozen(first) is None
+    assert "0.1.weight" in rank.take(2)[0].parameters
+
+
+def test_a_large_buffer_that_only_the_lost_rank_had_is_noticed() -> None:
+    lost, survivor = Rank(0), Rank(0)
+    lost.model.large[7] = 1
+    snapshot, _ = survivor.take()
+    with pytest.raises(DistroMLError, match=r"shape \(20000,\) that no other rank has"):
+        Rank(0).snapshots.restore(snapshot, survivor.snapshots.frozen(snapshot), lost.take()[1])
