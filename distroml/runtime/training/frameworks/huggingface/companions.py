@@ -81,11 +81,15 @@ class Companions:
         )
         if state["format"] != FORMAT or state["config_sha256"] != self._origin["config_sha256"]:
             return
-        if not torch.equal(packed := state["files"].cpu(), self._packed):
+        packed = state["files"].cpu()
+        # Another job may have had the same settings, and a dataset with other classes.
+        if not torch.equal(packed, self._packed) and _classes(packed) == _classes(self._packed):
             files = unpacked(packed)
             with tempfile.TemporaryDirectory() as scratch:
                 write(files, Path(scratch))
-                self.tokenizer = transformers.AutoTokenizer.from_pretrained(scratch)
+                self.tokenizer = transformers.AutoTokenizer.from_pretrained(
+                    scratch, trust_remote_code=False
+                )
             self._keep(files)
             say(
                 f"{FIELD}: {self._model} differs on this node; the job keeps the tokenizer that it began with."
@@ -99,6 +103,10 @@ class Companions:
 def unpacked(packed: Tensor) -> dict[str, bytes]:
     """The contents of the files by their names."""
     return msgspec.msgpack.decode(packed.numpy().tobytes(), type=dict[str, bytes])
+
+
+def _classes(packed: Tensor) -> Any:
+    return json.loads(unpacked(packed)["config.json"]).get("id2label")
 
 
 def write(files: Mapping[str, bytes], folder: Path, *, without: Iterable[str] = ()) -> None:

@@ -177,6 +177,7 @@ def test_tokens_of_another_tokenizer_are_refused(start: Start) -> None:
     [
         (["b", "a"], (), {}, ["a", "b"], [1, 0]),
         (["b", "a"], (), {"labels": ["b", "c", "a"]}, ["b", "c", "a"], [0, 2]),
+        ([1, 2], (), {"labels": ["1", "2", "3"]}, ["1", "2", "3"], [0, 1]),
         ([10, 2], (), {}, [str(one) for one in range(11)], [10, 2]),
         ([1, 0], ("neg", "pos"), {}, ["neg", "pos"], [1, 0]),
         ([1, 0], ("neg", "pos"), {"labels": ["pos", "neg"]}, ["pos", "neg"], [0, 1]),
@@ -235,6 +236,15 @@ def test_ranks_that_begin_with_other_weights_do_not_train(start: Start, tmp_path
         adapter.set_up(SimpleNamespace(all_gather=lambda own: told.append(own) or told))
     with pytest.raises(InvalidSpec, match="other weights on some nodes"):
         ranks[1].train_step(SimpleNamespace(step=0), None, None)
+
+
+def test_a_job_that_continues_another_keeps_its_own_classes(start: Start) -> None:
+    before, after = (start(labelled(*names), **CLASSIFY) for names in ("ab", "cd"))
+    for adapter in (before, after):
+        adapter.build_model(adapter.spec)
+    after.companions.load_state_dict(before.companions.state_dict())
+    config = json.loads(unpacked(after.companions.state_dict()["files"])["config.json"])
+    assert (list(config["label2id"]), after.companions.problem) == (["c", "d"], None)
 
 
 def test_an_adapter_names_the_commit_of_its_base(

@@ -20,7 +20,7 @@ class Labels:
 
     Args:
         names: of the model's outputs, in their order.
-        numbered: the names that the dataset's numbers stand for.
+        numbered: the names that the dataset's numbers stand for; empty: each for its own digits.
     """
 
     problem_type: str
@@ -52,6 +52,8 @@ class Labels:
         name = value
         if _is_whole(value) and 0 <= value < len(self.numbered):
             name = self.numbered[int(value)]
+        elif _is_whole(value) and not self.numbered:
+            name = str(int(value))
         if not isinstance(name, str) or name not in self._outputs:
             raise Unfit(
                 f"has the label {value!r:.40}, and the classes are {shown(self.names)}. List all in huggingface.labels, or "
@@ -78,7 +80,8 @@ def labels_for(
     kind = section.problem_type or (MULTI if isinstance(next(iter(values())), list) else SINGLE)
     numbered = tuple(classes)
     if section.labels:
-        return Labels(kind, section.labels, numbered or section.labels)
+        are_numbers = all(name.isdecimal() for name in section.labels)
+        return Labels(kind, section.labels, numbered or (() if are_numbers else section.labels))
     if not (names := numbered):
         found = _distinct(values())
         if any(isinstance(one, float) for one in found) and section.problem_type is None:

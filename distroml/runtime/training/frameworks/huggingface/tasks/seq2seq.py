@@ -18,10 +18,8 @@ from distroml.runtime.training.frameworks.huggingface.tasks.base import (
 
 class Seq2SeqTask(Task):
     def rows(self, sample: Sample) -> list[Row]:
-        source = text_of(sample, "".join(self.inputs), ("prompt", "source", "input", "text"))
-        target = text_of(
-            sample, self.targets, ("completion", "target", "output", "summary"), "targets"
-        )
+        source = text_of(sample, "".join(self.inputs), ("prompt", "source", "text"))
+        target = text_of(sample, self.targets, ("completion", "target", "summary"), "targets")
         most = self.limit("max_target_length", self.args.max_target_length or self.args.max_length)
         inputs = self.tokenizer(
             self.args.source_prefix + source, truncation=True, max_length=self.max_length

@@ -1,0 +1,72 @@
+"""Exports of models whose weights are tied in several ways give the outputs of the model that was trained; without workers."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+import transformers
+from safetensors.torch import save_file
+
+from distroml.errors import InvalidRequest
+from distroml.runtime.training.frameworks.huggingface.export import export
+from distroml.runtime.training.state.initialization.initial_weights import first_weights_of
+from distroml.spec.frameworks.exports import Export
+from tests.runtime.training.frameworks.huggingface.test_tasks import Start
+from tests.runtime.training.frameworks.huggingface.test_tasks import folders as folders
+from tests.runtime.training.frameworks.huggingface.test_tasks import start as start
+
+pytestmark = pytest.mark.filterwarnings("ignore:.*tie_word_embeddings")
+
+SAMPLES = [{"text": "the cat sat on a mat", "summary": "cat"}]
+
+
+def changed(adapter: Any, tmp_path: Path, scale: float = 0.1) -> tuple[Any, Export]:
+    state = adapter.new_state()
+    first_weights_of(adapter).load(state, adapter.spec.init_from.file)
+    for parameter in state.model.parameters():
+        parameter.data += torch.randn_like(parameter) * scale * parameter.requires_grad
+    tensors = adapter.serialize_state(state).tensors
+    save_file(
+        {name.removeprefix("model."): one.clone() for name, one in tensors.items()},
+        tmp_path / "weights",
+    )
+    return state.model.eval(), Export(adapter.spec, tmp_path / "weights", tmp_path / "output")
+
+
+@pytest.mark.parametrize(
+    ("model", "task", "lora", "kind"),
+    [
+        ("flan", "seq2seq", {"target_modules": ["q", "lm_head"]}, "AutoModelForSeq2SeqLM"),
+        ("judge", "masked_lm", {}, "AutoModelForMaskedLM"),
+        (
+            "llama",
+            "causal_lm",
+            {"modules_to_save": ["lm_head"], "use_dora": True},
+            "AutoModelForCausalLM",
+        ),
+    ],
+)
+def test_a_merged_model_computes_what_the_trained_one_does(
+    start: Start, tmp_path: Path, model: str, task: str, lora: Any, kind: str
+) -> None:
+    adapter = start(SAMPLES, model, task=task, lora=lora)
+    trained, request = changed(adapter, tmp_path)
+    export(request._replace(merge=True))
+    loaded, batch = (
+        getattr(transformers, kind).from_pretrained(request.output),
+        adapter.collate(SAMPLES),
+    )
+    torch.testing.assert_close(loaded(**batch).logits, trained(**batch).logits, atol=1e-4, rtol=0)
+
+
+@pytest.mark.parametrize(("option", "value"), [("dtype", "float16"), ("merge", True)])
+def test_an_option_that_does_not_fit_the_weights_is_refused(
+    start: Start, tmp_path: Path, option: str, value: Any
+) -> None:
+    _, request = changed(start(SAMPLES), tmp_path, scale=1e6)
+    with pytest.raises(InvalidRequest) as refused:
+        export(request._replace(**{option: value}))
+    assert refused.value.field == f"--{option}"

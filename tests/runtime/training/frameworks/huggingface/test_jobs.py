@@ -1,0 +1,74 @@
+"""Fine-tunes with the rest of the system, on real workers: prepared datasets, further strategies, and jobs that continue others."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+import torch
+from transformers import AutoModelForCausalLM
+
+from tests.runtime.datasets.tasks.chat_models import said
+from tests.runtime.training.frameworks.huggingface import models
+from tests.runtime.training.frameworks.huggingface.conftest import Node
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+
+
+def test_packed_chats_teach_what_raw_ones_do(node: Node, tmp_path: Path) -> None:
+    folder, raw = models.llama(tmp_path / "model"), node.dataset(models.chats(12))
+    assert (
+        node.cli(
+            "dataset",
+            "prepare",
+            raw,
+            "--as",
+            "packed",
+            "--chat",
+            "--context",
+            256,
+            "--tokenizer",
+            folder,
+        )
+        == 0
+    )
+    args = {"assistant_only_loss": True, "learning_rate": 0.1, "optim": "sgd"}
+    jobs = [node.train(name, {"model": folder, "args": args}) for name in (raw, "packed")]
+    weights = [AutoModelForCausalLM.from_pretrained(node.export(job)).state_dict() for job in jobs]
+    torch.testing.assert_close(*weights, atol=1e-5, rtol=0)
+
+
+def test_a_batch_with_nothing_to_learn_does_no_harm_and_another_job_continues(
+    node: Node, tmp_path: Path
+) -> None:
+    dataset = node.dataset(
+        [{"messages": said("a", "b")}] + [{"messages": said("cat " * 20, "b")}] * 5
+    )
+    args = {
+        "assistant_only_loss": True,
+        "max_length": 40,
+        "per_device_train_batch_size": 1,
+        "lr_scheduler_type": "constant",
+    }
+    section = {"model": models.llama(tmp_path / "model"), "args": args | {"save_steps": 3}}
+    fields = {"dataset_options": {"evaluate_on": dataset}, "distributed": {"strategy": "fsdp"}}
+    whole = node.train(dataset, section, **fields)
+    assert 0 < whole["result"]["metrics"]["eval_loss"] < 10
+    continued = node.train(
+        dataset, section, init_from={"job": whole["job_id"], "step": 3}, **fields
+    )
+    assert continued["result"]["state_digest"] == whole["result"]["state_digest"]
+
+
+def test_the_asynchronous_strategies_train(node: Node, tmp_path: Path) -> None:
+    dataset, folder = node.dataset(models.chats(8)), models.llama(tmp_path / "model")
+    for strategy in ("diloco", "parameter_server"):
+        section = {"model": folder, "args": {"learning_rate": 0.02, "max_steps": 20}}
+        job = node.train(
+            dataset,
+            section,
+            distributed={"strategy": strategy},
+            dataset_options={"evaluate_on": dataset},
+        )
+        assert job["result"]["metrics"]["perplexity"] < models.VOCABULARY / 4
+        AutoModelForCausalLM.from_pretrained(node.export(job))
