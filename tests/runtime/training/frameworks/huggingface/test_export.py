@@ -62,6 +62,19 @@ def test_a_merged_model_computes_what_the_trained_one_does(
     torch.testing.assert_close(loaded(**batch).logits, trained(**batch).logits, atol=1e-4, rtol=0)
 
 
+def test_a_frozen_base_of_bfloat16_is_exported_as_that(start: Start, tmp_path: Path) -> None:
+    adapter = start(SAMPLES, lora={}, dtype="bfloat16", args={"bf16": True})
+    trained, request = changed(adapter, tmp_path)
+    assert {one.dtype for one in trained.parameters() if one.requires_grad} == {torch.float32}
+    export(request._replace(merge=True))
+    loaded, batch = (
+        transformers.AutoModelForCausalLM.from_pretrained(request.output),
+        adapter.collate(SAMPLES),
+    )
+    assert loaded.dtype == torch.bfloat16
+    torch.testing.assert_close(loaded(**batch).logits, trained(**batch).logits, atol=0.05, rtol=0)
+
+
 @pytest.mark.parametrize(("option", "value"), [("dtype", "float16"), ("merge", True)])
 def test_an_option_that_does_not_fit_the_weights_is_refused(
     start: Start, tmp_path: Path, option: str, value: Any

@@ -181,12 +181,11 @@ class CausalTask(Task):
         return row
 
     def joined(self, rows: list[Row]) -> Batch:
-        if self.config.model_type in SEPARATE_BY_POSITIONS and all(
-            POSITIONS in row for row in rows
-        ):
-            return self.padded(
-                rows
-            )  # with an attention mask, Transformers would not look at the positions
+        has_alibi = getattr(self.config, "alibi", False)  # such a Falcon has no use for positions
+        separates = self.config.model_type in SEPARATE_BY_POSITIONS and not has_alibi
+        if separates and all(POSITIONS in row for row in rows):
+            # With an attention mask, Transformers would not look at the positions.
+            return self.padded(rows)
         return super().joined([document for row in rows for document in _documents(row)])
 
     def forward(self, model: nn.Module, batch: Batch) -> Any:
