@@ -32,9 +32,9 @@ class Variables:
         return [names[id(one)] for one in variables]
 
     def read(self, only: Sequence[keras.Variable] | None = None) -> dict[str, np.ndarray]:
-        """Copies of their values."""
+        """Their present values, without a copy: TensorFlow does not write to memory that somebody else still has."""
         chosen = self.all if only is None else only
-        values = (np.asarray(one.numpy()) for one in chosen)
+        values = (np.asarray(one.value.value()) for one in chosen)
         return dict(zip(self.names_for(chosen), values, strict=True))
 
     def assign(self, values: Arrays) -> None:

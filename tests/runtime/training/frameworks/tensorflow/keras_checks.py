@@ -361,12 +361,15 @@ def check_bfloat16_and_several_optimizers():
         )
         return models.small(
             layers.Dense(4, dtype="mixed_bfloat16"),
+            layers.Dense(4, dtype="bfloat16"),
             optimizer=keras.optimizers.MultiOptimizer(optimizers),
         )
 
     job = Job(model, models.table).train(10)
     assert job.logs[-1]["loss"] < job.logs[0]["loss"]
     assert job.logs[-1]["lr"] == pytest.approx(0.001)
+    for saved, trained in zip(job.exported().get_weights(), job.weights(), strict=True):
+        assert saved.tobytes() == trained.tobytes()
 
 
 # --- refusals ---------------------------------------------------------------------------------------------------------

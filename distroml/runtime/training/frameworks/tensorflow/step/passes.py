@@ -191,4 +191,4 @@ class Passes:
 
 
 def _as_array(tensor: tf.Tensor | None) -> np.ndarray | None:
-    return None if tensor is None else np.asarray(tensor.numpy())
+    return None if tensor is None else np.asarray(tensor)
