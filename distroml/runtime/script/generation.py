@@ -291,7 +291,7 @@ class Membership:
             around.alarm.wait(POLL_S, urgent)
         if self._in_place:
             self._relay.hear_out()
-            exit_code = 0 if self._relay.is_done and exit_code < 0 else exit_code
+            exit_code = 0 if exit_code < 0 and self._relay.done_pid == program.pid else exit_code
         if exit_code != 0 and not around.orders.is_to_end(self._join.generation):
             return self._failed(program, observer, exit_code)
         if exit_code == 0:

@@ -80,7 +80,9 @@ class Relay:
         """The newest progress in the generation that was begun last."""
         self.restarting = ""
         """Why the script has asked for a restart of all ranks."""
-        self.is_done = False
+        self.done_pid: int | None = None
+        """The process that has said ``Done``. A shell that started it may have more to do."""
+        self._pid: int | None = None
         self._changed = threading.Condition()
         self._sender = ThreadPoolExecutor(1, "relay-write")
         self._script: Channel | None = None
@@ -164,7 +166,7 @@ class Relay:
         """The script is gone, and what it has asked for is settled."""
         with self._changed:
             self.detach()
-            self.restarting, self.is_done = "", False
+            self.restarting, self.done_pid = "", None
 
     def detach(self) -> None:
         """The script is gone, or out of its loop."""
@@ -204,7 +206,9 @@ class Relay:
         while True:
             connection, _ = listener.accept()
             with connection:
-                if peer_of(connection).uid == os.geteuid():  # an abstract socket has no permissions
+                peer = peer_of(connection)
+                if peer.uid == os.geteuid():  # an abstract socket has no permissions
+                    self._pid = peer.pid
                     self._attend(Channel(connection))
 
     def _attend(self, script: Channel) -> None:
@@ -235,7 +239,7 @@ class Relay:
                 case Restarting(reason=reason) if self.attached:
                     self.restarting = reason[:MAX_REASON_CHARACTERS]
                 case Done() if self.attached:
-                    self.is_done = True
+                    self.done_pid = self._pid
                 case Progress() if self._join and message.generation == self._join.generation:
                     before, self.progress = self.progress, message
                     if before and (before.phase, before.marks) == (message.phase, message.marks):

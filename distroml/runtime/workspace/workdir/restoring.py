@@ -70,6 +70,10 @@ class Restorer:
         """Find out whether the last scripts ended in the middle of a save."""
         if self._ledger.scripts:
             self._left, self._is_listed = self._copier.assess(), True
+            # However long ago that was: the step will be repeated, and its save with it.
+            is_saving = self._left.changes.is_being_saved(self._site.boundaries.read())
+            if self._restart.survivors and is_saving and not self._left.doubt:
+                self._left = self._left._replace(doubt="a rank was saving")
             if self._has_survivors:
                 self._unfinished = self._left.doubt if self._is_cut_short(self._left) else ""
                 self._left = self._without_torn(self._left)

@@ -43,7 +43,9 @@ async def in_generation(job, number):
     def trains(view):
         return view["generation"] == number and view["status"] in ("RUNNING", "COMPLETED")
 
-    await job.cluster.until(lambda: job.client.job(job.id), trains, "the ranks", timeout_s=TIMEOUT_S)
+    await job.cluster.until(
+        lambda: job.client.job(job.id), trains, "the ranks", timeout_s=TIMEOUT_S
+    )
 
 
 @pytest.mark.timeout(1500)
@@ -52,7 +54,9 @@ async def test_a_standby_joins_a_hung_rank_is_replaced_and_a_pause_restarts(job,
     body = f"""if rank == 0 and os.path.exists(order := f"{orders}/{{generation}}"):
             time.sleep(900) if generation == 2 else os.kill(os.getpid(), signal.SIGKILL)"""
     await job.submit(loop(10**6, body=body), **RESUMES)
-    await job.workers(timeout_s=TIMEOUT_S, condition=lambda worker: stands_by(worker) and worker["step"] > 5)
+    await job.workers(
+        timeout_s=TIMEOUT_S, condition=lambda worker: stands_by(worker) and worker["step"] > 5
+    )
     (orders / "1").touch()
     await job.lines("distroml: the standby process takes over", 1)
     await in_generation(job, 2)
@@ -87,10 +91,31 @@ async def test_a_newcomer_that_fails_at_its_top_makes_all_restart(job):
     await job.submit(loop(10, top, body), standby=False, **RESUMES)
     await in_generation(job, 3)
     await job.ended("COMPLETED")
-    why = "a new process failed on its way to the others' step: AssertionError: the folder is in use"  
+    why = (
+        "a new process failed on its way to the others' step: AssertionError: the folder is in use"
+    )
     assert why in (await job.incidents())[1]["reason"]
-    assert await job.lines("distroml: all ranks restart from what the script has saved: ", 1) == [why]
+    assert await job.lines("distroml: all ranks restart from what the script has saved: ", 1) == [
+        why
+    ]
     assert await job.lines("starts 0 3 ", 1) == ["--resume save-1.pt"]
+
+
+@pytest.mark.parametrize(("script", "restarts"), [("python train.py", 0), ("sh run.sh", 1)])
+async def test_a_kill_after_the_last_line_counts_only_where_more_follows(job, script, restarts):
+    source = """
+        import os, signal, socket
+        from distroml.runtime.script.relay_wire import Channel, Done
+        if os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
+            connection = socket.socket(socket.AF_UNIX)
+            connection.connect("\\0" + os.environ["DISTROML_RELAY"])
+            Channel(connection).send(Done())
+            connection.recv(1)
+            os.kill(int(os.environ.get("SHELL_PID", os.getpid())), signal.SIGKILL)
+    """
+    (job.code / "run.sh").write_text("SHELL_PID=$$ python train.py && echo evaluates")
+    await job.submit(source, workers=2, script=script, in_place=True, standby=False)
+    assert (await job.ended("COMPLETED"))["restarts"] == restarts
 
 
 @pytest.mark.parametrize(

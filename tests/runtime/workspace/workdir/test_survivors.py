@@ -8,6 +8,7 @@ from collections.abc import Callable
 import pytest
 
 from distroml.runtime.workspace.workdir import restoring
+from distroml.runtime.workspace.workdir.detection import changes, evidence
 from tests.runtime.workspace.workdir.world import Rank, World
 
 
@@ -44,9 +45,12 @@ def test_the_log_says_what_a_lost_node_may_have_taken(
     assert "what was written on node 'a' in its last moments" in said()
 
 
-@pytest.mark.parametrize(("nodes", "then"), [("aa", "aa"), ("aab", "aab"), ("ab", "cb")])
+@pytest.mark.parametrize("has_waited", [False, True])
+@pytest.mark.parametrize(
+    ("nodes", "then"), [("aa", "aa"), ("aab", "aab"), ("ab", "cb"), ("ab", "ab")]
+)
 def test_half_a_save_stays_for_the_repeated_step_and_is_no_save_until_then(
-    world: World, nodes: str, then: str
+    world: World, nodes: str, then: str, has_waited: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     first, second, *_ = in_place(world, nodes)
     first.write(checkpoint(1))
@@ -54,6 +58,10 @@ def test_half_a_save_stays_for_the_repeated_step_and_is_no_save_until_then(
     world.until_committed(checkpoint(1), training=True)
     second.write(checkpoint(2, "rng"))
     first.write(checkpoint(2, "model"))
+    if has_waited:  # for a slot, so long that all files look finished
+        monkeypatch.setattr(evidence, "SAVE_TIMEOUT_S", 0.0)
+        monkeypatch.setattr(evidence, "QUIET_S", 0.0)
+        monkeypatch.setattr(changes.Finder, "torn", lambda *_: [])
     survivors = tuple(range(1, len(nodes)))
     first, second, *_ = world.restart(then, survivors=survivors)
     assert checkpoint(2, "rng").items() <= second.files.items()
