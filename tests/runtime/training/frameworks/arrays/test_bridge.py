@@ -7,9 +7,10 @@ from typing import Any
 
 import numpy as np
 import pytest
+from msgspec.structs import replace
 from safetensors.numpy import save_file
 
-from distroml.spec import JobSpec, convert_spec
+from distroml.spec import InitFrom, JobSpec, convert_spec
 from tests.runtime.training.frameworks.arrays.numpy_bridge import SAMPLES, table
 from tests.runtime.training.frameworks.jobs import Disturbed, assert_as_calm, outcome_of
 from tests.runtime.worker.agent_stub import AgentStub
@@ -88,8 +89,13 @@ def test_an_optimizer_begins_with_the_weights_of_init_from(
     )
 
 
-def test_the_state_of_another_optimizer_is_refused(agent: AgentStub) -> None:
+def test_another_optimizer_can_take_only_the_weights_of_a_job(agent: AgentStub) -> None:
     checkpoint = agent.commit(agent.run(spec_of()), 3)
     other = spec_of(model_options={"slot": "other"}, init_from={"job": "job"})
     (rank,) = agent.run(other, checkpoint=checkpoint)
     assert "its state 'before' is float32 [3] there and missing here" in rank.failure.error
+    only_weights = replace(other, init_from=InitFrom(job="job", weights_only=True))
+    join = replace(agent.join(checkpoint=checkpoint), weights_only=True)
+    rank = agent.spawn(agent.plan(only_weights, agent.new_run(), join))
+    outcome_of(agent, [rank])
+    assert rank.series("loss")[1] == pytest.approx(plain_losses()[3], rel=1e-4)
