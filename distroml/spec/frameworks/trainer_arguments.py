@@ -134,7 +134,7 @@ def _counterparts(spec: JobSpec, section: HuggingFace) -> list[_Counterpart]:
     parts = args.gradient_accumulation_steps or spec.hyperparameters.accumulate
     passes = spec.resources.workers * parts
     rate = 2e-5 if section.task == CAUSAL else 5e-5
-    rows = [
+    rows: list[tuple[Any, ...]] = [
         ("hyperparameters.accumulate", *given("gradient_accumulation_steps")),
         ("hyperparameters.batch_size", *given("per_device_train_batch_size", lambda n: n * passes), 8 * passes),
         ("hyperparameters.epochs", *given("num_train_epochs", int), 3),

@@ -34,7 +34,7 @@ def export(request: Export) -> None:
     assert section is not None
     if request.merge and section.lora is None:
         raise InvalidRequest("--merge is for a job with huggingface.lora.", field="--merge")
-    transformers.logging.disable_progress_bar()  # type: ignore[no-untyped-call]
+    transformers.logging.disable_progress_bar()
     with warnings.catch_warnings():
         # PEFT warns of the name of a temporary folder, and of tied weights, which are parted here.
         warnings.filterwarnings("ignore", module="peft")

@@ -153,7 +153,7 @@ def lora_config(section: HuggingFace, lora: Lora, model: nn.Module, new: Iterabl
         if not any(name.endswith(covering) for name in around):
             saved.append(module)
             covering += (module,)
-    fields = {
+    fields: dict[str, Any] = {
         name: list(value) if isinstance(value, tuple) else value
         for name, value in msgspec.structs.asdict(lora).items()
     }
@@ -168,7 +168,7 @@ def with_lora(model: nn.Module, config: Any) -> Any:
     try:
         with torch.device("meta"), warnings.catch_warnings():
             warnings.filterwarnings("ignore", "fan_in_fan_out")  # PEFT sets it by itself
-            wrapped = peft.get_peft_model(model, config)  # type: ignore[arg-type]
+            wrapped = peft.get_peft_model(model, config)
     except (ValueError, TypeError) as error:
         raise _wrong("lora", str(error).rstrip(".")) from None
     for parameter in wrapped.parameters():

@@ -21,7 +21,7 @@ _NOT_DECAYED: Final = [r"bias", r"layernorm", r"rmsnorm", r"(?:^|\.)norm(?:$|\.)
 
 
 def optimizer_for(model: nn.Module, knobs: Hyperparameters, args: Arguments) -> Optimizer:
-    decayed = set(get_parameter_names(model, [nn.LayerNorm], _NOT_DECAYED))  # type: ignore[no-untyped-call]
+    decayed = set(get_parameter_names(model, [nn.LayerNorm], _NOT_DECAYED))
     trained = [(name, one) for name, one in model.named_parameters() if one.requires_grad]
     groups = [
         {"params": members, "weight_decay": knobs.weight_decay if decays else 0.0}

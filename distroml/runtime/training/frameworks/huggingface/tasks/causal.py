@@ -131,7 +131,10 @@ class CausalTask(Task):
             raise Unfit(
                 f"has neither text, messages nor tokens in {field!r}, but {sample[field]!r:.60}"
             )
-        masks = {"attention_mask": None, "assistant_masks": self.args.assistant_only_loss or None}
+        masks: dict[str, bool | None] = {
+            "attention_mask": None,
+            "assistant_masks": self.args.assistant_only_loss or None,
+        }
         masks["completion_mask"] = self.args.completion_only_loss
         learned = np.ones(len(ids), np.bool_)
         for name in (
