@@ -7,7 +7,9 @@ epoch began, which is kept.
 
 from __future__ import annotations
 
+import contextlib
 import functools
+import itertools
 import os
 import sys
 import weakref
@@ -71,8 +73,8 @@ class Batches:
         self._own = dict(_generators_of_samplers("loader", inner))
         self._randomness = Randomness(self._own)
         self._seed = self._epoch = self._skip = 0
-        self._generators: dict[str, bytes] = {}
-        self._resumed: dict[str, bytes] = {}
+        self._generators: dict[str, dict[str, Any]] = {}
+        self._resumed: dict[str, dict[str, Any]] = {}
         self._drawn = self._drawn_before = (0, 0)
         """How many batches the sampler has given in this epoch, and their checksum: now, and as far as the lost process got."""
         self._probes = False
@@ -128,12 +130,13 @@ class Batches:
     def indices(self, sampler: Iterable[Any]) -> Iterator[_Seeded]:
         """An epoch of ``sampler``. With loading processes torch asks twice, and uses the second."""
         self._drawn = (0, 0)
-        self._keep_generators("iter")
-        return self._numbered(iter(sampler))
+        with self._drawing("iter"):
+            return self._numbered(iter(sampler))
 
     def _numbered(self, batches: Iterator[Any]) -> Iterator[_Seeded]:
-        self._keep_generators("next")
-        for count, indices in enumerate(batches):
+        with self._drawing("next"):
+            first = list(itertools.islice(batches, 1))
+        for count, indices in enumerate(itertools.chain(first, batches)):
             self._drawn = count + 1, zlib.crc32(repr(indices).encode(), self._drawn[1])
             if self._drawn[0] == self._drawn_before[0]:
                 self._drawn_before = self._drawn
@@ -142,12 +145,21 @@ class Batches:
                 words = (self._seed, self._epoch, self._first + count, self._owner)
                 yield _Seeded(indices, words, probes)
 
-    def _keep_generators(self, moment: str) -> None:
-        """Some samplers draw their order in ``iter``, others in the first ``next``."""
-        if moment in self._resumed:
-            values.restore(self._randomness, "sampler", self._resumed[moment], torch.device("cpu"))
-        else:
-            self._generators[moment] = values.encode(self._randomness, "sampler")
+    @contextlib.contextmanager
+    def _drawing(self, moment: str) -> Iterator[None]:
+        """Some samplers draw their order in ``iter``, others in the first ``next``.
+
+        Only the generators that they use are kept, since these travel in each step.
+        """
+        self._randomness.load_state_dict(self._resumed.get(moment, {}))
+        before = self._randomness.state_dict()
+        yield
+        after = self._randomness.state_dict()
+        self._generators[moment] = {
+            name: state
+            for name, state in before.items()
+            if values.encode([state], name) != values.encode([after[name]], name)
+        }
 
     def _has_processes(self) -> bool:
         return getattr(self._loader(), LOADER_ITERATOR, None) is not None

@@ -13,7 +13,7 @@ from typing import Any
 import transformers.trainer
 from transformers.trainer import Trainer
 from transformers.trainer_callback import TrainerState
-from transformers.trainer_utils import rotate_checkpoints
+from transformers.trainer_utils import get_last_checkpoint, rotate_checkpoints
 
 from distroml.runtime.script.in_place import steps
 
@@ -33,9 +33,10 @@ def repeating(trainer: Any) -> Iterator[None]:
     folder, following = (Path(args.output_dir, f"checkpoint-{one}") for one in (step, step + 1))
     last = "trainer_state.json" if args.should_save else f"rng_state_{args.process_index}.pth"
     is_superseded = following.exists()
-    # With a limit of one, the end of training deletes all but the best.
+    # With a limit of one, the end of training deletes all but the best. The rank that does so will do it again.
     is_dropped = (
         args.save_total_limit == 1
+        and not args.should_save
         and trainer.control.should_training_stop
         and trainer.state.best_model_checkpoint is not None
         and trainer.state.best_global_step != step
@@ -52,8 +53,9 @@ def repeating(trainer: Any) -> Iterator[None]:
 
     def rotate(**named: Any) -> None:
         if not (is_superseded and steps.is_replaying()):
-            # A deletion that was interrupted has made the oldest checkpoint look new.
-            rotate_checkpoints(**named | {"use_mtime": False})
+            # A deletion that was interrupted has made the oldest checkpoint look new, so go by their numbers if these are ours.
+            is_highest = Path(get_last_checkpoint(args.output_dir) or folder) == folder
+            rotate_checkpoints(**named | {"use_mtime": not is_highest})
 
     with contextlib.ExitStack() as stack:
         for owner, name in _WRITERS:

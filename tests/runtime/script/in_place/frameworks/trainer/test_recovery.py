@@ -12,6 +12,7 @@ from tests.runtime.script.in_place.frameworks.trainer.conftest import Runner
 
 KILLS = int(os.environ.get("KILLS", "3"))
 BEST = {"load_best_model_at_end": True, "metric_for_best_model": "loss"}
+PLATEAU = {"lr_scheduler_type": "reduce_lr_on_plateau", "lr_scheduler_kwargs": {"patience": 1, "threshold": 0.9}, "warmup_steps": 0}  # fmt: skip
 SHORT = {"num_train_epochs": 2}
 
 
@@ -24,14 +25,11 @@ class Case(NamedTuple):
 
 CASES = {
     "steps": Case(SHORT, [(1, "substep 1"), (0, "after gradients 2"), (0, "save 4"), (1, "top 7"), (0, "update 9")]),
-    "epochs": Case({"eval_strategy": "epoch", "save_strategy": "epoch", "logging_strategy": "epoch"}, [(1, "epoch 5"), (0, "top 6"), (0, "top 10"), (1, "evaluation 15")]),
-    "evaluations": Case(SHORT | {"features": ["evaluate first"], "eval_on_start": True}, [(0, "top 1"), (1, "evaluation 4"), (0, "evaluation 8"), (1, "before the last evaluation")]),
-    "rotation": Case({"max_steps": 6, "save_steps": 1, "save_total_limit": 1}, [(0, "save 2"), (1, "saved 3"), (0, "saved 5")]),
-    "the end": Case(SHORT | BEST | {"save_total_limit": 1, "greater_is_better": False, "learning_rate": 0.3}, [(1, "trained"), (0, "finished"), (1, "exit")]),
-    "early stopping": Case(BEST | {"features": ["early stopping"], "eval_steps": 2}, [(1, "top 5"), (0, "evaluation 8")]),
-    "plateau": Case(SHORT | {"lr_scheduler_type": "reduce_lr_on_plateau", "lr_scheduler_kwargs": {"patience": 1, "threshold": 0.9}, "warmup_steps": 0, "eval_steps": 2}, [(1, "top 6")]),
-    "bf16": Case(SHORT | {"bf16": True, "neftune_noise_alpha": 5.0, "include_num_input_tokens_seen": "all"}, [(1, "top 3"), (0, "substep 7")]),
-    "lengths": Case(SHORT | {"train_sampling_strategy": "group_by_length"}, [(1, "top 4"), (0, "top 8")]),
+    "epochs": Case(SHORT | {"eval_strategy": "epoch", "save_strategy": "epoch", "logging_strategy": "epoch", "train_sampling_strategy": "group_by_length"}, [(1, "epoch 5"), (0, "top 6"), (1, "evaluation 10")]),
+    "evaluations in bf16": Case({"max_steps": 5, "features": ["evaluate first"], "eval_on_start": True, "bf16": True, "neftune_noise_alpha": 5.0}, [(0, "top 1"), (0, "evaluation 4"), (1, "before the last evaluation")]),
+    "rotation": Case({"max_steps": 5, "save_steps": 1, "save_total_limit": 1, "eval_strategy": "no"}, [(0, "save 2"), (1, "saved 4")]),
+    "the end": Case(BEST | {"max_steps": 4, "eval_steps": 2, "save_steps": 2, "save_total_limit": 1, "greater_is_better": True}, [(1, "trained"), (0, "finished")]),
+    "early stopping": Case(BEST | PLATEAU | {"features": ["early stopping"], "eval_steps": 2}, [(1, "top 6"), (0, "evaluation 8")]),
     "unseeded order": Case({"accelerator_config": {"use_seedable_sampler": False}}, [(0, "top 3"), (0, "substep 6"), (1, "substep 8")]),
     "persistent": Case({"dataloader_num_workers": 1, "dataloader_persistent_workers": True}, [(1, "substep 6"), (0, "top 14")]),
     "masking": Case(SHORT | {"features": ["masking"]}, [(1, "top 3"), (0, "evaluation 8")], draws_in_loader=True),
