@@ -6,6 +6,9 @@ import inspect
 from collections.abc import Mapping
 from typing import Any
 
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+
 from distroml.runtime.script.in_place.frameworks import TRAINER
 from distroml.runtime.script.in_place.frameworks.shared.loaders import why_not_steerable
 from distroml.runtime.script.in_place.frameworks.shared.variables.reachable import is_users
@@ -53,6 +56,16 @@ def why_not_trainer(trainer: Any, loop: Mapping[str, object], trial: object) -> 
     if trial is not None:
         return "a search for hyperparameters is not covered"
     return why_not_arguments(trainer.args) or _why_not_data_parallel(trainer)
+
+
+def why_not_wrapped(model: nn.Module) -> str | None:
+    """Accelerate takes a model that was evaluated for prepared, and then leaves out DDP without a word."""
+    if any(isinstance(one, DistributedDataParallel) for one in model.modules()):
+        return None
+    return (
+        "its model is not wrapped in DDP, so EACH RANK TRAINS ALONE, as it would under torchrun. "
+        "Transformers does that after an evaluate() or predict() before train(); use eval_on_start=True instead"
+    )
 
 
 def why_not_prepared(optimizer: Any, loader: Any) -> str | None:

@@ -89,7 +89,10 @@ class Hooks:
 
     def _prepare(self, original: _Method, trainer: Any, *more: Any) -> Any:
         model, loader = original(trainer, *more)
-        if self._training and (reason := coverage.why_not_prepared(trainer.optimizer, loader)):
+        if self._training and (
+            reason := coverage.why_not_wrapped(model)
+            or coverage.why_not_prepared(trainer.optimizer, loader)
+        ):
             steps.fall_back(reason)
             self._training = None
         return model, loader

@@ -119,7 +119,7 @@ class OwnLoop(Trainer):
 
 class Stream(torch.utils.data.IterableDataset):
     def __iter__(self):
-        return iter(rows)
+        return ({"input_ids": row["input_ids"][:5]} for row in rows)
 
 
 class Curriculum:

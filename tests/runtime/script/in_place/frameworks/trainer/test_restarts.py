@@ -15,23 +15,28 @@ pytestmark = pytest.mark.slow
     ("options", "reason"),
     [
         ({"features": ["stream"]}, "its data is a stream"),
-        ({"features": ["own loop"]}, "OwnLoop replaces get_batch_samples"),
+        ({"features": ["evaluate first"]}, "EACH RANK TRAINS ALONE"),
         ({"auto_find_batch_size": True}, "auto_find_batch_size is not covered"),
     ],
-    ids=["a stream", "another loop", "before the ranks meet"],
+    ids=["a stream", "evaluated before", "before the ranks meet"],
 )
 def test_what_is_not_covered_says_so_before_its_first_step(
     run: Runner, options: dict[str, Any], reason: str
 ) -> None:
-    options = options | {"max_steps": 4}
-    disturbed = run(options, (1, "substep 2"))
+    options = options | {"max_steps": 3, "eval_strategy": "no"}
+    disturbed = run(options, (1, "substep 1"))
     assert disturbed.restarts == 1
     assert reason in disturbed.log
     assert disturbed.files == run(options, in_place=False).files
 
 
+def test_a_subclass_with_another_loop_is_named(run: Runner) -> None:
+    calm = run({"features": ["own loop"], "max_steps": 1, "eval_strategy": "no"})
+    assert "OwnLoop replaces get_batch_samples" in calm.log
+
+
 def test_a_second_training_restarts(run: Runner) -> None:
-    options = {"features": ["train twice"], "max_steps": 4}
+    options = {"features": ["train twice"], "max_steps": 3, "eval_strategy": "no"}
     disturbed = run(options, (0, "top 2"), (1, "before the last evaluation"))
     assert (disturbed.restarts, disturbed.started) == (1, 5)
     assert "first train()" in disturbed.log
