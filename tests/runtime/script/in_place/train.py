@@ -54,7 +54,7 @@ assert dist.get_backend() == backend
 torch.manual_seed(rank)
 random.seed(rank)
 name = [f"run of process {os.getpid()}"]
-dist.broadcast_object_list(name)
+dist.broadcast_object_list(name, device=device)
 pairs = [dist.new_group([one, one + 1]) for one in range(size - 1) if "groups" in FEATURES]
 model = Model().to(device)
 wrapped = DistributedDataParallel(
