@@ -24,6 +24,8 @@ THOROUGH_EVERY = 100
 """Tops between two comparisons of all weights. At the others, ranks compare a sample."""
 THOROUGH_AFTER_MEETING = 4
 """Tops at which they do after a recovery: those that a new process repeats, and the next ones."""
+FROZEN_CHECKS = 2
+"""Tops after a recovery at which they compare frozen parameters too: a survivor may have passed the first one already."""
 GRADIENT_EXCHANGES_KEPT = 4
 """The kept results have room for the gradients of two steps with two synchronized backward passes each."""
 
@@ -56,7 +58,7 @@ class Loop:
         self._snapshots: Snapshots | None = None
         self._notes: list[Note] = []
         self._has_ended = self._has_overflowed = False
-        self._generation = self._thorough_until = 0
+        self._generation = self._thorough_until = self._frozen_checks = 0
         self._thread = threading.current_thread()
 
     @property
@@ -214,6 +216,7 @@ class Loop:
             if self._generation != member.group.generation:
                 self._generation = member.group.generation
                 self._thorough_until = self.top + THOROUGH_AFTER_MEETING
+                self._frozen_checks = FROZEN_CHECKS * member.has_recovered
             thorough = self.top < self._thorough_until or self.top % THOROUGH_EVERY == 0
             holdings.drop_before(self.top - 1, reuses=True)
             holdings.snapshots[self.top], note = snapshots.take(
@@ -224,6 +227,8 @@ class Loop:
                 holdings.journal.gradient_room_bytes = (
                     GRADIENT_EXCHANGES_KEPT * snapshots.size_bytes
                 )
+        if self._frozen_checks and not member.is_behind:
+            self._frozen_checks, note.frozen = self._frozen_checks - 1, snapshots.frozen_checksum()
         self._notes, self._thread = [note], threading.current_thread()
 
 
@@ -246,4 +251,5 @@ def _difference(operation: Operation, entry: Entry, rank: int) -> str:
 
 def _have_equal_weights(notes: tuple[Note, ...]) -> bool:
     checksums = {one.checksum for one in notes} - {None}
-    return len({one.sample for one in notes}) == 1 and len(checksums) <= 1
+    frozen = {one.frozen for one in notes} - {None}
+    return len({one.sample for one in notes}) == 1 and len(checksums) <= 1 and len(frozen) <= 1

@@ -52,6 +52,8 @@ def after_update(
     """What all ranks log."""
     if "hidden_later" in features and next(_hidden["updates"]) == 8:
         model.last.bias.data.mul_(2)
+    if "average" in features:
+        model.frozen.weight.data.lerp_(model.middle.weight.data, 0.1)
     if "long_step" in features and step == LONG_STEP:
         _many_barriers()
         trap("long step")

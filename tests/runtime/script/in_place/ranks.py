@@ -65,12 +65,13 @@ class _Seat:
 
     def __init__(self, relay: Relay, control: Path) -> None:
         self.relay, self._control = relay, control
-        self.pid = 0
+        self.pid, self._was_killed = 0, False
 
     @property
     def exit_code(self) -> int | None:
         with suppress(FileNotFoundError):
-            return int(os.readlink(self._control / f"exit {self.pid}"))
+            code = int(os.readlink(self._control / f"exit {self.pid}"))
+            return 0 if code < 0 and self.relay.is_done and self._was_killed else code
         return None
 
     @property
@@ -83,6 +84,7 @@ class _Seat:
 
     def kill(self) -> None:
         if self.alive:
+            self._was_killed = True
             with suppress(ProcessLookupError):
                 os.kill(self.pid, signal.SIGKILL)
 

@@ -65,7 +65,7 @@ def assert_in_place(job: Ranks, processes: int) -> None:
 
 
 @pytest.mark.quick("plain")
-@pytest.mark.parametrize("features", ["plain", "no_sync unused", "views covered"])
+@pytest.mark.parametrize("features", ["plain", "no_sync unused average", "views covered"])
 def test_kills_leave_the_bits_of_plain_ddp(start: Start, calm: Calm, features: str) -> None:
     job = start(2, *features.split())
     traps = [
@@ -117,8 +117,9 @@ def test_kills_at_random_moments(start: Start, calm: Calm) -> None:
     job = start(3, "groups", "no_sync", "unused", **sizes)
     found = results(job, kills=kills, seed=1, within_s=0.02)
     assert found == calm(3, "groups", "no_sync", "unused", **sizes)
+    print(f"{job.kills} kills")
     assert job.kills
-    assert_in_place(job, 3 + job.kills)
+    assert (job.restarts, NOT_IN_PLACE in job.log) == (0, False), job.log
 
 
 @pytest.mark.parametrize(

@@ -21,6 +21,7 @@ from torch.optim import Optimizer
 from distroml.errors import DistroMLError
 from distroml.runtime.script.elastic.snapshots.randomness import Randomness
 from distroml.runtime.script.in_place.state import pickling
+from distroml.runtime.script.in_place.state.frozen import Frozen, checksum
 from distroml.runtime.script.in_place.state.memory import Memory
 from distroml.runtime.training import torch_compat
 from distroml.runtime.training.state.values.tensor_bytes import flat_bytes, tensor_view
@@ -71,6 +72,8 @@ class Note(msgspec.Struct, array_like=True):
     generators: int = 0
     """A checksum of the global random generators."""
     own: bytes = b""
+    frozen: int | None = None
+    """A checksum of the parameters that snapshots lack, after a recovery."""
 
 
 class Snapshot(NamedTuple):
@@ -107,12 +110,11 @@ class Snapshots:
         self._optimizers = [_innermost(one) for one in state.optimizers]
         self._memories = [Memory(), Memory()]
         self._randomness = Randomness({})
-        self._changing: set[str] = set()
-        self._versions: dict[str, int] = {}
-        parts = self._parts()
-        frozen = [one for one in parts.parameters.values() if not one.requires_grad]
-        if sum(one.nbytes for one in frozen) <= MAX_COPIED_FROZEN_BYTES:
-            self._changing |= parts.parameters.keys()
+        parameters = self._parts().parameters
+        frozen = {name: one for name, one in parameters.items() if not one.requires_grad}
+        is_small = sum(one.nbytes for one in frozen.values()) <= MAX_COPIED_FROZEN_BYTES
+        self._changing = parameters.keys() - (() if is_small else frozen)
+        self._frozen = Frozen(self._others(parameters))
 
     @property
     def size_bytes(self) -> int:
@@ -142,10 +144,10 @@ class Snapshots:
         own = self._own(parts, generators, large)
         shared = {name: one.state_dict() for name, one in self.state.shared.items()}
         weights, rest = dict(zip(parameters, copies, strict=False)), copies[len(parameters) :]
-        checksum = memory.checksum() if thorough else None
+        whole = memory.checksum() if thorough else None
         return (
             Snapshot(top, step, position, weights, optimizers, rest, large, shared),
-            Note(top, memory.sample(), checksum, zlib.crc32(generators), own),
+            Note(top, memory.sample(), whole, zlib.crc32(generators), own),
         )
 
     def last_note(self) -> Note:
@@ -157,13 +159,14 @@ class Snapshots:
 
     def frozen(self, snapshot: Snapshot) -> dict[str, Tensor] | None:
         """The parameters that are not in ``snapshot``; None if one of them has changed since."""
-        found = {
-            n: one for n, one in self._parts().parameters.items() if n not in snapshot.parameters
-        }
-        for name, one in found.items():
-            if name in self._changing or self._versions.get(name) != torch_compat.version_of(one):
-                return None
-        return {name: one.detach() for name, one in found.items()}
+        others = self._others(self._parts().parameters)
+        if self._changing - snapshot.parameters.keys() or self._frozen.changed(others):
+            return None
+        return {name: one.detach() for name, one in others.items()}
+
+    def frozen_checksum(self) -> int:
+        """Of all that snapshots lack."""
+        return checksum(self._others(self._parts().parameters))
 
     def restore(self, snapshot: Snapshot, frozen: Mapping[str, Tensor], note: Note) -> None:
         """Raises ``DistroMLError``, or what the script's objects raise, where it does not fit."""
@@ -180,9 +183,9 @@ class Snapshots:
         generators, flags, buffers, own = pickling.loads(note.own, find_large)
         self._restore_parameters(parts, {**frozen, **snapshot.parameters})
         self._changing = set(snapshot.parameters)
-        self._versions = {name: torch_compat.version_of(parts.parameters[name]) for name in frozen}
         for (thing, name), value in zip(self._flags(parts), flags, strict=True):
             setattr(thing, name, bool(value))
+        self._frozen = Frozen(self._others(parts.parameters))
         _restore_buffers(parts, *buffers)
         states = pickling.loads(
             snapshot.optimizers, lambda key: pickling.formed(snapshot.slots[key[0]], key[1])
@@ -252,14 +255,11 @@ class Snapshots:
         return parts
 
     def _changing_of(self, parameters: dict[str, nn.Parameter]) -> dict[str, nn.Parameter]:
-        for name in parameters.keys() - self._changing:
-            version = torch_compat.version_of(parameters[name])
-            if (
-                parameters[name].requires_grad
-                or self._versions.setdefault(name, version) != version
-            ):
-                self._changing.add(name)
+        self._changing |= self._frozen.changed(self._others(parameters))
         return {name: one for name, one in parameters.items() if name in self._changing}
+
+    def _others(self, parameters: dict[str, nn.Parameter]) -> dict[str, nn.Parameter]:
+        return {name: one for name, one in parameters.items() if name not in self._changing}
 
     def _restore_parameters(self, parts: _Parts, saved: Mapping[str, Tensor]) -> None:
         if other := sorted(saved.keys() ^ parts.parameters.keys()):

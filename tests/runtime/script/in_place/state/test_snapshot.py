@@ -41,11 +41,12 @@ def test_dtypes_strides_and_flags_come_back() -> None:
     assert (new.trained.training, new.frozen.training) == (True, False)
 
 
-def test_frozen_weights_are_copied_only_once_they_change() -> None:
+@pytest.mark.parametrize("through_data", [False, True])
+def test_frozen_weights_are_copied_only_once_they_change(through_data: bool) -> None:
     rank = Rank(0)
     first, _ = rank.take(1)
     assert "0.1.weight" not in first.parameters
-    rank.frozen.weight.mul_(2)
+    (rank.frozen.weight.data if through_data else rank.frozen.weight).mul_(2)
     assert rank.snapshots.frozen(first) is None
     assert "0.1.weight" in rank.take(2)[0].parameters
 

@@ -1,0 +1,54 @@
+"""Parameters without gradients. A large base model is not copied in each step, but an average of the weights must be."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import torch
+from torch import Tensor
+
+from distroml.runtime.script.in_place.collectives.operation import sum_of_words
+from distroml.runtime.training import torch_compat
+from distroml.runtime.training.state.values.tensor_bytes import flat_bytes, tensor_view
+
+SAMPLED_ELEMENTS = 32
+"""Of each parameter: a change through ``data``, as is usual for an average, does not show in its version."""
+
+
+class Frozen:
+    """Notices which of these ``parameters`` change from now on."""
+
+    def __init__(self, parameters: Mapping[str, Tensor]) -> None:
+        self._marks = {name: _mark(one) for name, one in parameters.items()}
+        self._samples: dict[tuple[torch.device, torch.dtype], dict[str, Tensor]] = {}
+        for name, one in parameters.items():
+            if count := min(SAMPLED_ELEMENTS, one.numel()):
+                sample = one.detach().as_strided((count,), (one.numel() // count,))
+                self._samples.setdefault((one.device, one.dtype), {})[name] = sample
+        self._first = [_joined(samples) for samples in self._samples.values()]
+
+    def changed(self, parameters: Mapping[str, Tensor]) -> set[str]:
+        """The names of those that have changed, or are new."""
+        found = {name for name, one in parameters.items() if self._marks.get(name) != _mark(one)}
+        for samples, first in zip(self._samples.values(), self._first, strict=True):
+            if (now := _joined(samples)) != first:
+                end = 0
+                for name, sample in samples.items():
+                    begin, end = end, end + sample.nbytes
+                    if now[begin:end] != first[begin:end]:
+                        found.add(name)
+        return found & parameters.keys()
+
+
+def checksum(parameters: Mapping[str, Tensor]) -> int:
+    """Of all their elements."""
+    sums = (sum_of_words(flat_bytes(one.detach())) for one in parameters.values() if one.numel())
+    return sum(sums) % 2**63
+
+
+def _mark(parameter: Tensor) -> tuple[int, int, bool]:
+    return parameter.data_ptr(), torch_compat.version_of(parameter), parameter.requires_grad
+
+
+def _joined(samples: dict[str, Tensor]) -> bytes:
+    return bytes(tensor_view(torch.cat([*samples.values()])))
