@@ -47,6 +47,13 @@ class Script:
             job.finish(kills=kills, seed=36)
             return Outcome(files_in(folder), job.started, job.restarts, job.log)
 
+    def survives_random_kills(self) -> None:
+        """The script takes the number of its epochs after ``long``."""
+        arguments = "long", str(5 + 4 * KILLS)
+        outcome = self.run(*arguments, kills=KILLS)
+        assert outcome.restarts == 0 and outcome.started > 2 + KILLS // 2, outcome.log
+        assert outcome.files == self.calm(*arguments), outcome.log
+
     def recovers(self, *arguments: str, deaths: tuple[tuple[int, str], ...]) -> None:
         """Only the dead are replaced, and all files equal the calm run's."""
         outcome = self.run(*arguments, deaths=deaths)

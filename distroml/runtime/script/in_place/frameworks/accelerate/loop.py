@@ -18,6 +18,7 @@ from distroml.runtime.script.in_place import steps
 from distroml.runtime.script.in_place.frameworks.accelerate import counting
 from distroml.runtime.script.in_place.frameworks.accelerate.frames import is_at_for
 from distroml.runtime.script.in_place.frameworks.accelerate.state import LoopState
+from distroml.runtime.script.in_place.frameworks.shared.gradients import LeftGradients
 from distroml.runtime.script.in_place.frameworks.shared.loaders import Batches, why_not_steerable
 from distroml.runtime.script.in_place.frameworks.shared.saves import held_back
 from distroml.runtime.script.inside.imports import wrap
@@ -44,9 +45,9 @@ class Loop:
         self._checked: set[tuple[object, ...]] = set()
         self._on_its_way = ExitStack()
         self._own = LoopState(accelerator, frame, steps.Accessors(self._place, self._go_to))
-        self._state = steps.State(
-            self._own.models(), accelerator._optimizers, own={"loop": self._own}
-        )
+        models, optimizers = self._own.models(), accelerator._optimizers
+        left = {"gradients": LeftGradients(models)} if len(optimizers) > 1 else {}
+        self._state = steps.State(models, optimizers, own={"loop": self._own}, shared=left)
         for name in ("DataLoaderShard", "DataLoaderDispatcher"):
             wrap(resolve_name(f"{package}.data_loader:{name}"), "__iter__", self._iterate)
         accelerator._optimizers[0].optimizer.register_step_post_hook(self._count_step)

@@ -15,6 +15,7 @@ from distroml.runtime.script.in_place import steps
 from distroml.runtime.script.in_place.frameworks.lightning.coverage import why_not_trainer
 from distroml.runtime.script.in_place.frameworks.lightning.loggers import agree_on_versions
 from distroml.runtime.script.in_place.frameworks.lightning.state import FitState
+from distroml.runtime.script.in_place.frameworks.shared.gradients import LeftGradients
 from distroml.runtime.script.in_place.frameworks.shared.saves import held_back
 from distroml.runtime.script.inside.imports import wrap
 
@@ -115,9 +116,7 @@ class _Fit:
     def advance(self, advance: Callable[[Any, Any], None], loop: Any, fetcher: Any) -> None:
         trainer = loop.trainer
         if self._own and steps.is_active():
-            self._state = self._state or steps.State(
-                [trainer.lightning_module], trainer.optimizers, own={"fit": self._own}
-            )
+            self._state = self._state or _state_of(trainer, self._own)
             if point := steps.resume_point():
                 self._on_its_way.close()
                 steps.top_of_step(point.step, self._state, point.position)
@@ -132,6 +131,12 @@ class _Fit:
     def end(self, end: Callable[[Any], None], loop: Any) -> None:
         steps.end_of_training()
         end(loop)
+
+
+def _state_of(trainer: Any, own: FitState) -> steps.State:
+    module = trainer.lightning_module
+    left = {} if module.automatic_optimization else {"gradients": LeftGradients([module])}
+    return steps.State([module], trainer.optimizers, own={"fit": own}, shared=left)
 
 
 def _is_top(loop: Any) -> bool:

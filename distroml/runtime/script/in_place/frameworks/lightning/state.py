@@ -33,6 +33,8 @@ class FitState:
     def __init__(self, package: str, trainer: Any) -> None:
         self._trainer = trainer
         self.data = Data(package, trainer, made=lambda name: self._variables.begin_with(name))
+        for one in (trainer.lightning_module, trainer.datamodule):
+            getattr(one, "hparams", None)  # made when first read, such as in a save
         epoch_loop = trainer.fit_loop.epoch_loop
         self._parts: dict[str, Any] = {
             "training": Logged(package, trainer, epoch_loop),

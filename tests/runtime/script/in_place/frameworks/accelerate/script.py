@@ -18,7 +18,7 @@ from tests.runtime.script.in_place.frameworks.outcomes import report
 from tests.runtime.script.in_place.traps import trap
 
 ON = set(sys.argv[1:])
-EPOCHS = 40 if "long" in ON else 3
+EPOCHS = int(sys.argv[-1]) if "long" in ON else 3
 SOURCE = random.Random(0).random
 
 

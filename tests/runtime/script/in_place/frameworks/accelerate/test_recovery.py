@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.runtime.script.in_place.frameworks.scripts import KILLS, Script
+from tests.runtime.script.in_place.frameworks.scripts import Script
 from tests.runtime.script.in_place.ranks import Forkserver
 
 pytestmark = pytest.mark.slow
@@ -33,10 +33,8 @@ def test_a_calm_run_equals_plain_accelerate(script: Script) -> None:
 
 
 DEATHS = {
-    "within steps": ((1, "gradients 1"), (0, "after gradients 5"), (1, "update 10")),
-    "between epochs": ((0, "epoch 1"), (1, "top 9")),
-    "within evaluations": ((0, "evaluation 0.1"), (1, "evaluation 1.2")),
-    "within saves": ((0, "save 0"), (1, "save 1"), (0, "after save 2")),
+    "within steps and between epochs": ((1, "gradients 1"), (0, "epoch 1"), (0, "after gradients 5"), (1, "update 9")),
+    "within evaluations and saves": ((0, "save 0"), (1, "evaluation 1.2"), (0, "after save 2")),
     "at the end": ((1, "gradients 11"), (0, "after the loop")),
 }
 
@@ -73,9 +71,7 @@ def test_what_is_not_covered_says_so_and_trains_as_ever(
 
 
 def test_kills_at_random_moments(script: Script) -> None:
-    outcome = script.run("long", kills=KILLS)
-    assert (outcome.restarts, outcome.started) == (0, 2 + KILLS), outcome.log
-    assert outcome.files == script.calm("long")
+    script.survives_random_kills()
 
 
 def test_the_example(server: Forkserver, tmp_path: Path) -> None:

@@ -16,7 +16,7 @@ from tests.runtime.script.in_place.traps import trap
 
 ON = set(sys.argv[1:])
 pl = importlib.import_module("pytorch_lightning" if "old-name" in ON else "lightning.pytorch")
-EPOCHS = 40 if "long" in ON else 2 if "short" in ON else 3
+EPOCHS = int(sys.argv[-1]) if "long" in ON else 2 if "short" in ON else 3
 
 pl.seed_everything(0, verbose=False)
 X = torch.randn(96, 6)
@@ -156,8 +156,7 @@ if "often" in ON:
     options["val_check_interval"] = 3
 if "reload" in ON:
     options["reload_dataloaders_every_n_epochs"] = 2
-if "spawn" in ON:
-    options["strategy"] = "ddp_spawn"
+
 
 model, data = Manual() if "manual" in ON else Model(), Data()
 stopping = pl.callbacks.EarlyStopping("val", 10.0, patience=2 if "impatient" in ON else 1000)

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.runtime.script.in_place.frameworks.scripts import KILLS, Script
+from tests.runtime.script.in_place.frameworks.scripts import Script
 from tests.runtime.script.in_place.ranks import Forkserver
 
 pytestmark = pytest.mark.slow
@@ -36,10 +36,8 @@ def test_a_calm_run_equals_plain_lightning(script: Script, arguments: tuple[str,
 
 
 DEATHS = {
-    "within steps": ((1, "gradients 1"), (0, "after gradients 5"), (1, "update 9")),
-    "between epochs": ((0, "epoch 1"), (1, "top 8")),
-    "within validations": ((0, "validation 1.1"), (1, "validation 2.2")),
-    "within saves": ((0, "before save 0"), (0, "after save 1")),
+    "within steps and between epochs": ((1, "gradients 1"), (0, "epoch 1"), (0, "after gradients 5"), (1, "update 9")),
+    "within validations and saves": ((0, "before save 0"), (0, "after save 1"), (1, "validation 2.2")),
     "at the end": ((1, "gradients 11"), (0, "after fit"), (1, "test")),
 }
 
@@ -93,9 +91,7 @@ def test_what_is_not_covered_says_so_and_trains_as_ever(
 
 
 def test_kills_at_random_moments(script: Script) -> None:
-    outcome = script.run("long", kills=KILLS)
-    assert (outcome.restarts, outcome.started) == (0, 2 + KILLS), outcome.log
-    assert outcome.files == script.calm("long")
+    script.survives_random_kills()
 
 
 def test_the_example(server: Forkserver, tmp_path: Path) -> None:

@@ -37,6 +37,8 @@ from distroml.runtime.training.state.user_generators import GENERATORS
 MAX_BYTES = 8 << 20
 """Of all that travels, in each step and for each rank."""
 
+MAX_NAMED = 5
+
 _VALUE, _CONTENTS, _STATE, _SUMMARY, _GONE = range(5)
 """Another object; the same tensor with other contents; an object's own state; what cannot travel; deleted."""
 _Entry = tuple[Path, int, Any]
@@ -117,8 +119,10 @@ class Variables:
         """Raises:
         NotCarried: names the variable.
         """
-        for path in self.load_what_fits(state):
-            name = ".".join(str(one) for one in path if not str(one).startswith("#"))
+        if amiss := self.load_what_fits(state):
+            name = "', '".join(
+                ".".join(str(one) for one in path if not str(one).startswith("#")) for path in amiss[:MAX_NAMED]
+            )
             raise NotCarried(
                 f"'{name}' has changed during training, and cannot be sent to a new process. Numbers, text, tensors, "
                 f"arrays and containers of them can, up to {MAX_BYTES >> 20} MiB in all"
