@@ -3,6 +3,7 @@
 distroml submit --workers 2 --in-place -- python train_accelerate.py
 """
 
+import argparse
 from pathlib import Path
 
 import torch
@@ -13,6 +14,10 @@ from torch.nn.functional import cross_entropy
 from torch.utils.data import DataLoader, TensorDataset, random_split
 
 import distroml
+
+parser = argparse.ArgumentParser()
+parser.add_argument("--epochs", type=int, default=4)
+options = parser.parse_args()
 
 accelerator = Accelerator(cpu=True, gradient_accumulation_steps=2)
 set_seed(0)
@@ -29,7 +34,7 @@ done = len(list(Path().glob("epoch_*")))
 if done:
     accelerator.load_state(f"epoch_{done - 1}")
 
-for epoch in distroml.epochs(done, 4):
+for epoch in distroml.epochs(done, options.epochs):
     model.train()
     for inputs, labels in batches:
         with accelerator.accumulate(model):

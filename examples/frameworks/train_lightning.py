@@ -3,6 +3,7 @@
 distroml submit --workers 2 --in-place -- python train_lightning.py
 """
 
+import argparse
 import os
 
 import lightning
@@ -33,6 +34,10 @@ class Classifier(lightning.LightningModule):
         return torch.optim.AdamW(self.parameters(), lr=0.01)
 
 
+parser = argparse.ArgumentParser()
+parser.add_argument("--epochs", type=int, default=4)
+options = parser.parse_args()
+
 lightning.seed_everything(0)
 points = torch.randn(1280, 16)
 training, held_out = random_split(TensorDataset(points, points[:, :4].argmax(1)), [1024, 256])
@@ -41,7 +46,7 @@ trainer = lightning.Trainer(
     accelerator="cpu",
     strategy="ddp",
     devices=int(os.environ.get("WORLD_SIZE", "1")),
-    max_epochs=4,
+    max_epochs=options.epochs,
     log_every_n_steps=4,
     logger=CSVLogger("logs"),
     callbacks=[ModelCheckpoint("checkpoints", save_last=True)],

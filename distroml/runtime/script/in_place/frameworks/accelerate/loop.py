@@ -106,6 +106,12 @@ class Loop:
                 self._batches[loader].begin(self._step)
             yield from iterate(loader)
             return
+        try:
+            yield from self._train(iterate, loader)
+        finally:  # a function that has returned must not keep its tensors
+            self._own.frames = [self._frame]
+
+    def _train(self, iterate: Callable[[Any], Iterator[Any]], loader: Any) -> Iterator[Any]:
         self._taken_over(loader).begin(self._epoch)
         self._pass = this = _Pass(loader, iterate(loader), self._batches[loader])
         count, is_idle = len(loader), True

@@ -88,7 +88,8 @@ class LoopState:
         top = self.frames[0]
         if owner is top.f_globals and not is_function(top):
             return name in dead_names(top.f_code, top.f_lasti)
-        return name in _OF_THE_PROCESS
+        is_accelerates = owner is self._accelerator or owner is self._accelerator.gradient_state
+        return is_accelerates and name in _OF_THE_PROCESS
 
 
 def _is_always_sent(path: tuple[str | int, ...], value: object) -> bool:

@@ -16,15 +16,22 @@ from distroml.runtime.script.in_place.frameworks.shared.variables.carried import
     Variables,
 )
 
-_OF_THE_PROCESS = frozenset(
-    (
-        *("_last_time_checked", "_last_val_time", "_train_start_time"),  # a host's monotonic clock
-        *("_metric_attributes", "_device"),  # addresses, and the number of its GPU
-        "_warning_cache",
-        "forward",  # Lightning replaces it during each step, and then assigns the original
-        *("_data_fetcher", "_combined_loader", "_results"),  # restored by Data and Logged
-    )
-)
+_LEFT_OUT_OF = {
+    # A host's monotonic clock.
+    "_last_time_checked": "ModelCheckpoint",
+    "_last_val_time": "Trainer",
+    "_train_start_time": "Trainer",
+    # Addresses, the number of a GPU, and a method that Lightning replaces during each step.
+    "_metric_attributes": "LightningModule",
+    "_device": "_DeviceDtypeModuleMixin",
+    "forward": "LightningModule",
+    "_warning_cache": "_Loop",
+    # Data and Logged restore these.
+    "_data_fetcher": "_Loop",
+    "_combined_loader": "_Loop",
+    "_results": "_Loop",
+}
+"""By the name of an attribute, the class of Lightning that has it."""
 
 
 class FitState:
@@ -45,9 +52,7 @@ class FitState:
                 f"timer {at}": one for at, one in enumerate(trainer.callbacks) if is_a(one, "Timer")
             },
         }
-        self._variables = Variables(
-            self._roots, self._apart, lambda owner, name: name in _OF_THE_PROCESS
-        )
+        self._variables = Variables(self._roots, self._apart, _is_left_out)
 
     def state_dict(self) -> dict[str, Any]:
         parts = {name: one.state_dict() for name, one in self._parts.items()}
@@ -104,3 +109,7 @@ class FitState:
 def _has_state(callback: object) -> bool:
     """Those that only show progress or read clocks begin anew."""
     return not any(is_a(callback, name) for name in ("ProgressBar", "Timer", "ThroughputMonitor"))
+
+
+def _is_left_out(owner: object, name: str) -> bool:
+    return name in _LEFT_OUT_OF and is_a(owner, _LEFT_OUT_OF[name])

@@ -14,7 +14,9 @@ class LeftGradients:
         self._parameters = [one for model in models for one in model.parameters()]
 
     def state_dict(self) -> dict[int, Tensor]:
-        return {at: one.grad.clone() for at, one in enumerate(self._parameters) if one.grad is not None}
+        return {
+            at: one.grad.clone() for at, one in enumerate(self._parameters) if one.grad is not None
+        }
 
     def load_state_dict(self, state: dict[int, Tensor]) -> None:
         for at, one in enumerate(self._parameters):

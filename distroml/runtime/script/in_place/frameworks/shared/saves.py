@@ -26,6 +26,8 @@ def held_back(*methods: tuple[type, str]) -> Iterator[None]:
             setattr(holder, name, function)
 
 
-def _save_to_memory_only(save: Callable[..., None], obj: object, f: Any, *more: Any, **named: Any) -> None:
+def _save_to_memory_only(
+    save: Callable[..., None], obj: object, f: Any, *more: Any, **named: Any
+) -> None:
     if not isinstance(f, str | os.PathLike):
         save(obj, f, *more, **named)

@@ -33,7 +33,12 @@ def test_a_calm_run_equals_plain_accelerate(script: Script) -> None:
 
 
 DEATHS = {
-    "within steps and between epochs": ((1, "gradients 1"), (0, "epoch 1"), (0, "after gradients 5"), (1, "update 9")),
+    "within steps and between epochs": (
+        (1, "gradients 1"),
+        (0, "epoch 1"),
+        (0, "after gradients 5"),
+        (1, "update 9"),
+    ),
     "within evaluations and saves": ((0, "save 0"), (1, "evaluation 1.2"), (0, "after save 2")),
     "at the end": ((1, "gradients 11"), (0, "after the loop")),
 }

@@ -36,8 +36,17 @@ def test_a_calm_run_equals_plain_lightning(script: Script, arguments: tuple[str,
 
 
 DEATHS = {
-    "within steps and between epochs": ((1, "gradients 1"), (0, "epoch 1"), (0, "after gradients 5"), (1, "update 9")),
-    "within validations and saves": ((0, "before save 0"), (0, "after save 1"), (1, "validation 2.2")),
+    "within steps and between epochs": (
+        (1, "gradients 1"),
+        (0, "epoch 1"),
+        (0, "after gradients 5"),
+        (1, "update 9"),
+    ),
+    "within validations and saves": (
+        (0, "before save 0"),
+        (0, "after save 1"),
+        (1, "validation 2.2"),
+    ),
     "at the end": ((1, "gradients 11"), (0, "after fit"), (1, "test")),
 }
 
@@ -88,6 +97,13 @@ def test_what_is_not_covered_says_so_and_trains_as_ever(
     outcome = script.run(way, "short")
     assert told in outcome.log
     assert outcome.files == script.calm(way, "short", in_place=False)
+
+
+def test_fabric_says_that_it_is_not_covered(server: Forkserver, tmp_path: Path) -> None:
+    (path := tmp_path / "fabric.py").write_text(
+        "import lightning\nlightning.Fabric(devices=2, strategy='ddp').launch()"
+    )
+    assert "it uses Lightning Fabric" in Script(server, path, tmp_path).run().log
 
 
 def test_kills_at_random_moments(script: Script) -> None:

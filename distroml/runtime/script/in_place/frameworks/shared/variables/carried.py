@@ -121,7 +121,8 @@ class Variables:
         """
         if amiss := self.load_what_fits(state):
             name = "', '".join(
-                ".".join(str(one) for one in path if not str(one).startswith("#")) for path in amiss[:MAX_NAMED]
+                ".".join(str(one) for one in path if not str(one).startswith("#"))
+                for path in amiss[:MAX_NAMED]
             )
             raise NotCarried(
                 f"'{name}' has changed during training, and cannot be sent to a new process. Numbers, text, tensors, "
