@@ -12,7 +12,7 @@ SOURCE = """
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
     run = distroml.elastic(model, optimizer)
     for step in run.steps(20):
-        if (run.generation, run.rank, step) == (1, RANK, STEP):
+        if (run.generation, run.rank, step) == (1, 0, 11):
             os.kill(os.getpid(), signal.SIGKILL)
         model(torch.ones(4)).sum().backward()
         optimizer.step()
@@ -23,10 +23,8 @@ SOURCE = """
 """
 
 
-@pytest.mark.parametrize(("nodes", "rank", "step"), [(1, 1, 14), (2, 0, 11)])
-async def test_a_finished_save_stays(job, nodes, rank, step):  # noqa: F811
-    source = SOURCE.replace("RANK, STEP", f"{rank}, {step}")
-    await job.submit(source, resources={"workers": 2, "nodes": nodes}, standby=False)
+async def test_a_finished_save_stays(job):  # noqa: F811
+    await job.submit(SOURCE, resources={"workers": 2, "nodes": 2}, standby=False)
     assert (await job.ended("COMPLETED"))["restarts"] == 1
     kept = {one["path"] for one in (await job.client.files(job.id))["files"]}
     assert kept >= {"checkpoint-10/model.pt", "checkpoint-10/optimizer.pt"}

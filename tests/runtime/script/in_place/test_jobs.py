@@ -10,18 +10,19 @@ pytestmark = [pytest.mark.slow, pytest.mark.integration, pytest.mark.asyncio(loo
 
 TIMEOUT_S = 400
 LOOP = """
-    import os, signal, sys, time, torch
-    TOP
-    import distroml
+    import os, signal, sys, time
+    generation, rank = int(os.environ["TORCHELASTIC_RESTART_COUNT"]) + 1, int(os.environ["RANK"])
+    is_warm = "distroml.runtime.script.in_place.session" in sys.modules
+    print("starts", rank, generation, "warm" if is_warm else "cold", *sys.argv[1:])
+    assert generation != 3, "the folder is in use"
+    import distroml, torch
     from distroml.runtime.script.in_place import steps
     torch.distributed.init_process_group("gloo")
-    rank, generation = torch.distributed.get_rank(), int(os.environ["TORCHELASTIC_RESTART_COUNT"]) + 1
-    print("starts", rank, generation, *sys.argv[1:])
     distroml.log(square=-1, step=0)
     model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 1))
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
     state, resumed = steps.State([model], [optimizer]), steps.steer()
-    for step in range(resumed.step if resumed else 0, STEPS):
+    for step in range(resumed.step if resumed else 0, 10**6):
         steps.top_of_step(step, state, step)
         optimizer.zero_grad()
         model(torch.ones(2)).sum().backward()
@@ -29,76 +30,49 @@ LOOP = """
         distroml.log(square=step**2, step=step + 1)
         if (rank, step) == (0, 1):
             torch.save(model.state_dict(), "save-1.pt")
-        time.sleep(0.1)
-        BODY
+        time.sleep(0.2)
+        if rank == 0 and os.path.exists(f"{os.environ['ORDERS']}/{generation}"):
+            time.sleep(900) if generation == 2 else os.kill(os.getpid(), signal.SIGKILL)
 """
-RESUMES = {"workers": 2, "in_place": True, "on_restart": "--resume save-*.pt"}
 
 
-def loop(steps, top="pass", body="pass"):
-    return LOOP.replace("STEPS", str(steps)).replace("TOP", top).replace("BODY", body)
-
-
-async def in_generation(job, number):
-    def trains(view):
-        return view["generation"] == number and view["status"] in ("RUNNING", "COMPLETED")
-
-    await job.cluster.until(
-        lambda: job.client.job(job.id), trains, "the ranks", timeout_s=TIMEOUT_S
-    )
-
-
-@pytest.mark.timeout(1500)
-async def test_a_standby_joins_a_hung_rank_is_replaced_and_a_pause_restarts(job, tmp_path_factory):
+@pytest.mark.timeout(3 * TIMEOUT_S)
+async def test_a_standby_joins_a_hung_rank_goes_and_a_failed_newcomer_restarts_all(
+    job, tmp_path_factory
+):
     orders = tmp_path_factory.mktemp("orders")
-    body = f"""if rank == 0 and os.path.exists(order := f"{orders}/{{generation}}"):
-            time.sleep(900) if generation == 2 else os.kill(os.getpid(), signal.SIGKILL)"""
-    await job.submit(loop(10**6, body=body), **RESUMES)
-    await job.workers(
-        timeout_s=TIMEOUT_S, condition=lambda worker: stands_by(worker) and worker["step"] > 5
-    )
+    fields = {"in_place": True, "on_restart": "--resume save-*.pt", "env": {"ORDERS": str(orders)}}
+    await job.submit(LOOP, workers=2, **fields)
+    await job.workers(lambda worker: stands_by(worker) and worker["step"] > 5, TIMEOUT_S)
     (orders / "1").touch()
-    await job.lines("distroml: the standby process takes over", 1)
-    await in_generation(job, 2)
-    reached = (await job.workers(bool))[0]["step"]
-    await job.workers(timeout_s=TIMEOUT_S, condition=lambda worker: worker["step"] > reached + 10)
+    await job.lines("starts 0 2 ", 1)
+    reached = max(worker["step"] for worker in await job.workers(bool))
+    await job.workers(lambda worker: worker["step"] > reached + 10, TIMEOUT_S)
+    (series,) = (await job.client.metrics(job.id, name="square", to_step=reached + 2))["series"]
+    assert series["values"] == [-1, *(step**2 for step in range(reached + 2))]
+
     (orders / "2").touch()
-    await in_generation(job, 3)
-    assert [(one["cause"]["kind"], one["cause"]["rank"]) for one in await job.incidents()] == [
-        ("exit", 0),
-        ("hang", 0),
+    assert sorted(await job.lines("starts ", 6)) == [
+        "0 1 cold",
+        "0 2 warm",
+        "0 3 cold",
+        "0 4 cold --resume save-1.pt",
+        "1 1 cold",
+        "1 4 warm --resume save-1.pt",
     ]
-    reached = (await job.workers(bool))[0]["step"]
-    await job.workers(timeout_s=TIMEOUT_S, condition=lambda worker: worker["step"] > reached + 5)
-    assert sorted(await job.lines("starts ", 4)) == ["0 1", "0 2", "0 3", "1 1"]
-    (series,) = (await job.client.metrics(job.id, name="square", to_step=reached))["series"]
-    assert series["values"] == [-1, *(step**2 for step in range(reached))]
-
-    await job.client.pause(job.id)
-    await until_status(job.cluster, job.client, job.id, "PAUSED", timeout_s=60)
-    await job.client.resume(job.id)
-    await in_generation(job, 4)
-    assert await job.lines("starts 0 4 ", 1) == ["--resume save-1.pt"]
-    await job.client.stop(job.id)
-    await job.ended("CANCELLED")
-    assert not await job.lines("distroml: the script was asked to end")
-
-
-@pytest.mark.timeout(900)
-async def test_a_newcomer_that_fails_at_its_top_makes_all_restart(job):
-    top = """assert sys.argv[1:] or not os.path.exists("save-1.pt"), "the folder is in use\""""
-    body = "(rank, step, generation) == (1, 8, 1) and os.kill(os.getpid(), signal.SIGKILL)"
-    await job.submit(loop(10, top, body), standby=False, **RESUMES)
-    await in_generation(job, 3)
-    await job.ended("COMPLETED")
+    died, hung, gave_up = await job.incidents()
+    assert (died["steps_lost"], hung["cause"]["kind"], hung["cause"]["rank"]) == (0, "hang", 0)
     why = (
         "a new process failed on its way to the others' step: AssertionError: the folder is in use"
     )
-    assert why in (await job.incidents())[1]["reason"]
-    assert await job.lines("distroml: all ranks restart from what the script has saved: ", 1) == [
-        why
-    ]
-    assert await job.lines("starts 0 3 ", 1) == ["--resume save-1.pt"]
+    assert why in gave_up["reason"]
+    assert await job.lines("distroml: all ranks restart from what the script has saved: ") == [why]
+    assert not await job.lines("distroml: set aside")
+
+    await job.workers(lambda worker: 0 < worker["step"] < reached, TIMEOUT_S)
+    await job.client.pause(job.id)
+    await until_status(job.cluster, job.client, job.id, "PAUSED", timeout_s=60)
+    assert not await job.lines("distroml: the script was asked to end")
 
 
 @pytest.mark.parametrize(("script", "restarts"), [("python train.py", 0), ("sh run.sh", 1)])

@@ -85,6 +85,12 @@ def test_a_child_that_it_started_on_its_way_is_not_undone_later(folder: Path) ->
     assert (folder / "log.txt").read_text() == ""
 
 
+def test_a_temporary_file_touches_no_other(folder: Path) -> None:
+    """A link would change their status, and have all of them copied again."""
+    join(folder, "import tempfile; tempfile.TemporaryFile(dir='.')", "os._exit(0)")
+    assert all((folder / path).stat().st_nlink == 1 for path in FILES)
+
+
 def test_what_it_adds_stays_and_later_changes_count(folder: Path) -> None:
     join(folder, "open('cache', 'w').close()", CATCHES_UP, "shutil.rmtree('out')")
     assert {path.name for path in folder.iterdir()} == {"cache", "log.txt"}

@@ -45,7 +45,7 @@ class Originals:
     def note(self, path: str, before_ns: int, *, is_rewritten: bool) -> None:
         """Keep a file, or all below a directory, as far as it was modified before that time. The first note of a path counts."""
         source = os.path.join(self.folder, path)
-        if os.path.lexists(source):
+        if os.path.lexists(source) and not (is_rewritten and os.path.isdir(source)):
             with self._locked():
                 self._note_directory(os.path.dirname(path))
                 self._note(path, before_ns, is_rewritten)
