@@ -91,7 +91,7 @@ for step in range(resumed.step if resumed else 0, STEPS):
     trap(f"end of {step}")
 if "no_end" not in FEATURES:
     steps.end_of_training()
-dist.barrier()
+dist.all_reduce(torch.zeros(1, device=device))  # a barrier, which the stand-in for NCCL lacks
 trap("save")
 digest = hashlib.sha256()
 for tensor in [*model.state_dict().values(), *(one["exp_avg"] for one in optimizer.state.values())]:
