@@ -71,7 +71,7 @@ class _Seat:
     def exit_code(self) -> int | None:
         with suppress(FileNotFoundError):
             code = int(os.readlink(self._control / f"exit {self.pid}"))
-            return 0 if code < 0 and self.relay.is_done and self._was_killed else code
+            return 0 if code < 0 and self.relay.done_pid and self._was_killed else code
         return None
 
     @property
