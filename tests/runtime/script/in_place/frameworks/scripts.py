@@ -44,7 +44,7 @@ class Script:
         with Ranks(self._server, folder, 2, self._path, *arguments, in_place=in_place) as job:
             for rank, place in deaths:
                 job.trap(rank, place)
-            job.finish(kills=kills, seed=36)
+            job.finish(kills=kills, seed=36, within_s=0.3)
             return Outcome(files_in(folder), job.started, job.restarts, job.log)
 
     def survives_random_kills(self) -> None:
