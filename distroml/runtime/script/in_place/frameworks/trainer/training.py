@@ -100,7 +100,7 @@ class Training:
             self._state = self._held.state(batches=loading)
         if self._goal is not None:
             batches = self._take_over(self._goal.step, self._state, batches)
-        elif steps.is_active():
+        else:  # also after falling back, which ranks may do at different moments
             if is_first or step % SHARE_EVERY == 0:
                 self._held.history.share()
             steps.top_of_step(step, self._state, self._position)
@@ -114,8 +114,7 @@ class Training:
         repeats = self.trainer.state.global_step <= self._repeats_until
         with saves.repeating(self.trainer) if repeats else contextlib.nullcontext():
             original(*more, **named)
-        if steps.is_active():  # each rank writes a file, and a save is kept only when it is whole
-            torch.distributed.barrier()
+        torch.distributed.barrier()  # each rank writes a file, and a save is kept only when it is whole
 
     def finalize_training(self, original: Callable[..., Any], *more: Any) -> Any:
         steps.end_of_training()
