@@ -52,7 +52,7 @@ def _model_of(described: architecture.Architecture, module: str) -> keras.Model:
     try:
         return architecture.rebuild(described, {})
     except (TypeError, ValueError) as error:
-        failure = error
+        failure: Exception = error
     path = Path(*module.split("."))
     if path.with_suffix(".py").is_file() or (path / "__init__.py").is_file():
         try:

@@ -256,7 +256,14 @@ def check_a_masked_loss_beside_another_one():
 
 
 def check_a_subclassed_model_with_add_loss():
-    same_as_fit(Job(models.penalized, models.table).train())
+    job = Job(models.penalized, models.table).train()
+    with pytest.MonkeyPatch.context() as patch:  # as on the user's machine, in another folder
+        patch.delitem(sys.modules, models.__name__)
+        patch.setattr(sys, "path", [])
+        patch.chdir("/")
+        with pytest.raises(InvalidRequest, match=r"looked for in keras_models\.py"):
+            job.exported()
+    same_as_fit(job)
 
 
 def check_texts_and_an_adapted_vocabulary():

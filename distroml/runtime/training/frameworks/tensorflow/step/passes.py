@@ -128,7 +128,8 @@ class Passes:
         return Result(loss, gradients, self.weights.read(traced.written), *others)
 
     def _trace(self, mode: Mode, signature: Any) -> Traced:
-        model, seen = self._model, {}
+        model = self._model
+        seen: dict[str, Any] = {}
 
         def one_pass(batch: Batch, seed: tf.Tensor, scales: tf.Tensor, sums: tf.Tensor) -> Any:
             # A layer's own seed stays, so layers that were given the same one still draw the same.
