@@ -31,6 +31,6 @@ async def test_it_loses_a_rank_but_neither_a_step_nor_its_survivor(tmp_path: Pat
         assert "does not recover in place" not in output
         (incident,) = (await client.incidents(run.job_id))["incidents"]
         assert incident["steps_lost"] == 0, incident
-        assert incident["source"] == "rank 0", incident
+        assert incident["source"].endswith("(rank 0)"), incident
         saved = {f"out/checkpoint-{step}/trainer_state.json" for step in (100, STEPS)}
         await run.until_kept("final/model.safetensors", *saved)
