@@ -158,7 +158,8 @@ class Channel:
         try:
             result = None
             while result is None and not self._is_for_torch(call.operation):
-                result = self._result(call)
+                with torch.inference_mode(False):  # what is allocated is written to later
+                    result = self._result(call)
             if result is None:
                 value = _value_of(call.plain())
             else:
@@ -171,7 +172,6 @@ class Channel:
     def _is_for_torch(self, operation: Operation) -> bool:
         return self.has_fallen_back and (operation.kind in OURS or not self._member.has_recovered)
 
-    @torch.inference_mode(False)  # what is allocated here is written to later
     def _result(self, call: _Call) -> Tensor | None:
         """None: the ranks have fallen back without completing it."""
         operation, loop = call.operation, self._loop

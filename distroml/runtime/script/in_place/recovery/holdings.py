@@ -10,7 +10,7 @@ from torch import Tensor
 
 from distroml.runtime.script.elastic.recovery.agreement import share
 from distroml.runtime.script.elastic.snapshots import snapshot as parcels
-from distroml.runtime.script.in_place.collectives.journal import OPENING, Journal
+from distroml.runtime.script.in_place.collectives.journal import OPENING, Entry, Journal, Section
 from distroml.runtime.script.in_place.recovery.plan import TOO_EARLY, Resume, Standing
 from distroml.runtime.script.in_place.state import pickling
 from distroml.runtime.script.in_place.state.snapshot import Note, Snapshot
@@ -78,7 +78,7 @@ class Holdings:
             parcel = share(group, parcel, source, targets, delivery)
             return _unpacked(parcel) if group.rank in targets else None
 
-        arrived = {}
+        arrived: dict[Section, list[Entry]] = {}
         for source, targets, sections in plan.deliveries:
             own = {one: self.journal.sections.get(one) for one in sections}
             arrived.update(deliver(source, targets, own.copy) or {})

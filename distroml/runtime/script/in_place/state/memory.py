@@ -25,7 +25,6 @@ class Memory:
         self._views: list[Tensor] = []
         self._devices: set[torch.device] = set()
 
-    @torch.no_grad()
     def copy(self, tensors: Sequence[Tensor]) -> list[Tensor]:
         """Contiguous copies that are complete on return.
 
@@ -35,13 +34,14 @@ class Memory:
         if (forms := [(one.shape, one.dtype) for one in tensors]) != self._forms:
             self._allocate(tensors)
             self._forms = forms
-        if self._devices:
-            for view, one in zip(self._views, tensors, strict=True):
-                view.copy_(one, non_blocking=True)
-            for device in self._devices:
-                torch.accelerator.current_stream(device).synchronize()
-        elif tensors:
-            torch_compat.foreach_copy(self._views, tensors)
+        with torch.no_grad():
+            if self._devices:
+                for view, one in zip(self._views, tensors, strict=True):
+                    view.copy_(one, non_blocking=True)
+            elif tensors:
+                torch_compat.foreach_copy(self._views, tensors)
+        for device in self._devices:
+            torch.accelerator.current_stream(device).synchronize()
         return list(self._views)
 
     def checksum(self) -> int:

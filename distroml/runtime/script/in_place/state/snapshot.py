@@ -274,7 +274,7 @@ class Snapshots:
 def _innermost(optimizer: Any) -> Optimizer:
     while isinstance(inner := getattr(optimizer, "optimizer", None), Optimizer):
         optimizer = inner
-    return optimizer  # type: ignore[no-any-return]
+    return optimizer
 
 
 def _state_of(optimizer: Optimizer) -> dict[str, Any]:
