@@ -20,14 +20,16 @@ from distroml.runtime.script.in_place.recovery.holdings import decode_notes
 from distroml.runtime.script.in_place.state.snapshot import Note, Snapshots, State
 from distroml.runtime.training import torch_compat
 
+SNAPSHOT_EVERY = 1
+"""Tops between two snapshots. Each more makes steps cheaper, and has a new process repeat half a step more on average."""
 THOROUGH_EVERY = 100
-"""Tops between two comparisons of all weights. At the others, ranks compare a sample."""
+"""Snapshots between two comparisons of all weights. At the others, ranks compare a sample."""
 THOROUGH_AFTER_MEETING = 4
-"""Tops at which they do after a recovery: those that a new process repeats, and the next ones."""
+"""Snapshots at which they do after a recovery: those that a new process repeats, and the next ones."""
 FROZEN_CHECKS = 2
-"""Tops after a recovery at which they compare frozen parameters too: a survivor may have passed the first one already."""
-GRADIENT_EXCHANGES_KEPT = 4
-"""The kept results have room for the gradients of two steps with two synchronized backward passes each."""
+"""Snapshots after a recovery at which they compare frozen parameters too: a survivor may have passed the first one already."""
+EXCHANGES_PER_STEP = 2
+"""Synchronized backward passes for whose gradients the kept results have room, beside ``MAX_KEPT_BYTES``."""
 
 
 class ResumePoint(NamedTuple):
@@ -212,24 +214,26 @@ class Loop:
 
     def _take(self, snapshots: Snapshots, step: int, position: Any, *, is_first: bool) -> None:
         member = self.member
+        number, since = divmod(self.top - 1, SNAPSHOT_EVERY)
+        self._notes, self._thread = [], threading.current_thread()
         with member.steady() as holdings:
+            holdings.top = self.top
+            holdings.drop_before(self.top - (since or SNAPSHOT_EVERY), reuses=True)
+            if since:
+                return
             if self._generation != member.group.generation:
                 self._generation = member.group.generation
-                self._thorough_until = self.top + THOROUGH_AFTER_MEETING
+                self._thorough_until = number + THOROUGH_AFTER_MEETING
                 self._frozen_checks = FROZEN_CHECKS * member.has_recovered
-            thorough = self.top < self._thorough_until or self.top % THOROUGH_EVERY == 0
-            holdings.drop_before(self.top - 1, reuses=True)
-            holdings.snapshots[self.top], note = snapshots.take(
-                self.top, step, position, thorough=thorough
-            )
-            holdings.top, holdings.frozen = self.top, snapshots.frozen
+            thorough = number < self._thorough_until or number % THOROUGH_EVERY == 0
+            snapshot, note = snapshots.take(self.top, step, position, thorough=thorough)
+            holdings.snapshots[self.top], holdings.frozen = snapshot, snapshots.frozen
             if is_first or thorough:
-                holdings.journal.gradient_room_bytes = (
-                    GRADIENT_EXCHANGES_KEPT * snapshots.size_bytes
-                )
+                exchanges = EXCHANGES_PER_STEP * (SNAPSHOT_EVERY + 1)
+                holdings.journal.gradient_room_bytes = exchanges * snapshots.size_bytes
         if self._frozen_checks and not member.is_behind:
             self._frozen_checks, note.frozen = self._frozen_checks - 1, snapshots.frozen_checksum()
-        self._notes, self._thread = [note], threading.current_thread()
+        self._notes = [note]
 
 
 def _difference(operation: Operation, entry: Entry, rank: int) -> str:

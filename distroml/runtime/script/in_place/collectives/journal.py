@@ -78,8 +78,9 @@ class Journal:
     def drop_before(self, top: int, *, reuses: bool = False) -> None:
         """``reuses``: no backward pass is under way, which might still read its results."""
         self.kept_from = max(self.kept_from, top)
-        self._spare = {}
-        for section in [one for one in self.sections if OPENING < one[1] < top]:
+        if dropped := [one for one in self.sections if OPENING < one[1] < top]:
+            self._spare = {}
+        for section in dropped:
             for entry in self.sections.pop(section):
                 if reuses and entry.has_gradients and entry.result is not None:
                     self._spare.setdefault(len(entry.result), []).append(entry.result)

@@ -127,7 +127,8 @@ class Snapshots:
 
     def take(self, top: int, step: int, position: Any, *, thorough: bool) -> tuple[Snapshot, Note]:
         """Raises ``DistroMLError``, or what the script's objects raise, where something cannot be copied."""
-        parts, memory = self._parts(), self._memories[top % 2]
+        self._memories.reverse()
+        parts, memory = self._parts(), self._memories[0]
         parameters = self._changing_of(parts.parameters)
         slots: list[Tensor] = []
 
