@@ -18,7 +18,7 @@ class Skipped:
     count = 0
 
 
-class _Enumerate(enumerate):  # type: ignore[type-arg]
+class _Enumerate(enumerate[Any]):
     """Also counts the batches that were left out while it waited for an item."""
 
     ahead = 0
@@ -61,7 +61,8 @@ def _is_adapter(kind: type) -> bool:
 
 def _waits(one: object, depth: int) -> bool:
     if type(one) is GeneratorType:
-        return one.gi_running and one.gi_frame.f_globals.get("__package__", "").startswith(_BETWEEN)
+        module = one.gi_frame.f_globals.get("__name__", "") if one.gi_frame else ""
+        return one.gi_running and module.startswith(_BETWEEN)
     is_followed = depth > 0 and (type(one) is tuple or _is_adapter(type(one)))
     return is_followed and any(_waits(part, depth - 1) for part in gc.get_referents(one))
 

@@ -71,8 +71,8 @@ class Loop:
                 "its loop over epochs is not a plain 'for epoch in distroml.epochs(n):'"
             )
         self._has_begun = True
-        if steps.resume_point() is not None:
-            numbers = range(steps.steer().position.epoch, numbers.stop)
+        if point := steps.steer():
+            numbers = range(point.position.epoch, numbers.stop)
             self._on_its_way.enter_context(counting.enumerate_counts_skipped())
             self._on_its_way.enter_context(
                 held_back(*((type(self._accelerator), name) for name in _SAVES))

@@ -94,7 +94,9 @@ class LoopState:
 
 def _is_always_sent(path: tuple[str | int, ...], value: object) -> bool:
     """The script may have read numbers such as ``best`` from a checkpoint, where a new process finds another or none."""
-    is_number = type(value) in (bool, int, float) or (type(value) is Tensor and value.dim() == 0)
+    is_number = type(value) in (bool, int, float) or (
+        isinstance(value, Tensor) and value.dim() == 0
+    )
     return (
         is_number
         and len(path) == 2

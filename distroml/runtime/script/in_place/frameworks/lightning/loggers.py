@@ -33,7 +33,7 @@ def agree_on_versions(trainer: Any) -> None:
     numbered = [
         one for one in trainer.loggers if is_a(one, "CSVLogger") or is_a(one, "TensorBoardLogger")
     ]
-    versions = steps.decide([one.version for one in numbered] if trainer.is_global_zero else None)
+    versions = steps.decide([one.version for one in numbered] if trainer.is_global_zero else [])
     for logger, version in zip(numbered, versions, strict=True):
         if logger._version != version:
             logger._version, logger._experiment = version, None

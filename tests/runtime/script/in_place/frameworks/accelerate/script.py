@@ -48,6 +48,8 @@ def train(accelerator, model, average, optimizer, scheduler, loader, steps):
             optimizer.zero_grad()
         if accelerator.sync_gradients:
             steps += 1
+            if "late" in ON:  # hidden state that shows in no gradient, and only in the last update
+                next(model.parameters()).data.add_(SOURCE() * (steps == 10))
             for mean, weight in zip(average.parameters(), model.parameters(), strict=True):
                 mean.data.lerp_(weight.data, 0.1)
         if steps == 10 and ON & {"break", "return"}:
@@ -80,7 +82,8 @@ def fit(accelerator, model, average, optimizer, scheduler, loaders, history):
         loss = evaluate(accelerator, model, loaders[1], epoch)
         best = min(best, loss)
         history.append([epoch, steps, total, loss, best])
-        accelerator.save_state()
+        if "late" not in ON:  # after a restart its folder would exist
+            accelerator.save_state()
         trap(f"after save {epoch}")
         if steps == 10 and "break" in ON:
             break

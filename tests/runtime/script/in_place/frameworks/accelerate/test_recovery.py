@@ -49,14 +49,15 @@ def test_a_death_changes_no_file(script: Script, when: str) -> None:
     script.recovers(deaths=DEATHS[when])
 
 
-@pytest.mark.parametrize("way", ["break", "return", "workers"])
+@pytest.mark.parametrize("way", ["break", "workers"])
 def test_other_loops_recover_too(script: Script, way: str) -> None:
     script.recovers(way, deaths=((0, "gradients 6"), (1, "after the loop")))
 
 
-def test_hidden_state_ends_in_a_restart(script: Script) -> None:
-    outcome = script.run("hidden", deaths=((1, "top 3"),))
-    assert (outcome.restarts, outcome.files) == (1, script.calm("hidden")), outcome.log
+@pytest.mark.parametrize("state", ["hidden", "late break", "late return"])
+def test_hidden_state_ends_in_a_restart(script: Script, state: str) -> None:
+    outcome = script.run(*state.split(), deaths=((1, "top 3"),))
+    assert (outcome.restarts, outcome.files) == (1, script.calm(*state.split())), outcome.log
 
 
 @pytest.mark.parametrize(

@@ -176,7 +176,6 @@ class Reachable:
             yield path, variable.value
 
 
-@functools.cache
 def is_entered(kind: type) -> bool:
     """Whether the attributes of such an object are variables."""
     return (
