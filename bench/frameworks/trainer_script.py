@@ -27,7 +27,7 @@ STEPS, SAVE_EVERY = 100_000, 20
 SAMPLES, BATCH, TOKENS, WORDS = 4096, 8, 128, 1024
 
 
-class Stamps(TrainerCallback):
+class Stamps(TrainerCallback):  # type: ignore[misc]
     """Notes each completed step."""
 
     def __init__(self, file: Path) -> None:
