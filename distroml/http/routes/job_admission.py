@@ -31,6 +31,7 @@ from distroml.runtime.coordinator.scheduling.eligibility import missing_framewor
 from distroml.runtime.integrations.trackers.permissions import check_target
 from distroml.spec import JobSpec, Resources, parse_spec, without_implied_one_node
 from distroml.spec.datasets import is_built_in
+from distroml.spec.frameworks.trainer_arguments import check_same_base
 from distroml.spec.names import DEFAULT_PROJECT
 from distroml.spec.tracking import targets_of
 
@@ -85,6 +86,8 @@ async def admit(call: Call, body: bytes, document: Any) -> Admission:
     state = call.services.state()
     check_store(call.caller, state, placed)
     named, unknown = with_origin(state, placed)
+    if named.init_from and not unknown and (origin := state.jobs.get(named.init_from.job or "")):
+        check_same_base(named, origin.spec)
     named, unresolved = with_predecessors(state, named)
     key, digits = limits.idempotency_key(call.request), secrets.token_hex(16)
     command = SubmitJob(

@@ -203,6 +203,25 @@ def check_fine_tune(spec: JobSpec) -> None:
     _check_strategy(spec, section)
 
 
+def check_same_base(spec: JobSpec, origin: JobSpec) -> None:
+    """Raises InvalidSpec if a LoRA would be trained on the frozen weights of ``origin``, and exported for other ones."""
+    own, theirs = spec.huggingface, origin.huggingface
+    if own is None or theirs is None or own.lora is None:
+        return
+    advice = (
+        "To train a LoRA on a job's result, export that and name the folder in huggingface.model"
+    )
+    if theirs.lora is None:
+        _refuse("huggingface.lora", f"cannot be added to the job of init_from. {advice}")
+    # One of them may pin the commit that the other has found.
+    revisions = {own.revision, theirs.revision} - {None}
+    if own.model != theirs.model or len(revisions) > 1:
+        base = theirs.model + (f" at {theirs.revision}" if theirs.revision else "")
+        _refuse(
+            "huggingface.model", f"must be {base}, whose weights the job of init_from has. {advice}"
+        )
+
+
 def _check_choices(section: HuggingFace) -> None:
     for path, choices in _CHOICES.items():
         if (value := _at(section, path)) is not None and value not in choices:

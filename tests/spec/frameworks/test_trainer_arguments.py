@@ -8,6 +8,7 @@ import pytest
 
 from distroml.errors import InvalidSpec
 from distroml.spec import Hyperparameters, JobSpec, parse_spec
+from distroml.spec.frameworks.trainer_arguments import check_same_base
 
 
 def parsed(args: Any = None, section: Any = None, **fields: Any) -> JobSpec:
@@ -104,3 +105,17 @@ def test_a_field_that_the_job_would_ignore_is_refused(given: Any, field: str) ->
     with pytest.raises(InvalidSpec) as refused:
         parsed(**given)
     assert refused.value.field == field
+
+
+@pytest.mark.parametrize(
+    ("other", "field"),
+    [({"model": "team/other"}, "model"), ({"revision": "v1"}, "model"), ({"lora": None}, "lora")],
+)
+def test_a_lora_continues_only_on_the_base_that_its_adapter_will_name(
+    other: Any, field: str
+) -> None:
+    section = {"lora": {}, "revision": "v2"}
+    check_same_base(parsed(section=section), parsed(section={"lora": {}}))
+    with pytest.raises(InvalidSpec) as refused:
+        check_same_base(parsed(section=section), parsed(section=section | other))
+    assert refused.value.field == f"huggingface.{field}"

@@ -27,7 +27,12 @@ from distroml.runtime.training.batches.registered import Registered
 from distroml.runtime.training.frameworks.huggingface import model as models
 from distroml.runtime.training.frameworks.huggingface import optimization, source
 from distroml.runtime.training.frameworks.huggingface.companions import Companions
-from distroml.runtime.training.frameworks.huggingface.tasks.base import Batch, Sample, Task
+from distroml.runtime.training.frameworks.huggingface.tasks.base import (
+    TRIED_SAMPLES,
+    Batch,
+    Sample,
+    Task,
+)
 from distroml.runtime.training.frameworks.huggingface.tasks.causal import CausalTask
 from distroml.runtime.training.frameworks.huggingface.tasks.classification import ClassificationTask
 from distroml.runtime.training.frameworks.huggingface.tasks.masked import MaskedTask
@@ -40,8 +45,6 @@ from distroml.spec.datasets import dataset_text
 from distroml.spec.frameworks.huggingface import CAUSAL, CLASSIFICATION, MASKED, SEQ2SEQ
 from distroml.spec.frameworks.trainer_arguments import ARGS
 
-TRIED_SAMPLES: Final = 64
-"""Are tokenized before the first step, so that data which does not fit fails the job at once."""
 _TASKS: Final[dict[str, type[Task]]] = {
     CAUSAL: CausalTask,
     MASKED: MaskedTask,
@@ -113,16 +116,9 @@ class HuggingFaceAdapter(FrameworkAdapter):
         section, args, folder = self._section, self._section.args, self._source.folder
         model = models.empty_model(section, self._task.config)
         untie(model, str(folder))  # before a LoRA is added, and also for init_from.job
-        # Only now: an embedding that is built with a pad token never learns it, and it may be the one that ends a text.
-        text, pad = model.config.get_text_config(), self.companions.tokenizer.pad_token_id
-        if (
-            args.pad_token
-            or section.task == CLASSIFICATION
-            or getattr(text, "pad_token_id", None) is None
-        ):
-            text.pad_token_id = pad
+        models.declare_pad_token(section, model, self.companions.tokenizer.pad_token_id)
         config, generation, lora = copy.deepcopy(model.config), self._generation_config(model), None
-        if hasattr(text, "use_cache"):
+        if hasattr(text := model.config.get_text_config(), "use_cache"):
             text.use_cache = False
         if args.activation_checkpointing or args.gradient_checkpointing:
             if not model.supports_gradient_checkpointing:

@@ -91,10 +91,9 @@ def _merged(model: Any) -> Any:
     for module in model.modules():
         if isinstance(module, peft.tuners.lora.LoraLayer):
             # A copy, since what is tied to this weight has not had the LoRA; float32, so that the sum is rounded once.
-            base = module.get_base_layer()
-            base.weight = nn.Parameter(
-                base.weight.to(torch.float32, copy=True), requires_grad=False
-            )
+            base, name = module.get_base_layer(), getattr(module, "parameter_name", "weight")
+            weight = getattr(base, name).to(torch.float32, copy=True)
+            setattr(base, name, nn.Parameter(weight, requires_grad=False))
     config = copy.deepcopy(model.config)
     merged = model.merge_and_unload(safe_merge=True)
     merged.config = config  # PEFT may have changed what it says of ties

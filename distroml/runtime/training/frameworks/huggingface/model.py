@@ -47,6 +47,8 @@ _KINDS: Final = {
 _HEADS: Final = ("classifier", "score")
 """Ends of the names of modules that PEFT trains and saves by itself for a classification."""
 _SLICED: Final = ("colwise", "rowwise")
+_BIDIRECTIONAL: Final = ("xlnet", "bert-generation")
+"""Encoders of which Transformers has no masked model."""
 
 
 def load_config(section: HuggingFace, folder: Path) -> Any:
@@ -82,7 +84,8 @@ def _tasks_of(config: Any) -> list[str]:
         task for task, kind in _KINDS.items() if type(config) in getattr(transformers, kind.mapping)
     ]
     # Transformers also builds a causal model of these: an encoder that sees what it is to predict, or half a model.
-    is_encoder = MASKED in known and not getattr(config, "is_decoder", False)
+    sees_all = MASKED in known or config.model_type in _BIDIRECTIONAL
+    is_encoder = sees_all and not getattr(config, "is_decoder", False)
     unfit = CAUSAL if is_encoder or config.is_encoder_decoder else MASKED
     return [task for task in known if task != unfit]
 
@@ -99,6 +102,12 @@ def load_tokenizer(section: HuggingFace, folder: Path) -> Any:
     if files and not any((folder / name).exists() for name in ("tokenizer.json", *files)):
         # Transformers then makes one that knows only the special tokens.
         raise refusal(section, "has no tokenizer; save it into the same folder")
+    if section.task == SEQ2SEQ and getattr(tokenizer, "tgt_lang", "") is None:
+        # It would mark each target as being in the language of the source.
+        raise refusal(
+            section,
+            "has a tokenizer for many languages. Save the model into a folder, with a tokenizer that has src_lang and tgt_lang",
+        )
     args = section.args
     for name in ("eos_token", "pad_token"):
         if (token := getattr(args, name)) is not None:
@@ -130,11 +139,28 @@ def empty_model(section: HuggingFace, config: Any) -> Any:
         return auto_class.from_config(copy.deepcopy(config), dtype=getattr(torch, section.dtype))
 
 
+def declare_pad_token(section: HuggingFace, model: Any, pad: int) -> None:
+    """Not before the model is built: an embedding never learns its pad token, which may be the one that ends a text.
+
+    Raises:
+        InvalidSpec: it has an encoder, and another pad token. RoBERTa and others count positions from that.
+    """
+    text = model.config.get_text_config()
+    own = getattr(text, "pad_token_id", None)
+    if own is None:
+        text.pad_token_id = pad
+    elif CAUSAL in _tasks_of(model.config):
+        if section.args.pad_token or section.task == CLASSIFICATION:
+            text.pad_token_id = pad  # by which such a classifier finds the last token
+    elif section.args.pad_token and own != pad:
+        raise _wrong("args.pad_token", f"{section.model} was trained with its own; leave it out")
+
+
 def lora_config(section: HuggingFace, lora: Lora, model: nn.Module, new: Iterable[str]) -> Any:
     """Raises InvalidSpec for a name that matches no module, which PEFT lets pass.
 
     Args:
-        new: the parameters that the pretrained model lacks. Frozen, they would stay random and be missing from the adapter.
+        new: the tensors that the pretrained model lacks. Frozen, they would stay random and be missing from the adapter.
     """
     import peft
 
@@ -147,7 +173,11 @@ def lora_config(section: HuggingFace, lora: Lora, model: nn.Module, new: Iterabl
                 raise _wrong(f"lora.{field}", f"{section.model} has no module '{end}'{advice}")
     saved = list(lora.modules_to_save)
     covering = (*saved, *(_HEADS if section.task == CLASSIFICATION else ()))
-    for module in sorted({name.rpartition(".")[0] for name in new}):
+    # Buffers and fixed tables, such as Marian's positions, come out the same whenever the model is built.
+    learned = {
+        name for name, one in model.named_parameters(remove_duplicate=False) if one.requires_grad
+    }
+    for module in sorted({name.rpartition(".")[0] for name in learned.intersection(new)}):
         parts = module.split(".")
         around = (".".join(parts[:count]) for count in range(1, len(parts) + 1))
         if not any(name.endswith(covering) for name in around):

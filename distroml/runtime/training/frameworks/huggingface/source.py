@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+from concurrent.futures import Future, wait
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -11,6 +12,7 @@ from huggingface_hub import constants, errors, snapshot_download
 from huggingface_hub.utils.tqdm import disable_progress_bars
 
 from distroml.errors import DistroMLError, InvalidSpec
+from distroml.runtime.datasets.reading import threads, waits
 from distroml.spec.frameworks.huggingface import HuggingFace
 
 FIELD: Final = "huggingface.model"
@@ -37,9 +39,9 @@ def fetch(section: HuggingFace) -> Source:
 
     Raises:
         InvalidSpec: there is no such model, or it is incomplete.
-        DistroMLError: the hub cannot be reached.
+        DistroMLError: the hub cannot be reached, or the download exceeds the limit of a wait for data.
     """
-    folder = Path(section.model).expanduser() if section.is_folder else _download(section)
+    folder = Path(section.model).expanduser() if section.is_folder else _awaited_download(section)
     if not folder.is_dir():
         raise refusal(section, "is no folder on this node; every node needs it")
     if not (folder / "config.json").is_file():
@@ -57,6 +59,25 @@ def refusal(section: HuggingFace, why: str) -> InvalidSpec:
     return InvalidSpec(f"{FIELD}: {section.model} {why}.", field=FIELD)
 
 
+def _awaited_download(section: HuggingFace) -> Path:
+    """Reported as a wait for data. Else the start would be late and the worker replaced, which begins the file anew."""
+    folder: Future[Path] = Future()
+
+    def work() -> None:
+        try:
+            folder.set_result(_download(section))
+        except Exception as error:
+            folder.set_exception(error)
+
+    threads.start(work)
+    waits.wait_until(
+        lambda seconds: bool(wait([folder], seconds).done),
+        lambda: "the model",
+        lambda: f"{section.model} is being downloaded.",
+    )
+    return folder.result()
+
+
 def _download(section: HuggingFace) -> Path:
     disable_progress_bars()
     try:
@@ -68,6 +89,8 @@ def _download(section: HuggingFace) -> Path:
             snapshot_download(section.model, revision=folder.name, allow_patterns=kind)
             if _files(folder, kind):
                 break
+    except errors.HFValidationError:
+        raise refusal(section, "is no valid name of a model on the hub") from None
     except errors.GatedRepoError:
         raise refusal(
             section, "is gated: accept its terms, and give the job the secret HF_TOKEN"

@@ -67,6 +67,34 @@ def flan(folder: Path) -> Path:
     return _with_tokenizer(folder, "$A </s>", None)
 
 
+def mixtral(folder: Path) -> Path:
+    """The weights of its experts are parameters of one module, and no layers."""
+    config = transformers.MixtralConfig(
+        vocab_size=VOCABULARY, num_key_value_heads=2, num_local_experts=2, **_ENCODER
+    )
+    _drawn(transformers.MixtralForCausalLM, config).save_pretrained(folder)
+    return _with_tokenizer(folder, "<s> $A", None)
+
+
+def marian(folder: Path) -> Path:
+    """Its file lacks the tables of positions, which are not learned."""
+    config = transformers.MarianConfig(
+        vocab_size=VOCABULARY, d_model=16, encoder_layers=1, decoder_layers=1, encoder_ffn_dim=16, decoder_ffn_dim=16,
+        max_position_embeddings=64, pad_token_id=0, decoder_start_token_id=0,
+    )  # fmt: skip
+    _drawn(transformers.MarianMTModel, config).save_pretrained(folder)
+    return _with_tokenizer(folder, "$A </s>", None)
+
+
+def xlnet(folder: Path) -> Path:
+    """It sees all tokens, and classifies by the last position."""
+    config = transformers.XLNetConfig(
+        vocab_size=VOCABULARY, d_model=16, n_layer=1, n_head=2, d_inner=16
+    )
+    _drawn(transformers.XLNetLMHeadModel, config).save_pretrained(folder)
+    return _with_tokenizer(folder, "$A </s>", None)
+
+
 def _drawn(kind: Any, config: Any, seed: int = 0) -> Any:
     """Biases and norms too, so that it shows whether they decay."""
     torch.manual_seed(seed)

@@ -40,6 +40,13 @@ def changed(adapter: Any, tmp_path: Path, scale: float = 0.1) -> tuple[Any, Expo
     ("model", "task", "lora", "kind"),
     [
         ("flan", "seq2seq", {"target_modules": ["q", "lm_head"]}, "AutoModelForSeq2SeqLM"),
+        ("mixtral", "causal_lm", {"target_modules": "all-linear"}, "AutoModelForCausalLM"),
+        (
+            "marian",
+            "seq2seq",
+            {"target_modules": ["q_proj", "embed_tokens"]},
+            "AutoModelForSeq2SeqLM",
+        ),
         ("judge", "masked_lm", {}, "AutoModelForMaskedLM"),
         (
             "llama",

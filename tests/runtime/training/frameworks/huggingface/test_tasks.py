@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import time
 from collections.abc import Callable
 from pathlib import Path
 from types import SimpleNamespace
@@ -14,6 +15,7 @@ import transformers
 from huggingface_hub import constants
 
 from distroml.errors import InvalidDataset, InvalidSpec
+from distroml.runtime.control.worker_side import data_waits
 from distroml.runtime.training.frameworks.huggingface import adapter as adapters
 from distroml.runtime.training.frameworks.huggingface import source
 from distroml.runtime.training.frameworks.huggingface.adapter import HuggingFaceAdapter
@@ -45,6 +47,9 @@ def folders(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
         "bert": models.bert(root / "bert"),
         "judge": models.bert(root / "judge", ("yes", "maybe", "no")),
         "flan": models.flan(root / "flan"),
+        "mixtral": models.mixtral(root / "mixtral"),
+        "marian": models.marian(root / "marian"),
+        "xlnet": models.xlnet(root / "xlnet"),
     }
 
 
@@ -155,6 +160,8 @@ def labelled(*values: Any) -> list[Any]:
         (labelled("a", "a"), CLASSIFY, "the same class"),
         (labelled("a", "c"), CLASSIFY | {"labels": ["a", "b"]}, "label 'c'"),
         (labelled([0, 1, 0], [1, 1, 0]), CLASSIFY, "list its classes"),
+        (labelled([0, 1], [1, 0]), CLASSIFY, "list its classes"),
+        (labelled([0.0, 1.0], [1.0, 0.0]), CLASSIFY | {"labels": ["a", "b"]}, "list its classes"),
     ],
 )  # fmt: skip
 def test_data_that_does_not_fit_is_refused(
@@ -184,6 +191,7 @@ def test_tokens_of_another_tokenizer_are_refused(start: Start) -> None:
         ([1, 0], ("no", "yes"), {"model": "judge"}, ["yes", "maybe", "no"], [0, 2]),
         ([2, 0], (), {"model": "judge"}, ["yes", "maybe", "no"], [2, 0]),
         ([["b"], [], ["a", "b"]], (), {}, ["a", "b"], [[0, 1], [0, 0], [1, 1]]),
+        ([[0, 1], [1]], (), {}, ["0", "1"], [[1, 1], [0, 1]]),
         ([3, 0.5], (), {}, ["LABEL_0"], [3, 0.5]),
     ],
 )
@@ -203,7 +211,10 @@ def test_labels_are_numbered_by_their_names(
     [
         ({"model": "bert"}, "task"),
         ({"model": "flan"}, "task"),
+        ({"model": "xlnet"}, "task"),
+        ({"model": "bert", "task": "masked_lm", "args": {"pad_token": "<end>"}}, "args.pad_token"),
         ({"model": "/no/such/folder"}, "model"),
+        ({"model": "team/tiny--v2"}, "model"),
         ({"config": {"attention_dropuot": 0.1}}, "config.attention_dropuot"),
         ({"args": {"max_length": 300}}, "args.max_length"),
         ({"args": {"eos_token": "<never>"}}, "args.eos_token"),
@@ -220,6 +231,16 @@ def test_a_model_that_does_not_fit_is_refused(start: Start, section: Any, field:
     with pytest.raises(InvalidSpec) as refused:
         start([{"text": "a"}], **section).new_state()
     assert refused.value.field == f"huggingface.{field}"
+
+
+def test_a_classifier_that_reads_the_last_position_finds_no_padding_there(
+    start: Start, folders: dict[str, Path]
+) -> None:
+    samples = [{"text": "cat", "label": 0}, {"text": "cat sat on a mat", "label": 1}]
+    adapter = start(samples, "xlnet", task="classification")
+    model = transformers.AutoModelForSequenceClassification.from_pretrained(folders["xlnet"])
+    alone, padded = (adapter.collate(some) for some in (samples[:1], samples))
+    torch.testing.assert_close(model(**padded).logits[:1], model(**alone).logits)
 
 
 def test_a_model_without_its_tokenizer_is_refused(start: Start, tmp_path: Path) -> None:
@@ -261,3 +282,37 @@ def test_an_adapter_names_the_commit_of_its_base(
     adapter.build_model(adapter.spec)
     config = json.loads(unpacked(adapter.companions.state_dict()["files"])["adapter_config.json"])
     assert (config["base_model_name_or_path"], config["revision"]) == ("team/tiny", commit)
+
+
+def test_the_worker_hears_of_a_download_so_that_its_start_is_not_late(
+    folders: dict[str, Path], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv(data_waits.VARIABLE, "")
+    worker, heard = data_waits.DataWaits(), []
+
+    def download(*_: Any, **__: Any) -> Path:
+        deadline_s = time.monotonic() + 10
+        while not any(heard) and time.monotonic() < deadline_s:
+            time.sleep(0.01)
+            worker.waited_s()
+            heard.append(worker.present()[1])
+        return folders["llama"]
+
+    monkeypatch.setattr(source, "snapshot_download", download)
+    try:
+        assert source.fetch(HuggingFace(model="team/tiny")).folder == folders["llama"]
+    finally:
+        worker._socket.close()
+    assert "team/tiny is being downloaded" in heard[-1]
+
+
+def test_a_translation_needs_the_language_of_its_targets(start: Start, tmp_path: Path) -> None:
+    """Without it, such a tokenizer marks each target as being in the language of the source."""
+    samples = [{"source": "a", "target": "a"}]
+    for file in models.flan(tmp_path).glob("tokenizer*"):
+        file.unlink()
+    transformers.NllbTokenizer().save_pretrained(tmp_path)
+    with pytest.raises(InvalidSpec, match="tgt_lang"):
+        start(samples, tmp_path, task="seq2seq")
+    transformers.NllbTokenizer(tgt_lang="fra_Latn").save_pretrained(tmp_path)
+    assert "fra_Latn" in learned(start(samples, tmp_path, task="seq2seq"), samples)[0]

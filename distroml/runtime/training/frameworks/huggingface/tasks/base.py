@@ -23,6 +23,8 @@ Row = dict[str, Any]
 """One sequence of a batch: lists of tokens, or of what belongs to each."""
 
 LABELS: Final = "labels"
+TRIED_SAMPLES: Final = 64
+"""Are tokenized before the first step, so that data which does not fit fails the job at once."""
 _UNLIMITED: Final = 10**9
 """A tokenizer without a limit states a larger one."""
 

@@ -16,6 +16,7 @@ from distroml.runtime.datasets.schema.labels import shown
 from distroml.runtime.training.frameworks.huggingface.companions import Companions
 from distroml.runtime.training.frameworks.huggingface.tasks.base import (
     LABELS,
+    TRIED_SAMPLES,
     Batch,
     Row,
     Sample,
@@ -23,7 +24,7 @@ from distroml.runtime.training.frameworks.huggingface.tasks.base import (
     field_of,
     text_of,
 )
-from distroml.runtime.training.frameworks.huggingface.tasks.labels import labels_for
+from distroml.runtime.training.frameworks.huggingface.tasks.labels import labels_for, refuse_one_hot
 from distroml.spec import JobSpec
 from distroml.spec.frameworks.trainer_arguments import MULTI, REGRESSION, SINGLE
 
@@ -41,6 +42,7 @@ class ClassificationTask(Task):
     ) -> None:
         super().__init__(spec, config, companions, dataset)
         self._field = field_of(dataset[0], self.targets, _USUAL, "targets")
+        refuse_one_hot([self._label(sample) for sample in dataset[:TRIED_SAMPLES]])
         is_classifier = any(
             one.endswith("ForSequenceClassification") for one in config.architectures or ()
         )
@@ -88,7 +90,15 @@ class ClassificationTask(Task):
 
     def joined(self, rows: list[Row]) -> Batch:
         texts = [{name: one for name, one in row.items() if name != LABELS} for row in rows]
-        return super().joined(texts) | {LABELS: torch.tensor([row[LABELS] for row in rows])}
+        batch = super().joined(texts)
+        if getattr(self.config, "summary_type", None) == "last":
+            # XLNet classifies by the last position, even if that is padding.
+            lengths = [len(text["input_ids"]) for text in texts]
+            batch = {
+                name: torch.stack([row.roll(-n) for row, n in zip(padded, lengths, strict=True)])
+                for name, padded in batch.items()
+            }
+        return batch | {LABELS: torch.tensor([row[LABELS] for row in rows])}
 
     def count(self, batch: Batch) -> int:
         return len(batch[LABELS])

@@ -38,9 +38,7 @@ class Labels:
         if self.problem_type == SINGLE:
             return self._output(value)
         if _is_multi_hot(value):
-            raise Unfit(
-                f"has the labels {value!r:.40}, which look like a 0 or 1 for each class; list its classes instead"
-            )
+            raise _multi_hot(value)
         outputs = set(map(self._output, value))
         return [float(at in outputs) for at in range(len(self.names))]
 
@@ -101,6 +99,18 @@ def labels_for(
             f"and all others have the same class, {shown(names)}. List the classes in huggingface.labels"
         )
     return Labels(kind, names, numbered)
+
+
+def refuse_one_hot(values: Sequence[Any]) -> None:
+    """Raises ``Unfit`` if all are [0, 1] or [1, 0]. One of these could list two classes; all of them would teach nothing."""
+    if all(value in ([0, 1], [1, 0]) for value in values):
+        raise _multi_hot(values[0])
+
+
+def _multi_hot(value: Any) -> Unfit:
+    return Unfit(
+        f"has the labels {value!r:.40}, which look like a 0 or 1 for each class; list its classes instead"
+    )
 
 
 def _distinct(values: Iterable[Any]) -> set[Any]:
