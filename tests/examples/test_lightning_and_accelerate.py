@@ -39,4 +39,5 @@ async def test_it_loses_a_rank_but_no_step(name: str, tmp_path: Path) -> None:
         await run.until_printed("recovers in place, and repeats")
         await until_step(await until_step(0) + 20)
         (incident,) = (await client.incidents(run.job_id))["incidents"]
-        assert incident["steps_lost"] == 0 and "rank 0" in incident["source"], await run.output()
+        assert incident["steps_lost"] == 0, await run.output()
+        assert "rank 0" in incident["source"], await run.output()

@@ -96,8 +96,10 @@ class Membership:
     ) -> None:
         self._join = replace(join, host=join.host or around.plan.host)
         self._around, self._manager, self._relay = around, around.manager, around.relay
-        self._last_observer = (before._observer or before._last_observer) if before else None
-        self._is_elastic = before is not None and before._is_elastic
+        self._last_observer: Observer | None = (
+            (before._observer or before._last_observer) if before else None
+        )
+        self._is_elastic: bool = before is not None and before._is_elastic
         self._is_newcomer = False
         """Whether its script is new among the survivors of a job that recovers in place."""
         self._place: Place | None = None
@@ -111,7 +113,7 @@ class Membership:
         deadline.announce(self._deadline_file, None)
         around.link.meetings.join(join.generation)
         self.status = Status(around.link, join.generation, left_at, holds_state=self._holds_state)
-        self.progress = ScriptProgress(
+        self.progress: ScriptProgress = ScriptProgress(
             before.progress.saves if before else None,
             restarted=join.generation > 1,
             reports_waits=join.rank == 0,

@@ -5,7 +5,7 @@ The stored specification has both, in agreement, so that the rest of the system 
 
 from __future__ import annotations
 
-import datetime
+import calendar
 import re
 from collections.abc import Collection, Mapping
 from functools import reduce
@@ -284,10 +284,15 @@ def _check_task(section: HuggingFace) -> None:
             f"{ARGS}.chat_template_path",
             "must be the absolute path of a Jinja file that all nodes have",
         )
-    try:
-        datetime.date.fromisoformat(section.chat_date or "2026-01-31")
-    except ValueError:
+    if section.chat_date and not _is_date(section.chat_date):
         _refuse("huggingface.chat_date", "must be a date like 2026-01-31")
+
+
+def _is_date(text: str) -> bool:
+    if not (found := re.fullmatch(r"([1-9]\d{3})-(0[1-9]|1[0-2])-(\d\d)", text, re.ASCII)):
+        return False
+    year, month, day = map(int, found.groups())
+    return 1 <= day <= calendar.monthrange(year, month)[1]
 
 
 def _check_data(spec: JobSpec, section: HuggingFace) -> None:

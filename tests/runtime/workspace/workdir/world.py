@@ -209,7 +209,12 @@ class World:
         return self.restart(nodes)
 
     def restart(
-        self, nodes: str, *, failed_at_start: bool = False, survivors: tuple[int, ...] = (), is_joined: bool = False
+        self,
+        nodes: str,
+        *,
+        failed_at_start: bool = False,
+        survivors: tuple[int, ...] = (),
+        is_joined: bool = False,
     ) -> list[Rank]:
         """Kill the scripts but for those of these ranks, and begin the next generation with new workers."""
         stayed = {rank: self.ranks[rank].script for rank in survivors}

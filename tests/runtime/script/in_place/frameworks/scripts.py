@@ -51,7 +51,8 @@ class Script:
         """The script takes the number of its epochs after ``long``."""
         arguments = "long", str(5 + 4 * KILLS)
         outcome = self.run(*arguments, kills=KILLS)
-        assert outcome.restarts == 0 and outcome.started > 2 + KILLS // 2, outcome.log
+        assert outcome.restarts == 0, outcome.log
+        assert outcome.started > 2 + KILLS // 2, outcome.log
         assert outcome.files == self.calm(*arguments), outcome.log
 
     def recovers(self, *arguments: str, deaths: tuple[tuple[int, str], ...]) -> None:
