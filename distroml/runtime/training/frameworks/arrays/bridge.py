@@ -23,7 +23,13 @@ from distroml.runtime.training.batches.indexed import as_dataset
 from distroml.runtime.training.batches.registered import Registered
 from distroml.runtime.training.batches.streamed import is_stream
 from distroml.runtime.training.frameworks.arrays.adapter import ArrayAdapter
-from distroml.runtime.training.frameworks.arrays.data import Columns, as_numpy, has_columns, shaped
+from distroml.runtime.training.frameworks.arrays.data import (
+    Columns,
+    are_same,
+    as_numpy,
+    has_columns,
+    shaped,
+)
 from distroml.runtime.training.frameworks.arrays.engine import (
     DESCRIPTION_VALUE,
     Arrays,
@@ -52,7 +58,8 @@ class Bridge(FrameworkAdapter):
     # --- data --------------------------------------------------------------------------------------------------
 
     def build_dataset(self, spec: JobSpec) -> Any:
-        data = self.user.build_dataset(spec)
+        with self.engine.building_data():
+            data = self.user.build_dataset(spec)
         if data is None and not self._plan.datasets:
             raise InvalidSpec(
                 f"entrypoint '{spec.entrypoint}' must define build_dataset, and return the samples. {without_dataset(spec)}",
@@ -62,7 +69,8 @@ class Bridge(FrameworkAdapter):
         return self._data
 
     def build_holdout(self, spec: JobSpec) -> Any:
-        data = self.user.build_holdout(spec)
+        with self.engine.building_data():
+            data = self.user.build_holdout(spec)
         # The worker numbers the classes of a registered one as those of training, and shapes it alike.
         is_alike = isinstance(data, RegisteredDataset) and isinstance(self._data, Registered)
         return data if data is None or is_alike else self._samples(data, "holdout")
@@ -111,7 +119,14 @@ class Bridge(FrameworkAdapter):
     def build_model(self, spec: JobSpec) -> nn.Module:
         knobs = spec.hyperparameters
         samples = -(-knobs.batch_size // (spec.resources.workers * knobs.accumulate))
-        weights = self.engine.build_model(_seed(), partial(self.first_batch, samples))
+        seed, first = _seed(), self.first_batch(samples)
+        if not are_same(first, self.first_batch(samples)):
+            raise InvalidDataset(
+                "The first samples differ each time they are read, so a recovery would change the result. Draw with numpy.random, "
+                "also to make a key or a seed, and keep no key or counter from one sample or epoch to the next."
+            )
+        seed_build(self.spec.seed, "weights")
+        weights = self.engine.build_model(seed, lambda: first)
         return ArrayModel(weights, self.engine.training_sums())
 
     def build_optimizer(self, spec: JobSpec, model: nn.Module) -> ArrayOptimizer:

@@ -94,6 +94,17 @@ def as_numpy(batch: Any) -> Any:
     return _mapped(_as_numpy, batch, "batch")
 
 
+def are_same(batch: Any, other: Any) -> bool:
+    """Whether two results of ``as_numpy`` have the same numbers and texts."""
+
+    def content(array: NDArray[Any], _: str) -> object:
+        if array.dtype.kind in "OT":
+            return [one for one in array.flat if isinstance(one, str | bytes)]
+        return array.shape, array.tobytes()
+
+    return bool(_mapped(content, batch, "") == _mapped(content, other, ""))
+
+
 def _mapped(function: Callable[[Any, str], Any], value: Any, name: str) -> Any:
     """``function`` of each leaf and its name. A list is a leaf if it is a field, or holds no arrays."""
     if isinstance(value, Mapping):

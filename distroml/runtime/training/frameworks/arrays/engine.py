@@ -6,11 +6,14 @@ must not change or keep them, and must have finished reading them when they retu
 
 from __future__ import annotations
 
+import random
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from typing import Any, ClassVar, NamedTuple
 
+import numpy as np
 from numpy.typing import NDArray
 
 from distroml.runtime.training.frameworks.arrays.adapter import ArrayAdapter
@@ -117,6 +120,23 @@ class Engine(ABC):
         """What an exporter needs beside the weights. Each checkpoint has it."""
         return ""
 
+    def building_data(self) -> AbstractContextManager[None]:
+        """Around ``build_dataset`` and ``build_holdout``, to give the framework's generators the same seed for each call."""
+        return nullcontext()
+
     def samples_of(self, data: Any) -> Any:
         """Convert or refuse a dataset of the framework's own that the adapter has returned."""
         return data
+
+
+@contextmanager
+def same_in_each_trace(seed: int) -> Iterator[None]:
+    """What traced code draws with NumPy becomes a constant of the graph, and a replacement traces at another step."""
+    of_python, of_numpy = random.getstate(), np.random.get_state()
+    random.seed(f"{seed}/trace")
+    np.random.seed(random.getrandbits(32))
+    try:
+        yield
+    finally:  # a callback of the graph may draw, and must not notice a trace
+        random.setstate(of_python)
+        np.random.set_state(of_numpy)

@@ -20,9 +20,10 @@ from distroml.runtime.training.frameworks.arrays.engine import (
     Part,
     Update,
     Weights,
+    same_in_each_trace,
 )
 from distroml.runtime.training.frameworks.jax.adapter import JaxAdapter
-from distroml.runtime.training.frameworks.jax.models import linen_streams, model_of
+from distroml.runtime.training.frameworks.jax.models import Called, linen_streams, model_of
 from distroml.runtime.training.frameworks.jax.names import PARAMS, path_of
 from distroml.runtime.training.frameworks.jax.trees import (
     Structure,
@@ -56,6 +57,7 @@ class JaxEngine(Engine):
         self._differentiate = jax.jit(jax.value_and_grad(self._training_loss, has_aux=True))
         self._measure = jax.jit(self._evaluation)
         self._update = jax.jit(self._updated)
+        self._has_told_of_writes = False
 
     # --- building ----------------------------------------------------------------------------------------------
 
@@ -106,11 +108,28 @@ class JaxEngine(Engine):
     def differentiate(self, weights: Weights, batch: Any, seed: int, part: Part) -> Gradients:
         others = weights._replace(trained={})
         found = self._differentiate(weights.trained, others, numbers_of(batch), _words(seed))
-        (loss, (means, count, statistics)), gradients = on_host(found)
+        (loss, (means, count, statistics, overwritten)), gradients = on_host(found)
+        if names := [name for name, has_changed in overwritten.items() if has_changed]:
+            self._notice_writes(names)
         means = {name: float(one) for name, one in means.items()}
         return Gradients(
             float(loss), gradients, statistics, None if count is None else float(count), means
         )
+
+    def _notice_writes(self, names: list[str]) -> None:
+        what = f"The forward pass changes '{names[0]}'" + f" and {len(names) - 1} more" * (
+            len(names) > 1
+        )
+        if not self._model.normalizes_weights:
+            raise _invalid(
+                f"{what}, but only the optimizer's changes to parameters are kept. Keep such state in an nnx.BatchStat, or "
+                "another nnx.Variable that is no nnx.Param."
+            )
+        if not self._has_told_of_writes:
+            self._has_told_of_writes = True
+            say(
+                f"{what}. That counts for the pass only: the optimizer and checkpoints have the weights before normalization."
+            )
 
     def update(self, trained: Arrays, gradients: Arrays, slots: Arrays) -> Update:
         trained, slots = on_host(self._update(trained, gradients, slots))
@@ -135,22 +154,23 @@ class JaxEngine(Engine):
     def _training_loss(
         self, trained: Arrays, others: Weights, batch: Any, words: Any
     ) -> tuple[Any, Any]:
-        (loss, means), statistics = self._loss(
+        (loss, means), statistics, overwritten = self._loss(
             others._replace(trained=trained), batch, words, train=True
         )
-        return loss, (means, self._count(batch), statistics)
+        return loss, (means, self._count(batch), statistics, overwritten)
 
     def _evaluation(self, weights: Weights, batch: Any, words: Any) -> tuple[Any, ...]:
-        (loss, means), _ = self._loss(weights, batch, words, train=False)
+        loss, means = self._loss(weights, batch, words, train=False).result
         return loss, means, self._count(batch)
 
-    def _loss(self, weights: Weights, batch: Any, words: Any, *, train: bool) -> tuple[Any, Arrays]:
+    def _loss(self, weights: Weights, batch: Any, words: Any, *, train: bool) -> Called:
         of_layers, own = jax.random.split(_key(words))
 
         def use(model: Any) -> tuple[Any, dict[str, Any]]:
             return _loss_and_means(self.adapter.loss(model, batch, train, own))
 
-        return self._model.call(use, weights, of_layers, train=train)
+        with same_in_each_trace(self.adapter.spec.seed):
+            return self._model.call(use, weights, of_layers, train=train)
 
     def _count(self, batch: Any) -> Any:
         count = self.adapter.loss_count(batch)

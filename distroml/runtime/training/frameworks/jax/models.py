@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
-from typing import Any, ClassVar
+from typing import Any, ClassVar, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -20,16 +20,25 @@ Use = Callable[[Any], Any]
 """Computes something with a model."""
 
 
+class Called(NamedTuple):
+    """What one use of a model has made."""
+
+    result: Any
+    statistics: Arrays
+    overwritten: Mapping[str, Any]
+    """For each parameter that it may have changed, whether it has."""
+
+
 class Model(ABC):
     kind: ClassVar[str]
     trained: Structure
     """The tree that the optimizer sees: the same as in a plain loop, so that its masks fit."""
+    normalizes_weights = False
+    """Whether it has a layer that overwrites parameters anew in each pass, so that nothing is lost with them."""
 
     @abstractmethod
-    def call(
-        self, use: Use, weights: Weights, key: jax.Array, *, train: bool
-    ) -> tuple[Any, Arrays]:
-        """What ``use`` returns, and the statistics afterwards. The layers' random keys follow from ``key``."""
+    def call(self, use: Use, weights: Weights, key: jax.Array, *, train: bool) -> Called:
+        """The layers' random keys follow from ``key``."""
 
 
 def model_of(
@@ -78,20 +87,22 @@ class _Nnx(Model):
     _PREFIXES = (PARAMS, PARAMS, STATE)
 
     def __init__(self, module: nnx.Module, trains: Any) -> None:
+        trains = nnx.All(trains, nnx.Not(nnx.BatchStat))  # a filter by path has them too
         self._kinds = (nnx.RngState, trains, nnx.Any(nnx.Param, nnx.Not(nnx.Variable)), ...)
         self._graph, self._streams, *states = self._split(module)
         self._variables = list(map(jax.tree.structure, states))
         self._structures = list(map(Structure, map(nnx.as_pure, states), self._PREFIXES))
         self.trained = self._structures[0]
+        self.normalizes_weights = any(
+            isinstance(one, nnx.WeightNorm | nnx.SpectralNorm) for _, one in nnx.iter_graph(module)
+        )
 
     @classmethod
     def of(cls, module: nnx.Module, trains: Any) -> tuple[Model, Weights]:
         model = cls(module, trains)
         return model, model.weights_of(module)
 
-    def call(
-        self, use: Use, weights: Weights, key: jax.Array, *, train: bool
-    ) -> tuple[Any, Arrays]:
+    def call(self, use: Use, weights: Weights, key: jax.Array, *, train: bool) -> Called:
         states = [
             variables.unflatten(jax.tree.leaves(structure.filled(arrays)))
             for variables, structure, arrays in zip(
@@ -102,7 +113,14 @@ class _Nnx(Model):
         if not train:
             module.eval()
         result = use(module)
-        return result, self.weights_of(module).statistics
+        before, after = {**weights.trained, **weights.frozen}, self.weights_of(module)
+        # By their values: a transform such as nnx.scan also writes back what it has only read.
+        overwritten = {
+            name: ~jnp.array_equal(one, before[name], equal_nan=True) if name in before else True
+            for name, one in {**after.trained, **after.frozen}.items()
+            if one is not before.get(name)
+        }
+        return Called(result, after.statistics, overwritten)
 
     def weights_of(self, module: nnx.Module) -> Weights:
         _, _, *states = self._split(module)
@@ -141,27 +159,30 @@ class _Linen(Model):
                 "variables, they are as init makes them: {'params': ...}.",
                 field="entrypoint",
             )
+        if linen.fp8_ops.OVERWRITE_WITH_GRADIENT in variables:
+            raise InvalidSpec(
+                "The Linen module has variables that are overwritten with their gradients, as in float8 training, which is not "
+                "supported. Use bfloat16.",
+                field="entrypoint",
+            )
         others = {
             name: one for name, one in linen.meta.unbox(variables).items() if not _is_sown(one)
         }
         params = others.pop(PARAMS)
         return cls(module, params, others), Weights(named(params, PARAMS), {}, named(others))
 
-    def call(
-        self, use: Use, weights: Weights, key: jax.Array, *, train: bool
-    ) -> tuple[Any, Arrays]:
+    def call(self, use: Use, weights: Weights, key: jax.Array, *, train: bool) -> Called:
         variables = {PARAMS: self.trained.filled(weights.trained)} | self._others.filled(
             weights.statistics
         )
         apply = linen.apply(use, self._module, mutable=linen.DenyList(PARAMS))
         result, changed = apply(variables, rngs=linen_streams(key))
-        return result, named(
-            {
-                name: one
-                for name, one in changed.items()
-                if name in self._collections or not _is_sown(one)
-            }
-        )
+        kept = {
+            name: one
+            for name, one in changed.items()
+            if name in self._collections or not _is_sown(one)
+        }
+        return Called(result, named(kept), {})
 
 
 def linen_streams(key: jax.Array) -> dict[str, jax.Array]:
@@ -196,15 +217,13 @@ class _Pytree(Model):
         model = cls(trained, frozen, only(lambda one: not _is_array(one)))
         return model, Weights(named(trained, PARAMS), named(frozen, PARAMS), {})
 
-    def call(
-        self, use: Use, weights: Weights, key: jax.Array, *, train: bool
-    ) -> tuple[Any, Arrays]:
+    def call(self, use: Use, weights: Weights, key: jax.Array, *, train: bool) -> Called:
         parts = (
             self.trained.filled(weights.trained),
             self._frozen.filled(weights.frozen),
             self._constants,
         )
-        return use(jax.tree.map(_the_one, *parts, is_leaf=lambda one: one is None)), {}
+        return Called(use(jax.tree.map(_the_one, *parts, is_leaf=lambda one: one is None)), {}, {})
 
 
 def _is_array(leaf: Any) -> bool:

@@ -65,13 +65,6 @@ def repeated(batch: Batch, samples: int, times: int) -> Batch:
     )
 
 
-def are_equal(batch: Any, other: Any) -> bool:
-    pairs = zip(keras.tree.flatten(batch), keras.tree.flatten(other), strict=False)
-    return all(
-        np.array_equal(*pair, equal_nan=np.asarray(pair[0]).dtype.kind == "f") for pair in pairs
-    )
-
-
 def _arrays(value: Any) -> Any:
     if value is None:
         return None

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any, ClassVar
 
 import keras
-import numpy as np
-import tensorflow as tf
 
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.training.frameworks.arrays.engine import (
@@ -21,6 +20,7 @@ from distroml.runtime.training.frameworks.arrays.engine import (
 from distroml.runtime.training.frameworks.tensorflow import (
     architecture,
     batches,
+    draws,
     keras_compat,
     refusals,
 )
@@ -42,25 +42,28 @@ class KerasEngine(Engine):
     def __init__(self, adapter: KerasAdapter) -> None:
         super().__init__(adapter)
         refusals.check_adapter(adapter)
-        _seed_tensorflow(adapter.spec.seed)
+        draws.key_by_place()
+
+    @contextmanager
+    def building_data(self) -> Iterator[None]:
+        draws.seed_globals(self.adapter.spec.seed)
+        with draws.left_alone():
+            yield
 
     def samples_of(self, data: Any) -> Any:
         refusals.check_data(data)
-        # So that build_dataset and build_holdout begin with the same seed, as they do for NumPy.
-        _seed_tensorflow(self.adapter.spec.seed)
         return data
 
     # --- building --------------------------------------------------------------------------------------------------
 
     def build_model(self, seed: int, example: Callable[[], Any]) -> Weights:
-        first, spec = batches.as_batch(example()), self.adapter.spec
-        if not batches.are_equal(first, batches.as_batch(example())):
-            say(
-                "The first samples differ each time they are read, so a recovery will change the result. Draw with NumPy in a "
-                "dataset, not with tf.random or keras.random; put Keras's random layers into the model."
-            )
+        return self._build_model(seed, batches.as_batch(example()))
+
+    @draws.left_alone()
+    def _build_model(self, seed: int, first: batches.Batch) -> Weights:
+        spec = self.adapter.spec
         keras.utils.set_random_seed(seed % 2**31)
-        _seed_tensorflow(seed)
+        draws.seed_globals(seed)
         keras_compat.restart_names()
         self._model = model = self.adapter.build_model(spec)
         refusals.check_compiled(model)
@@ -68,7 +71,7 @@ class KerasEngine(Engine):
         refusals.check_layers(model, is_split=rehearsal.is_split(spec))
         model.test_step(batches.as_tensors(first))  # builds layers, losses and metrics
         refusals.check_layers(model, is_split=rehearsal.is_split(spec))  # also those made just now
-        self._passes = Passes(model, first)
+        self._passes = Passes(model, first, spec.seed)
         self._connected = rehearsal.rehearse(model, self._passes, first, spec)
         weights = self._passes.weights
         self._trained = weights.names_for(model.trainable_weights)
@@ -78,6 +81,7 @@ class KerasEngine(Engine):
         statistics = {name: frozen.pop(name) for name in self._statistics}
         return Weights(trained, frozen, statistics)
 
+    @draws.left_alone()
     def build_optimizer(self, weights: Weights) -> Arrays:
         self._passes.weights.assign(_joined(weights))  # slots may begin as copies of them
         self._optimizer = OptimizerStep(self._model, self._trained, self._connected)
@@ -151,9 +155,3 @@ class KerasEngine(Engine):
 
 def _joined(weights: Weights) -> Arrays:
     return {**weights.trained, **weights.frozen, **weights.statistics}
-
-
-def _seed_tensorflow(seed: int) -> None:
-    """The generators for draws without a seed of their own, which the runtime does not know."""
-    tf.random.set_seed(seed % 2**31)
-    keras_compat.global_seed_generator().state.assign(np.array([seed % 2**31, 0]))

@@ -15,7 +15,7 @@ from keras.src.losses import loss as loss_base
 from keras.src.losses import losses as builtin_losses
 from keras.src.random import seed_generator
 from keras.src.saving import serialization_lib
-from tensorflow.python.framework import auto_control_deps_utils
+from tensorflow.python.framework import auto_control_deps_utils, random_seed
 
 _NAME_COUNTS = "object_name_uids"
 
@@ -63,6 +63,13 @@ def reducing_losses_with(wrap: Callable[..., tf.Tensor]) -> Iterator[None]:
     finally:
         for module in (loss_base, builtin_losses):
             module.reduce_weighted_values = reduce
+
+
+def wrap_draws(of_keras: Callable[..., Any], of_tensorflow: Callable[..., Any]) -> None:
+    """Have each draw get its seed from one of these, which are given the usual function and its arguments."""
+    next_seed, get_seed = seed_generator.SeedGenerator.next, random_seed.get_seed
+    seed_generator.SeedGenerator.next = lambda *given, **named: of_keras(next_seed, *given, **named)
+    random_seed.get_seed = lambda op_seed: of_tensorflow(get_seed, op_seed)
 
 
 def restart_names() -> None:

@@ -17,10 +17,25 @@ def table():
     return {"x": inputs, "y": inputs.sum(1), "id": np.arange(SAMPLES)}
 
 
+class Keyed:
+    """As with a key of JAX that is split for each sample."""
+
+    key = 0
+
+    def __len__(self):
+        return SAMPLES
+
+    def __getitem__(self, index):
+        self.key += 1
+        return {name: one[index] for name, one in table().items()} | {"y": np.float32(self.key)}
+
+
 class Data(ArrayAdapter):
     evaluation_batch = 5
 
     def build_dataset(self, spec):
+        if spec.dataset_options.get("keeps_a_key"):
+            return Keyed()
         if not spec.dataset_options.get("stream"):
             return table()
         return ({name: one[at] for name, one in table().items()} for at in range(SAMPLES))

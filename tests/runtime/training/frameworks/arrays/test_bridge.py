@@ -68,6 +68,11 @@ def test_a_stream_with_a_spare_and_kills_ends_as_a_calm_one(agent: AgentStub) ->
     assert_as_calm(run, world_size=1)
 
 
+def test_a_dataset_with_state_that_a_recovery_would_lose_is_refused(agent: AgentStub) -> None:
+    (rank,) = agent.run(spec_of(dataset_options={"keeps_a_key": True}))
+    assert "The first samples differ each time they are read" in rank.failure.error
+
+
 def test_compression_with_error_feedback_resumes_to_the_same_bits(agent: AgentStub) -> None:
     spec, run_id = spec_of(2, compression={"method": "topk", "ratio": 0.5}), agent.new_run()
     calm = agent.run(spec, run_id=run_id)

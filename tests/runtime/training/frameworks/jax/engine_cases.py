@@ -89,6 +89,42 @@ def test_only_what_the_filter_names_is_trained_and_the_rest_is_not_exchanged() -
     assert step(*parts).trained["params/lora/lora_b"].any()
 
 
+def test_a_filter_by_path_does_not_train_statistics() -> None:
+    model = nnx.Dict(head=nnx.BatchNorm(3, rngs=nnx.Rngs(0)))
+    _, weights, _ = built(model, trains=nnx.PathContains("head"))
+    assert sorted(weights.statistics) == ["state/head/mean", "state/head/var"]
+
+
+@pytest.mark.parametrize("kind", [nnx.Param, nnx.LoRAParam])
+def test_a_write_into_a_trained_or_frozen_parameter_is_refused(kind: Any) -> None:
+    def loss(model, batch, *_):
+        model["teacher"][...] = 0.5 * (model["teacher"][...] + model["student"][...])
+        return (batch * model["student"][...]).mean()
+
+    model = nnx.Dict(student=nnx.LoRAParam(jnp.ones(3)), teacher=kind(jnp.zeros(3)))
+    with pytest.raises(InvalidSpec, match="changes 'params/teacher'"):
+        step(*built(model, loss, trains=nnx.LoRAParam))
+
+
+def test_the_log_says_that_normalized_weights_are_not_kept(
+    capfd: pytest.CaptureFixture[str],
+) -> None:
+    model = nnx.WeightNorm(nnx.Linear(3, 2, rngs=nnx.Rngs(0)), rngs=nnx.Rngs(0))
+    parts = built(model, lambda model, batch, *_: model(batch).mean())
+    step(*parts)
+    step(*parts)
+    assert "".join(capfd.readouterr()).count("'params/layer_instance/kernel'") == 1
+
+
+def test_what_numpy_draws_in_a_trace_is_the_same_in_each_process() -> None:
+    losses = set()
+    for place in range(2):
+        engine, weights, _ = built(loss=lambda model, *_: model["w"].sum() * np.random.normal())
+        np.random.seed(place)
+        losses.add(engine.differentiate(weights, ONES, 0, Part()).loss)
+    assert len(losses) == 1
+
+
 def test_a_recurrent_cell_and_keys_that_look_like_numbers() -> None:
     cell = nnx.LSTMCell(3, 2, rngs=nnx.Rngs(0))
 
@@ -142,6 +178,10 @@ def test_optimizers_move_weights_of_bfloat16(optimizer: Any) -> None:
         ({"model": [nnx.Dropout(0.5, rngs=nnx.Rngs(0))]}, "Return one module that has all others"),
         ({"trains": nnx.Param}, "is for NNX models"),
         ({"model": (linen.Dense(1), {"kernel": ONES})}, "have no 'params'"),
+        (
+            {"model": (linen.Dense(1), {"params": {}, "_overwrite_with_gradient": {"a": ONES}})},
+            "as in float8 training",
+        ),
         (
             {
                 "model": {"w": jnp.ones(3, jnp.bfloat16)},

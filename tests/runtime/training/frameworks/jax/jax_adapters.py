@@ -11,6 +11,7 @@ import optax
 from flax import linen, nnx
 
 import distroml
+from tests.runtime.training.frameworks.dying import die_once
 
 if "ONE_PROCESSOR" in os.environ:
     os.sched_setaffinity(0, [min(os.sched_getaffinity(0))])
@@ -62,7 +63,14 @@ class Noisy(distroml.JaxAdapter):
 
 
 class Tagger(distroml.JaxAdapter):
-    """A mean over targets that are no padding."""
+    """A mean over targets that are no padding. A worker dies in the middle of a step."""
+
+    passes = 0
+
+    def _count_pass(self):
+        self.passes += 1
+        if self.passes == 14:
+            die_once()
 
     def build_dataset(self, spec):
         return self._sentences(37, 0)
@@ -85,6 +93,7 @@ class Tagger(distroml.JaxAdapter):
         return optax.inject_hyperparams(optax.sgd)(self.schedule, momentum=0.9)
 
     def loss(self, model, batch, train, key):
+        jax.debug.callback(self._count_pass)
         tags = batch["tags"]
         losses = optax.softmax_cross_entropy_with_integer_labels(
             model(batch["tokens"]), tags.clip(0)

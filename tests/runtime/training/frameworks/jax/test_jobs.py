@@ -1,4 +1,4 @@
-"""JAX jobs on a real node, from submit to export, against Flax's own loops. One of them is the example."""
+"""JAX jobs on a real node, from submit to export, against Flax's own loops. One is the example, and one loses a worker."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ import pytest
 from distroml.cli.main import run
 from distroml.local_cluster import LocalCluster
 from tests.integration.jobs import SLOW_NODES
+from tests.runtime.training.frameworks.dying import MARKER
 from tests.runtime.training.frameworks.extras import TIMEOUT_S, run_python, with_extras
 from tests.warm.client import ROOT, warm
 
@@ -47,7 +48,8 @@ async def test_jobs_train_as_plain_loops_do_and_orbax_restores_them(
     rows = ({"x": at / 16, "y": 3 * at / 16 + 1, "note": f"row {at}"} for at in range(-16, 16))
     (line / "rows.jsonl").write_text("\n".join(map(json.dumps, rows)))
     flags = [*SLOW_NODES, f"--start-timeout-ms={TIMEOUT_S * 1000}"]
-    options = warm(nodes=1, slots=2, arguments=flags, environ=with_extras(HERE))
+    environ = with_extras(HERE) | {MARKER: str(tmp_path / "died")}
+    options = warm(nodes=1, slots=2, arguments=flags, environ=environ)
     async with LocalCluster(tmp_path / "nodes", **options) as cluster, cluster.client() as client:
         monkeypatch.setenv("DISTROML_URL", cluster.urls[0])
         await client.wait_for_dataset(
@@ -72,5 +74,7 @@ async def test_jobs_train_as_plain_loops_do_and_orbax_restores_them(
                 "metrics": (await client.metrics(job_id))["latest"],
                 "lr": told["series"][0]["values"],
             }
+        assert (tmp_path / "died").exists()
+        assert (await client.incidents(results["Tagger"]["job_id"]))["incidents"]
         (file := tmp_path / "results.json").write_text(json.dumps(results))
         await asyncio.to_thread(run_python, HERE / "plain_loops.py", file, folder=EXAMPLES)

@@ -31,7 +31,7 @@ def test_kills_a_spare_fewer_ranks_and_fewer_processors_change_no_bit(agent: Age
         "JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS": "0",
     }
     run = Disturbed(agent, spec)
-    run.kill_at_random(seed=0)
+    run.kill_at_random(seed=0, kills=KILLS - 1)  # the last one is for the spare
 
     agent.env |= {"JAX_LOG_COMPILES": "1"}
     spare = run.add_spare()

@@ -25,6 +25,7 @@ from distroml.errors import DistroMLError, InvalidRequest
 from distroml.runtime.control.messages import WorkerPlan
 from distroml.runtime.training.batches.parts import Parts
 from distroml.runtime.training.frameworks.arrays.engine import Part
+from distroml.runtime.training.frameworks.tensorflow import draws
 from distroml.runtime.training.frameworks.tensorflow.export import export
 from distroml.runtime.training.loop.learning_rate import lr_metric
 from distroml.runtime.training.loop.take_step import take_step
@@ -161,6 +162,7 @@ class EachStep(keras.callbacks.Callback):
         }
 
 
+@draws.left_alone()
 def same_as_fit(job, before_step=lambda model, step: None):
     """Weights, each step's metrics and the evaluation; then the export, with the optimizer's state."""
     keras.utils.clear_session(free_memory=False)
@@ -333,6 +335,56 @@ def check_random_layers_draw_by_the_seed_of_the_part_alone():
         job.exported()
 
 
+class Augmented:
+    """Single samples, whose inputs pass through ``function``."""
+
+    def __init__(self, function):
+        self.function, (self.x, self.y) = function, models.table()
+
+    def __len__(self):
+        return len(self.x)
+
+    def __getitem__(self, index):
+        return np.asarray(self.function(self.x[index].astype("float32"), index)), self.y[index]
+
+
+def check_a_dataset_draws_by_its_place_in_the_run_alone():
+    def data(_=0):
+        image, mask = (layers.GaussianNoise(1.0, seed=7) for _ in range(2))
+
+        def noisy(x, _):
+            noise = image(0 * x, training=True)
+            own = keras.random.normal(x.shape) + np.random.normal()
+            assert np.array_equal(noise, mask(0 * x, training=True)), "the same seed draws the same"
+            return ops.concatenate([noise[:3], own[:3]])
+
+        return Augmented(noisy)
+
+    def read(*steps):
+        job = Job(models.small, data, workers=1)
+
+        def of_rank(group):
+            dist = Dist(group, 1)
+            source = open_source(job.ranks[0], dist)
+            return [source.at(step, dist)[0].batch[0] for step in steps]
+
+        return run_ranks(1, of_rank)[0]
+
+    (first, second, repeated), (of_replacement,) = read(0, 1, 1), read(1)
+    assert second.tolist() == repeated.tolist() == of_replacement.tolist()
+    assert len(np.unique([first, second])) == first.size + second.size
+
+
+def check_what_numpy_draws_in_a_trace_is_the_same_in_each_process():
+    model, losses = calling(lambda _, x: x + np.random.normal() * x), []
+    for place in range(2):
+        job = Job(model, models.table, workers=1)
+        np.random.seed(place)
+        engine, weights = job.adapter.engine, job.state.model.weights()
+        losses.append(engine.summarize(engine.measure(weights, models.table(), 45, 0)))
+    assert losses[0] == losses[1]
+
+
 def check_a_graph_does_not_depend_on_earlier_batches_and_a_spare_has_all():
     job = Job(models.tagger, models.words)
     job.ranks[0].compile_ahead()
@@ -406,6 +458,17 @@ def check_data_that_orders_itself_is_refused():
         data=models.weighted_table,
         class_weight={0: 2},
     )
+
+
+def check_a_dataset_whose_draws_a_recovery_would_change_is_refused():
+    def later(draw):
+        return lambda _=0: Augmented(lambda x, index: x + draw([]) if index > BATCH else x)
+
+    for draw in (tf.random.normal, tf.function(keras.random.normal, autograph=False)):
+        job = Job(models.small, later(draw), workers=1)
+        with pytest.raises(DistroMLError, match="A dataset draws with"):
+            job.train(1)
+    Job(models.small, lambda _=0: (tf.random.normal((45, 6)).numpy(), models.table()[1]), workers=1)
 
 
 def check_layers_that_need_the_whole_batch_or_its_order_are_refused():

@@ -35,7 +35,7 @@ def test_kills_a_spare_and_fewer_processors_change_no_bit(agent: AgentStub) -> N
         closing(AgentStub(Path(folder))) as warm,
     ):
         run = Disturbed(warm, spec)
-        run.kill_at_random(seed=0)
+        run.kill_at_random(seed=0, kills=KILLS - 1)  # the last one is for the spare
 
         spare = run.add_spare()
         traces = warm.log(spare).count("Tracing")
