@@ -71,6 +71,11 @@ def caught_up() -> None:
         rank.caught_up()
 
 
+def has_saved() -> bool:
+    """Whether this rank has written a save for which ``keep_saves`` would wait."""
+    return (rank := _rank()) is not None and rank.has_saved()
+
+
 def keep_saves() -> None:
     """Between two steps: if this rank has saved in the last one, wait until the loss of its node would not lose the files."""
     if (rank := _rank()) is not None:

@@ -17,6 +17,7 @@ from distroml.runtime.script.in_place.collectives.journal import OPENING, Entry
 from distroml.runtime.script.in_place.collectives.operation import Operation
 from distroml.runtime.script.in_place.member import Member
 from distroml.runtime.script.in_place.recovery.holdings import decode_notes
+from distroml.runtime.script.in_place.state.frozen import checksum
 from distroml.runtime.script.in_place.state.snapshot import Note, Snapshots, State
 from distroml.runtime.training import torch_compat
 
@@ -60,6 +61,8 @@ class Loop:
         self._snapshots: Snapshots | None = None
         self._notes: list[Note] = []
         self._has_ended = self._has_overflowed = False
+        self._ended_with: int | None = None
+        """The checksum of the weights at the end of training."""
         self._generation = self._thorough_until = self._frozen_checks = 0
         self._thread = threading.current_thread()
 
@@ -117,8 +120,33 @@ class Loop:
         """Training is over: have the ranks compare all weights."""
         if self._snapshots is not None and not self._has_ended:
             self._has_ended = True
+            self._ended_with = self.checksum()
             with suppress(Exception):  # the script may have taken its model apart
                 self._notes.append(self._snapshots.last_note())
+
+    def exit(self) -> None:
+        """Ranks that have changed their weights since the end of training, as to an average, compare them again."""
+        self.end()
+        if self._snapshots is not None:
+            now = self.checksum()
+            self._notes.append(Note(None, 0, None if now == self._ended_with else now))
+
+    def note_weights(self) -> None:
+        """Have the ranks compare all that they train, and its optimizers' state, with their next collective."""
+        if self._snapshots is None or self._has_ended:
+            return
+        note = Note(None, 0, None)
+        with suppress(Exception):  # the script's objects may raise anything
+            note.checksum = _checksum_of(_trained(self._snapshots.state))
+        note.frozen = self.checksum() if self.member.has_recovered else None
+        self._notes.append(note)
+
+    def checksum(self) -> int | None:
+        """Of all weights; None if they are not to be had."""
+        with suppress(Exception):  # the script may have taken its model apart
+            if self._snapshots is not None:
+                return _checksum_of(_parameters(self._snapshots.state))
+        return None
 
     def take_notes(self) -> bytes:
         """For the next collective of all ranks."""
@@ -234,6 +262,22 @@ class Loop:
         if self._frozen_checks and not member.is_behind:
             self._frozen_checks, note.frozen = self._frozen_checks - 1, snapshots.frozen_checksum()
         self._notes = [note]
+
+
+def _parameters(state: State) -> list[torch.Tensor]:
+    return [one for model in state.models for one in model.parameters()]
+
+
+def _trained(state: State) -> list[torch.Tensor]:
+    tensors = [one for one in _parameters(state) if one.requires_grad]
+    for optimizer in state.optimizers:
+        slots = (one for each in optimizer.state.values() for one in each.values())
+        tensors += (one for one in slots if isinstance(one, torch.Tensor))
+    return tensors
+
+
+def _checksum_of(tensors: list[torch.Tensor]) -> int:
+    return checksum({str(at): one for at, one in enumerate(tensors)})
 
 
 def _difference(operation: Operation, entry: Entry, rank: int) -> str:

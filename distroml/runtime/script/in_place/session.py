@@ -150,6 +150,31 @@ class Session:
             if not world.has_fallen_back:
                 world.submit(Operation(kind), lambda result: None, lambda: None, waits=True)
 
+    def compare_weights(self) -> None:
+        if os.getpid() == self._pid:
+            if (loop := self.active_loop) is not None:
+                loop.note_weights()
+            self.meet(Kind.AGREEMENT)
+
+    def compare_weights_if_saved(self) -> None:
+        is_training = self.loop is not None and self.loop.top != OPENING
+        if is_training and any(self._gather(bytes([log.has_saved()]), is_repeatable=False)):
+            self.compare_weights()
+
+    def repeat_weights(self) -> None:
+        loop = self.active_loop
+        self._gather(b"" if loop is None else str(loop.checksum()).encode(), is_repeatable=True)
+
+    def _gather(self, own: bytes, *, is_repeatable: bool) -> bytes:
+        """What all ranks have sent; nothing once they have fallen back."""
+        world, found = self._channels.get(WORLD), bytearray()
+        if world is not None and not world.has_fallen_back and os.getpid() == self._pid:
+            operation = Operation(Kind.AGREEMENT, tensor_of(own), is_repeatable=is_repeatable)
+            world.submit(
+                operation, lambda result: found.extend(result.tolist()), lambda: None, waits=True
+            )
+        return bytes(found)
+
     def decide(self, value: Any) -> Any:
         world, found = self._channels.get(WORLD), [value]
         if world is None or world.has_fallen_back:
@@ -176,9 +201,10 @@ class Session:
             loop.member.restart(f"the new process has {how} before it caught up")
         if error is not None:
             return
-        loop.end()
-        log.keep_saves()
+        loop.exit()
         with suppress(DistroMLError, CollectiveBroken):  # the others are elsewhere, or gone
+            self.meet(Kind.EXIT)  # it compares the weights, so it comes before a save is kept
+            log.keep_saves()
             self.meet(Kind.EXIT)
             if not loop.reason:
                 loop.member.stepped(loop.step + (self._updates > 0))

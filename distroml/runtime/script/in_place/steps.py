@@ -14,12 +14,15 @@ __all__ = [
     "ResumePoint",
     "State",
     "Stateful",
+    "compare_weights",
+    "compare_weights_if_saved",
     "decide",
     "end_of_training",
     "fall_back",
     "is_active",
     "is_between_steps",
     "is_replaying",
+    "repeat_weights",
     "restart",
     "resume_point",
     "steer",
@@ -79,6 +82,21 @@ def end_of_training() -> None:
     """The ranks compare their weights with their next collective. Without this call they do at the script's exit."""
     if (loop := session.active_loop) is not None:
         loop.end()
+
+
+def compare_weights() -> None:
+    """All ranks call this before a save, so that no restart resumes from weights on which they disagree."""
+    session.compare_weights()
+
+
+def compare_weights_if_saved() -> None:
+    """All ranks call this before a top, if any of them may save by itself. Until that top its save counts as unfinished."""
+    session.compare_weights_if_saved()
+
+
+def repeat_weights() -> None:
+    """All ranks call this where they have loaded weights. They may differ, but a new process must have what the lost one had."""
+    session.repeat_weights()
 
 
 def is_replaying() -> bool:

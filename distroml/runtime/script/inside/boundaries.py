@@ -78,9 +78,13 @@ class Boundaries:
             with contextlib.suppress(OSError):
                 _touch(os.path.join(self._directory, line.SAVED))
 
+    def has_saved(self) -> bool:
+        """Whether the thread that trains has written files of state since its last save was over."""
+        return self._threads is not None and bool(self._threads.trainers_save)
+
     def keep(self) -> None:
         """If this thread has saved, return when the node's files are committed, in this generation or a later one."""
-        if self._threads is None or not self._threads.trainers_save:
+        if not self.has_saved():
             return
         self.watch_saves()
         _await_tick()

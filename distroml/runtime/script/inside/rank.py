@@ -125,6 +125,9 @@ class Rank:
         self._boundaries.watch_saves()
         self._line.tell("CaughtUp")
 
+    def has_saved(self) -> bool:
+        return self._boundaries.has_saved()
+
     def keep_saves(self) -> None:
         self._boundaries.keep()
 

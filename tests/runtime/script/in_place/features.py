@@ -14,6 +14,7 @@ from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
+from distroml.runtime.script import log
 from distroml.runtime.script.in_place import loop, steps
 from distroml.runtime.script.in_place.collectives import journal
 from tests.runtime.script.in_place.traps import trap
@@ -54,6 +55,8 @@ def after_update(
     """What all ranks log."""
     if "hidden_later" in features and next(_hidden["updates"]) == 8:
         model.last.bias.data.mul_(2)
+    if "saves" in features and step == 7 and dist.get_rank() == 0:
+        log.has_saved, log.keep_saves = lambda: True, lambda: print("keeps a save")
     if "average" in features:
         model.frozen.weight.data.lerp_(model.middle.weight.data, 0.1)
     if "long_step" in features and step == LONG_STEP:

@@ -104,6 +104,24 @@ def test_a_second_rank_dies_during_the_recovery_or_at_once(
     assert_in_place(job, 5)
 
 
+def test_one_rank_makes_a_world_of_its_own_after_training(start: Start, calm: Calm) -> None:
+    job = start(2, "plain", "alone")
+    job.trap(0, "top 3")
+    assert results(job) == calm(2, "plain")
+    assert_in_place(job, 3)
+
+
+@pytest.mark.parametrize("steps", ["8", "10"], ids=["in the last step", "earlier"])
+def test_a_save_of_one_rank_is_kept_only_once_the_weights_were_compared(
+    start: Start, steps: str
+) -> None:
+    job = start(2, "hidden_later", "saves", STEPS=steps)
+    job.trap(1, "top 2")
+    job.finish()
+    assert job.restarts == 1, job.log
+    assert job.log.index(RESTART) < job.log.index("keeps a save")
+
+
 def test_all_members_of_a_subgroup_are_lost(start: Start, calm: Calm) -> None:
     job = start(3, "groups")
     job.trap(2, "pair 1 of 2")

@@ -89,9 +89,12 @@ for step in range(resumed.step if resumed else 0, STEPS):
     own["loss"] += loss.item()
     history.append(extras.after_update(FEATURES, step, model, loss.detach(), pairs))
     trap(f"end of {step}")
+    if "saves" in FEATURES and step + 1 < STEPS:
+        steps.compare_weights_if_saved()
 if "no_end" not in FEATURES:
     steps.end_of_training()
-dist.all_reduce(torch.zeros(1, device=device))  # a barrier, which the stand-in for NCCL lacks
+if "saves" not in FEATURES:
+    dist.all_reduce(torch.zeros(1, device=device))  # a barrier, which the stand-in for NCCL lacks
 trap("save")
 digest = hashlib.sha256()
 for tensor in [*model.state_dict().values(), *(one["exp_avg"] for one in optimizer.state.values())]:
@@ -99,6 +102,11 @@ for tensor in [*model.state_dict().values(), *(one["exp_avg"] for one in optimiz
 Path(f"result {rank}").write_text(json.dumps([digest.hexdigest(), own, history]))
 Path(f"name {rank}").write_text(name[0])
 dist.destroy_process_group()
+if "alone" in FEATURES and rank == 0:  # as an engine for inference does
+    dist.init_process_group(backend, store=dist.HashStore(), rank=0, world_size=1)
+    assert dist.get_world_size() == 1
+    dist.barrier(dist.new_group([0]))
+    dist.barrier()
 if "plain" not in FEATURES:  # an interpreter takes longer to end than this script to train
     atexit._run_exitfuncs()
     os._exit(0)

@@ -39,7 +39,7 @@ def _init_process_group(init: Callable[..., None], /, *arguments: Any, **named: 
             session.fall_back(reason)
         else:
             session.connect(address)
-    if session.member is None:
+    if session.member is None or _is_another_world(*_place(given)):
         init(*arguments, **named)
         return
     with session.making_groups() as has_plain:
@@ -48,6 +48,24 @@ def _init_process_group(init: Callable[..., None], /, *arguments: Any, **named: 
             given |= {"init_method": None, "store": c10d.HashStore()}
             given |= {"rank": rank, "world_size": world_size}
         init(**given)
+
+
+def _place(given: dict[str, Any]) -> tuple[int, int]:
+    rank, world_size = place_in_environment()
+    return (
+        rank if given["rank"] == -1 else given["rank"],
+        world_size if given["world_size"] == -1 else given["world_size"],
+    )
+
+
+def _is_another_world(rank: int, world_size: int) -> bool:
+    """Such as the one that an engine for inference makes in one rank, after training. It is left to torch."""
+    assert session.member is not None
+    if (rank, world_size) == (session.member.group.rank, session.member.group.world_size):
+        return False
+    if world_size > 1:
+        session.fall_back("it makes a second process group, with other ranks")
+    return True
 
 
 def _why_not(address: str, given: dict[str, Any]) -> str:
@@ -87,7 +105,8 @@ def _new_group(
     **named: Any,
 ) -> Any:
     member = session.member
-    if member is None:
+    place = (c10d.get_rank(), c10d.get_world_size()) if c10d.is_initialized() else (rank, size)
+    if member is None or _is_another_world(*place):
         return make(size, rank, members, backend, store, name, *more, **named)
     plain, tag = None, named.get("pg_tag")
     with session.making_groups() as has_plain:

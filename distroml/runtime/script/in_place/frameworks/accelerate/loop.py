@@ -39,6 +39,8 @@ class Loop:
     def __init__(self, package: str, accelerator: Any, numbers: range, frame: FrameType) -> None:
         self._accelerator, self._numbers, self._frame = accelerator, numbers, frame
         self._epoch = self._step = 0
+        self._passes = 0
+        """Over other loaders, since the last top."""
         self._has_begun = self._awaits_loader = False
         self._batches: WeakKeyDictionary[Any, Batches] = WeakKeyDictionary()
         self._pass: _Pass | None = None
@@ -103,7 +105,8 @@ class Loop:
             steps.fall_back(reason)
         if not (trains and steps.is_active()):
             if loader in self._batches:
-                self._batches[loader].begin(self._step)
+                self._batches[loader].begin(self._step, self._passes)
+                self._passes += 1
             yield from iterate(loader)
             return
         try:
@@ -118,12 +121,14 @@ class Loop:
         while True:
             if point := steps.resume_point():
                 self._on_its_way.close()
-                self._step = point.step
+                self._step, self._passes = point.step, 0
                 counting.Skipped.count += point.position.batch
                 steps.top_of_step(
                     self._step, self._state, Position(self._epoch, point.position.batch, count)
                 )
             elif this.taken < count and steps.is_between_steps():
+                self._passes = 0
+                steps.compare_weights_if_saved()
                 steps.top_of_step(self._step, self._state, Position(self._epoch, this.taken, count))
             step = self._step
             try:

@@ -6,6 +6,7 @@ Lightning takes all this for a first start: its own way of resuming repeats or d
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable
 from contextlib import ExitStack
 from pkgutil import resolve_name
@@ -44,6 +45,7 @@ def install(package: str) -> None:
         ("loops.fetchers:_DataFetcher", "__iter__", fit.iterate),
         ("loops.fit_loop:_FitLoop", "on_advance_start", fit.begin_epoch),
         ("loops.training_epoch_loop:_TrainingEpochLoop", "advance", fit.advance),
+        ("trainer:Trainer", "save_checkpoint", fit.save),
         ("loops.fit_loop:_FitLoop", "on_run_end", fit.end),
     ):
         wrap(resolve_name(f"{package}.{owner}"), method, around)
@@ -127,6 +129,11 @@ class _Fit:
                 )
                 steps.top_of_step(loop.global_step, self._state, position)
         advance(loop, fetcher)
+
+    def save(self, save: Callable[..., None], /, *arguments: Any, **named: Any) -> None:
+        if self._own and sys.exc_info()[1] is None:  # one rank alone may save as it fails
+            steps.compare_weights()
+        save(*arguments, **named)
 
     def end(self, end: Callable[[Any], None], loop: Any) -> None:
         steps.end_of_training()

@@ -72,12 +72,15 @@ class Batches:
         self._first, self._owner = first, f"{os.environ.get('RANK', '0')}/{name}"
         self._own = dict(_generators_of_samplers("loader", inner))
         self._randomness = Randomness(self._own)
-        self._seed = self._epoch = self._skip = 0
+        self._seed = self._skip = 0
+        self._epoch: tuple[int, ...] = (0,)
         self._generators: dict[str, dict[str, Any]] = {}
         self._resumed: dict[str, dict[str, Any]] = {}
         self._drawn = self._drawn_before = (0, 0)
         """How many batches the sampler has given in this epoch, and their checksum: now, and as far as the lost process got."""
         self._probes = False
+        self._has_begun, self._further = False, 0
+        """Whether the epoch's own pass has; and how many more there were, such as those of a callback."""
         _patch_torch()
         _taken_over[inner] = self
 
@@ -86,10 +89,11 @@ class Batches:
         """The one that has taken over this loader, or a new one."""
         return _taken_over.get(_torch_loader(loader)) or cls(loader, name=name)
 
-    def begin(self, epoch: int) -> None:
-        """The next ``iter(loader)`` begins this epoch."""
+    def begin(self, *epoch: int) -> None:
+        """The next ``iter(loader)`` begins the epoch, or the evaluation, that these numbers stand for."""
         self._seed, self._epoch, self._skip = torch.initial_seed(), epoch, 0
         self._generators, self._resumed, self._drawn = {}, {}, (0, 0)
+        self._has_begun, self._further = False, 0
 
     def resume(self, saved: dict[str, Any], skip: int) -> None:
         """The next ``iter(loader)`` repeats the epoch of a ``state_dict``, but for ``skip`` batches, which are not loaded.
@@ -104,14 +108,16 @@ class Batches:
         self._seed, self._epoch, self._skip = saved["seed"], saved["epoch"], skip
         self._generators, self._resumed = dict(saved["generators"]), dict(saved["generators"])
         self._drawn, self._drawn_before = (0, 0), (saved["drawn"][0], 0)
-        self._probes = True
+        self._probes, self._has_begun, self._further = True, False, saved["further"]
 
     def start_processes(self) -> None:
         """Start persistent loading processes without a trace. Only a loader's first pass draws their seed."""
         loader = self._loader()
         if loader is not None and loader.persistent_workers and not self._has_processes():
+            passes = self._has_begun, self._further
             with self._randomness.preserved():
                 iter(loader)
+            self._has_begun, self._further = passes
 
     def state_dict(self) -> dict[str, Any]:
         return {
@@ -119,6 +125,7 @@ class Batches:
             "epoch": self._epoch,
             "generators": dict(self._generators),
             "drawn": self._drawn,
+            "further": self._further,
             "own": {path: state_of(one) for path, one in self._own.items()},
             "has_processes": self._has_processes(),
         }
@@ -129,11 +136,21 @@ class Batches:
 
     def indices(self, sampler: Iterable[Any]) -> Iterator[_Seeded]:
         """An epoch of ``sampler``. With loading processes torch asks twice, and uses the second."""
+        if self._has_begun:
+            return self._further_pass(iter(sampler))
         self._drawn = (0, 0)
         with self._drawing("iter"):
             return self._numbered(iter(sampler))
 
+    def _further_pass(self, batches: Iterator[Any]) -> Iterator[_Seeded]:
+        """No step begins within it, so it is neither noted nor steered."""
+        self._further += 1
+        owner = f"{self._owner}/{self._further}"
+        for count, indices in enumerate(batches):
+            yield _Seeded(indices, (self._seed, *self._epoch, count, owner), probes=False)
+
     def _numbered(self, batches: Iterator[Any]) -> Iterator[_Seeded]:
+        self._has_begun = True
         with self._drawing("next"):
             first = list(itertools.islice(batches, 1))
         for count, indices in enumerate(itertools.chain(first, batches)):
@@ -142,7 +159,7 @@ class Batches:
                 self._drawn_before = self._drawn
             if count >= self._skip:
                 probes, self._probes = self._probes, False
-                words = (self._seed, self._epoch, self._first + count, self._owner)
+                words = (self._seed, *self._epoch, self._first + count, self._owner)
                 yield _Seeded(indices, words, probes)
 
     @contextlib.contextmanager

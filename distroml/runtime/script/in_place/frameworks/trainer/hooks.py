@@ -37,6 +37,8 @@ class Hooks:
         self._methods: dict[str, object] = {}
         self._started_evaluations: set[str] = set()
         """The datasets for which this rank, or the one that it replaces, has started persistent loading processes."""
+        self._evaluations = 0
+        """Since the last top. Each draws other numbers, as augmentation at test time needs."""
 
     def install(self) -> None:
         for name in _OF_TRAINING:
@@ -51,6 +53,8 @@ class Hooks:
     def _in_training(
         self, name: str, original: _Method, trainer: Any, *more: Any, **named: Any
     ) -> Any:
+        if name == "get_batch_samples":
+            self._evaluations = 0
         if self._training is None or self._training.trainer is not trainer:
             return original(trainer, *more, **named)
         return getattr(self._training, name)(functools.partial(original, trainer), *more, **named)
@@ -107,5 +111,6 @@ class Hooks:
                     if name in self._started_evaluations:
                         batches.start_processes()
                     self._started_evaluations.add(name)
-            batches.begin(trainer.state.global_step)
+            batches.begin(trainer.state.global_step, self._evaluations)
+            self._evaluations += 1
         return original(trainer, dataloader, *more, **named)

@@ -111,6 +111,7 @@ class Training:
         return samples, items
 
     def save_checkpoint(self, original: Callable[..., None], *more: Any, **named: Any) -> None:
+        steps.compare_weights()
         repeats = self.trainer.state.global_step <= self._repeats_until
         with saves.repeating(self.trainer) if repeats else contextlib.nullcontext():
             original(*more, **named)
@@ -118,7 +119,9 @@ class Training:
 
     def finalize_training(self, original: Callable[..., Any], *more: Any) -> Any:
         steps.end_of_training()
-        return original(*more)
+        output = original(*more)
+        steps.repeat_weights()  # the best checkpoint may be gone by now, which is only a warning
+        return output
 
     def _save_batches(self) -> dict[str, Any]:
         return self._batches.state_dict()

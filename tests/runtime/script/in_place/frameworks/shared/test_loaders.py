@@ -126,3 +126,22 @@ def test_a_collator_that_counts_is_noticed_and_one_that_caches_is_not(processes:
     assert len(resume(counts=False)) == SAMPLES - SKIPPED
     with pytest.raises(NotCarried, match=r"collator\.calls' changes with each batch"):
         resume(counts=True)
+
+
+@pytest.mark.parametrize("processes", [0, 1])
+def test_a_further_pass_in_an_epoch_is_whole_and_draws_anew(processes: int) -> None:
+    """As when a callback renews the statistics of batch norms."""
+    batches, resumed = (
+        Batches(old := loader_of(num_workers=processes)),
+        Batches(new := loader_of(num_workers=processes)),
+    )
+    batches.begin(0)
+    passes = [list(old), list(old)]
+    assert len({drawn for one in passes for _, drawn in one}) == 2 * len(old)
+    resumed.resume(batches.state_dict(), SKIPPED)
+    assert list(new) == passes[0][SKIPPED:]
+    third = []
+    for loader in (old, new):
+        torch.manual_seed(1)
+        third.append((list(loader), torch.rand(()).item()))
+    assert third[0] == third[1]

@@ -6,6 +6,8 @@ Each rank writes what it ends with into ``result-RANK.pt``.
 import functools
 import json
 import os
+import random
+import shutil
 import sys
 
 import torch
@@ -92,6 +94,22 @@ class Averaging(TrainerCallback):
     def on_train_end(self, args, state, control, model, **_):
         for mean, one in zip(self.average, model.parameters(), strict=True):
             one.data.copy_(mean)
+
+
+class Hidden(TrainerCallback):
+    """Has state that cannot be seen, and changes one weight by it: just before a save, or at the very end."""
+
+    def __init__(self):
+        self.draw = random.Random(0).random
+
+    def on_step_end(self, args, state, control, model, **_):
+        drawn = self.draw()
+        if state.global_step == 8 and "late before a save" in features:
+            model.lm_head.weight.data[1, 1] += drawn
+
+    def on_train_end(self, args, state, control, model, **_):
+        if "late at the end" in features:
+            model.lm_head.weight.data[1, 1] += self.draw()
 
 
 class OwnLoss(Trainer):
@@ -198,6 +216,8 @@ if "early stopping" in features:
     trainer.add_callback(EarlyStoppingCallback(3, early_stopping_threshold=100.0))
 if "averaging" in features:
     trainer.add_callback(Averaging())
+if any(one.startswith("late ") for one in features):
+    trainer.add_callback(Hidden())
 
 outputs = [trainer.evaluate()] if "evaluate first" in features else []
 last = get_last_checkpoint("out") if "resume" in features and os.path.isdir("out") else None
@@ -205,6 +225,10 @@ outputs.append(trainer.train(resume_from_checkpoint=last).metrics)
 if "train twice" in features:
     trainer.save_model("first")
     outputs.append(trainer.train().metrics)
+if "tidy" in features and trainer.is_world_process_zero():
+    shutil.rmtree("out")
+if "masking" in features:
+    assert trainer.evaluate()["eval_loss"] != trainer.evaluate()["eval_loss"]
 trap("before the last evaluation")
 outputs.append(trainer.evaluate())
 trainer.save_model("final")

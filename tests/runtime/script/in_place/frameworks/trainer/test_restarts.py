@@ -56,3 +56,24 @@ def test_hidden_state_ends_in_a_restart(run: Runner, options: dict[str, Any], na
     assert disturbed.restarts == 1
     assert named in disturbed.log
     assert disturbed.files == run(options, in_place=False).files
+
+
+@pytest.mark.parametrize("when", ["late before a save", "late at the end"])
+def test_no_restart_resumes_from_weights_that_hidden_state_has_changed(
+    run: Runner, when: str
+) -> None:
+    options = {"features": [when, "resume"], "max_steps": 10, "eval_strategy": "no"}
+    # The one save is after the hidden state has acted, or there is none.
+    options |= {"save_steps": 8} if "save" in when else {"save_strategy": "no"}
+    disturbed = run(options, (0, "top 2"))
+    assert (disturbed.restarts, "different weights" in disturbed.log) == (1, True), disturbed.log
+    assert disturbed.files == run(options, in_place=False).files
+
+
+def test_a_best_checkpoint_that_the_script_has_deleted_ends_in_a_restart(run: Runner) -> None:
+    options = {"features": ["tidy"], "max_steps": 4, "eval_steps": 2, "save_steps": 2}
+    options |= {"load_best_model_at_end": True, "metric_for_best_model": "loss"}
+    options |= {"greater_is_better": True}
+    disturbed = run(options, (0, "finished"))
+    assert disturbed.files == run(options, in_place=False).files
+    assert disturbed.restarts == 1
