@@ -74,6 +74,6 @@ def test_a_best_checkpoint_that_the_script_has_deleted_ends_in_a_restart(run: Ru
     options = {"features": ["tidy"], "max_steps": 4, "eval_steps": 2, "save_steps": 2}
     options |= {"load_best_model_at_end": True, "metric_for_best_model": "loss"}
     options |= {"greater_is_better": True}
-    disturbed = run(options, (0, "finished"))
+    disturbed = run(options, (0, "before the last evaluation"))
     assert disturbed.files == run(options, in_place=False).files
     assert disturbed.restarts == 1
