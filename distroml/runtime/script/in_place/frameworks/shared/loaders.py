@@ -147,7 +147,8 @@ class Batches:
         self._further += 1
         owner = f"{self._owner}/{self._further}"
         for count, indices in enumerate(batches):
-            yield _Seeded(indices, (self._seed, *self._epoch, count, owner), probes=False)
+            words: tuple[int | str, ...] = (self._seed, *self._epoch, count, owner)
+            yield _Seeded(indices, words, probes=False)
 
     def _numbered(self, batches: Iterator[Any]) -> Iterator[_Seeded]:
         self._has_begun = True
