@@ -5,6 +5,7 @@ from __future__ import annotations
 import _thread
 import atexit
 import contextlib
+import gc
 import os
 import sys
 import time
@@ -46,6 +47,9 @@ def install() -> None:
         current.guard_files(directory)
     else:
         gate.on_release.append(lambda: current.guard_files(directory))
+        if IN_PLACE in os.environ:
+            # The frameworks call gc.collect() before they train, and survivors would wait while it walks all imports.
+            gate.on_release.append(gc.freeze)
     sys.meta_path.insert(0, imports)
     line.tell("Started", os.getpid())
 

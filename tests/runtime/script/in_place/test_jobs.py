@@ -10,9 +10,9 @@ pytestmark = [pytest.mark.slow, pytest.mark.integration, pytest.mark.asyncio(loo
 
 TIMEOUT_S = 400
 LOOP = """
-    import os, signal, sys, time
+    import gc, os, signal, sys, time
     generation, rank = int(os.environ["TORCHELASTIC_RESTART_COUNT"]) + 1, int(os.environ["RANK"])
-    is_warm = "distroml.runtime.script.in_place.session" in sys.modules
+    is_warm = "distroml.runtime.script.in_place.session" in sys.modules and gc.get_freeze_count() > 0
     print("starts", rank, generation, "warm" if is_warm else "cold", *sys.argv[1:])
     assert generation != 3, "the folder is in use"
     import distroml, torch
