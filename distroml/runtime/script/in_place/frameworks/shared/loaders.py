@@ -147,8 +147,10 @@ class Batches:
         self._further += 1
         owner = f"{self._owner}/{self._further}"
         for count, indices in enumerate(batches):
-            words: tuple[int | str, ...] = (self._seed, *self._epoch, count, owner)
-            yield _Seeded(indices, words, probes=False)
+            yield _Seeded(indices, self._words(count, owner), probes=False)
+
+    def _words(self, batch: int, owner: str) -> tuple[int | str, ...]:
+        return self._seed, *self._epoch, batch, owner
 
     def _numbered(self, batches: Iterator[Any]) -> Iterator[_Seeded]:
         self._has_begun = True
@@ -160,8 +162,7 @@ class Batches:
                 self._drawn_before = self._drawn
             if count >= self._skip:
                 probes, self._probes = self._probes, False
-                words = (self._seed, *self._epoch, self._first + count, self._owner)
-                yield _Seeded(indices, words, probes)
+                yield _Seeded(indices, self._words(self._first + count, self._owner), probes)
 
     @contextlib.contextmanager
     def _drawing(self, moment: str) -> Iterator[None]:
