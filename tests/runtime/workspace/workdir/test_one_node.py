@@ -13,7 +13,7 @@ import pytest
 from distroml.errors import InvalidSpec
 from distroml.runtime.workspace.workdir import agreement, working
 from distroml.runtime.workspace.workdir.backup import capturing, copier, versions
-from distroml.runtime.workspace.workdir.detection import evidence, inotify, saves
+from distroml.runtime.workspace.workdir.detection import changes, evidence, inotify, saves
 from distroml.runtime.workspace.workdir.layout import locked
 from tests.runtime.workspace.workdir.world import World, bounded, until
 
@@ -275,10 +275,18 @@ def test_a_file_that_a_survivor_closes_after_the_death_stays(world: World) -> No
     assert world.restart("aa", survivors=(0,))[0].files == {"model.pt": "1"}
 
 
-def test_a_script_that_is_never_quiet_makes_progress(world: World) -> None:
+@pytest.mark.parametrize(
+    ("stall_s", "scan_s"), [(0, 0), (0.3, 0), (0, 0.2)], ids=["idle", "slow disk", "slow scans"]
+)
+def test_a_script_that_is_never_quiet_makes_progress(
+    world: World, monkeypatch: pytest.MonkeyPatch, stall_s: float, scan_s: float
+) -> None:
+    probe = changes.Finder.probe
+    monkeypatch.setattr(changes.Finder, "probe", lambda *given: (probe(*given), time.sleep(scan_s)))
     (rank,) = world.start("a")
+    write = f"time.sleep(0.02 + {stall_s} * (n % 10 == 0)), left_open[0].write(str(n))"
     rank.do(
-        "forever(lambda n: (begin('ckpt.pt', f'{n} '), time.sleep(0.02), left_open[0].write(str(n)), left_open.pop().close()), 0.003)"
+        f"forever(lambda n: (begin('ckpt.pt', f'{{n}} '), {write}, left_open.pop().close()), 0.003)"
     )
     until(lambda: int(world.committed.get("ckpt.pt", "0").split()[0]) >= 20, "a later save")
     begun, ended = world.restart("a")[0].files["ckpt.pt"].split()

@@ -136,7 +136,9 @@ class Copier:
         self.has_unkept_save = changes.has_save
         self.is_waiting = changes.has_save and changes.quiet_s <= QUIET_S
         if changes.has_save:
-            self._pauses.see(now_s, changes.quiet_s, changes.saved_ns)
+            # A stall in a file that is rewritten all the time promises no pause between two saves.
+            is_stall = bool(changes.open) and changes.open <= self._ledger.closed.keys()
+            self._pauses.see(now_s, 0.0 if is_stall else changes.pause_s, changes.saved_ns)
         else:
             self._pauses.settle()
             # Other nodes would put their newer saves beside logs and maps that are not copied yet.

@@ -56,6 +56,8 @@ class Changes:
     """Those of ``written`` that a process has not closed yet."""
     saved_s: float = -math.inf
     """``saved_ns`` by the monotonic clock."""
+    scanned_s: float = field(default_factory=time.monotonic)
+    """When the scan began."""
 
     def __bool__(self) -> bool:
         return self.has_save or bool(self.ongoing)
@@ -81,6 +83,11 @@ class Changes:
     @property
     def quiet_s(self) -> float:
         return min(age_s(self.saved_ns), time.monotonic() - self.saved_s)
+
+    @property
+    def pause_s(self) -> float:
+        """For how long nothing is known to have been written: the scan says nothing of the time since."""
+        return max(0.0, self.quiet_s - (time.monotonic() - self.scanned_s))
 
     def is_being_saved(self, ranks: Ranks) -> bool:
         """Whether a thread that has made some of them has more to write."""
@@ -127,7 +134,7 @@ class Finder:
     def find(self) -> Changes:
         self._before_s, self._scanned_s = self._scanned_s, time.monotonic()
         ledger, listing = self._ledger, self._scanner.scan()
-        changes = Changes(listing)
+        changes = Changes(listing, scanned_s=self._scanned_s)
         if unreadable := self._scanner.unreadable:
             why = "it may not be read, or is a link to a name that is not UTF-8"
             self._notices.say("unreadable", f"{min(unreadable)} is not kept: {why}")
