@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import os
+import random
 import signal
 from collections.abc import Callable
 from pathlib import Path
@@ -67,3 +68,8 @@ def _result(call: Callable[..., Any], channel: Channel, queued: Any) -> Any:
     for kind in kinds:
         trap(f"after {kind} {loop.step}")
     return result
+
+
+def hidden_draws() -> Callable[[], float]:
+    """Random numbers from a generator that only native code refers to, so that no process is given its state."""
+    return iter(random.Random(0).random, None).__next__

@@ -2,7 +2,6 @@
 
 import copy
 import itertools
-import random
 import sys
 
 import torch
@@ -15,11 +14,11 @@ from tqdm import tqdm
 
 import distroml
 from tests.runtime.script.in_place.frameworks.outcomes import report
-from tests.runtime.script.in_place.traps import trap
+from tests.runtime.script.in_place.traps import hidden_draws, trap
 
 ON = set(sys.argv[1:])
 EPOCHS = int(sys.argv[-1]) if "long" in ON else 3
-SOURCE = random.Random(0).random
+SOURCE = hidden_draws()
 
 
 def noisy(samples):

@@ -2,7 +2,6 @@
 
 import importlib
 import itertools
-import random
 import sys
 
 import torch
@@ -12,7 +11,7 @@ from torch.nn.functional import cross_entropy
 from torch.utils.data import DataLoader, Dataset, IterableDataset, random_split
 
 from tests.runtime.script.in_place.frameworks.outcomes import report
-from tests.runtime.script.in_place.traps import trap
+from tests.runtime.script.in_place.traps import hidden_draws, trap
 
 ON = set(sys.argv[1:])
 pl = importlib.import_module("pytorch_lightning" if "old-name" in ON else "lightning.pytorch")
@@ -72,7 +71,7 @@ class Model(pl.LightningModule):
         )
         self.accuracy = torchmetrics.classification.MulticlassAccuracy(2)
         self.usual_loss, self.losses, self.history = None, [], []
-        self.counter, self.source = itertools.count(), random.Random(0).random
+        self.counter, self.source = itertools.count(), hidden_draws()
 
     def loss(self, batch):
         global batches_seen

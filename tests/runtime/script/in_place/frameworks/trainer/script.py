@@ -6,7 +6,6 @@ Each rank writes what it ends with into ``result-RANK.pt``.
 import functools
 import json
 import os
-import random
 import shutil
 import sys
 
@@ -25,7 +24,7 @@ from transformers import (
 )
 from transformers.trainer_utils import get_last_checkpoint
 
-from tests.runtime.script.in_place.traps import trap
+from tests.runtime.script.in_place.traps import hidden_draws, trap
 
 WORDS, SAMPLES, HELD_OUT = 32, 36, 10
 """Two ranks have nine batches each, so with an accumulation of two, an epoch has five steps, and its last one is short."""
@@ -100,7 +99,7 @@ class Hidden(TrainerCallback):
     """Has state that cannot be seen, and changes one weight by it: just before a save, or at the very end."""
 
     def __init__(self):
-        self.draw = random.Random(0).random
+        self.draw = hidden_draws()
 
     def on_step_end(self, args, state, control, model, **_):
         drawn = self.draw()

@@ -18,7 +18,9 @@ from torch.utils.data import DataLoader
 
 from distroml.errors import DistroMLError
 from distroml.runtime.script.elastic.snapshots.randomness import Randomness, set_state, state_of
+from distroml.runtime.script.in_place.frameworks.shared.variables.libraries import has_state_dict
 from distroml.runtime.script.in_place.frameworks.shared.variables.reachable import (
+    IN_LIBRARY,
     Ignores,
     Path,
     Reachable,
@@ -84,7 +86,7 @@ class Variables:
             self._first[path] = _mark(value)
             if isinstance(value, Tensor | np.ndarray):
                 self._first_arrays[path] = value
-            if self._always_sent(path, value):
+            if IN_LIBRARY not in path and self._always_sent(path, value):
                 self._changed.add(path)
 
     def state_dict(self) -> dict[str, list[_Entry]]:
@@ -126,7 +128,7 @@ class Variables:
             )
             raise NotCarried(
                 f"'{name}' has changed during training, and cannot be sent to a new process. Numbers, text, tensors, "
-                f"arrays and containers of them can, up to {MAX_BYTES >> 20} MiB in all"
+                f"arrays and containers of them can, up to {MAX_BYTES >> 20} MiB in all, and a library's object if it has a state_dict"
             )
 
     def load_what_fits(self, state: dict[str, list[_Entry]]) -> list[Path]:
@@ -163,7 +165,7 @@ class Variables:
         state = _state_of(value)
         data = value if state is None else state
         size = size_of(data)
-        if size is None or size > room:
+        if size is None or size > room or IN_LIBRARY in path:
             return _SUMMARY, _summary(value), 0
         if state is not None:
             return _STATE, state, size
@@ -172,7 +174,7 @@ class Variables:
 
 
 def _summaries_in(entries: list[_Entry]) -> list[_Entry]:
-    return [one for one in entries if one[1] == _SUMMARY]
+    return [one for one in entries if one[1] == _SUMMARY and IN_LIBRARY not in one[0]]
 
 
 def _state_of(value: Any) -> Any:
@@ -187,13 +189,7 @@ def _state_of(value: Any) -> Any:
         return None
     if issubclass(kind, GENERATORS):
         return state_of(value)
-    if (
-        hasattr(kind, "state_dict")
-        and hasattr(kind, "load_state_dict")
-        and not hasattr(kind, "__iter__")
-    ):
-        return value.state_dict()
-    return None
+    return value.state_dict() if has_state_dict(kind) else None
 
 
 def _summary(value: Any) -> bytes:
@@ -217,6 +213,8 @@ def _mark(value: object) -> tuple[type, object]:
 def _put(found: Reachable, path: Path, how: int, data: Any) -> bool:
     """Give the variable what the lost process had; whether that was possible."""
     variable = found.variables.get(path)
+    if IN_LIBRARY in path:
+        return how == _GONE and variable is None
     try:
         if how == _GONE:
             if variable is not None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import functools
+import random
 import site
 import sys
 import sysconfig
@@ -12,12 +13,22 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from enum import Enum
-from types import CellType, FunctionType, MethodType, ModuleType, SimpleNamespace
+from types import (
+    BuiltinMethodType,
+    CellType,
+    FunctionType,
+    MethodType,
+    MethodWrapperType,
+    ModuleType,
+    SimpleNamespace,
+)
 from typing import Any, NamedTuple
 
-from torch import nn
+import numpy as np
+from torch import Tensor, nn
 from torch.utils.data import DataLoader, Dataset, Sampler
 
+from distroml.runtime.script.in_place.frameworks.shared.variables import libraries
 from distroml.runtime.script.in_place.frameworks.shared.variables.summaries import SCALARS, is_data
 from distroml.runtime.training.torch_compat import buffer_table, module_table, parameter_table
 
@@ -26,6 +37,9 @@ MAX_FOLLOWED = 256
 
 _OF_LOADERS = ("base_dataloader", "dataset", "collate_fn", "sampler", "batch_sampler", "generator")
 _RECORDS = (SimpleNamespace, Namespace, Dataset, Sampler)
+_CODE = (ModuleType, FunctionType, type)
+_GLOBAL_GENERATORS = {id(getattr(one.random, "__self__", None)) for one in (random, np.random)}
+"""They are carried apart."""
 _OF_EVERY_MODULE = frozenset(vars(nn.Module()))
 
 Ignores = Callable[[object, str], bool]
@@ -62,10 +76,12 @@ class Variable(NamedTuple):
 
 
 Path = tuple[str | int, ...]
+IN_LIBRARY = "#library"
+"""Is in the path of all that can be reached only through an object of an installed package."""
 
 
 class Reachable:
-    """One walk. It enters the script's own code, modules of torch, datasets and records, but no other library's objects."""
+    """One walk. It enters the script's own code, modules of torch, datasets and records, and last the objects of libraries."""
 
     def __init__(
         self, roots: Mapping[str, object], apart: Iterable[object], ignores: Ignores
@@ -79,17 +95,23 @@ class Reachable:
         self._apart = {id(one) for one in apart}
         self._seen = {id(one): one for one in roots.values()}
         self._ignores = ignores
-        for (
-            name,
-            root,
-        ) in (
-            roots.items()
-        ):  # one after the other, so that a late root takes no path from an earlier one
-            waiting = list(
-                self._enter((name,), root, root if isinstance(root, dict) else vars(root))
-            )
-            for path, one in waiting:  # it grows meanwhile
+        # One after the other, so that a late root takes no path from an earlier one.
+        for name, root in roots.items():
+            self._walk(name, root)
+
+    def _walk(self, name: str, root: object) -> None:
+        waiting = list(self._enter((name,), root, root if isinstance(root, dict) else vars(root)))
+        of_libraries = []
+        for path, one in waiting:  # it grows meanwhile
+            if _is_librarys(one):
+                of_libraries.append(((*path, IN_LIBRARY), one))
+            else:
                 waiting += self._inside(path, one)
+        limit = len(self.variables) + libraries.MAX_WATCHED
+        for path, one in of_libraries:
+            # The script's own code is for a later root to reach, from where its variables travel.
+            if len(self.variables) < limit and not issubclass(type(one), _CODE):
+                of_libraries += self._inside(path, one)
 
     def _inside(self, path: Path, one: Any) -> Iterator[tuple[Path, Any]]:
         kind = type(one)
@@ -109,8 +131,8 @@ class Reachable:
                 yield from ((path, base) for base in one.__bases__)
         elif kind is FunctionType:
             yield from self._function(path, one)
-        elif kind is MethodType:
-            yield from (((*path, "#self"), one.__self__), (path, one.__func__))
+        elif kind in (MethodType, BuiltinMethodType, MethodWrapperType):
+            yield from self._method(path, one)
         elif kind is functools.partial:
             yield (*path, "#parts"), (one.func, *one.args, one.keywords)
         elif issubclass(kind, DataLoader) or hasattr(kind, "get_sampler"):
@@ -118,8 +140,17 @@ class Reachable:
             for name in _OF_LOADERS:
                 if name in vars(one):
                     yield from self._note((*path, name), Variable(vars(one), name, vars(one)[name]))
-        elif is_entered(kind) and hasattr(one, "__dict__"):
+        elif (is_entered(kind) and hasattr(one, "__dict__")) or _is_librarys(one):
             yield from self._enter(path, one, vars(one))
+
+    def _method(self, path: Path, method: Any) -> Iterator[tuple[Path, Any]]:
+        """A script may keep no more of a generator than ``random.Random(0).random``."""
+        path, owner = (*path, "#self"), method.__self__
+        if is_entered(type(owner)) or issubclass(type(owner), _CODE):
+            yield path, owner
+        elif id(owner) not in self._seen and id(owner) not in _GLOBAL_GENERATORS:
+            yield from self._note(path, Variable((owner,), 0, owner))
+        yield path[:-1], getattr(method, "__func__", None)
 
     def _function(self, path: Path, function: FunctionType) -> Iterator[tuple[Path, Any]]:
         if not is_users(function.__globals__.get("__name__")):
@@ -153,6 +184,7 @@ class Reachable:
                 (is_module and key in _OF_EVERY_MODULE)
                 or key.startswith("__")
                 or self._ignores(owner, key)
+                or (IN_LIBRARY in path and libraries.is_cache(owner, key))
             ):
                 continue
             yield from self._note((*path, name), Variable(holder, key, value))
@@ -174,6 +206,16 @@ class Reachable:
         elif id(variable.value) not in self._apart:
             self.variables[path] = variable
             yield path, variable.value
+
+
+def _is_librarys(one: object) -> bool:
+    kind = type(one)
+    return (
+        libraries.is_watched(kind)
+        and kind.__dictoffset__ != 0
+        and not issubclass(kind, (*_CODE, dict, list, tuple, deque, Enum, Tensor, DataLoader))
+        and not is_entered(kind)
+    )
 
 
 def is_entered(kind: type) -> bool:

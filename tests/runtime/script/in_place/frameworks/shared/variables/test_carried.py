@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import itertools
+import random
 from collections import defaultdict, deque
 from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
 
+import networkx
 import numpy as np
 import pytest
 import torch
@@ -60,6 +62,10 @@ def process() -> Any:
         stream=(one for one in range(9)),
         activation=torch.relu,
         temporary=1,
+        draws=[random.Random(0).random, random.Random(0).uniform, np.random.default_rng(0).random],
+        number=itertools.count().__next__,
+        graph=networkx.path_graph(2),
+        groups=networkx.utils.UnionFind().union,
     )
 
 
@@ -98,6 +104,15 @@ def test_plain_data_arrives_wherever_it_is_kept() -> None:
     assert not hasattr(new, "temporary")
 
 
+def test_a_generator_of_which_only_a_method_is_kept_arrives() -> None:
+    def draw(one: Any) -> list[float]:
+        return [one.draws[0](), one.draws[1](0, 1), one.draws[2]()]
+
+    calm = process()
+    draw(calm)
+    assert draw(hand_over(draw)) == draw(calm)
+
+
 def test_what_never_changed_does_not_travel() -> None:
     one = process()
     assert Variables(lambda: {"script": one}).state_dict() == {"changed": []}
@@ -115,6 +130,9 @@ CANNOT_TRAVEL: dict[str, Callable[[Any], object]] = {
     "stream": lambda one: next(one.stream),
     "activation": lambda one: setattr(one, "activation", torch.tanh),
     "best": lambda one: setattr(one, "best", Meter()),
+    "number": lambda one: one.number(),
+    "graph": lambda one: one.graph.add_edge(0, 1, weight=2),
+    "groups": lambda one: one.groups(1, 2),
 }
 
 
@@ -122,6 +140,22 @@ CANNOT_TRAVEL: dict[str, Callable[[Any], object]] = {
 def test_what_cannot_travel_is_named(name: str) -> None:
     with pytest.raises(NotCarried, match=rf"'script\.{name}"):
         hand_over(CANNOT_TRAVEL[name])
+
+
+def test_a_library_that_only_fills_its_caches_has_not_changed() -> None:
+    hand_over(lambda one: (one.graph.adj[0], one.graph.degree(1), list(one.graph.edges)))
+
+
+def test_what_a_library_also_refers_to_travels_by_the_scripts_own_name() -> None:
+    def start() -> tuple[Any, Variables]:
+        meter = Meter()
+        one = SimpleNamespace(graph=networkx.Graph(meter=meter), deep=[[[[meter]]]])
+        return meter, Variables(lambda: {"script": one})
+
+    (lost, sender), (new, receiver) = start(), start()
+    lost.total = 2.0
+    receiver.load_state_dict(sender.state_dict())
+    assert new.total == 2.0
 
 
 def test_one_changed_element_of_a_large_tensor_is_noticed() -> None:
@@ -155,6 +189,7 @@ def test_each_step_gives_what_a_full_walk_would() -> None:
         lambda: setattr(one, "added", 1),
         lambda: delattr(one, "temporary"),
         lambda: next(one.items),
+        *[lambda: one.graph.add_edge(0, len(one.graph)), lambda: one.groups(1, 2)] * 2,
     ]
     for change in changes:
         stepwise.state_dict()
