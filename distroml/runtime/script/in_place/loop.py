@@ -21,16 +21,14 @@ from distroml.runtime.script.in_place.state.frozen import checksum
 from distroml.runtime.script.in_place.state.snapshot import Note, Snapshots, State
 from distroml.runtime.training import torch_compat
 
-SNAPSHOT_EVERY = 1
-"""Tops between two snapshots. Each more makes steps cheaper, and has a new process repeat half a step more on average."""
 THOROUGH_EVERY = 100
 """Snapshots between two comparisons of all weights. At the others, ranks compare a sample."""
 THOROUGH_AFTER_MEETING = 4
 """Snapshots at which they do after a recovery: those that a new process repeats, and the next ones."""
 FROZEN_CHECKS = 2
 """Snapshots after a recovery at which they compare frozen parameters too: a survivor may have passed the first one already."""
-EXCHANGES_PER_STEP = 2
-"""Synchronized backward passes for whose gradients the kept results have room, beside ``MAX_KEPT_BYTES``."""
+KEPT_EXCHANGES = 4
+"""Synchronized backward passes, in the two steps that are kept, for whose gradients there is room beside ``MAX_KEPT_BYTES``."""
 
 
 class ResumePoint(NamedTuple):
@@ -241,14 +239,11 @@ class Loop:
         member.restored(here.step)
 
     def _take(self, snapshots: Snapshots, step: int, position: Any, *, is_first: bool) -> None:
-        member = self.member
-        number, since = divmod(self.top - 1, SNAPSHOT_EVERY)
+        member, number = self.member, self.top - 1
         self._notes, self._thread = [], threading.current_thread()
         with member.steady() as holdings:
             holdings.top = self.top
-            holdings.drop_before(self.top - (since or SNAPSHOT_EVERY), reuses=True)
-            if since:
-                return
+            holdings.drop_before(self.top - 1, reuses=True)
             if self._generation != member.group.generation:
                 self._generation = member.group.generation
                 self._thorough_until = number + THOROUGH_AFTER_MEETING
@@ -257,8 +252,7 @@ class Loop:
             snapshot, note = snapshots.take(self.top, step, position, thorough=thorough)
             holdings.snapshots[self.top], holdings.frozen = snapshot, snapshots.frozen
             if is_first or thorough:
-                exchanges = EXCHANGES_PER_STEP * (SNAPSHOT_EVERY + 1)
-                holdings.journal.gradient_room_bytes = exchanges * snapshots.size_bytes
+                holdings.journal.gradient_room_bytes = KEPT_EXCHANGES * snapshots.size_bytes
         if self._frozen_checks and not member.is_behind:
             self._frozen_checks, note.frozen = self._frozen_checks - 1, snapshots.frozen_checksum()
         self._notes = [note]

@@ -15,7 +15,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 from distroml.runtime.script import log
-from distroml.runtime.script.in_place import loop, steps
+from distroml.runtime.script.in_place import steps
 from distroml.runtime.script.in_place.collectives import journal
 from tests.runtime.script.in_place.traps import trap
 
@@ -27,8 +27,6 @@ _hidden = {"scale": itertools.count(1), "updates": itertools.count(1)}
 def before_training(features: Collection[str], wrapped: DistributedDataParallel) -> None:
     if "long_opening" in features or "long_step" in features:
         journal.MAX_KEPT_RESULTS = 40
-    if "fewer_snapshots" in features:
-        loop.SNAPSHOT_EVERY = 2
     if "long_opening" in features:
         _many_barriers()
     if "covered" in features and dist.get_rank() == 0:

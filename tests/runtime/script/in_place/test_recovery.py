@@ -65,9 +65,7 @@ def assert_in_place(job: Ranks, processes: int) -> None:
 
 
 @pytest.mark.quick("plain")
-@pytest.mark.parametrize(
-    "features", ["plain", "no_sync unused average", "views covered", "fewer_snapshots"]
-)
+@pytest.mark.parametrize("features", ["plain", "no_sync unused average", "views covered"])
 def test_kills_leave_the_bits_of_plain_ddp(start: Start, calm: Calm, features: str) -> None:
     job = start(2, *features.split())
     traps = [
