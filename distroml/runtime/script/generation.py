@@ -26,7 +26,6 @@ from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.control.worker_side.data_waits import WaitMeter
 from distroml.runtime.control.worker_side.link import ControlLink
 from distroml.runtime.script import deadline
-from distroml.runtime.script.log import NOT_IN_PLACE
 from distroml.runtime.script.orders import Orders
 from distroml.runtime.script.processes import torchrun_env
 from distroml.runtime.script.processes.addresses import LastStart, Offer, Place
@@ -39,14 +38,10 @@ from distroml.runtime.script.progress.failure import end_of
 from distroml.runtime.script.progress.observer import Observer
 from distroml.runtime.script.progress.resuming import restart_outcome
 from distroml.runtime.script.progress.status import Status
-from distroml.runtime.script.progress.staying import (
-    as_script_sees,
-    why_not_in_place,
-    why_not_joining,
-)
 from distroml.runtime.script.progress.tracker import ScriptProgress
 from distroml.runtime.script.relay import Relay
 from distroml.runtime.script.relay_wire import ADDRESS_VARIABLE
+from distroml.runtime.script.survival import Survival
 from distroml.runtime.training.step.metrics import first_of
 from distroml.runtime.workspace.workdir.restoring import Restart
 
@@ -99,9 +94,6 @@ class Membership:
         self._last_observer: Observer | None = (
             (before._observer or before._last_observer) if before else None
         )
-        self._is_elastic: bool = before is not None and before._is_elastic
-        self._is_newcomer = False
-        """Whether its script is new among the survivors of a job that recovers in place."""
         self._place: Place | None = None
         self._has_survivors = self._has_warned = self._lacked_save = False
         self._owes_outcome = join.generation > 1 and join.rank == 0
@@ -112,11 +104,17 @@ class Membership:
         self._deadline_file = deadline.file_of(around.plan.run_dir, around.plan.worker)
         deadline.announce(self._deadline_file, None)
         around.link.meetings.join(join.generation)
-        self.status = Status(around.link, join.generation, left_at, holds_state=self._holds_state)
         self.progress: ScriptProgress = ScriptProgress(
             before.progress.saves if before else None,
             restarted=join.generation > 1,
             reports_waits=join.rank == 0,
+        )
+        in_place = before._survival.in_place if before else around.plan.spec.in_place
+        self._survival: Survival = Survival(
+            self._join, self._manager, self._relay, self.progress, self._kill, in_place=in_place
+        )
+        self.status = Status(
+            around.link, join.generation, left_at, holds_state=self._survival.holds_state
         )
         self._data_waits = WaitMeter(around.link.data_waits.waited_s)
 
@@ -141,9 +139,9 @@ class Membership:
         """End the script, unless it waits for the next generation with its state."""
         manager = self._manager
         parks = manager.program is not None and self._parks()
-        if self._in_place and manager.program is not None and self._observer is not None:
+        if self._survival.in_place and manager.program is not None and self._observer is not None:
             self._look(self._observer)  # it will not report again what it has until now
-            self._gives_up()
+            self._survival.gives_up()
         if parks and manager.program is not None:
             manager.program.tenancy.rest()
         else:
@@ -151,22 +149,12 @@ class Membership:
         if self._place is not None:
             self._place.close()
 
-    @property
-    def _in_place(self) -> bool:
-        """Whether the job asks for recovery in place, and its script has no way of its own."""
-        return self._around.plan.spec.in_place and not self._is_elastic
-
-    @property
-    def _holds_state(self) -> bool:
-        program = self._manager.program
-        return program is not None and program.has_caught_up and self._relay.attached
-
     # --- before it starts --------------------------------------------------------------------------------------
 
     def _meet(self) -> tuple[Join, dict[str, str]]:
         """Find the others, and make the folder ready. Returns the script's place, and its variables that describe them."""
         join, manager = self._join, self._manager
-        if manager.program is not None and not self._keeps_script():
+        if manager.program is not None and not self._survival.keeps_script():
             self._kill()
         manager.install(self._while_preparing)
         self._place = Place(join.host, keeps_store=join.rank == 0)
@@ -174,17 +162,13 @@ class Membership:
             self.progress.saves, manager.program is not None, manager.last_start
         )
         offers = self._exchange(
-            replace(own, local_rank=manager.local_rank, holds_state=self._holds_state)
+            replace(own, local_rank=manager.local_rank, holds_state=self._survival.holds_state)
         )
-        self._is_elastic |= any(one.survivor and not one.holds_state for one in offers)
-        seen = join
-        if self._in_place:
-            offers = self._with_those_who_stay(offers)
-            seen = as_script_sees(
-                join, [one.local_rank if one.survivor else None for one in offers]
-            )
+        offers, seen = self._survival.decide(offers)
         self._lacked_save = any(offer.last_start.lacked_save for offer in offers)
         self._has_survivors = any(offer.survivor for offer in offers)
+        recovers_in_place = self._survival.in_place and self._has_survivors
+        self._owes_outcome &= not recovers_in_place
         for offer in offers:
             self.progress.learn(offer.saves)
         self.status.mark(met_at=host_time())
@@ -193,8 +177,8 @@ class Membership:
                 node for node, offer in zip(join.nodes, offers, strict=False) if offer.survivor
             },
             failed_at_start=any(offer.last_start.failed_at_start for offer in offers),
-            is_joined=self._in_place and self._has_survivors and self._has_newcomer_here(offers),
-            keeps_saves=self._in_place,
+            is_joined=recovers_in_place and self._has_newcomer_here(offers),
+            keeps_saves=self._survival.in_place,
         )
         manager.prepare(join, self._while_preparing, restart)
         if self._around.orders.is_to_end(join.generation) and not self._has_survivors:
@@ -205,27 +189,6 @@ class Membership:
     def _has_newcomer_here(self, offers: list[Offer]) -> bool:
         places = zip(self._join.nodes, offers, strict=False)
         return any(node == self._around.plan.node and not one.survivor for node, one in places)
-
-    def _keeps_script(self) -> bool:
-        if not self._in_place:
-            return self._relay.keeps(self._join)
-        # One without the state would pass for a survivor, and all would train from scratch.
-        own = replace(self._join, local_rank=self._manager.local_rank)
-        return self._holds_state and self._relay.is_parked_as(own)
-
-    def _with_those_who_stay(self, offers: list[Offer]) -> list[Offer]:
-        """All ranks decide alike whether this generation recovers in place."""
-        why = next((one.last_start.given_up for one in offers if one.last_start.given_up), "")
-        if why:
-            self._kill()
-            offers = [replace(one, survivor=False) for one in offers]
-        if any(one.survivor for one in offers):
-            self._is_newcomer = self._manager.program is None
-            self._owes_outcome = False
-        elif self._owes_outcome and (why or not self._manager.said_fallback):
-            why = why or "no process that has the state is left"
-            say(f"distroml: all ranks restart from what the script has saved: {why}")
-        return offers
 
     def _exchange(self, own: Offer) -> list[Offer]:
         """Collect the offers of all ranks, however long they take: the coordinator decides what is
@@ -244,11 +207,13 @@ class Membership:
         manager = self._manager
         log = Path(self._around.plan.log_path)
         observer = Observer(self.progress, log, manager.folder.path, reads=join.rank == 0)
-        if self._has_survivors and self._in_place and (last := self._last_observer):
-            self.progress.continues(last.progress, survived=not self._is_newcomer)
-            if not self._is_newcomer:
+        if self._has_survivors and self._survival.in_place and (last := self._last_observer):
+            self.progress.continues(last.progress, survived=not self._survival.is_newcomer)
+            if not self._survival.is_newcomer:
                 observer.continues(last)
-        program = manager.start(join, late, lacked_save=self._lacked_save, joins=self._is_newcomer)
+        program = manager.start(
+            join, late, lacked_save=self._lacked_save, joins=self._survival.is_newcomer
+        )
         manager.last_start = LastStart(manager.last_start.error)
         observer.begin(program)
         self._observer, self._last_observer = observer, None
@@ -278,7 +243,7 @@ class Membership:
         around = self._around
         while (exit_code := program.exit_code()) is None:
             self._look(observer)
-            if why := self._gives_up():
+            if why := self._survival.gives_up():
                 return Left("it gave up", _given_up(why))
             self._check()
             if self.progress.counted:
@@ -291,34 +256,17 @@ class Membership:
             # Only the first step is urgent.
             urgent = [program.pipe.descriptor] if self.progress.stepped_s is None else []
             around.alarm.wait(POLL_S, urgent)
-        if self._in_place:
+        if self._survival.in_place:
             self._relay.hear_out()
             exit_code = 0 if exit_code < 0 and self._relay.done_pid == program.pid else exit_code
         if exit_code != 0 and not around.orders.is_to_end(self._join.generation):
             return self._failed(program, observer, exit_code)
         if exit_code == 0:
             self._look(observer)
-            if why := self._gives_up("it ended" if self._is_loading else ""):
+            if why := self._survival.gives_up("it ended" if self._survival.is_loading else ""):
                 return Left("it gave up", _given_up(why))
             self._check_options()
         return self._finish(observer, exit_code, stopped=exit_code != 0)
-
-    @property
-    def _is_loading(self) -> bool:
-        """Whether a newcomer has yet to come to the survivors' step."""
-        program = self._manager.program
-        return self._is_newcomer and program is not None and not program.has_caught_up
-
-    def _gives_up(self, error: str = "") -> str:
-        """Why all ranks must restart, if they must. The script is killed then, and the next offer tells the others."""
-        why = self._relay.restarting
-        if not why and self._is_newcomer:
-            why = why_not_joining(self.progress, error)
-        if why:
-            self._manager.folder.pause()
-            self._kill()
-            self._manager.last_start = replace(self._manager.last_start, given_up=why)
-        return why
 
     def _check_options(self) -> None:
         """For a script that trains or has ended: only ``distroml.elastic`` acts on a strategy or on compression.
@@ -342,49 +290,41 @@ class Membership:
     def _look(self, observer: Observer, *, final: bool = False) -> None:
         around, standby = self._around, self._manager.standby
         keys = [around.relayed.popleft() for _ in range(len(around.relayed))]
-        program, was_loading = self._manager.program, self._is_loading
-        self._is_elastic |= program is not None and program.is_elastic
-        loop = self._relay.progress
-        # Until its first step, and after a fallback, a script is watched like any other.
-        is_plain = self._in_place and bool(
-            self.progress.fallback or not (program and program.has_caught_up)
-        )
-        if is_plain:
-            loop = None
+        program, was_loading = self._manager.program, self._survival.is_loading
+        if program is not None and program.is_elastic:
+            self._survival.in_place = False
+        is_plain = self._survival.is_plain
+        loop = None if is_plain else self._relay.progress
         self.progress.waited(self._data_waits.lap_s())
         if loop is not None:
             stepped = loop.marks is not None and loop.marks.stepped_at is not None
             self.progress.follow(loop.step, time.monotonic() if stepped else None)
-            if self._in_place and loop.marks is not None:
+            if self._survival.in_place and loop.marks is not None:
                 self.progress.resume_step = loop.marks.resume_step
         observer.look(standby.pids, final=final)
         if was_loading and not final:
             self.progress.forget_metrics()
         joins = self._relay.attached and not is_plain and (loop is None or loop.phase in _JOINING)
         self.status.runs(
-            observer, loop, standby.fact, joins=joins or was_loading, holds_state=self._holds_state
+            observer,
+            loop,
+            standby.fact,
+            joins=joins or was_loading,
+            holds_state=self._survival.holds_state,
         )
         for key in keys:
             around.link.send(key)
-        if self._in_place and not self._is_newcomer:
-            self._say_fallback(has_ended=final)
+        self._survival.say_fallback(has_ended=final)
         if self._owes_outcome and (final or self.progress.stepped_s is not None):
             # After a step that was only printed, an optimizer may still show more.
             self._owes_outcome = not (final or self.progress.counted)
             outcome = restart_outcome(self.progress, has_files=self._manager.folder.saved)
             # distroml.elastic says where its state comes from
-            if outcome != self._said_outcome and (self._in_place or not self._relay.was_used):
+            if outcome != self._said_outcome and (
+                self._survival.in_place or not self._relay.was_used
+            ):
                 self._said_outcome = outcome
                 say(f"distroml: {outcome}")
-
-    def _say_fallback(self, *, has_ended: bool) -> None:
-        """Each reason once, not after each restart; rank 0 speaks for all."""
-        reason = why_not_in_place(
-            self.progress, has_attached=self._relay.was_used, has_ended=has_ended
-        )
-        if self._join.rank == 0 and reason not in ("", self._manager.said_fallback):
-            self._manager.said_fallback = reason
-            say(f"distroml: {NOT_IN_PLACE}: {reason}")
 
     def _stop_gracefully(self, program: Program, observer: Observer) -> WorkerOutcome:
         """Have the script end; it may save its state before. The loop of ``distroml.elastic`` needs no signal for that."""
@@ -395,7 +335,7 @@ class Membership:
         ends_s = orders.deadline_s(generation) or began_s + usual_s
         deadline.announce(self._deadline_file, ends_s - began_s)
         joins_survivors = self._has_survivors and self._relay.progress is None
-        if self._in_place or not (self._relay.attached or joins_survivors):
+        if self._survival.in_place or not (self._relay.attached or joins_survivors):
             manager.terminate()
             self._asked_ns = time.time_ns()
         while not manager.has_terminated() and not self._waits_in_vain(observer):
@@ -415,7 +355,7 @@ class Membership:
 
     def _waits_in_vain(self, observer: Observer) -> bool:
         """Whether a script that is to end has lost the others. One that recovers in place may still be saving then."""
-        is_busy = self._in_place and time.monotonic() - observer.busy_s < IDLE_PARK_S
+        is_busy = self._survival.in_place and time.monotonic() - observer.busy_s < IDLE_PARK_S
         return bool(self._relay.broken) and not is_busy
 
     # --- when it has ended -------------------------------------------------------------------------------------
@@ -425,7 +365,7 @@ class Membership:
         end = end_of(exit_code, host_time(), program.error_file, observer.last_output())
         self._look(observer)
         error = (end.error or end.last_line or f"exit code {exit_code}") if exit_code > 0 else ""
-        if why := self._gives_up(error):
+        if why := self._survival.gives_up(error):
             end = replace(end, error=_given_up(why).error)
         self._kill()
         if exit_code > 0:
