@@ -8,8 +8,8 @@ import shlex
 import shutil
 import signal
 import time
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -19,6 +19,7 @@ from bench import ours, torchrun
 from bench.live_job import WORKERS
 from bench.processes import Broken, within
 from bench.workloads import STEPS_BEFORE_KILL, VICTIM_RANK
+from distroml.client import AsyncClient
 from distroml.local_cluster import LocalCluster
 
 SCRIPT = Path(__file__).with_name("user_script.py")
@@ -34,6 +35,11 @@ class Stamp(NamedTuple):
     pid: int
     step: int
     at_s: float
+
+
+def stamps_in(file: Path) -> list[Stamp]:
+    """But for a line that is being written."""
+    return msgspec.json.Decoder(Stamp).decode_lines(file.read_bytes().rpartition(b"\n")[0])
 
 
 class Launch:
@@ -61,8 +67,7 @@ class Launch:
     async def _first(self, what: str, fits: Callable[[Stamp], bool]) -> Stamp:
         async with within(STEP_TIMEOUT_S, what):
             while True:
-                whole = self.stamps.read_bytes().rpartition(b"\n")[0]
-                for stamp in msgspec.json.Decoder(Stamp).decode_lines(whole):
+                for stamp in stamps_in(self.stamps):
                     if stamp.rank == VICTIM_RANK and fits(stamp):
                         return stamp
                 await asyncio.sleep(LOOK_S)
@@ -70,11 +75,10 @@ class Launch:
 
 @asynccontextmanager
 async def by_torchrun(place: Path) -> AsyncIterator[Launch]:
-    """With the settings under which it recovers fastest."""
+    """Until the context ends."""
     launch = Launch(place)
-    options = ("--standalone", "--nproc-per-node", str(WORKERS))
     script = ("bench.user_script", f"--stamps={launch.stamps}", f"--snapshot={place}/snapshot.pt")
-    async with torchrun.launched(options, script, place, torchrun.OWN_STORES):
+    async with restarted_by_torchrun(script, WORKERS, place):
         yield launch
 
 
@@ -82,34 +86,66 @@ async def by_torchrun(place: Path) -> AsyncIterator[Launch]:
 async def by_us(
     cluster: LocalCluster, place: Path, *arguments: str, standby: bool = True
 ) -> AsyncIterator[Launch]:
-    """Sent and submitted; the context begins when its standby processes are ready."""
+    """The context begins when its standby processes are ready."""
+    launch = Launch(place)
+    arguments = (f"--stamps={launch.stamps}", *arguments)
+    async with submitted(cluster, SCRIPT, arguments, WORKERS, place, standby=standby) as job:
+        await launch.first_step_s()  # asking for the job meanwhile would slow its start
+        if standby:
+            await job.await_standbys()
+        yield launch
+
+
+def restarted_by_torchrun(
+    script: Sequence[str], ranks: int, place: Path, environ: Mapping[str, str] = {}
+) -> AbstractAsyncContextManager[object]:
+    """With the settings under which it recovers fastest."""
+    options = ("--standalone", "--nproc-per-node", str(ranks))
+    return torchrun.launched(options, script, place, {**torchrun.OWN_STORES, **environ})
+
+
+class Submitted(NamedTuple):
+    """A job of a script."""
+
+    cluster: LocalCluster
+    client: AsyncClient
+    job_id: str
+    ranks: int
+
+    async def await_standbys(self) -> None:
+        def are_ready(job: dict[str, Any]) -> bool:
+            standbys = [one["standby"] for one in job["workers"]]
+            return sum(bool(one and one["ready"]) for one in standbys) == self.ranks
+
+        what = f"the standby processes of job {self.job_id}"
+        await self.cluster.until(
+            lambda: self.client.job(self.job_id), are_ready, what, timeout_s=STEP_TIMEOUT_S
+        )
+
+
+@asynccontextmanager
+async def submitted(
+    cluster: LocalCluster,
+    script: Path,
+    arguments: Sequence[str],
+    ranks: int,
+    place: Path,
+    **fields: object,
+) -> AsyncIterator[Submitted]:
+    """The script alone is sent, and its job is cancelled when the context ends."""
     code = place / "code"
     code.mkdir()
-    shutil.copy(SCRIPT, code)
-    launch = Launch(place)
+    shutil.copy(script, code)
     async with cluster.client() as client:
-        spec = {
-            "script": shlex.join(["python", SCRIPT.name, f"--stamps={launch.stamps}", *arguments]),
+        spec = fields | {
+            "script": shlex.join(["python", script.name, *arguments]),
             "code": await client.upload_code(code),
-            "standby": standby,
-            "resources": {"workers": WORKERS},
+            "resources": {"workers": ranks},
         }
         job_id = (await client.submit(spec))["job_id"]
         try:
-            await launch.first_step_s()  # asking for the job meanwhile would slow its start
-            if standby:
-                what = f"the standby processes of job {job_id}"
-                await cluster.until(
-                    lambda: client.job(job_id), _stands_by, what, timeout_s=STEP_TIMEOUT_S
-                )
-            yield launch
+            yield Submitted(cluster, client, job_id, ranks)
         except Broken as error:
             raise Broken(f"{error}: {(await client.job(job_id))['reason']}") from None
         finally:
             await ours.cancel(cluster, client, job_id)
-
-
-def _stands_by(job: dict[str, Any]) -> bool:
-    return (
-        sum(bool(one["standby"] and one["standby"]["ready"]) for one in job["workers"]) == WORKERS
-    )
