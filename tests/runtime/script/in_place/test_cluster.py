@@ -1,5 +1,6 @@
-"""An unmodified Trainer script with ``in_place`` on real nodes: a death, a drain and a lost node leave the files of a calm run."""
+"""An unmodified Trainer script with ``in_place`` on real nodes: a death, a drain and a lost node leave the files of a calm run under torchrun."""
 
+import asyncio
 import hashlib
 import os
 import signal
@@ -10,11 +11,12 @@ import pytest
 from distroml.local_cluster import LocalCluster
 from tests.integration.jobs import SLOW_NODES
 from tests.runtime.script.test_jobs import Script
+from tests.scripts.runs import torchrun
 from tests.warm.client import warm
 
 pytestmark = [pytest.mark.slow, pytest.mark.integration]
 
-SOURCE = Path(__file__).with_name("trainer_script.py").read_text()
+SCRIPT = Path(__file__).with_name("trainer_script.py")
 TIMEOUT_S = 400
 HOLDS = ("1-saved-4", "1-10", "0-saved-16")
 
@@ -24,7 +26,7 @@ class Held(Script):
 
     async def start(self, holds: Path, **fields):
         self.holds = holds
-        await self.submit(SOURCE, env={"HOLDS": str(holds)}, standby=False, **fields)
+        await self.submit(SCRIPT.read_text(), env={"HOLDS": str(holds)}, standby=False, **fields)
 
     async def until(self, holds, what):
         def has_come(job):
@@ -62,19 +64,27 @@ class Held(Script):
         return digests
 
 
+def saves_under_torchrun(folder: Path) -> dict[str, str]:
+    folder.mkdir()
+    output = torchrun(folder, str(SCRIPT))
+    assert (folder / "final").exists(), output
+    files = filter(Path.is_file, folder.rglob("*"))
+    return {
+        str(one.relative_to(folder)): hashlib.sha256(one.read_bytes()).hexdigest() for one in files
+    }
+
+
 @pytest.mark.timeout(6 * TIMEOUT_S)
 async def test_no_step_and_no_file_is_lost(tmp_path):
     for name in ("code", "holds"):
         (tmp_path / name).mkdir()
+    expected = await asyncio.to_thread(saves_under_torchrun, tmp_path / "calm")
+    assert {path.split("/")[1] for path in expected if path.startswith("out/")} == {
+        f"checkpoint-{step}" for step in (12, 16, 20)
+    }
     options = warm(nodes=3, slots=1, arguments=SLOW_NODES)
     async with LocalCluster(tmp_path / "cluster", **options) as cluster, cluster.client() as client:
-        calm, job = (Held(cluster, client, tmp_path / "code") for _ in range(2))
-        await calm.start(tmp_path / "holds", workers=2)
-        expected = await calm.saves()
-        assert {path.split("/")[1] for path in expected if path.startswith("out/")} == {
-            f"checkpoint-{step}" for step in (12, 16, 20)
-        }
-
+        job = Held(cluster, client, tmp_path / "code")
         for place in HOLDS:
             (tmp_path / "holds" / place).touch()
         resumes = "--resume_from_checkpoint out/checkpoint-*"

@@ -9,7 +9,7 @@ from transformers import GPT2Config, GPT2LMHeadModel, Trainer, TrainerCallback, 
 
 
 def hold(name):
-    path = os.path.join(os.environ["HOLDS"], name)
+    path = os.path.join(os.environ.get("HOLDS", ""), name)
     if os.path.exists(path):
         print(f"holds {name} as {os.getpid()}")
     while os.path.exists(path):
