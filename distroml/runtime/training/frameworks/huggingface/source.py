@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import hashlib
+import re
 from concurrent.futures import Future, wait
 from dataclasses import dataclass
+from http import HTTPStatus
 from pathlib import Path
 from typing import Final
 
-from huggingface_hub import constants, errors, snapshot_download
+from huggingface_hub import constants, errors, get_token, snapshot_download
 from huggingface_hub.utils.tqdm import disable_progress_bars
 
 from distroml.errors import DistroMLError, InvalidSpec
@@ -38,7 +40,7 @@ def fetch(section: HuggingFace) -> Source:
     """The model's files, downloaded into the hub's cache unless they are there.
 
     Raises:
-        InvalidSpec: there is no such model, or it is incomplete.
+        InvalidSpec: there is no such model, or it is incomplete, or access to it is denied.
         DistroMLError: the hub cannot be reached, or the download exceeds the limit of a wait for data.
     """
     folder = Path(section.model).expanduser() if section.is_folder else _awaited_download(section)
@@ -103,10 +105,31 @@ def _download(section: HuggingFace) -> Path:
             "is not on the hub. A private model needs the secret HF_TOKEN, and a folder its absolute path",
         ) from None
     except OSError as error:
+        if (denial := _denial(error)) is not None:
+            raise refusal(section, denial) from None
         raise DistroMLError(
-            f"{FIELD}: {section.model} could not be downloaded from {constants.ENDPOINT}: {error}"
+            f"{FIELD}: {section.model} could not be downloaded from {_endpoint()}: {error}"
         ) from error
     return folder
+
+
+def _denial(error: OSError) -> str | None:
+    """What to do, if access was denied. A mirror lacks the hub's codes of errors, and the client takes a 403 for an outage."""
+    cause = error if isinstance(error, errors.HfHubHTTPError) else error.__cause__
+    status = cause.response.status_code if isinstance(cause, errors.HfHubHTTPError) else None
+    if status not in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN):
+        return None
+    advice = (
+        "Replace the secret HF_TOKEN with a token of that server that may read the model"
+        if get_token()
+        else "Store a token of that server as the secret HF_TOKEN, and add 'secrets: [HF_TOKEN]' to the job"
+    )
+    return f"is denied by {_endpoint()} (HTTP {status}). Check the name. {advice}"
+
+
+def _endpoint() -> str:
+    """Without the password that a mirror's URL may have."""
+    return re.sub(r"//[^/]*@", "//", constants.ENDPOINT)
 
 
 def _files(folder: Path, patterns: list[str]) -> list[Path]:
