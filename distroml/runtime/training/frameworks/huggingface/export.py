@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import tempfile
 import warnings
+from collections import Counter
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final
@@ -104,6 +105,7 @@ def _write_whole(model: Any, files: Mapping[str, bytes], output: Path, dtype: to
     for parameter in model.parameters():
         parameter.data = _cast(parameter.data, dtype)
     _declare_ties(model)
+    _part_from_lost_sources(model)
     model.save_pretrained(output)
     companions.write(files, output, without=(_CONFIG, ADAPTER_CONFIG))
 
@@ -124,6 +126,18 @@ def _declare_ties(model: Any) -> None:
         if parameter in seen:
             _put(model, name, nn.Parameter(parameter.clone(), requires_grad=False))
         seen.add(parameter)
+
+
+def _part_from_lost_sources(model: Any) -> None:
+    """Of weights that are tied to each other a file has one, and the loader ties the others to their declared source.
+
+    So those that no longer equal that source, as after a LoRA on BART's ``shared``, each need their own entry.
+    """
+    own = model.state_dict(keep_vars=True)
+    holders = Counter(own.values())
+    for name, source in model.get_expanded_tied_weights_keys(all_submodels=True).items():
+        if own[name] is not own[source] and holders[own[name]] > 1:
+            _put(model, name, nn.Parameter(own[name].clone(), requires_grad=False))
 
 
 def _write_adapter(

@@ -172,6 +172,7 @@ def lora_config(section: HuggingFace, lora: Lora, model: nn.Module, new: Iterabl
                 advice = meant(end, tuple({name.rpartition(".")[2] for name in names}))
                 raise _wrong(f"lora.{field}", f"{section.model} has no module '{end}'{advice}")
     saved = list(lora.modules_to_save)
+    _refuse_shared_embedding(section, model, saved)
     covering = (*saved, *(_HEADS if section.task == CLASSIFICATION else ()))
     # Buffers and fixed tables, such as Marian's positions, come out the same whenever the model is built.
     learned = {
@@ -189,6 +190,22 @@ def lora_config(section: HuggingFace, lora: Lora, model: nn.Module, new: Iterabl
     }
     fields["modules_to_save"] = saved or None
     return peft.LoraConfig(**fields, task_type=_KINDS[section.task].peft_task)
+
+
+def _refuse_shared_embedding(section: HuggingFace, model: nn.Module, saved: list[str]) -> None:
+    """PEFT trains a copy of each saved module. Nothing calls that of ``shared``, and files have no weights for the others."""
+    holders: dict[torch.Tensor, list[str]] = {}
+    for name, module in model.named_modules(remove_duplicate=False):
+        if isinstance(module, nn.Embedding):
+            holders.setdefault(module.weight, []).append(name)
+    for names in holders.values():
+        for end in saved if len(names) > 1 else ():
+            if any(f".{end}." in f".{name}." for name in names):
+                raise _wrong(
+                    "lora.modules_to_save",
+                    f"'{end}' has an embedding that {section.model} shares among {', '.join(names)}, and PEFT cannot train "
+                    f"that whole. Name {names[-1].rpartition('.')[2]} in target_modules instead, or train without lora",
+                )
 
 
 def with_lora(model: nn.Module, config: Any) -> Any:

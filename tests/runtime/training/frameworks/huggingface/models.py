@@ -86,6 +86,16 @@ def marian(folder: Path) -> Path:
     return _with_tokenizer(folder, "$A </s>", None)
 
 
+def bart(folder: Path) -> Path:
+    """Encoder, decoder and head have the weight of ``shared``, which itself is never called."""
+    config = transformers.BartConfig(
+        vocab_size=VOCABULARY, d_model=16, encoder_layers=1, decoder_layers=1, encoder_ffn_dim=16, decoder_ffn_dim=16,
+        max_position_embeddings=64, pad_token_id=0,
+    )  # fmt: skip
+    _drawn(transformers.BartForConditionalGeneration, config).save_pretrained(folder)
+    return _with_tokenizer(folder, "$A </s>", None)
+
+
 def xlnet(folder: Path) -> Path:
     """It sees all tokens, and classifies by the last position."""
     config = transformers.XLNetConfig(

@@ -10,7 +10,7 @@ import torch
 import transformers
 from safetensors.torch import save_file
 
-from distroml.errors import InvalidRequest
+from distroml.errors import InvalidRequest, InvalidSpec
 from distroml.runtime.training.frameworks.huggingface.export import export
 from distroml.runtime.training.state.initialization.initial_weights import first_weights_of
 from distroml.spec.frameworks.exports import Export
@@ -47,6 +47,11 @@ def changed(adapter: Any, tmp_path: Path, scale: float = 0.1) -> tuple[Any, Expo
             {"target_modules": ["q_proj", "embed_tokens"]},
             "AutoModelForSeq2SeqLM",
         ),
+        ("bart", "seq2seq", {"target_modules": ["q_proj", "shared"]}, "AutoModelForSeq2SeqLM"),
+        ("bart", "seq2seq", {"target_modules": ["embed_tokens"]}, "AutoModelForSeq2SeqLM"),
+        ("bart", "seq2seq", {"modules_to_save": ["lm_head"]}, "AutoModelForSeq2SeqLM"),
+        ("llama", "causal_lm", {"modules_to_save": ["embed_tokens"]}, "AutoModelForCausalLM"),
+        ("bert", "masked_lm", {"modules_to_save": ["decoder"]}, "AutoModelForMaskedLM"),
         ("judge", "masked_lm", {}, "AutoModelForMaskedLM"),
         (
             "llama",
@@ -67,6 +72,18 @@ def test_a_merged_model_computes_what_the_trained_one_does(
         adapter.collate(SAMPLES),
     )
     torch.testing.assert_close(loaded(**batch).logits, trained(**batch).logits, atol=1e-4, rtol=0)
+
+
+@pytest.mark.parametrize(
+    ("model", "saved"), [("bart", "shared"), ("flan", "embed_tokens"), ("marian", "decoder")]
+)
+def test_an_embedding_that_encoder_and_decoder_share_is_not_trained_whole(
+    start: Start, model: str, saved: str
+) -> None:
+    lora = {"target_modules": ["lm_head"], "modules_to_save": [saved]}
+    with pytest.raises(InvalidSpec, match="embed_tokens in target_modules") as refused:
+        start(SAMPLES, model, task="seq2seq", lora=lora).new_state()
+    assert refused.value.field == "huggingface.lora.modules_to_save"
 
 
 def test_a_frozen_base_of_bfloat16_is_exported_as_that(start: Start, tmp_path: Path) -> None:

@@ -49,6 +49,7 @@ def folders(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
         "flan": models.flan(root / "flan"),
         "mixtral": models.mixtral(root / "mixtral"),
         "marian": models.marian(root / "marian"),
+        "bart": models.bart(root / "bart"),
         "xlnet": models.xlnet(root / "xlnet"),
     }
 
