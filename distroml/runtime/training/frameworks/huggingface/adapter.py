@@ -24,8 +24,8 @@ from distroml.runtime.training.adapter.job_data import pinned_dataset, transform
 from distroml.runtime.training.batches.indexed import schedule_of
 from distroml.runtime.training.batches.min_batch import least_samples
 from distroml.runtime.training.batches.registered import Registered
+from distroml.runtime.training.frameworks.huggingface import frozen_base, optimization, source
 from distroml.runtime.training.frameworks.huggingface import model as models
-from distroml.runtime.training.frameworks.huggingface import optimization, source
 from distroml.runtime.training.frameworks.huggingface.companions import Companions
 from distroml.runtime.training.frameworks.huggingface.tasks.base import (
     TRIED_SAMPLES,
@@ -37,6 +37,7 @@ from distroml.runtime.training.frameworks.huggingface.tasks.causal import Causal
 from distroml.runtime.training.frameworks.huggingface.tasks.classification import ClassificationTask
 from distroml.runtime.training.frameworks.huggingface.tasks.masked import MaskedTask
 from distroml.runtime.training.frameworks.huggingface.tasks.seq2seq import Seq2SeqTask
+from distroml.runtime.training.state.initialization.initial_weights import first_weights_of
 from distroml.runtime.training.state.initialization.weights_file import new_in, untie
 from distroml.runtime.training.state.train_state import TrainState
 from distroml.runtime.training.step.dist import Dist
@@ -61,6 +62,7 @@ class HuggingFaceAdapter(FrameworkAdapter):
 
     _have_same_weights = True
     _has_told_of_waste = False
+    _has_checked_base = False
 
     def init_distributed(self, plan: WorkerPlan) -> None:
         spec = self.spec
@@ -173,6 +175,28 @@ class HuggingFaceAdapter(FrameworkAdapter):
     def set_up(self, dist: Dist) -> None:
         own = [int(self._source.weights_sha256[:_EXACT_HEX_DIGITS], 16)]
         self._have_same_weights = all(one == own for one in dist.all_gather(own))
+        if self._section.lora is not None and dist.rank == 0 and not self._has_checked_base:
+            self._check_base_of_job()
+
+    def _check_base_of_job(self) -> None:
+        """``init_from.weights_only`` brings frozen weights without the companions, which would tell whose they are."""
+        first = first_weights_of(self)
+        if first.of_job is None:
+            return
+        model, folder = first.model, self._source.folder
+        frozen = frozen_base.frozen_names(model)
+        if name := frozen_base.first_difference(model, frozen, first.of_job(model), folder):
+            advice = (
+                "Restore its folder"
+                if self._section.is_folder
+                else "Set huggingface.revision to the commit in that job's log"
+            )
+            raise source.refusal(
+                self._section,
+                f"has other weights than the job of init_from, first in {name}, so the adapter would be wrong for it. "
+                f"{advice} and keep lora.bias, or export that job with --merge and name the result in {source.FIELD}",
+            )
+        self._has_checked_base = True
 
     def train_step(
         self, state: TrainState, batch: Batch, dist: Dist

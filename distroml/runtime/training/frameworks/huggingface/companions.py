@@ -27,6 +27,8 @@ from distroml.spec.frameworks.huggingface import Arguments, HuggingFace
 FORMAT: Final = 1
 ADAPTER_CONFIG: Final = "adapter_config.json"
 _OF_THE_MODEL: Final = ("config.json", "generation_config.json", ADAPTER_CONFIG)
+_WEIGHTS: Final = "weights_sha256"
+"""Of the model that a LoRA's frozen weights came from. Older states lack it."""
 
 
 class Companions:
@@ -36,7 +38,7 @@ class Companions:
         self.tokenizer = tokenizer
         self.problem: InvalidSpec | None = None
         """Why this worker must not train with the state that it was given. The runtime would only log an exception."""
-        self._model = section.model
+        self._section, self._source = section, source
         args = section.args
         special = Arguments(
             eos_token=args.eos_token,
@@ -47,6 +49,8 @@ class Companions:
             msgspec.json.encode(replace(section, args=special))
         ).hexdigest()
         self._origin = {"commit": source.commit, "config_sha256": source.config_sha256}
+        if section.lora is not None:
+            self._origin[_WEIGHTS] = source.weights_sha256
         self._packed = torch.empty(0, dtype=torch.uint8)
 
     def record(self, config: Any, generation: Any, lora: Any) -> None:
@@ -70,31 +74,76 @@ class Companions:
         return {"format": FORMAT, "settings": self._settings, **self._origin, "files": self._packed}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        if state["settings"] != self._settings:
-            return  # of another job, which init_from continues with other settings
-        commit = state["commit"]
-        advice = f"set huggingface.revision to {commit}" if commit else "restore its folder"
-        self.problem = InvalidSpec(
-            f"{FIELD}: {self._model} has changed since training began, and no longer has the same configuration. To continue "
-            f"with init_from.job, {advice}.",
-            field=FIELD,
-        )
+        # Else it is of another job, which init_from continues with other settings.
+        is_same = state["settings"] == self._settings
+        has_lora = self._section.lora is not None
+        if not is_same and not has_lora:
+            return
+        self.problem = self._changed(state, "no longer has the same configuration")
         if state["format"] != FORMAT or state["config_sha256"] != self._origin["config_sha256"]:
             return
         packed = state["files"].cpu()
-        # Another job may have had the same settings, and a dataset with other classes.
-        if not torch.equal(packed, self._packed) and _classes(packed) == _classes(self._packed):
-            files = unpacked(packed)
-            with tempfile.TemporaryDirectory() as scratch:
-                write(files, Path(scratch))
-                self.tokenizer = transformers.AutoTokenizer.from_pretrained(
-                    scratch, trust_remote_code=False
-                )
-            self._keep(files)
-            say(
-                f"{FIELD}: {self._model} differs on this node; the job keeps the tokenizer that it began with."
+        if not torch.equal(packed, self._packed):
+            # Another job may have had the same settings, and a dataset with other classes.
+            is_same = is_same and _classes(packed) == _classes(self._packed)
+            if is_same:
+                self._adopt(unpacked(packed))
+        self.problem = self._keep_base(state, is_same=is_same) if has_lora else None
+        self._origin["commit"] = state["commit"]
+
+    def _adopt(self, files: dict[str, bytes]) -> None:
+        with tempfile.TemporaryDirectory() as scratch:
+            write(files, Path(scratch))
+            self.tokenizer = transformers.AutoTokenizer.from_pretrained(
+                scratch, trust_remote_code=False
             )
-        self._origin["commit"], self.problem = commit, None
+        self._keep(files)
+        say(
+            f"{FIELD}: {self._section.model} differs on this node; the job keeps the tokenizer that it began with."
+        )
+
+    def _keep_base(self, state: Mapping[str, Any], *, is_same: bool) -> InvalidSpec | None:
+        """The frozen weights come with ``state``, so the adapter must name their model. Returns why it cannot."""
+        section, source, commit = self._section, self._source, state["commit"]
+        has_other_files = state.get(_WEIGHTS, source.weights_sha256) != source.weights_sha256
+        has_changed = commit != source.commit or has_other_files
+        if not is_same:
+            # A folder has no name for what it once held, and a commit in the job asks for that one.
+            if has_changed and (section.is_folder or section.revision == source.commit):
+                return self._changed(state, "is not the base that the LoRA was trained on")
+            files = unpacked(self._packed)
+            own = json.loads(files[ADAPTER_CONFIG])
+            bias = json.loads(unpacked(state["files"].cpu()).get(ADAPTER_CONFIG, b"{}")).get("bias")
+            if bias not in ("none", own["bias"]):
+                field = "huggingface.lora.bias"
+                return InvalidSpec(
+                    f"{field} must be {bias}: the job of init_from has trained those biases, and the adapter would lack them.",
+                    field=field,
+                )
+            text = json.dumps(own | {"revision": commit}, indent=2, sort_keys=True)
+            self._keep(files | {ADAPTER_CONFIG: text.encode()})
+        if has_changed:
+            then = (
+                f"its adapter names revision {commit}"
+                if commit
+                else "its adapter needs that folder as it was; 'checkpoint export --merge' does not"
+            )
+            say(
+                f"{FIELD}: {section.model} has changed. The job keeps the frozen weights that the LoRA began with, and {then}."
+            )
+        self._origin.pop(_WEIGHTS, None)
+        if _WEIGHTS in state:
+            self._origin[_WEIGHTS] = state[_WEIGHTS]
+        return None
+
+    def _changed(self, state: Mapping[str, Any], how: str) -> InvalidSpec:
+        commit = state["commit"]
+        advice = f"set huggingface.revision to {commit}" if commit else "restore its folder"
+        return InvalidSpec(
+            f"{FIELD}: {self._section.model} has changed since training began, and {how}. To continue with init_from.job, "
+            f"{advice}.",
+            field=FIELD,
+        )
 
     def _keep(self, files: dict[str, bytes]) -> None:
         self._packed = torch.frombuffer(bytearray(msgspec.msgpack.encode(files)), dtype=torch.uint8)

@@ -16,8 +16,8 @@ import transformers
 from safetensors.torch import load_file, save_file
 from torch import Tensor, nn
 
-from distroml.errors import InvalidRequest
-from distroml.runtime.training.frameworks.huggingface import companions
+from distroml.errors import InvalidRequest, InvalidSpec
+from distroml.runtime.training.frameworks.huggingface import companions, frozen_base, source
 from distroml.runtime.training.frameworks.huggingface import model as models
 from distroml.runtime.training.frameworks.huggingface.companions import ADAPTER_CONFIG
 from distroml.spec.frameworks.exports import Export
@@ -51,13 +51,33 @@ def _export(request: Export, section: HuggingFace) -> None:
             section, transformers.AutoConfig.from_pretrained(scratch, trust_remote_code=False)
         )
         if section.lora is not None:
-            model = models.with_lora(model, peft.LoraConfig.from_pretrained(scratch))
+            lora = peft.LoraConfig.from_pretrained(scratch)
+            lora.inference_mode = False  # so that it shows what was trained
+            model = models.with_lora(model, lora)
+    frozen = frozen_base.frozen_names(model)
     _assign(model, {name: one for name, one in tensors.items() if not name.startswith("values/")})
     if section.lora is not None and not request.merge:
+        _check_base(section, model, frozen)
         _write_adapter(model, files, request.output, getattr(torch, request.dtype or "float32"))
     else:
         whole = model if section.lora is None else _merged(model)
         _write_whole(whole, files, request.output, getattr(torch, request.dtype or section.dtype))
+
+
+def _check_base(section: HuggingFace, model: Any, frozen: list[str]) -> None:
+    """Raises InvalidRequest if this machine has the model that the adapter names, and that has other weights by now."""
+    if (folder := source.at_hand(section, model.active_peft_config.revision)) is None:
+        return
+    try:
+        name = frozen_base.first_difference(model, frozen, model.state_dict(), folder)
+    except InvalidSpec:
+        return  # such as a cache with only the tokenizer
+    if name is not None:
+        raise InvalidRequest(
+            f"The LoRA was trained on other weights than {folder} has, first in {name}, so its adapter would be wrong there. "
+            "Export with --merge, which takes the base from the checkpoint, or restore that folder.",
+            field="--merge",
+        )
 
 
 def _assign(model: nn.Module, tensors: Mapping[str, Tensor]) -> None:
@@ -135,8 +155,8 @@ def _part_from_lost_sources(model: Any) -> None:
     """
     own = model.state_dict(keep_vars=True)
     holders = Counter(own.values())
-    for name, source in model.get_expanded_tied_weights_keys(all_submodels=True).items():
-        if own[name] is not own[source] and holders[own[name]] > 1:
+    for name, to in model.get_expanded_tied_weights_keys(all_submodels=True).items():
+        if own[name] is not own[to] and holders[own[name]] > 1:
             _put(model, name, nn.Parameter(own[name].clone(), requires_grad=False))
 
 

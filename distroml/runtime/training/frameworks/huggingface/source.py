@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import os
 import re
 from concurrent.futures import Future, wait
 from dataclasses import dataclass
@@ -10,7 +11,7 @@ from http import HTTPStatus
 from pathlib import Path
 from typing import Final
 
-from huggingface_hub import constants, errors, get_token, snapshot_download
+from huggingface_hub import constants, errors, get_token, snapshot_download, try_to_load_from_cache
 from huggingface_hub.utils.tqdm import disable_progress_bars
 
 from distroml.errors import DistroMLError, InvalidSpec
@@ -55,6 +56,15 @@ def fetch(section: HuggingFace) -> Source:
         raise refusal(section, "has neither model.safetensors nor pytorch_model.bin")
     config = hashlib.sha256((folder / "config.json").read_bytes()).hexdigest()
     return Source(folder, None if section.is_folder else folder.name, config, _sampled(weights))
+
+
+def at_hand(section: HuggingFace, commit: str | None) -> Path | None:
+    """The model's folder, if this machine has it without a download."""
+    if section.is_folder:
+        config = os.path.expanduser(f"{section.model}/config.json")
+    else:
+        config = try_to_load_from_cache(section.model, "config.json", revision=commit)
+    return Path(config).parent if isinstance(config, str) and os.path.isfile(config) else None
 
 
 def refusal(section: HuggingFace, why: str) -> InvalidSpec:

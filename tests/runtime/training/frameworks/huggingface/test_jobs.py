@@ -60,6 +60,24 @@ def test_a_batch_with_nothing_to_learn_does_no_harm_and_another_job_continues(
     assert continued["result"]["state_digest"] == whole["result"]["state_digest"]
 
 
+def test_a_lora_is_neither_continued_nor_exported_for_another_base(
+    node: Node, tmp_path: Path
+) -> None:
+    dataset, folder = node.dataset(models.chats(8)), models.llama(tmp_path / "model")
+    section, fields = {"model": folder, "lora": {"r": 2}}, {"distributed": {"strategy": "fsdp"}}
+    first = node.train(dataset, section, steps=2, **fields)
+    whole, weights = {"job": first["job_id"]}, {"job": first["job_id"], "weights_only": True}
+    other = section | {"lora": {"r": 2, "lora_dropout": 0.1}}
+    for start in (whole, weights):
+        node.export(node.train(dataset, other, steps=4, init_from=start, **fields))
+    models.llama(folder, seed=1)
+    for start in (whole, weights):
+        job_id = node.submit(dataset, other, steps=4, init_from=start, **fields)
+        assert "restore its folder" in node.end_of(job_id, "FAILED")["reason"].lower()
+    assert node.cli("checkpoint", "export", first["job_id"], "-o", tmp_path / "adapter") != 0
+    node.export(first, "--merge")
+
+
 def test_the_asynchronous_strategies_train(node: Node, tmp_path: Path) -> None:
     dataset, folder = node.dataset(models.chats(8)), models.llama(tmp_path / "model")
     for strategy in ("diloco", "parameter_server"):
