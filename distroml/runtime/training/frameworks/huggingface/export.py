@@ -115,9 +115,10 @@ def _merged(model: Any) -> Any:
             base, name = module.get_base_layer(), getattr(module, "parameter_name", "weight")
             weight = getattr(base, name).to(torch.float32, copy=True)
             setattr(base, name, nn.Parameter(weight, requires_grad=False))
-    config = copy.deepcopy(model.config)
+    settings = copy.deepcopy(vars(model.config))
     merged = model.merge_and_unload(safe_merge=True)
-    merged.config = config  # PEFT may have changed what it says of ties
+    # PEFT may have changed what it says of ties. In place, since the inner models have the same object.
+    vars(merged.config).update(settings)
     return merged
 
 
