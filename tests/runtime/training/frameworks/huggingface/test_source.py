@@ -29,9 +29,10 @@ def mirror(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[SimpleNa
         def do_GET(self) -> None:
             listing = [{"type": "file", "path": "config.json", "size": 2, "oid": COMMIT}]
             body = json.dumps(listing if "/tree/" in self.path else {"id": "a", "sha": COMMIT})
-            self.send_response(settings.status if settings.closed in self.path else 200)
+            is_closed = settings.closed in self.path
+            self.send_response(settings.status if is_closed else 200)
             self.end_headers()
-            if self.command == "GET":
+            if self.command == "GET" and not is_closed:
                 self.wfile.write(body.encode())
 
         def do_HEAD(self) -> None:
