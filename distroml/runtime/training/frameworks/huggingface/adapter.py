@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import copy
 import math
-from collections.abc import Iterator
+import weakref
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, Final
 
@@ -24,7 +25,12 @@ from distroml.runtime.training.adapter.job_data import pinned_dataset, transform
 from distroml.runtime.training.batches.indexed import schedule_of
 from distroml.runtime.training.batches.min_batch import least_samples
 from distroml.runtime.training.batches.registered import Registered
-from distroml.runtime.training.frameworks.huggingface import frozen_base, optimization, source
+from distroml.runtime.training.frameworks.huggingface import (
+    frozen_base,
+    optimization,
+    progress,
+    source,
+)
 from distroml.runtime.training.frameworks.huggingface import model as models
 from distroml.runtime.training.frameworks.huggingface.companions import Companions
 from distroml.runtime.training.frameworks.huggingface.tasks.base import (
@@ -37,7 +43,10 @@ from distroml.runtime.training.frameworks.huggingface.tasks.causal import Causal
 from distroml.runtime.training.frameworks.huggingface.tasks.classification import ClassificationTask
 from distroml.runtime.training.frameworks.huggingface.tasks.masked import MaskedTask
 from distroml.runtime.training.frameworks.huggingface.tasks.seq2seq import Seq2SeqTask
-from distroml.runtime.training.state.initialization.initial_weights import first_weights_of
+from distroml.runtime.training.state.initialization.initial_weights import (
+    FirstWeights,
+    first_weights_of,
+)
 from distroml.runtime.training.state.initialization.weights_file import new_in, untie
 from distroml.runtime.training.state.train_state import TrainState
 from distroml.runtime.training.step.dist import Dist
@@ -115,6 +124,7 @@ class HuggingFaceAdapter(FrameworkAdapter):
     # --- the model ---------------------------------------------------------------------------------------------
 
     def build_model(self, spec: JobSpec) -> nn.Module:
+        self._report_reading(lambda first: first.derived is None)  # until new_state ends
         section, args, folder = self._section, self._section.args, self._source.folder
         model = models.empty_model(section, self._task.config)
         untie(model, str(folder))  # before a LoRA is added, and also for init_from.job
@@ -137,6 +147,16 @@ class HuggingFaceAdapter(FrameworkAdapter):
         self._least_samples = least_samples(model)
         built: nn.Module = model.train()
         return built
+
+    def _report_reading(self, lasts: Callable[[FirstWeights], bool]) -> None:
+        # Weakly, since a worker that builds its model again first frees this one.
+        own = weakref.ref(self)
+
+        def is_reading() -> bool:
+            return (adapter := own()) is not None and lasts(first_weights_of(adapter))
+
+        if is_reading():
+            progress.report_while(is_reading, self._section.model)
 
     def _generation_config(self, model: Any) -> Any:
         """The pretrained model's, which also stops at the tokens that the job teaches it to end with."""
@@ -173,6 +193,8 @@ class HuggingFaceAdapter(FrameworkAdapter):
     # --- steps -------------------------------------------------------------------------------------------------
 
     def set_up(self, dist: Dist) -> None:
+        # Once the run has its state, an empty module takes the model's place there.
+        self._report_reading(lambda first: type(first.model) is not nn.Module)
         own = [int(self._source.weights_sha256[:_EXACT_HEX_DIGITS], 16)]
         self._have_same_weights = all(one == own for one in dist.all_gather(own))
         if self._section.lora is not None and dist.rank == 0 and not self._has_checked_base:

@@ -17,7 +17,7 @@ from huggingface_hub import constants
 from distroml.errors import InvalidDataset, InvalidSpec
 from distroml.runtime.control.worker_side import data_waits
 from distroml.runtime.training.frameworks.huggingface import adapter as adapters
-from distroml.runtime.training.frameworks.huggingface import source
+from distroml.runtime.training.frameworks.huggingface import progress, source
 from distroml.runtime.training.frameworks.huggingface.adapter import HuggingFaceAdapter
 from distroml.runtime.training.frameworks.huggingface.companions import unpacked
 from distroml.runtime.training.frameworks.huggingface.tasks import causal
@@ -56,6 +56,9 @@ def folders(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
 
 @pytest.fixture
 def start(folders: dict[str, Path], monkeypatch: pytest.MonkeyPatch) -> Start:
+    # Its thread would outlive a test that only builds the model.
+    monkeypatch.setattr(progress, "report_while", lambda *_: None)
+
     def started(
         samples: list[Any], model: str | Path = "llama", **section: Any
     ) -> HuggingFaceAdapter:
