@@ -11,6 +11,7 @@ import transformers
 from safetensors.torch import save_file
 
 from distroml.errors import InvalidRequest, InvalidSpec
+from distroml.runtime.training.frameworks.huggingface import model as models
 from distroml.runtime.training.frameworks.huggingface.export import export
 from distroml.runtime.training.state.initialization.initial_weights import first_weights_of
 from distroml.spec.frameworks.exports import Export
@@ -84,6 +85,19 @@ def test_an_embedding_that_encoder_and_decoder_share_is_not_trained_whole(
     with pytest.raises(InvalidSpec, match="embed_tokens in target_modules") as refused:
         start(SAMPLES, model, task="seq2seq", lora=lora).new_state()
     assert refused.value.field == "huggingface.lora.modules_to_save"
+
+
+def test_a_stored_checkpoint_with_a_copy_of_shared_is_merged_as_it_computes(
+    start: Start, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with monkeypatch.context() as formerly:
+        formerly.setattr(models, "_refuse_shared_embedding", lambda *_: None)
+        adapter = start(SAMPLES, "bart", task="seq2seq", lora={"modules_to_save": ["shared"]})
+        trained, request = changed(adapter, tmp_path)
+    export(request._replace(merge=True))
+    loaded = transformers.AutoModelForSeq2SeqLM.from_pretrained(request.output)
+    batch = adapter.collate(SAMPLES)
+    torch.testing.assert_close(loaded(**batch).logits, trained(**batch).logits, atol=1e-4, rtol=0)
 
 
 def test_a_frozen_base_of_bfloat16_is_exported_as_that(start: Start, tmp_path: Path) -> None:
