@@ -61,7 +61,7 @@ def fetch(section: HuggingFace) -> Source:
 def at_hand(section: HuggingFace, commit: str | None) -> Path | None:
     """The model's folder, if this machine has it without a download."""
     if section.is_folder:
-        config = os.path.expanduser(f"{section.model}/config.json")
+        config: object = os.path.expanduser(f"{section.model}/config.json")
     else:
         config = try_to_load_from_cache(section.model, "config.json", revision=commit)
     return Path(config).parent if isinstance(config, str) and os.path.isfile(config) else None
