@@ -6,17 +6,16 @@ must not change or keep them, and must have finished reading them when they retu
 
 from __future__ import annotations
 
-import random
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from typing import Any, ClassVar, NamedTuple
 
-import numpy as np
 from numpy.typing import NDArray
 
 from distroml.runtime.training.frameworks.arrays.adapter import ArrayAdapter
+from distroml.runtime.training.frameworks.arrays.kept import Kept
 
 Arrays = Mapping[str, NDArray[Any]]
 """By name. Those of weights have a slash, such as ``params/dense/kernel``."""
@@ -79,6 +78,7 @@ class Engine(ABC):
 
     def __init__(self, adapter: ArrayAdapter) -> None:
         self.adapter = adapter
+        self.kept = Kept(adapter, self.is_array)
 
     @abstractmethod
     def build_model(self, seed: int, example: Callable[[], Any]) -> Weights:
@@ -120,6 +120,10 @@ class Engine(ABC):
         """What an exporter needs beside the weights. Each checkpoint has it."""
         return ""
 
+    def is_array(self, value: Any) -> bool:
+        """Whether it is an array or a key of the framework's that Python code can compute with while it is traced."""
+        return False
+
     def building_data(self) -> AbstractContextManager[None]:
         """Around ``build_dataset`` and ``build_holdout``, to give the framework's generators the same seed for each call."""
         return nullcontext()
@@ -127,16 +131,3 @@ class Engine(ABC):
     def samples_of(self, data: Any) -> Any:
         """Convert or refuse a dataset of the framework's own that the adapter has returned."""
         return data
-
-
-@contextmanager
-def same_in_each_trace(seed: int) -> Iterator[None]:
-    """What traced code draws with NumPy becomes a constant of the graph, and a replacement traces at another step."""
-    of_python, of_numpy = random.getstate(), np.random.get_state()
-    random.seed(f"{seed}/trace")
-    np.random.seed(random.getrandbits(32))
-    try:
-        yield
-    finally:  # a callback of the graph may draw, and must not notice a trace
-        random.setstate(of_python)
-        np.random.set_state(of_numpy)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from functools import wraps
 from typing import Any, Final
 
 import jax
@@ -20,8 +21,8 @@ from distroml.runtime.training.frameworks.arrays.engine import (
     Part,
     Update,
     Weights,
-    same_in_each_trace,
 )
+from distroml.runtime.training.frameworks.arrays.traces import Traces
 from distroml.runtime.training.frameworks.jax.adapter import JaxAdapter
 from distroml.runtime.training.frameworks.jax.models import Called, linen_streams, model_of
 from distroml.runtime.training.frameworks.jax.names import PARAMS, path_of
@@ -39,6 +40,7 @@ _RESERVED: Final = (_LOSS, _COUNT, "stop", "lr", "step_time", "throughput")
 _RATE: Final = ["hyperparams", "learning_rate"]
 """Where ``optax.inject_hyperparams`` keeps the rate of the last update."""
 _DECAYS: Final = ("b1", "b2", "b3", "decay", "momentum")
+_INSTEAD: Final = "Draw with the key that loss is given, count in an nnx.Variable or an Optax schedule, and make constants in build_model."
 
 
 class JaxEngine(Engine):
@@ -54,10 +56,16 @@ class JaxEngine(Engine):
                 raise _invalid(
                     f"{type(adapter).__qualname__} must define {name}(self, {parameters})."
                 )
-        self._differentiate = jax.jit(jax.value_and_grad(self._training_loss, has_aux=True))
-        self._measure = jax.jit(self._evaluation)
-        self._update = jax.jit(self._updated)
+        self._traces = Traces(self.kept, adapter.spec.seed, _INSTEAD)
+        self._built: dict[str, object] = {}
+        """What traced code uses beside the adapter."""
+        self._differentiate = self._jit(jax.value_and_grad(self._training_loss, has_aux=True))
+        self._measure = self._jit(self._evaluation)
+        self._update = self._jit(self._updated)
         self._has_told_of_writes = False
+
+    def is_array(self, value: Any) -> bool:
+        return isinstance(value, jax.Array) and not isinstance(value, jax.core.Tracer)
 
     # --- building ----------------------------------------------------------------------------------------------
 
@@ -72,6 +80,7 @@ class JaxEngine(Engine):
 
         built = self.adapter.build_model(self.adapter.spec, key)
         self._model, weights = model_of(built, self.adapter.trains, initialize)
+        self._built["model"] = self._model
         return Weights(
             *({name: as_jax_takes(one, name) for name, one in group.items()} for group in weights)
         )
@@ -84,7 +93,7 @@ class JaxEngine(Engine):
             raise _invalid(
                 f"build_optimizer must return an Optax transformation, such as optax.adamw(1e-3), not a {type(own).__name__}."
             )
-        self._optimizer = own if is_own else _described_by(knobs)
+        self._built["optimizer"] = self._optimizer = own if is_own else _described_by(knobs)
         state = jax.jit(lambda trained: self._optimizer.init(self._model.trained.filled(trained)))(
             weights.trained
         )
@@ -151,6 +160,18 @@ class JaxEngine(Engine):
 
     # --- what JAX traces ---------------------------------------------------------------------------------------
 
+    def _jit(self, function: Callable[..., Any]) -> Callable[..., Any]:
+        @wraps(function)
+        def checked(*arguments: Any) -> Any:
+            def again() -> None:
+                # Under another setting, functions with a jax.jit of their own are traced anew too.
+                with jax.default_matmul_precision("tensorfloat32"):
+                    jax.eval_shape(lambda: function(*arguments))
+
+            return self._traces.run(lambda: function(*arguments), self._built, again)
+
+        return jax.jit(checked)
+
     def _training_loss(
         self, trained: Arrays, others: Weights, batch: Any, words: Any
     ) -> tuple[Any, Any]:
@@ -169,8 +190,7 @@ class JaxEngine(Engine):
         def use(model: Any) -> tuple[Any, dict[str, Any]]:
             return _loss_and_means(self.adapter.loss(model, batch, train, own))
 
-        with same_in_each_trace(self.adapter.spec.seed):
-            return self._model.call(use, weights, of_layers, train=train)
+        return self._model.call(use, weights, of_layers, train=train)
 
     def _count(self, batch: Any) -> Any:
         count = self.adapter.loss_count(batch)

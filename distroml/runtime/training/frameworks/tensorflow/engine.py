@@ -17,6 +17,7 @@ from distroml.runtime.training.frameworks.arrays.engine import (
     Update,
     Weights,
 )
+from distroml.runtime.training.frameworks.arrays.traces import Traces
 from distroml.runtime.training.frameworks.tensorflow import (
     architecture,
     batches,
@@ -33,6 +34,7 @@ from distroml.runtime.training.frameworks.tensorflow.step.rehearsal import Weigh
 
 METRICS = "metrics"
 """The name of the one vector of sums."""
+_INSTEAD = "Draw with keras.random and a SeedGenerator of the layer, count in a weight, and make constants in build."
 
 
 class KerasEngine(Engine):
@@ -71,7 +73,7 @@ class KerasEngine(Engine):
         refusals.check_layers(model, is_split=rehearsal.is_split(spec))
         model.test_step(batches.as_tensors(first))  # builds layers, losses and metrics
         refusals.check_layers(model, is_split=rehearsal.is_split(spec))  # also those made just now
-        self._passes = Passes(model, first, spec.seed)
+        self._passes = Passes(model, first, Traces(self.kept, spec.seed, _INSTEAD))
         self._connected = rehearsal.rehearse(model, self._passes, first, spec)
         weights = self._passes.weights
         self._trained = weights.names_for(model.trainable_weights)

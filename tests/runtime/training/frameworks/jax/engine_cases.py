@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import itertools
+import random
 from typing import Any
 
+import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
@@ -123,6 +126,98 @@ def test_what_numpy_draws_in_a_trace_is_the_same_in_each_process() -> None:
         np.random.seed(place)
         losses.add(engine.differentiate(weights, ONES, 0, Part()).loss)
     assert len(losses) == 1
+
+
+GLOBAL = np.random.RandomState(0)
+
+
+def scaled_by(number: Any, **attributes: Any) -> dict[str, Any]:
+    """An adapter whose loss has the factor ``number(adapter)``."""
+
+    class Holder:
+        pass
+
+    vars(holder := Holder()).update(attributes)
+    return {"loss": lambda model, *_: model["w"].sum() * number(holder)}
+
+
+def counted(own: Any) -> int:
+    own.calls += 1
+    return own.calls
+
+
+def split(own: Any) -> Any:
+    own.key, key = jax.random.split(own.key)
+    return jax.random.normal(key)
+
+
+def in_own_jit() -> dict[str, Any]:
+    calls = itertools.count()
+    inner = jax.jit(lambda: next(calls))
+    return scaled_by(lambda _: inner())
+
+
+def in_backward_pass(draw: Any) -> dict[str, Any]:
+    same = jax.custom_vjp(lambda x: x)
+    same.defvjp(lambda x: (x, None), lambda _, gradient: (gradient * draw(),))
+    return {"loss": lambda model, *_: same(model["w"]).sum(), "optimizer": optax.sgd(0.5)}
+
+
+class Drawing(nnx.Module):
+    def __init__(self):
+        self.scale, self.rng = nnx.Param(jnp.ones(())), np.random.default_rng(0)
+
+    def __call__(self):
+        return self.scale * self.rng.normal()
+
+
+def in_optimizer(draw: Any) -> dict[str, Any]:
+    return {"optimizer": optax.sgd(lambda _: draw())}
+
+
+@pytest.mark.parametrize(
+    ("adapter", "told"),
+    [
+        (scaled_by(lambda own: own.rng.normal(), rng=np.random.default_rng(0)), "from Holder.rng"),
+        (scaled_by(lambda own: own.rng.random(), rng=random.Random(0)), "from Holder.rng"),
+        (scaled_by(lambda _: GLOBAL.normal()), "draws from .*GLOBAL"),
+        (scaled_by(counted, calls=0), "changes Holder.calls"),
+        (scaled_by(split, key=jax.random.key(0)), "changes Holder.key"),
+        (scaled_by(split, key=jax.random.PRNGKey(0)), "changes Holder.key"),
+        (in_own_jit(), "changes <lambda>'s calls"),
+        (in_backward_pass(lambda: GLOBAL.normal()), "GLOBAL"),
+        (in_optimizer(lambda: GLOBAL.normal()), "GLOBAL"),
+        ({"loss_count": lambda *_: GLOBAL.randint(1, 9)}, "GLOBAL"),
+        ({"model": Drawing(), "loss": lambda model, *_: model()}, "draws from"),
+    ],
+)
+def test_a_trace_that_would_differ_from_the_next_is_refused(adapter: Any, told: str) -> None:
+    with pytest.raises(InvalidSpec, match=f"{told}.*Draw with the key"):
+        step(*built(**adapter))
+
+
+@pytest.mark.parametrize("where", [in_backward_pass, in_optimizer])
+def test_numpy_draws_the_same_in_traces_beside_the_loss(where: Any) -> None:
+    weights = set()
+    for place in range(2):
+        parts = built(**where(lambda: np.random.normal()))
+        np.random.seed(place)
+        weights.add(step(*parts).trained["params/w"].tobytes())
+    assert len(weights) == 1
+
+
+def test_a_trace_may_keep_notes_and_caches() -> None:
+    notes = {"rows": 0, "table": None, "last": None}
+
+    def loss(model, batch, *_):
+        if notes["table"] is None:
+            notes["table"] = np.random.default_rng(0).normal(size=3)
+        notes.update(rows=len(batch), last=batch * 2)
+        return (model["w"] * notes["table"]).sum() / notes["rows"]
+
+    parts = built(loss=loss)
+    step(*parts)
+    step(*parts, ONES[:2])
 
 
 def test_a_recurrent_cell_and_keys_that_look_like_numbers() -> None:

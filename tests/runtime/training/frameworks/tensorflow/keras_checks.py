@@ -502,6 +502,25 @@ def check_state_that_a_recovery_would_lose_is_refused():
     )
 
 
+def check_a_trace_that_would_differ_from_the_next_is_refused():
+    def counted(own, x):
+        own.calls = getattr(own, "calls", 0) + 1
+        return x * own.calls
+
+    def noted(own, x):
+        own.last, own.rows = x, x.shape[0]
+        return x
+
+    rng = np.random.default_rng(0)
+    refused("draws from <lambda>'s rng.*keras.random", calling(lambda _, x: x * rng.normal()))
+    refused("changes Own.calls", calling(counted))
+    refused(
+        "draws from",
+        lambda: models.small(loss=lambda _, scores: ops.mean(scores, -1) * rng.normal()),
+    )
+    Job(calling(noted), models.table, workers=1).train(1)
+
+
 def check_a_checkpoint_with_another_normalization_is_refused():
     norm = layers.Normalization()
     norm.adapt(models.table()[0][:, :4])

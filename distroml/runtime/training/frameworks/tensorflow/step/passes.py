@@ -14,7 +14,8 @@ import keras
 import numpy as np
 import tensorflow as tf
 
-from distroml.runtime.training.frameworks.arrays.engine import Arrays, same_in_each_trace
+from distroml.runtime.training.frameworks.arrays.engine import Arrays
+from distroml.runtime.training.frameworks.arrays.traces import Traces
 from distroml.runtime.training.frameworks.tensorflow import draws, keras_compat
 from distroml.runtime.training.frameworks.tensorflow.batches import Batch, as_tensors
 from distroml.runtime.training.frameworks.tensorflow.refusals import refusal
@@ -67,14 +68,14 @@ class Passes:
 
     Args:
         example: a batch that is the same in each process of the job.
-        seed: the job's.
     """
 
-    def __init__(self, model: keras.Model, example: Batch, seed: int) -> None:
+    def __init__(self, model: keras.Model, example: Batch, traces: Traces) -> None:
         if not model.trainable_weights:
             raise refusal("The model has no trainable weights.")
         self._model, self._shapes = model, tracing.usual_shapes(model, example)
-        self._seed = seed
+        self._traces = traces
+        self._layers = {f"layer {at}": one for at, one in enumerate(keras_compat.layers_in(model))}
         self.weights = Variables(model.weights)
         self.metrics = Metrics(model)
         generators = [*keras_compat.seed_generators_in(model), keras_compat.global_seed_generator()]
@@ -94,8 +95,10 @@ class Passes:
         if key not in self._traced:
             if len(self._traced) >= MAX_GRAPHS:
                 del self._traced[next(iter(self._traced))]
-            with draws.left_alone(), same_in_each_trace(self._seed):
-                self._traced[key] = self._trace(mode, signature)
+            with draws.left_alone():
+                self._traced[key] = self._traces.run(
+                    lambda: self._trace(mode, signature), self._layers
+                )
         return self._traced[key]
 
     def run(

@@ -1,0 +1,88 @@
+"""What Python computes while a framework traces becomes a constant of the graph. A replacement traces at another step and in
+another order, so no trace may depend on either.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from typing import TypeVar
+
+import numpy as np
+import torch
+
+from distroml.errors import InvalidSpec
+from distroml.runtime.training.frameworks.arrays.kept import Kept, Place, changed
+from distroml.runtime.training.state.user_generators import GENERATORS
+
+Result = TypeVar("Result")
+
+
+class Traces:
+    """Gives each trace the same global generators, and refuses one that advances anything else.
+
+    Args:
+        remedy: what the framework offers instead.
+    """
+
+    def __init__(self, kept: Kept, seed: int, remedy: str) -> None:
+        self._kept, self._seed, self._remedy = kept, seed, remedy
+
+    def run(
+        self,
+        trace: Callable[[], Result],
+        owners: Mapping[str, object],
+        again: Callable[[], object] | None = None,
+    ) -> Result:
+        """Call ``trace``, which uses the adapter and ``owners``.
+
+        Args:
+            again: traces once more without effect, if ``trace`` cannot.
+
+        Raises:
+            InvalidSpec: the next trace would give another graph.
+        """
+        before = self._kept.places(owners)
+        with _same_draws(self._seed):
+            result = trace()
+        after = self._kept.places(owners)
+        paths = changed(before, after)
+        for path in paths:
+            if self._is_spent(before[path], after[path]):
+                raise self._refusal(before[path])
+        if paths:
+            # A cache or a note, such as ``self.training = train``, stays as it is now. A counter does not.
+            with _same_draws(self._seed):
+                (again or trace)()
+            for path in changed(after, self._kept.places(owners)):
+                raise self._refusal(after[path])
+        return result
+
+    def _is_spent(self, before: Place, after: Place) -> bool:
+        """Whether a generator was drawn from, or an array, such as a key, has become a value of the graph."""
+        if isinstance(before.value, GENERATORS):
+            return before.value is after.value
+        return self._kept.is_array(before.value) and after.mark is None
+
+    def _refusal(self, place: Place) -> InvalidSpec:
+        verb = "draws from" if isinstance(place.value, GENERATORS) else "changes"
+        return InvalidSpec(
+            f"Traced code {verb} {place.name}. Python runs only when a step is compiled, so its value would be a constant, and "
+            f"another one after a recovery. {self._remedy}",
+            field="entrypoint",
+        )
+
+
+@contextmanager
+def _same_draws(seed: int) -> Iterator[None]:
+    of_python, of_numpy, of_torch = random.getstate(), np.random.get_state(), torch.get_rng_state()
+    random.seed(f"{seed}/trace")
+    np.random.seed(random.getrandbits(32))
+    torch.default_generator.manual_seed(seed)
+    try:
+        yield
+    finally:  # a callback of the graph may draw, and must not notice a trace
+        random.setstate(of_python)
+        np.random.set_state(of_numpy)
+        torch.set_rng_state(of_torch)
