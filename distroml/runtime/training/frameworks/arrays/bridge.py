@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import ExitStack
 from dataclasses import replace
 from functools import cached_property, partial
 from itertools import islice
@@ -19,13 +20,12 @@ from distroml.runtime.training.adapter.base import FrameworkAdapter
 from distroml.runtime.training.adapter.builtin.adapter import without_dataset
 from distroml.runtime.training.adapter.job_data import pinned_dataset
 from distroml.runtime.training.batches.collated import join
-from distroml.runtime.training.batches.indexed import as_dataset
+from distroml.runtime.training.batches.indexed import as_dataset, is_indexed
 from distroml.runtime.training.batches.registered import Registered
 from distroml.runtime.training.batches.streamed import is_stream
 from distroml.runtime.training.frameworks.arrays.adapter import ArrayAdapter
 from distroml.runtime.training.frameworks.arrays.data import (
     Columns,
-    are_same,
     as_numpy,
     has_columns,
     shaped,
@@ -40,6 +40,14 @@ from distroml.runtime.training.frameworks.arrays.evaluation import sum_over_chun
 from distroml.runtime.training.frameworks.arrays.memory import as_arrays, overwrite
 from distroml.runtime.training.frameworks.arrays.model import ArrayModel
 from distroml.runtime.training.frameworks.arrays.optimizer import ArrayOptimizer
+from distroml.runtime.training.frameworks.arrays.watched import (
+    StreamWatch,
+    Watch,
+    WatchedIterator,
+    WatchedSamples,
+    WatchedStream,
+    set_epoch,
+)
 from distroml.runtime.training.state.initialization.initial_weights import first_weights_of
 from distroml.runtime.training.state.seeding import seed_all, seed_build
 from distroml.runtime.training.state.train_state import StateBlob, TrainState
@@ -51,6 +59,7 @@ class Bridge(FrameworkAdapter):
     def __init__(self, user: ArrayAdapter, engine: Engine) -> None:
         self.spec, self.evaluation_batch = user.spec, user.evaluation_batch
         self.user, self.engine = user, engine
+        self._watches: dict[str, Watch] = {}
 
     def init_distributed(self, plan: WorkerPlan) -> None:
         self._plan = plan
@@ -58,6 +67,18 @@ class Bridge(FrameworkAdapter):
     # --- data --------------------------------------------------------------------------------------------------
 
     def build_dataset(self, spec: JobSpec) -> Any:
+        self._data = data = self._training_data(spec)
+        if not is_stream(data):
+            return self._watched(data, "dataset")
+        is_iterator = isinstance(data, Iterator)
+        watch = self._watches.get("dataset")
+        if not isinstance(watch, StreamWatch):
+            read = partial(self._first_of, data, self._part_size)
+            watch = StreamWatch(self.engine.kept, spec.seed, None if is_iterator else data, read)
+            self._watches["dataset"] = watch
+        return (WatchedIterator if is_iterator else WatchedStream)(data, watch)
+
+    def _training_data(self, spec: JobSpec) -> Any:
         with self.engine.building_data():
             data = self.user.build_dataset(spec)
         if data is None and not self._plan.datasets:
@@ -65,15 +86,16 @@ class Bridge(FrameworkAdapter):
                 f"entrypoint '{spec.entrypoint}' must define build_dataset, and return the samples. {without_dataset(spec)}",
                 field="entrypoint",
             )
-        self._data = self._samples(pinned_dataset(self._plan) if data is None else data, "dataset")
-        return self._data
+        return self._samples(pinned_dataset(self._plan) if data is None else data, "dataset")
 
     def build_holdout(self, spec: JobSpec) -> Any:
         with self.engine.building_data():
             data = self.user.build_holdout(spec)
         # The worker numbers the classes of a registered one as those of training, and shapes it alike.
         is_alike = isinstance(data, RegisteredDataset) and isinstance(self._data, Registered)
-        return data if data is None or is_alike else self._samples(data, "holdout")
+        if data is None or is_alike:
+            return data
+        return self._watched(self._samples(data, "holdout"), "holdout")
 
     def collate(self, samples: list[Any]) -> Any:
         return self.user.collate(samples)
@@ -81,19 +103,46 @@ class Bridge(FrameworkAdapter):
     def first_batch(self, samples: int) -> Any:
         """At most so many of the first training samples, the same in each process."""
         seed_build(self.spec.seed, "data")
-        if is_stream(self._data):
-            first = list(islice(self._another_stream(), samples))
+        return as_numpy(self._first_of(self._data, samples))
+
+    @property
+    def _part_size(self) -> int:
+        knobs = self.spec.hyperparameters
+        return -(-knobs.batch_size // (self.spec.resources.workers * knobs.accumulate))
+
+    def _watched(self, data: Any, name: str) -> Any:
+        if (
+            isinstance(data, Columns)
+            or not is_indexed(data)
+            or (name == "holdout" and not len(data))
+        ):
+            return data  # no code of the user's is run to read it
+        read = partial(self._first_of, data, self._part_size)
+        self._watches[name] = watch = Watch(self.engine.kept, self.spec.seed, data, read)
+        return data if isinstance(data, Registered) else WatchedSamples(data, self.collate, watch)
+
+    def _watching(self) -> ExitStack:
+        stack = ExitStack()
+        for watch in self._watches.values():
+            stack.enter_context(watch.computing())
+        return stack
+
+    def _first_of(self, data: Any, samples: int) -> Any:
+        if is_stream(data):
+            stream = self._another_iterator() if isinstance(data, Iterator) else data
+            set_epoch(stream, 0)
+            first = list(islice(stream, samples))
             batch = join(first, self.collate) if first else None
         else:
-            dataset = as_dataset(self._data, self.collate)
+            dataset = as_dataset(data, self.collate)
             batch = dataset.batch(np.arange(min(samples, len(dataset)))) if len(dataset) else None
         if batch is None:
             raise InvalidDataset("The training dataset is empty.")
-        return as_numpy(batch)
+        return batch
 
-    def _another_stream(self) -> Iterable[Any]:
-        before, stream = self._data, self.build_dataset(self.spec)
-        if stream is before and isinstance(stream, Iterator):
+    def _another_iterator(self) -> Iterable[Any]:
+        stream: Iterable[Any] = self._training_data(self.spec)
+        if stream is self._data:
             raise InvalidDataset(
                 "build_dataset returns the same iterator each time, so a look at its first samples would take them from "
                 "training. Make a new one in each call."
@@ -117,14 +166,12 @@ class Bridge(FrameworkAdapter):
     # --- the state ---------------------------------------------------------------------------------------------
 
     def build_model(self, spec: JobSpec) -> nn.Module:
-        knobs = spec.hyperparameters
-        samples = -(-knobs.batch_size // (spec.resources.workers * knobs.accumulate))
-        seed, first = _seed(), self.first_batch(samples)
-        if not are_same(first, self.first_batch(samples)):
-            raise InvalidDataset(
-                "The first samples differ each time they are read, so a recovery would change the result. Draw with numpy.random, "
-                "also to make a key or a seed, and keep no key or counter from one sample or epoch to the next."
-            )
+        seed = _seed()
+        if isinstance(self._data, Registered) and len(self._data):
+            self._watches["dataset"].check_unseeded(partial(self._data.dataset.__getitems__, [0]))
+        for watch in self._watches.values():
+            watch.begin()
+        first = self.first_batch(self._part_size)
         seed_build(self.spec.seed, "weights")
         weights = self.engine.build_model(seed, lambda: first)
         return ArrayModel(weights, self.engine.training_sums())
@@ -152,6 +199,10 @@ class Bridge(FrameworkAdapter):
     def train_step(
         self, state: TrainState, batch: Any, dist: Dist
     ) -> tuple[TrainState, dict[str, Any]]:
+        with self._watching():
+            return state, self._train(state, batch, dist)
+
+    def _train(self, state: TrainState, batch: Any, dist: Dist) -> dict[str, Any]:
         model: ArrayModel = state.model
         state.optimizer.zero_grad()
         part = Part(dist.samples / dist.batch_samples, partial(_add_up, dist))
@@ -162,7 +213,7 @@ class Bridge(FrameworkAdapter):
         dist.backward(model.loss_with(found), count=count, **found.means)
         state.optimizer.step()
         sums = model.sums.take(dist.batch_samples)
-        return state, dict(self.engine.summarize_training(sums)) if sums else {}
+        return dict(self.engine.summarize_training(sums)) if sums else {}
 
     def evaluate(self, state: TrainState, dist: Dist) -> dict[str, float]:
         holdout, size = self.holdout, self.evaluation_batch
@@ -177,7 +228,9 @@ class Bridge(FrameworkAdapter):
                 weights, as_numpy(holdout.batch(indices)), len(indices), _seed()
             )
 
-        return dict(self.engine.summarize(sum_over_chunks(measure, -(-len(holdout) // size), dist)))
+        with self._watching():
+            sums = sum_over_chunks(measure, -(-len(holdout) // size), dist)
+        return dict(self.engine.summarize(sums))
 
     def compile_step(self, state: TrainState, samples: int) -> None:
         """Compute a step and drop its results, so that the framework has compiled it for so many samples."""

@@ -30,10 +30,95 @@ class Keyed:
         return {name: one[index] for name, one in table().items()} | {"y": np.float32(self.key)}
 
 
+def row(index, shift=0.0):
+    sample = {name: one[index] for name, one in table().items()}
+    return sample | {"y": np.float32(sample["y"] + shift)}
+
+
+class Shifted:
+    """Its targets are shifted by ``shift(self, index)``."""
+
+    def __init__(self, shift):
+        self.shift, self.reads, self.rng, self.cache = shift, 0, None, {}
+
+    def __len__(self):
+        return SAMPLES
+
+    def __getitem__(self, index):
+        return row(index, self.shift(self, index))
+
+
+def counting(first):
+    """The count shows in the samples only after many epochs."""
+
+    def shift(own, index):
+        own.reads += index >= first
+        return own.reads // 1000
+
+    return Shifted(shift)
+
+
+def late_generator(own, index):
+    if index < SAMPLES - 1:
+        return 0
+    own.rng = own.rng or np.random.default_rng(0)
+    return own.rng.normal()
+
+
+def with_closure():
+    """Also with a cache, and a note of the last read."""
+    rng = np.random.default_rng(0)
+
+    def shift(own, index):
+        own.reads = own.cache.setdefault(index, index)
+        return rng.normal() if index > SAMPLES // 2 else 0
+
+    return Shifted(shift)
+
+
+class Epochs:
+    """A stream that is iterated for each epoch, and counts what it has begun and ended."""
+
+    def __init__(self, begins=0, ends=0):
+        self.begins, self.ends, self.count, self.epoch = begins, ends, 0, 0
+        self.rng = np.random.default_rng(0)
+
+    def set_epoch(self, epoch):
+        self.epoch = epoch
+
+    def __iter__(self):
+        self.count += self.begins
+        for self.at in self.rng.permutation(SAMPLES).tolist():  # noqa: B020
+            yield row(self.at, self.epoch + self.count // 1000)
+        self.count += self.ends
+
+
+def of_adapter(adapter):
+    yield from map(row, range(SAMPLES))
+    adapter.epochs += 1
+
+
+KINDS = {
+    "counter": lambda _: counting(0),
+    "late counter": lambda _: counting(SAMPLES - 1),
+    "late generator": lambda _: Shifted(late_generator),
+    "closure": lambda _: with_closure(),
+    "epochs": lambda _: Epochs(),
+    "begun epochs": lambda _: Epochs(begins=1),
+    "ended epochs": lambda _: Epochs(ends=1),
+    "adapter's epochs": of_adapter,
+}
+
+
 class Data(ArrayAdapter):
     evaluation_batch = 5
 
+    def __init__(self):
+        self.epochs = 0
+
     def build_dataset(self, spec):
+        if kind := spec.dataset_options.get("kind"):
+            return KINDS[kind](self)
         if spec.dataset_options.get("keeps_a_key"):
             return Keyed()
         if not spec.dataset_options.get("stream"):
@@ -41,6 +126,8 @@ class Data(ArrayAdapter):
         return ({name: one[at] for name, one in table().items()} for at in range(SAMPLES))
 
     def build_holdout(self, spec):
+        if kind := spec.dataset_options.get("holdout"):
+            return KINDS[kind](self)
         return table()
 
 

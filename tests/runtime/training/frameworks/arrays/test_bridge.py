@@ -73,6 +73,36 @@ def test_a_dataset_with_state_that_a_recovery_would_lose_is_refused(agent: Agent
     assert "The first samples differ each time they are read" in rank.failure.error
 
 
+@pytest.mark.parametrize(
+    ("options", "told"),
+    [
+        ({"kind": "counter"}, "Shifted.reads"),
+        ({"kind": "late counter"}, "Shifted.reads"),
+        ({"holdout": "late counter"}, "Shifted.reads"),
+        ({"kind": "late generator"}, "Shifted.rng"),
+        ({"kind": "begun epochs"}, "Epochs.count"),
+        ({"kind": "ended epochs"}, "Epochs.count"),
+        ({"kind": "adapter's epochs"}, "Data.epochs"),
+    ],
+)
+def test_state_that_changes_only_later_samples_is_refused(
+    agent: AgentStub, options: dict[str, str], told: str
+) -> None:
+    (rank,) = agent.run(spec_of(batch_size=8, dataset_options=options))
+    assert rank.failure is not None
+    assert f"Reading samples advances {told}" in rank.failure.error
+
+
+@pytest.mark.parametrize("kind", ["closure", "epochs"])
+def test_a_dataset_with_a_generator_and_a_cache_resumes_to_the_same_bits(
+    agent: AgentStub, kind: str
+) -> None:
+    spec, run_id = spec_of(batch_size=11, dataset_options={"kind": kind}), agent.new_run()
+    calm = agent.run(spec, run_id=run_id)
+    resumed = agent.start(spec, run_id, 2, checkpoint=agent.commit(calm, 3))
+    assert outcome_of(agent, resumed).state_digest == outcome_of(agent, calm).state_digest
+
+
 def test_compression_with_error_feedback_resumes_to_the_same_bits(agent: AgentStub) -> None:
     spec, run_id = spec_of(2, compression={"method": "topk", "ratio": 0.5}), agent.new_run()
     calm = agent.run(spec, run_id=run_id)
