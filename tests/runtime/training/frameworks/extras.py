@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import subprocess
 import sys
 import sysconfig
 from pathlib import Path
@@ -19,18 +18,3 @@ def with_extras(*folders: Path) -> dict[str, str]:
     """For ``environ`` of a cluster, ``env`` of a job on the fixture ``agent``, or a process; modules in ``folders`` are found too."""
     assert PACKAGES.is_dir(), f"'make test-slow' installs {EXTRAS}"
     return {"PYTHONPATH": os.pathsep.join(map(str, (ROOT, *folders, PACKAGES)))}
-
-
-def run_python(*arguments: str | Path, folder: Path = ROOT) -> str:
-    """Run Python with these packages in ``folder``, and return what it has printed."""
-    done = subprocess.run(
-        [sys.executable, *arguments],
-        cwd=folder,
-        env=os.environ | with_extras(folder),
-        capture_output=True,
-        text=True,
-        timeout=TIMEOUT_S,
-        check=False,
-    )
-    assert done.returncode == 0, done.stdout + done.stderr
-    return done.stdout

@@ -115,9 +115,11 @@ def outcome_of(agent: AgentStub, ranks: list[StubWorker]) -> WorkerOutcome:
     return ranks[0].outcome
 
 
-def assert_as_calm(run: Disturbed, world_size: int | None = None) -> None:
-    """Stop ``run``, and compare its state, samples and all metrics that it has told with a calm run's on so many ranks."""
-    agent, disturbed = run.agent, run.stop()
+def assert_as_calm(
+    run: Disturbed, world_size: int | None = None, agent: AgentStub | None = None
+) -> None:
+    """Stop ``run``, and compare its state, samples and all metrics that it has told with a calm run's on so many ranks of ``agent``."""
+    agent, disturbed = agent or run.agent, run.stop()
     spec = replace(run.spec, steps=disturbed.step)
     ranks = agent.start(spec, agent.new_run(), world_size=world_size)
     calm = outcome_of(agent, ranks)

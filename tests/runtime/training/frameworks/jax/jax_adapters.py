@@ -12,7 +12,9 @@ from flax import linen, nnx
 
 import distroml
 from tests.runtime.training.frameworks.dying import die_once
+from tests.runtime.training.frameworks.jax.imported import follow_environment
 
+follow_environment()
 if "ONE_PROCESSOR" in os.environ:
     os.sched_setaffinity(0, [min(os.sched_getaffinity(0))])
 

@@ -1,4 +1,4 @@
-"""``python plain_loops.py RESULTS``: exports the jobs of ``test_jobs``, restores them with Orbax, and holds them against Flax's own loops."""
+"""``RESULTS``: exports the jobs of ``test_jobs``, restores them with Orbax, and holds them against Flax's own loops."""
 
 from __future__ import annotations
 
@@ -115,7 +115,7 @@ def check_example():
     assert JOBS["rings"]["metrics"]["eval_accuracy"] > 0.95
 
 
-if __name__ == "__main__":
+def main():
     check_nnx()
     check_linen()
     check_pytree()

@@ -13,7 +13,8 @@ from distroml.cli.main import run
 from distroml.local_cluster import LocalCluster
 from tests.integration.jobs import SLOW_NODES
 from tests.runtime.training.frameworks.dying import MARKER
-from tests.runtime.training.frameworks.extras import TIMEOUT_S, run_python, with_extras
+from tests.runtime.training.frameworks.extras import TIMEOUT_S, with_extras
+from tests.runtime.training.frameworks.preloaded import run_forked
 from tests.warm.client import ROOT, warm
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(2 * TIMEOUT_S)]
@@ -40,9 +41,9 @@ JOBS: dict[str, dict[str, Any]] = {
 }
 
 
-@pytest.mark.usefixtures("quick_compiler")
+@pytest.mark.usefixtures("quick_compiler", "jax_imported")
 async def test_jobs_train_as_plain_loops_do_and_orbax_restores_them(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    warm_address: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (line := tmp_path / "line").mkdir()
     rows = ({"x": at / 16, "y": 3 * at / 16 + 1, "note": f"row {at}"} for at in range(-16, 16))
@@ -77,4 +78,6 @@ async def test_jobs_train_as_plain_loops_do_and_orbax_restores_them(
         assert (tmp_path / "died").exists()
         assert (await client.incidents(results["Tagger"]["job_id"]))["incidents"]
         (file := tmp_path / "results.json").write_text(json.dumps(results))
-        await asyncio.to_thread(run_python, HERE / "plain_loops.py", file, folder=EXAMPLES)
+        await asyncio.to_thread(
+            run_forked, warm_address, EXAMPLES, "plain_loops", file, environ=with_extras(HERE)
+        )

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import tempfile
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -14,7 +16,9 @@ from tests.runtime.worker.agent_stub import AgentStub
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600 + 60 * KILLS)]
 
 
+@pytest.mark.usefixtures("jax_imported")
 def test_kills_a_spare_fewer_ranks_and_fewer_processors_change_no_bit(agent: AgentStub) -> None:
+    """The calm run is on ``agent``, whose worker imports JAX and compiles by itself, as those of users do."""
     spec = convert_spec(
         {
             "framework": "jax",
@@ -25,20 +29,23 @@ def test_kills_a_spare_fewer_ranks_and_fewer_processors_change_no_bit(agent: Age
             "checkpointing": {"every_n_steps": 7},
         }
     )
-    # Compiling takes most of a replacement's time. The calm run compiles by itself.
-    agent.env = {
-        "JAX_COMPILATION_CACHE_DIR": str(agent.directory / "compiled"),
-        "JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS": "0",
-    }
-    run = Disturbed(agent, spec)
-    run.kill_at_random(seed=0, kills=KILLS - 1)  # the last one is for the spare
+    with (
+        tempfile.TemporaryDirectory(prefix="dml-") as folder,
+        closing(AgentStub(Path(folder))) as warm,
+    ):
+        warm.env = {
+            "JAX_COMPILATION_CACHE_DIR": str(warm.directory / "compiled"),
+            "JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS": "0",
+        }
+        run = Disturbed(warm, spec)
+        run.kill_at_random(seed=0, kills=KILLS - 1)  # the last one is for the spare
 
-    agent.env |= {"JAX_LOG_COMPILES": "1"}
-    spare = run.add_spare()
-    compiled = agent.log(spare).count("Compiling ")
-    run.lose(1, spare)
-    run.train(10)  # two epochs, with their short last batches and evaluations
-    assert agent.log(spare).count("Compiling ") == compiled > 0
+        warm.env |= {"JAX_LOG_COMPILES": "1"}
+        spare = run.add_spare()
+        compiled = warm.log(spare).count("Compiling ")
+        run.lose(1, spare)
+        run.train(10)  # two epochs, with their short last batches and evaluations
+        assert warm.log(spare).count("Compiling ") == compiled > 0
 
-    agent.env = {"ONE_PROCESSOR": "1"}
-    assert_as_calm(run, world_size=1)
+        agent.env = {"ONE_PROCESSOR": "1"}
+        assert_as_calm(run, world_size=1, agent=agent)
