@@ -43,7 +43,12 @@ MAX_COMPARED = 1024
 
 _SCALARS = (int, float, complex, str, bytes, np.generic, type(None))
 _COLLECTIONS = (dict, list, tuple, deque, set)
-_COUNTING = (itertools.count, type(iter([])), type(iter(())), type(iter(range(0))))
+_COUNTING: tuple[type, ...] = (
+    itertools.count,
+    type(iter([])),
+    type(iter(())),
+    type(iter(range(0))),
+)
 
 Path = tuple[object, ...]
 Read = Callable[[], Any]
@@ -206,7 +211,7 @@ def _variables(found: _Found, *, is_own: bool) -> Iterator[tuple[object, str, Re
     yield from _named(attributes, f"{owner}.")
     if attributes and not issubclass(kind, ModuleType):
         yield vars, f"the attributes of {owner}", attributes.__len__
-    for slot in _slots(kind):
+    for slot in _slots(kind):  # type: ignore[arg-type]
         yield slot.__name__, f"{owner}.{slot.__name__}", partial(_in_slot, slot, one)
 
 
