@@ -148,7 +148,7 @@ class Reachable:
         path, owner = (*path, "#self"), method.__self__
         if is_entered(type(owner)) or issubclass(type(owner), _CODE):
             yield path, owner
-        elif id(owner) not in self._seen and id(owner) not in _GLOBAL_GENERATORS:
+        elif not (owner is None or id(owner) in self._seen or id(owner) in _GLOBAL_GENERATORS):
             yield from self._note(path, Variable((owner,), 0, owner))
         yield path[:-1], getattr(method, "__func__", None)
 
