@@ -19,6 +19,8 @@ ARGS ?=
 TORCH_BUILD ?=
 # Many tests wait, so three processes keep two cores busy.
 JOBS ?= 3
+# A number: test-slow and test-deploy then run a third of their tests, and the next number another (tests/suite/rotation.py).
+TURN ?=
 SEEDS ?= 200
 MINUTES ?= 5
 SCHEDULES ?= 20
@@ -38,6 +40,7 @@ unexport PYTHONDONTWRITEBYTECODE
 INSTALL := $(BIN)/python -m pip --disable-pip-version-check install --quiet --no-compile -c constraints.txt
 SITE_PACKAGES := import sysconfig; print(sysconfig.get_path("purelib"))
 PYTEST := $(BIN)/python -m pytest -n $(JOBS) --dist loadfile --no-loadscope-reorder --durations 10 --ignore tests/deployments $(ARGS)
+SHARE := $(if $(TURN),--turn=$(TURN))
 APT_INSTALL := DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends
 
 help: ## show the targets
@@ -68,10 +71,10 @@ test-all: test etcd $(EXTRAS_STAMP) ## everything, each test once
 	@$(MAKE) --no-print-directory test-chaos
 
 test-slow: $(FRAMEWORKS_STAMP) $(EXTRAS_STAMP) network-tools chromium compiler etcd ## the other cases with real processes, mutants and benchmarks
-	@$(PYTEST) --tier=slow
+	@$(PYTEST) --tier=slow $(SHARE)
 
 test-deploy: $(FRAMEWORKS_STAMP) deploy-tools ## the tests with containers, Kubernetes, Slurm, databases and trackers
-	@KUBE_APISERVER="$${KUBE_APISERVER-$$(command -v "$(OWN_APISERVER)")}" $(BIN)/python -m pytest tests/deployments $(ARGS)
+	@KUBE_APISERVER="$${KUBE_APISERVER-$$(command -v "$(OWN_APISERVER)")}" $(BIN)/python -m pytest tests/deployments $(SHARE) $(ARGS)
 
 test-chaos: $(STAMP) network-tools ## known faults must be caught; then a minute of faults from a fixed seed, and one from a new seed
 	@$(BIN)/python -m chaos mutants --short

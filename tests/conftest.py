@@ -10,7 +10,13 @@ from pathlib import Path
 import pytest
 from hypothesis import settings
 
-pytest_plugins = ["pytester", "tests.suite.skips", "tests.suite.tiers"]
+pytest_plugins = [
+    "pytester",
+    "tests.suite.failures",
+    "tests.suite.rotation",
+    "tests.suite.skips",
+    "tests.suite.tiers",
+]
 
 # Machines are shared and noisy, so no example has a deadline; on the build machine each run sees the same examples.
 settings.register_profile("shared", deadline=None, derandomize="CI" in os.environ)

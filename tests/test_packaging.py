@@ -151,14 +151,17 @@ def test_the_build_machine_runs_the_users_command() -> None:
     assert os.access(script, os.X_OK)
     commands = script.read_text().splitlines()
     assert "set -euo pipefail" in commands
-    assert commands[-1] == "make test test-all ARGS=--strict-skips"
+    assert commands[-1] == 'make test test-all ARGS=--strict-skips TURN="$commits"'
 
 
 def test_the_build_runs_each_tier_once() -> None:
-    command = ["make", "--dry-run", "test", "test-all"]
+    command = ["make", "--dry-run", "test", "test-all", "TURN=7"]
     shown = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stdout
     parts = ("bin/mypy", "--tier=quick", "--tier=slow", "pytest tests/deployments", "chaos mutants")
     assert {part: shown.count(part) for part in parts} == dict.fromkeys(parts, 1)
+    rotated = [line for line in shown.splitlines() if "--turn=7" in line]
+    assert len(rotated) == 2
+    assert not any("--tier=quick" in line for line in rotated)
 
 
 @pytest.mark.parametrize(

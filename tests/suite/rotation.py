@@ -1,0 +1,62 @@
+"""``--turn N`` keeps a third of the collected tests, so that the slow and the deploy tests fit into a build.
+
+Any three consecutive numbers run every test. Files are dealt to the turns in the order of their paths, so each turn has some of
+every folder. A file stays together, since its tests may share a cluster.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Sequence
+
+import pytest
+
+TURNS = 3
+
+_IN_PLACE = "tests/runtime/script/in_place"
+_FRAMEWORKS = "tests/runtime/training/frameworks"
+ALWAYS = (
+    "tests/integration/test_elastic_gpus.py",
+    "tests/integration/test_gpu_jobs.py::test_scripts_side_by_side",
+    "tests/runtime/training/communication/backends/test_nccl.py::test_each_strategy",
+    "tests/runtime/training/communication/backends/test_nccl.py::test_so_do_those_with_local_steps",
+    f"{_IN_PLACE}/frameworks/accelerate/test_recovery.py::test_kills_at_random_moments",
+    f"{_IN_PLACE}/frameworks/lightning/test_recovery.py::test_kills_at_random_moments",
+    f"{_IN_PLACE}/frameworks/trainer/test_recovery.py::test_three_ranks_are_killed",
+    f"{_FRAMEWORKS}/huggingface/test_recovery.py::test_neither_kills",
+    f"{_FRAMEWORKS}/jax/test_recovery.py",
+    f"{_FRAMEWORKS}/tensorflow/test_recovery.py",
+)
+"""How the tests begin that are in every turn: kills on the stand-in for GPUs, and in each framework."""
+
+BY_CASE = ("tests/compat/test_stored_data.py", "tests/scripts/test_recovery.py")
+"""Files that would outweigh a turn, and whose tests share nothing. Each of their tests is dealt by itself."""
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--turn", type=int, help=f"run the share of this number, one of {TURNS}")
+
+
+def pytest_report_header(config: pytest.Config) -> list[str]:
+    turn = config.getoption("turn")
+    return [] if turn is None else [f"turn: {turn % TURNS} of 0 to {TURNS - 1}"]
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection_modifyitems(
+    config: pytest.Config, items: list[pytest.Item]
+) -> Generator[None, None, None]:
+    yield  # the tier is chosen first
+    if (turn := config.getoption("turn")) is not None:
+        kept = share([item.nodeid for item in items], turn)
+        config.hook.pytest_deselected(items=[item for item in items if item.nodeid not in kept])
+        items[:] = [item for item in items if item.nodeid in kept]
+
+
+def share(tests: Sequence[str], turn: int) -> set[str]:
+    dealt = set(sorted({_unit(test) for test in tests})[turn % TURNS :: TURNS])
+    return {test for test in tests if _unit(test) in dealt or test.startswith(ALWAYS)}
+
+
+def _unit(test: str) -> str:
+    file = test.partition("::")[0]
+    return test if file in BY_CASE else file
