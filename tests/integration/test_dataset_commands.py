@@ -283,7 +283,8 @@ def test_a_registration_outlasts_ctrl_c_a_store_that_is_away_and_a_lost_node(
         bucket.away_from = 96
         version = done(client, {"job_id": job_id})["dataset"]
         assert version["digest"] == distroml.dataset(local).digest
-        assert {bucket.reads[file] for file in range(1, 60)} == {1}
+        not_once = {file: bucket.reads[file] for file in range(1, 60) if bucket.reads[file] != 1}
+        assert not_once == {}, [one["line"] for one in client.logs(job_id)["lines"]]
 
         prepared = cli("dataset", "prepare", "big", "--as", "copy")
         assert prepared.out.startswith("copy@1: 1 file, 192 samples"), prepared.err
