@@ -34,7 +34,7 @@ from distroml.runtime.script.orders import Orders
 from distroml.runtime.script.processes.alarm import Alarm
 from distroml.runtime.script.processes.descendants import KillFailed, adopt_orphans, end_all
 from distroml.runtime.script.processes.manager import ProcessManager
-from distroml.runtime.script.relay import Relay
+from distroml.runtime.script.survivors.relay import Relay
 
 FAILED_EXIT = 1
 

@@ -39,9 +39,9 @@ from distroml.runtime.script.progress.observer import Observer
 from distroml.runtime.script.progress.resuming import restart_outcome
 from distroml.runtime.script.progress.status import Status
 from distroml.runtime.script.progress.tracker import ScriptProgress
-from distroml.runtime.script.relay import Relay
 from distroml.runtime.script.relay_wire import ADDRESS_VARIABLE
-from distroml.runtime.script.survival import Survival
+from distroml.runtime.script.survivors.relay import Relay
+from distroml.runtime.script.survivors.survival import Survival
 from distroml.runtime.training.step.metrics import first_of
 from distroml.runtime.workspace.workdir.restoring import Restart
 

@@ -91,7 +91,7 @@ class Standalone:
 
 
 class Worker:
-    """The connection to the worker whose script this is (``script.relay``).
+    """The connection to the worker whose script this is (``script.survivors.relay``).
 
     Args:
         progress: where the rank is; called in another thread too.

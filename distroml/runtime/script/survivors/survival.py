@@ -17,7 +17,7 @@ from distroml.runtime.script.progress.staying import (
     why_not_joining,
 )
 from distroml.runtime.script.progress.tracker import ScriptProgress
-from distroml.runtime.script.relay import Relay
+from distroml.runtime.script.survivors.relay import Relay
 
 
 class Survival:
