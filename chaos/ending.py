@@ -14,6 +14,7 @@ from chaos.scripts.saves import RESULT
 from chaos.specs import SCRIPTS
 from chaos.target import Target
 from distroml.model import TERMINAL
+from distroml.model.jobs.incidents import FailureKind
 
 END_TIMEOUT_S = 120.0
 READ_TIMEOUT_S = 30.0
@@ -132,7 +133,11 @@ def incident_of(job_id: str, view: dict[str, Any], now_s: float, offset_s: float
 
 def _culprit(cause: dict[str, Any]) -> str:
     node, pid = cause["node"], cause["pid"]
-    return "" if node is None or pid is None else f"process {pid} of node {node}"
+    if node is None or pid is None:
+        return ""
+    # A process that reports lost state runs on, and may fail a later generation in another way.
+    report = f" ({cause['error']})" if cause["kind"] == FailureKind.STATE_GONE else ""
+    return f"process {pid} of node {node}{report}"
 
 
 async def _examined(

@@ -191,7 +191,7 @@ class Incident(Struct, frozen=True, kw_only=True, tag="incident"):
     highest_step: int = 0
     """Steps done when it failed."""
     culprit: str = ""
-    """The process whose end it was: node and pid; empty where it was not one."""
+    """The process whose end it was, or its report of lost state; empty where it was no process."""
     recovered: bool = True
     """The next generation came to train."""
 

@@ -6,11 +6,14 @@ from typing import Any
 
 import pytest
 
+from chaos.checkers import fencing
+from chaos.checkers.facts import Limits
 from chaos.ending import incident_of
 
 NOW_S = 100.0
 UNIX = 1_700_000_100.0
 """Unix time at ``NOW_S``."""
+KILLED = {"kind": "exit", "node": "a", "pid": 7, "error": "killed by SIGKILL"}
 
 
 def _view(observed_at: str, total_ms: float | None) -> dict[str, Any]:
@@ -24,7 +27,7 @@ def _view(observed_at: str, total_ms: float | None) -> dict[str, Any]:
         "next_generation": 2,
         "resume_step": 10,
         "highest_step": 10,
-        "cause": {"node": "a", "pid": 7},
+        "cause": KILLED,
     }
 
 
@@ -48,3 +51,25 @@ def test_what_a_clock_that_jumped_tells_is_no_time(observed_at: str, total_ms: f
 def test_a_recovery_that_was_overtaken_has_not_recovered() -> None:
     one = incident_of("job-1", _view("2023-11-14T22:14:10.500Z", None), NOW_S, NOW_S - UNIX)
     assert (one.total_ms, one.recovered) == (None, False)
+
+
+def _lacks(steps: int) -> dict[str, Any]:
+    return KILLED | {"kind": "state_gone", "error": f"no rank that is left has the {steps} steps"}
+
+
+@pytest.mark.parametrize(
+    ("causes", "violations"),
+    [
+        ((_lacks(138), KILLED), 0),
+        ((_lacks(138), _lacks(150)), 0),
+        ((_lacks(138), _lacks(138)), 1),
+        ((KILLED, KILLED), 1),
+    ],
+)
+def test_a_process_that_reports_lost_state_has_not_ended(causes, violations) -> None:
+    view = _view("2023-11-14T22:14:10.500Z", 40.0) | {"next_generation": None}
+    history = [
+        incident_of("job-1", view | {"generation": number, "cause": cause}, NOW_S, NOW_S - UNIX)
+        for number, cause in enumerate(causes, 1)
+    ]
+    assert len(fencing.check(history, Limits())) == violations
