@@ -292,7 +292,8 @@ def spec(steps: int, seed: int) -> Json:
         "resources": {"workers": WORKERS},
         "hyperparameters": {"batch_size": 64, "lr": 0.001, "epochs": 1_000_000, "accumulate": 2},
         "steps": steps,
-        "checkpointing": {"every_n_steps": EVERY_N_STEPS},
+        # All are kept: the last retirement follows the job's end, and would delete one that is yet to be verified.
+        "checkpointing": {"every_n_steps": EVERY_N_STEPS, "keep_every_n_steps": EVERY_N_STEPS},
         "max_restarts": 10,
         "seed": seed,
     }
