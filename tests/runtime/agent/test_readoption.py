@@ -115,10 +115,9 @@ def plan(directory: Path, worker: int) -> WorkerPlan:
 
 def lives(pid: int) -> bool:
     try:
-        os.kill(pid, 0)
-    except ProcessLookupError:
+        return state(pid) != "Z"
+    except (FileNotFoundError, ProcessLookupError):  # the latter if it is reaped during the read
         return False
-    return state(pid) != "Z"
 
 
 def state(pid: int) -> str:

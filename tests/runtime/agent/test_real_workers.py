@@ -126,7 +126,7 @@ async def agent(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> AsyncIterato
 def _gone(pid: int) -> bool:
     try:
         stat = Path(f"/proc/{pid}/stat").read_text()
-    except FileNotFoundError:
+    except (FileNotFoundError, ProcessLookupError):
         return True
     return stat.rsplit(")", 1)[1].split()[0] == "Z"
 
