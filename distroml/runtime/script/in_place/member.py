@@ -33,7 +33,7 @@ from distroml.runtime.training.communication.rendezvous import CollectiveBroken
 
 
 class Member:
-    """Returns once the ranks have met.
+    """Returns once the ranks have met. A newcomer's script sets itself up while the state arrives.
 
     Args:
         address: of the worker's relay.
@@ -57,7 +57,7 @@ class Member:
         self._worker = Worker(address, self._progress)
         threading.Thread(target=self._live, name="in-place-member", daemon=True).start()
         with self._changed:
-            self._changed.wait_for(lambda: not self._is_meeting)
+            self._changed.wait_for(lambda: not self._is_meeting or self.is_behind)
 
     # --- for the script's threads ------------------------------------------------------------------------------
 
@@ -71,6 +71,9 @@ class Member:
     @contextmanager
     def unrecoverable(self, reason: str) -> Iterator[None]:
         """A failure meanwhile leads to a restart, unless one was recovered from already."""
+        if self.has_recovered:
+            yield
+            return
         with self.steady():
             before = self._obstacle
             if not self.has_recovered:
@@ -175,11 +178,16 @@ class Member:
         decided = plan([standing for standing, _ in rows])
         if isinstance(decided, Restart):
             self._restart_together(everybody, decided.reason)
+        if decided is None and self.is_behind:  # its script has left out torch's own rendezvous
+            self._restart("all survivors were lost before a new process had their state")
         source = "scratch"
         if isinstance(decided, Resume):
+            if self._is_new:
+                with self._changed:
+                    self.has_recovered = self.is_behind = True
+                    self._changed.notify_all()
             self.holdings.exchange(group, decided, self._count)
             self.has_recovered, source = True, f"rank {decided.source}"
-            self.is_behind |= self._is_new
             self.step = max(step for _, step in rows)
         self._mark(met_at=met_at, source=source)
         if not self.is_behind:

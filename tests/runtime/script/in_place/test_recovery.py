@@ -102,6 +102,15 @@ def test_a_second_rank_dies_during_the_recovery_or_at_once(
     assert_in_place(job, 5)
 
 
+def test_the_last_survivor_dies_while_it_sends_its_state(start: Start, calm: Calm) -> None:
+    job = start(2, "plain")
+    job.trap(1, "end of 3")
+    job.trap(0, "transfer")
+    assert results(job) == calm(2, "plain")
+    assert job.restarts == 1, job.log
+    assert "all survivors were lost" in job.log
+
+
 def test_one_rank_makes_a_world_of_its_own_after_training(start: Start, calm: Calm) -> None:
     job = start(2, "plain", "alone")
     job.trap(0, "top 3")
