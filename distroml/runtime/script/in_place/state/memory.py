@@ -9,6 +9,7 @@ from itertools import accumulate
 import torch
 from torch import Tensor
 
+from distroml.runtime.checkpoint import host_memory
 from distroml.runtime.script.in_place.state.pickling import check_storable
 from distroml.runtime.training import torch_compat
 from distroml.runtime.training.state.values.tensor_bytes import ALIGNMENT
@@ -57,7 +58,7 @@ class Memory:
         self._devices = {one.device for one in tensors if not one.is_cpu}
         sizes = (-(-one.nbytes // ALIGNMENT) * ALIGNMENT for one in tensors)
         *offsets, size_bytes = accumulate(sizes, initial=0)
-        block = torch.zeros(size_bytes, dtype=torch.uint8, device="cpu")
+        block = torch.frombuffer(host_memory.allocate(size_bytes or ALIGNMENT), dtype=torch.uint8)
         if self._devices:
             with suppress(RuntimeError):  # copies are only slower then
                 block = block.pin_memory()

@@ -156,6 +156,9 @@ class Variables:
                 path not in found.variables or _summary(found.variables[path].value) != data
             ):
                 amiss.append(path)
+        # They will change again, and finding that out would take another walk during the recovery.
+        for path in self._changed & found.variables.keys():
+            self._restless |= {id(found.variables[path].holder), id(found.variables[path].value)}
         return amiss
 
     def _has_changed(self, path: Path, value: object) -> bool:

@@ -29,7 +29,11 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader, Dataset, Sampler
 
 from distroml.runtime.script.in_place.frameworks.shared.variables import libraries
-from distroml.runtime.script.in_place.frameworks.shared.variables.summaries import SCALARS, is_data
+from distroml.runtime.script.in_place.frameworks.shared.variables.summaries import (
+    SCALARS,
+    by_class,
+    is_data,
+)
 from distroml.runtime.training.torch_compat import buffer_table, module_table, parameter_table
 
 MAX_FOLLOWED = 256
@@ -41,6 +45,7 @@ _CODE = (ModuleType, FunctionType, type)
 _GLOBAL_GENERATORS = {id(getattr(one.random, "__self__", None)) for one in (random, np.random)}
 """They are carried apart."""
 _OF_EVERY_MODULE = frozenset(vars(nn.Module()))
+_INSTALLED = (sysconfig.get_path("stdlib"), *site.getsitepackages())
 
 Ignores = Callable[[object, str], bool]
 """Whether a name of an object, or of a dict of globals or locals, is left alone."""
@@ -103,7 +108,7 @@ class Reachable:
         waiting = list(self._enter((name,), root, root if isinstance(root, dict) else vars(root)))
         of_libraries = []
         for path, one in waiting:  # it grows meanwhile
-            if _is_librarys(one):
+            if _is_librarys(type(one)):
                 of_libraries.append(((*path, IN_LIBRARY), one))
             else:
                 waiting += self._inside(path, one)
@@ -140,7 +145,7 @@ class Reachable:
             for name in _OF_LOADERS:
                 if name in vars(one):
                     yield from self._note((*path, name), Variable(vars(one), name, vars(one)[name]))
-        elif (is_entered(kind) and hasattr(one, "__dict__")) or _is_librarys(one):
+        elif (is_entered(kind) and hasattr(one, "__dict__")) or _is_librarys(kind):
             yield from self._enter(path, one, vars(one))
 
     def _method(self, path: Path, method: Any) -> Iterator[tuple[Path, Any]]:
@@ -178,15 +183,16 @@ class Reachable:
             self.tables.append(holder)
             items = (vars(holder) if isinstance(holder, type) else holder).items()
         is_module = issubclass(type(owner), nn.Module)
+        in_library = IN_LIBRARY in path
         for place, (key, value) in enumerate(list(items)):
-            name = key if type(key) in (str, int) else f"#{place}"
             if type(key) is str and (
                 (is_module and key in _OF_EVERY_MODULE)
                 or key.startswith("__")
                 or self._ignores(owner, key)
-                or (IN_LIBRARY in path and libraries.is_cache(owner, key))
+                or (in_library and libraries.is_cache(owner, key))
             ):
                 continue
+            name = key if type(key) in (str, int) else f"#{place}"
             yield from self._note((*path, name), Variable(holder, key, value))
         if is_module:
             if is_users(type(owner).__module__):
@@ -208,8 +214,8 @@ class Reachable:
             yield path, variable.value
 
 
-def _is_librarys(one: object) -> bool:
-    kind = type(one)
+@by_class
+def _is_librarys(kind: type) -> bool:
     return (
         libraries.is_watched(kind)
         and kind.__dictoffset__ != 0
@@ -218,6 +224,7 @@ def _is_librarys(one: object) -> bool:
     )
 
 
+@by_class
 def is_entered(kind: type) -> bool:
     """Whether the attributes of such an object are variables."""
     return (
@@ -235,5 +242,4 @@ def is_users(module_name: str | None) -> bool:
         return True
     if not file or (module_name or "").partition(".")[0] == "distroml":
         return False
-    installed = (sysconfig.get_path("stdlib"), *site.getsitepackages())
-    return not file.startswith(installed) and "-packages/" not in file
+    return not file.startswith(_INSTALLED) and "-packages/" not in file

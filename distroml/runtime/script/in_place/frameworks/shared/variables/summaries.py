@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import inspect
 import itertools
 import operator
@@ -30,16 +31,20 @@ SAMPLES = 4
 MAX_HASHED_BYTES = 1 << 16
 MAX_DEPTH = 16
 
+by_class = functools.lru_cache(maxsize=4096)
+"""For what is asked of each object in a walk. It is bounded, since a script may make classes in each step."""
+
 SCALARS = frozenset((type(None), bool, int, float, complex, str, bytes, torch.dtype, torch.device))
 _MAPPINGS = frozenset((dict, defaultdict, OrderedDict, Counter))
 _COLLECTIONS = frozenset((list, tuple, set, frozenset, deque, torch.Size))
+_TENSORS, _NUMPYS = (Tensor, torch.nn.Parameter), (np.ndarray, np.generic)
 
 
 def is_array(value: object) -> bool:
-    if type(value) in (Tensor, torch.nn.Parameter):
+    if type(value) in _TENSORS:
         assert isinstance(value, Tensor)
         return value.layout is torch.strided and not value.is_meta and not value.is_quantized
-    return isinstance(value, np.ndarray | np.generic) and not value.dtype.hasobject
+    return isinstance(value, _NUMPYS) and not value.dtype.hasobject
 
 
 def is_data(value: object) -> bool:
@@ -62,8 +67,13 @@ def can_change(value: object) -> bool:
     kind = type(value)
     if kind is tuple and is_flat(value):
         return not all(type(one) in SCALARS or type(one) is tuple for one in _parts(value))
+    return _has_contents(kind) or is_array(value)
+
+
+@by_class
+def _has_contents(kind: type) -> bool:
     is_container = issubclass(kind, dict | list | tuple | set | deque | Iterator)
-    return is_container or is_array(value) or (kind not in SCALARS and bool(_slots_of(kind)))
+    return is_container or (kind not in SCALARS and bool(_slots_of(kind)))
 
 
 def size_of(value: object) -> int | None:
