@@ -3,7 +3,7 @@
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: always help venv demo docs test test-quick test-all test-slow test-deploy test-chaos deploy-tools check sim soak chaos golden fuzz format bench clean network-tools chromium compiler etcd kubernetes-tools container-tools
+.PHONY: always help venv demo docs dashboard dashboard-types check-dashboard test test-quick test-all test-slow test-deploy test-chaos deploy-tools check sim soak chaos golden fuzz format bench clean network-tools chromium compiler etcd kubernetes-tools container-tools
 
 # pyenv builds Python without optimizations, which makes everything a fifth slower. The system's Python is then used in its
 # place, if that has the same version, can make environments, and has the headers that torch.compile needs.
@@ -33,6 +33,9 @@ FRAMEWORKS_STAMP := $(VENV)/.frameworks-installed
 DOCS_STAMP := $(VENV)/.docs-installed
 EXTRAS_STAMP := $(VENV)/extras/.installed
 TOOLS_STAMP := $(VENV)/tools/.installed
+NPM_STAMP := dashboard/node_modules/.package-lock.json
+NPM := npm --silent --prefix dashboard
+BUILT_DASHBOARD := distroml/http/dashboard
 OWN_APISERVER := $(abspath $(VENV))/kubernetes/bin/kube-apiserver
 # Tests, demo and chaos start hundreds of processes: without byte code each would compile the product again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -58,10 +61,10 @@ docs: $(DOCS_STAMP) ## build the manual as a searchable site in build/docs; fail
 	@$(BIN)/python -m sphinx --quiet --fail-on-warning docs build/docs
 	@echo "Open build/docs/index.html"
 
-test: $(FRAMEWORKS_STAMP) network-tools chromium compiler ## checks, the tests in process, and one real case of each matrix
+test: $(FRAMEWORKS_STAMP) $(NPM_STAMP) network-tools chromium compiler ## checks, the tests in process, and one real case of each matrix
 	@$(MAKE) --no-print-directory --jobs=2 check test-quick
 
-test-quick: $(FRAMEWORKS_STAMP) ## the same without the checks
+test-quick: $(FRAMEWORKS_STAMP) $(NPM_STAMP) ## the same without the checks
 	@$(PYTEST) --tier=quick
 
 # The deploy tests run in one of the JOBS processes, and the slow ones in the others. Chaos judges times, and has the machine to itself.
@@ -70,7 +73,7 @@ test-all: test etcd $(EXTRAS_STAMP) ## everything, each test once
 	@$(MAKE) --no-print-directory --jobs=2 --output-sync=target --keep-going test-slow test-deploy JOBS=$$(($(JOBS) > 1 ? $(JOBS) - 1 : 1))
 	@$(MAKE) --no-print-directory test-chaos
 
-test-slow: $(FRAMEWORKS_STAMP) $(EXTRAS_STAMP) network-tools chromium compiler etcd ## the other cases with real processes, mutants and benchmarks
+test-slow: $(FRAMEWORKS_STAMP) $(NPM_STAMP) $(EXTRAS_STAMP) network-tools chromium compiler etcd ## the other cases with real processes, mutants and benchmarks
 	@$(PYTEST) --tier=slow $(SHARE)
 
 test-deploy: $(FRAMEWORKS_STAMP) deploy-tools ## the tests with containers, Kubernetes, Slurm, databases and trackers
@@ -80,11 +83,27 @@ test-chaos: $(STAMP) network-tools ## known faults must be caught; then a minute
 	@$(BIN)/python -m chaos mutants --short
 	@$(BIN)/python -m chaos run --seed 1250,fresh --duration 60
 
-check: $(STAMP) ## lint, format, types and import rules
+check: $(STAMP) check-dashboard ## lint, format, types and import rules
 	@$(BIN)/ruff check .
 	@$(BIN)/ruff format --check .
 	@$(BIN)/mypy
 	@$(BIN)/lint-imports
+
+check-dashboard: dashboard-types ## the same for the dashboard, its unit tests, and that its built files come from its sources
+	@$(NPM) run lint
+	@$(NPM) run typecheck
+	@$(NPM) test
+	@$(NPM) run build -- --logLevel warn --outDir .cache/built
+	@diff --recursive --brief dashboard/.cache/built $(BUILT_DASHBOARD) \
+	  || { echo "$(BUILT_DASHBOARD) is not what dashboard/ builds. Run 'make dashboard', and commit the result." >&2; exit 1; }
+
+dashboard: $(NPM_STAMP) ## build dashboard/ into the package
+	@$(NPM) run build -- --logLevel warn
+
+dashboard-types: $(STAMP) $(NPM_STAMP) ## generate the dashboard's types from the OpenAPI document
+	@mkdir -p dashboard/.cache
+	@$(BIN)/python -m tests.dashboard.openapi > dashboard/.cache/openapi.json
+	@$(NPM) run types
 
 sim: $(STAMP) ## SEEDS random fault schedules on simulated clusters, in virtual time
 	@$(BIN)/python -m tests.sim --seeds $(SEEDS) --jobs 2 $(ARGS)
@@ -101,15 +120,16 @@ golden: $(STAMP) ## play the protocol scripts; ARGS=--rewrite writes what happen
 fuzz: $(STAMP) ## MINUTES of hostile bytes for all that decodes; guided by coverage with the extra 'fuzz'
 	@$(BIN)/python -m tests.fuzz --minutes $(MINUTES) $(ARGS)
 
-format: $(STAMP) ## rewrite the sources in the project's format
+format: $(STAMP) $(NPM_STAMP) ## rewrite the sources in the project's format
 	@$(BIN)/ruff check --fix .
 	@$(BIN)/ruff format .
+	@$(NPM) run format
 
 bench: $(STAMP) ## run benchmarks, such as ARGS='spine --quick'
 	@$(BIN)/python -m bench $(ARGS)
 
 clean: ## remove what runs and tools left (the environment stays)
-	@rm -rf .demo .fuzz chaos-runs .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache bench-results build *.egg-info
+	@rm -rf dashboard/.cache .demo .fuzz chaos-runs .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache bench-results build *.egg-info
 	@find distroml tests bench chaos docs examples -name __pycache__ -type d -prune -exec rm -rf {} + 2>/dev/null || true
 
 # $(call apt-install,PACKAGES,TEST): as root with apt, installs the packages unless the test finds them.
@@ -195,6 +215,11 @@ $(STAMP): pyproject.toml constraints.txt $(if $(TORCH_BUILD),always)
 	@$(INSTALL) -e '.[data,digits,dev]'
 	@$(BIN)/python -W ignore -m compileall -qq -j 0 -x '/tests?/' $(VENV)/lib || true
 	@touch $@
+
+$(NPM_STAMP): dashboard/package-lock.json
+	@command -v npm >/dev/null || { echo "Building and checking the dashboard needs Node.js 20.19 or newer, with npm." >&2; exit 1; }
+	@echo "Installing the dashboard's packages into $(@D) ..."
+	@npm --loglevel=error --prefix dashboard ci
 
 $(DOCS_STAMP): $(STAMP)
 	@echo "Installing Sphinx, which builds the manual ..."

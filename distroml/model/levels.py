@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from distroml.model.datasets.task_jobs import Preparation
 
 FIRST: Final = 1
-NEWEST: Final = 12
+NEWEST: Final = 13
 """The highest level that this version knows."""
 
 INTRODUCED: Final[dict[int, str]] = {
@@ -50,6 +50,7 @@ INTRODUCED: Final[dict[int, str]] = {
     "and count after their job is removed",
     11: "deterministic kernels, and GPUs that are assigned by identity, also to scripts, and taken out of use when they are broken or drained",
     12: "scripts that recover in place, and the frameworks huggingface, jax and tensorflow",
+    13: "the timeline of a job, changes of priority, saved views, the usage of projects over time, and removing nodes",
 }
 
 COMMANDS: Final[dict[str, int]] = {

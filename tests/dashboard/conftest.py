@@ -9,7 +9,9 @@ import pytest
 import pytest_asyncio
 from playwright.async_api import Browser, async_playwright, expect
 
+from tests.dashboard.site import site as site
 from tests.dashboard.tab import WAIT_S, WIDE, Tab
+from tests.http.node import Api, MemoryNode, served
 
 FLAGS = (
     "--disable-background-networking",
@@ -46,3 +48,13 @@ async def tab(browser: Browser, tmp_path: Path) -> AsyncIterator[Tab]:
         tab = Tab(await context.new_page(), Path(os.environ.get("SCREENSHOTS") or tmp_path))
         yield tab
         assert not tab.errors
+
+
+@pytest_asyncio.fixture(loop_scope="module")
+async def api(tab: Tab) -> AsyncIterator[Api]:
+    """An open cluster. The server is real; the test plays its workers."""
+    node = MemoryNode()
+    node.register("a")
+    async with served(node) as api:
+        yield api
+        await tab.page.close()  # or it would log that the server has gone

@@ -19,6 +19,9 @@ _LOOKS: tuple[tuple[str, ViewportSize, Literal["dark", "light"]], ...] = (
 )
 _OF_THE_HOST = ("ERR_NETWORK_CHANGED", "status of 503")
 """What a host causes that gains an address or stalls for seconds. The page asks again."""
+_AXE = Path(__file__).parents[2] / "dashboard/node_modules/axe-core/axe.min.js"
+_VIOLATIONS = """async () => (await axe.run({resultTypes: ["violations"]})).violations.flatMap(
+    (one) => one.nodes.map((node) => `${one.id}: ${node.html} ${node.failureSummary}`))"""
 _DRAWN = "new Promise((done) => requestAnimationFrame(() => requestAnimationFrame(done)))"
 
 
@@ -61,7 +64,7 @@ class Tab:
         await expect(self.page.locator("body")).to_contain_text(text)
 
     async def has_status(self, status: str) -> None:
-        await expect(self.page.locator("h1 + .pill")).to_have_text(status)
+        await expect(self.page.locator("h1 + [data-tone]")).to_have_text(status)
 
     async def confirm(self, verb: str) -> None:
         """Do something with the job that is shown."""
@@ -80,10 +83,13 @@ class Tab:
 
     async def come_back(self) -> None:
         """As after a look at another tab: the page asks again at once."""
-        await self.page.evaluate("document.dispatchEvent(new Event('visibilitychange'))")
+        await self.page.evaluate("dispatchEvent(new Event('visibilitychange'))")
 
     async def screenshot(self, name: str) -> None:
-        """Pictures for people to look at. The page must fit into each window."""
+        """Pictures for people to look at. The page must fit into each window, and axe must find nothing in it."""
+        await expect(self.page.locator("[aria-busy=true]")).to_have_count(0)
+        if not await self.page.evaluate("'axe' in window"):
+            await self.page.evaluate(_AXE.read_text())
         full_page = not await self.page.get_by_role("dialog").count()
         for suffix, size, scheme in _LOOKS:
             await self.page.set_viewport_size(size)
@@ -93,3 +99,4 @@ class Tab:
                 path=self._screenshots / f"{name}{suffix}.png", full_page=full_page
             )
             assert await self.page.evaluate("document.documentElement.scrollWidth") <= size["width"]
+            assert await self.page.evaluate(_VIOLATIONS) == []

@@ -1,13 +1,18 @@
-"""The dashboard's page and the files that it loads. They are public: all that it shows comes from the API."""
+"""The dashboard's page and the files that it loads. They are public: all that it shows comes from the API.
+
+``make dashboard`` builds them from ``dashboard/`` of the repository.
+"""
 
 from __future__ import annotations
 
+import asyncio
+import gzip
 import hashlib
 from functools import cache
 from importlib import resources
 from pathlib import PurePath
 
-from aiohttp import web
+from aiohttp import hdrs, web
 from msgspec import Struct
 
 from distroml.errors import NotFound
@@ -35,46 +40,57 @@ _TYPES = {
 
 class _File(Struct, frozen=True):
     body: bytes
+    compressed: bytes
     content_type: str
     etag: str
 
 
 async def get_dashboard(call: Call, query: Query) -> web.StreamResponse:
     """The dashboard: one page that needs nothing but this node."""
-    return _respond(call.request, _files()[PAGE])
+    return _respond(call.request, (await asyncio.to_thread(_files))[PAGE])
 
 
 async def get_dashboard_file(call: Call, query: Query) -> web.StreamResponse:
     """A script, stylesheet or image of the dashboard. Their names may change with any version."""
     name = call.request.match_info["name"]
-    file = _files().get(name)
+    file = (await asyncio.to_thread(_files)).get(name)
     if file is None:
         raise NotFound(f"The dashboard has no file '{name[:100]}'; reload its page.", field="name")
     return _respond(call.request, file)
 
 
 def _respond(request: web.Request, file: _File) -> web.Response:
+    compresses = _accepts_gzip(request.headers.get(hdrs.ACCEPT_ENCODING, ""))
+    etag = f"{file.etag}-gzip" if compresses else file.etag
     headers = {
         "Content-Security-Policy": POLICY,
         "Referrer-Policy": "no-referrer",
         "Cache-Control": "no-cache",  # asked for each time, so that an upgrade shows at once
-        "ETag": f'"{file.etag}"',
+        "ETag": f'"{etag}"',
+        "Vary": hdrs.ACCEPT_ENCODING,
     }
-    if any(tag.value == file.etag for tag in request.if_none_match or ()):
+    if any(tag.value == etag for tag in request.if_none_match or ()):
         return web.Response(status=304, headers=headers)
-    return web.Response(
-        body=file.body, content_type=file.content_type, charset="utf-8", headers=headers
-    )
+    if compresses:
+        headers[hdrs.CONTENT_ENCODING] = "gzip"
+    body = file.compressed if compresses else file.body
+    return web.Response(body=body, content_type=file.content_type, charset="utf-8", headers=headers)
+
+
+def _accepts_gzip(accepted: str) -> bool:
+    codings = (one.partition(";") for one in accepted.lower().replace(" ", "").split(","))
+    return any(name == "gzip" and weight.rstrip("0.") != "q=" for name, _, weight in codings)
 
 
 @cache
 def _files() -> dict[str, _File]:
     """All are read at once: they belong to one version, and no name from a request reaches the disk."""
-    found = {}
-    for entry in resources.files("distroml.http").joinpath("static").iterdir():
+    found, built = {}, resources.files("distroml.http") / "dashboard"
+    for entry in (built / PAGE, *(built / "static").iterdir()):
         if content_type := _TYPES.get(PurePath(entry.name).suffix):
             body = entry.read_bytes()
-            found[entry.name] = _File(body, content_type, hashlib.sha256(body).hexdigest()[:32])
+            etag = hashlib.sha256(body).hexdigest()[:32]
+            found[entry.name] = _File(body, gzip.compress(body, mtime=0), content_type, etag)
     return found
 
 

@@ -1,0 +1,92 @@
+// Following a stream of the API, through lost connections and through proxies that pass no WebSockets.
+
+import { useEffect, useEffectEvent, useState } from "react";
+
+const RETRY_MS = 1000;
+const RETRY_MAX_MS = 15_000;
+
+export type StreamState = "connecting" | "live" | "reconnecting" | "ended";
+type Message = { type: string; cursor?: string | null };
+
+export interface StreamOptions<M extends Message> {
+  /** The types of messages to ask for. `end` always comes. */
+  types: readonly M["type"][];
+  /** Where to begin; by default with what is new. */
+  cursor?: string;
+  onMessage(message: M): void;
+}
+
+/** Hands over the messages of `path`, which may have a query, until it is null or the stream ends. */
+export function useStream<M extends Message>(path: string | null, options: StreamOptions<M>): StreamState {
+  const [state, setState] = useState<StreamState>("connecting");
+  const onMessage = useEffectEvent(options.onMessage);
+  const types = options.types.join();
+  const cursor = options.cursor ?? "now";
+
+  useEffect(() => {
+    if (path === null) return;
+    setState("connecting");
+    return follow<M>(path, types.split(","), cursor, onMessage, setState);
+  }, [path, types, cursor]);
+  return path === null ? "ended" : state;
+}
+
+/** Returns the function that stops it. */
+function follow<M extends Message>(
+  path: string,
+  types: string[],
+  cursor: string,
+  onMessage: (message: M) => void,
+  onState: (state: StreamState) => void,
+): () => void {
+  let connection: WebSocket | EventSource;
+  let timer: number | undefined;
+  let attempts = 0;
+  let usesEventSource = false;
+  let isOver = false;
+
+  function stop() {
+    isOver = true;
+    clearTimeout(timer);
+    // Closing a WebSocket that is still connecting logs an error.
+    const last = connection;
+    if (last instanceof WebSocket && last.readyState === WebSocket.CONNECTING) last.onopen = () => last.close();
+    else last.close();
+  }
+
+  function take(event: Event) {
+    if (isOver) return;
+    const message: M = JSON.parse((event as MessageEvent<string>).data);
+    cursor = message.cursor || cursor;
+    onMessage(message);
+    if (message.type === "end") {
+      stop();
+      onState("ended");
+    }
+  }
+
+  function reconnect(hadOpened: boolean) {
+    connection.close();
+    if (isOver) return;
+    if (!hadOpened) usesEventSource = !usesEventSource;
+    onState("reconnecting");
+    timer = setTimeout(connect, Math.min(RETRY_MS * 2 ** attempts++, RETRY_MAX_MS) * (0.7 + 0.6 * Math.random()));
+  }
+
+  function connect() {
+    const url = new URL(path, location.origin);
+    url.searchParams.set("types", types.join());
+    url.searchParams.set("cursor", cursor);
+    let hasOpened = false;
+    connection = usesEventSource ? new EventSource(url) : new WebSocket(url.href.replace("http", "ws"));
+    for (const type of usesEventSource ? [...types, "end"] : ["message"]) connection.addEventListener(type, take);
+    connection.addEventListener(usesEventSource ? "error" : "close", () => reconnect(hasOpened));
+    connection.addEventListener("open", () => {
+      [hasOpened, attempts] = [true, 0];
+      if (!isOver) onState("live");
+    });
+  }
+
+  connect();
+  return stop;
+}

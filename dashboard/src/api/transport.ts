@@ -1,0 +1,42 @@
+// Every request goes through here. The browser adds the session cookie by itself; no script can read it.
+
+import { setClock } from "@/model/clock";
+import { ApiError, errorOf } from "./errors";
+
+/** Until the response begins. Its body may take longer, as that of a verification does. */
+const TIMEOUT_MS = 20_000;
+const TOO_MANY_REQUESTS = 429;
+
+let readsWaitUntil = 0;
+
+/** Returns a successful response, and throws `ApiError` otherwise. A 401 is also the window's event `unauthorized`. */
+export async function send(request: Request): Promise<Response> {
+  if (request.method === "GET") {
+    const waitMs = readsWaitUntil - performance.now();
+    if (waitMs > 0) await new Promise((resolve) => setTimeout(resolve, waitMs));
+  } else if (!request.headers.has("Idempotency-Key")) {
+    // One effect, even if the browser or a proxy sends it again. randomUUID would need HTTPS.
+    request.headers.set("Idempotency-Key", crypto.getRandomValues(new Uint32Array(4)).join("-"));
+  }
+  const response = await respond(request);
+  setClock(response.headers.get("Date"));
+  if (response.ok) return response;
+  if (response.status === 401) dispatchEvent(new Event("unauthorized"));
+  if (response.status === TOO_MANY_REQUESTS) {
+    readsWaitUntil = performance.now() + 1000 * (Number(response.headers.get("Retry-After")) || 0);
+  }
+  throw await errorOf(response);
+}
+
+async function respond(request: Request): Promise<Response> {
+  const timeout = new AbortController();
+  const timer = setTimeout(() => timeout.abort(), TIMEOUT_MS);
+  try {
+    return await fetch(request, { signal: AbortSignal.any([request.signal, timeout.signal]) });
+  } catch (error) {
+    if (request.signal.aborted) throw error;
+    throw new ApiError("The node does not respond.");
+  } finally {
+    clearTimeout(timer);
+  }
+}

@@ -1,0 +1,14 @@
+// Times are compared with the clock of the node that responds, not with this machine's.
+
+/** The Date header has whole seconds, so a smaller difference says nothing. */
+const RESOLUTION_MS = 2000;
+
+let nodeAheadMs = 0;
+
+export function setClock(httpDate: string | null) {
+  const aheadMs = Date.parse(httpDate ?? "") - Date.now();
+  if (Math.abs(aheadMs - nodeAheadMs) > RESOLUTION_MS) nodeAheadMs = aheadMs;
+}
+
+/** In Unix milliseconds. */
+export const now = () => Date.now() + nodeAheadMs;

@@ -1,0 +1,63 @@
+// Numbers and times for people.
+
+import { now } from "./clock";
+
+type Maybe = number | null | undefined;
+/** RFC 3339 as the API has it, or Unix milliseconds. */
+export type Instant = string | number;
+
+const NONE = "–";
+const WHOLE = new Intl.NumberFormat("en-US", { maximumFractionDigits: 0 });
+const TENTHS = new Intl.NumberFormat("en-US", { maximumFractionDigits: 1 });
+const SIGNIFICANT = new Intl.NumberFormat("en-US", { maximumSignificantDigits: 4 });
+const TIME = new Intl.DateTimeFormat(undefined, { timeStyle: "medium" });
+const DATE_AND_TIME = new Intl.DateTimeFormat(undefined, { dateStyle: "medium", timeStyle: "medium" });
+
+export const count = (n: Maybe) => (n == null ? NONE : WHOLE.format(n));
+
+/** A metric's value. */
+export function figure(value: Maybe): string {
+  if (value == null) return NONE;
+  if (Number.isNaN(value)) return "NaN";
+  if (!Number.isFinite(value)) return value > 0 ? "∞" : "−∞";
+  const size = Math.abs(value);
+  if (value !== 0 && (size < 0.001 || size >= 1e6)) return Number(value.toPrecision(3)).toExponential();
+  return (size >= 1000 ? WHOLE : size >= 100 ? TENTHS : SIGNIFICANT).format(value);
+}
+
+/** Of a share from 0 to 1. */
+export const percent = (share: Maybe) => (share == null ? NONE : `${TENTHS.format(100 * share)} %`);
+
+export function duration(seconds: Maybe): string {
+  if (seconds == null) return NONE;
+  if (seconds < 0.9995) return `${Math.round(seconds * 1000)} ms`;
+  if (seconds < 59.5) return `${seconds.toFixed(seconds < 9.95 ? 1 : 0)} s`;
+  const whole = Math.round(seconds); // rounded first: never 60 s beside minutes
+  const minutes = Math.floor(whole / 60);
+  if (minutes < 60) return `${minutes} min ${whole % 60} s`;
+  return minutes < 2880 ? `${Math.floor(minutes / 60)} h ${minutes % 60} min` : `${Math.floor(minutes / 1440)} days`;
+}
+
+export function bytes(size: Maybe): string {
+  if (size == null) return NONE;
+  const units = ["B", "KiB", "MiB", "GiB", "TiB"];
+  let [n, i] = [size, 0];
+  for (; n >= (i ? 1023.5 : 1024) && i < units.length - 1; i++) n /= 1024;
+  return `${n.toFixed(i && n < 100 ? 1 : 0)} ${units[i]}`;
+}
+
+export const capital = (text: string) => text.charAt(0).toUpperCase() + text.slice(1);
+
+export const plural = (n: number, noun: string) => `${count(n)} ${noun}${n === 1 ? "" : "s"}`;
+
+/** The parts that are not empty, in one line. */
+export const joined = (...parts: (string | number | false | null | undefined)[]) => parts.filter(Boolean).join(" · ");
+
+export function ago(time: Instant): string {
+  const seconds = (now() - new Date(time).getTime()) / 1000;
+  return seconds < 10 ? "just now" : `${duration(seconds)} ago`;
+}
+
+export const timeOfDay = (time: Instant) => TIME.format(new Date(time));
+
+export const dateAndTime = (time: Instant) => DATE_AND_TIME.format(new Date(time));

@@ -1,0 +1,5 @@
+import { Page } from "@/ui/Page";
+
+export default function DatasetsPage() {
+  return <Page title="Datasets">{null}</Page>;
+}

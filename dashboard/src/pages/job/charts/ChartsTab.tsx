@@ -1,0 +1,5 @@
+import type { TabProps } from "../job";
+
+export default function ChartsTab({ job }: TabProps) {
+  return <p>{job.name}</p>;
+}

@@ -1,0 +1,27 @@
+// Who is signed in, and what to offer them. The node decides again at each request.
+
+import { createContext, use } from "react";
+import type { Schema } from "@/api/client";
+
+export type Caller = Schema["CallerView"];
+export type Role = Schema["Role"];
+
+export const ALL_PROJECTS = "*";
+/** Each includes the ones before it. */
+export const ROLES: readonly Role[] = ["read", "submit", "admin"];
+
+export const CallerContext = createContext<Caller | null>(null);
+
+export function useCaller(): Caller {
+  const caller = use(CallerContext);
+  if (!caller) throw new Error("Only a page behind the sign-in has a caller.");
+  return caller;
+}
+
+/** `may(caller, "admin", ALL_PROJECTS)` asks for an administrator of the cluster. */
+export function may(caller: Caller, role: Role, project: string): boolean {
+  return [project, ALL_PROJECTS].some((name) => {
+    const held = caller.roles[name];
+    return held !== undefined && ROLES.indexOf(held) >= ROLES.indexOf(role);
+  });
+}

@@ -1,0 +1,44 @@
+import { Suspense, useEffect, useRef } from "react";
+import { useLocation } from "react-router";
+import { CallerContext } from "@/session/caller";
+import { SignIn } from "@/session/SignIn";
+import { useSession } from "@/session/useSession";
+import { Problem } from "@/ui/Notice";
+import { CrashBoundary } from "./CrashBoundary";
+import { Header } from "./Header";
+import { Outage } from "./Outage";
+import { Pages } from "./Pages";
+import styles from "./shell.module.css";
+
+export function App() {
+  const session = useSession();
+  const caller = session.data?.caller ?? null;
+  const { pathname } = useLocation();
+  const main = useRef<HTMLElement>(null);
+  const subject = pathname.split("/", 3).join("/"); // the tabs of a job keep focus and position
+  const shown = useRef(subject);
+
+  useEffect(() => {
+    if (shown.current === subject) return;
+    shown.current = subject;
+    main.current?.focus({ preventScroll: true });
+    scrollTo(0, 0);
+  }, [subject]);
+
+  return (
+    <CallerContext value={caller}>
+      <header className={styles.header}>
+        <button type="button" className="unseen" onClick={() => main.current?.focus()}>
+          Skip to content
+        </button>
+        <Header signedIn={caller !== null} />
+        {caller && <Outage />}
+      </header>
+      <main ref={main} tabIndex={-1} className={styles.main}>
+        <CrashBoundary resetKey={pathname}>
+          <Suspense>{caller ? <Pages /> : session.data ? <SignIn /> : <Problem error={session.error} />}</Suspense>
+        </CrashBoundary>
+      </main>
+    </CallerContext>
+  );
+}

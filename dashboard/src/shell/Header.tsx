@@ -1,0 +1,37 @@
+import { Link, NavLink } from "react-router";
+import { Account } from "@/session/Account";
+import icon from "./icon.svg";
+import styles from "./shell.module.css";
+
+const LINKS = [
+  ["/", "Overview"],
+  ["/runs", "Runs"],
+  ["/queue", "Queue"],
+  ["/nodes", "Nodes"],
+  ["/datasets", "Datasets"],
+  ["/projects", "Projects"],
+  ["/admin", "Admin"],
+] as const;
+
+export function Header({ signedIn }: { signedIn: boolean }) {
+  return (
+    <div className={styles.bar}>
+      <Link className={styles.brand} to="/">
+        <img src={icon} alt="" width="24" height="24" /> DistroML
+      </Link>
+      {signedIn && (
+        <>
+          <nav aria-label="Pages" className={styles.pages}>
+            {LINKS.map(([path, name]) => (
+              <NavLink key={path} to={path} end={path === "/"}>
+                {name}
+              </NavLink>
+            ))}
+          </nav>
+          <span className="grow" />
+          <Account />
+        </>
+      )}
+    </div>
+  );
+}

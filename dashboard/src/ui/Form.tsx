@@ -1,0 +1,78 @@
+import { useMutation } from "@tanstack/react-query";
+import { type ReactNode, useId } from "react";
+import { refreshAll } from "@/api/queries";
+import { Problem } from "./Notice";
+import styles from "./ui.module.css";
+
+export interface FormProps<T> {
+  /** The text of the button that submits. */
+  confirm: string;
+  danger?: boolean;
+  submit(values: FormData): Promise<T>;
+  onDone?(result: T): void;
+  /** With it, there is a second button. */
+  onCancel?(): void;
+  children?: ReactNode;
+}
+
+/** Submits once at a time. A refusal is shown in it, and what was typed stays. After a success the page reloads its data. */
+export function Form<T>({ confirm, danger, submit, onDone, onCancel, children }: FormProps<T>) {
+  const mutation = useMutation({
+    mutationFn: submit,
+    gcTime: 0, // the values may hold a secret
+    onSuccess(result) {
+      onDone?.(result);
+      void refreshAll();
+    },
+  });
+  return (
+    <form
+      className="stack"
+      aria-busy={mutation.isPending}
+      onSubmit={(event) => {
+        event.preventDefault();
+        event.stopPropagation();
+        if (!mutation.isPending) mutation.mutate(new FormData(event.currentTarget));
+      }}
+    >
+      {children}
+      <Problem error={mutation.error} />
+      <div className="row">
+        <span className="grow" />
+        {onCancel && (
+          <button type="button" onClick={onCancel}>
+            Back
+          </button>
+        )}
+        <button type="submit" className={danger ? "danger" : "primary"}>
+          {confirm}
+        </button>
+      </div>
+    </form>
+  );
+}
+
+interface FieldProps {
+  label: string;
+  hint?: ReactNode;
+  /** Spread the argument into the control. */
+  children(control: { id: string; "aria-describedby": string | undefined }): ReactNode;
+}
+
+export function Field({ label, hint, children }: FieldProps) {
+  const id = useId();
+  return (
+    <div className={styles.field}>
+      <label htmlFor={id}>{label}</label>
+      {children({ id, "aria-describedby": hint ? `${id}-hint` : undefined })}
+      {hint && (
+        <div id={`${id}-hint`} className="small soft">
+          {hint}
+        </div>
+      )}
+    </div>
+  );
+}
+
+/** The text of a form's field. */
+export const textOf = (values: FormData, name: string) => String(values.get(name) ?? "").trim();
