@@ -1,4 +1,4 @@
-"""What a job leaves behind and does right now: metrics, logs, incidents, and the streams."""
+"""What a job leaves behind and does right now: metrics, incidents, and the streams."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from distroml.errors import InvalidRequest
 from distroml.http.handling.table import Access, Call, ResponseSpec, Route, job_of, json_response
 from distroml.http.server.limits import Read
 from distroml.http.services import LatestMetrics, ReadSeries
-from distroml.http.streams.sending import LogStreamQuery, StreamQuery, events, log_stream, stream
+from distroml.http.streams.sending import StreamQuery, events, stream
 from distroml.http.views import jobs as views
 from distroml.http.views.incidents import IncidentList, incident_view
 from distroml.http.views.series import SeriesView, series_view
@@ -35,13 +35,6 @@ class MetricsQuery(Read, frozen=True, kw_only=True):
     )
 
 
-class LogsQuery(Read, frozen=True, kw_only=True):
-    """Parameters of a job's logs."""
-
-    rank: Annotated[int, Meta(ge=0, le=65_535)] | None = None
-    tail: Annotated[int, Meta(ge=0, le=10_000, description="newest lines")] = 100
-
-
 class MetricsView(Struct, frozen=True, kw_only=True):
     job_id: str
     names: Annotated[list[str], Meta(description="all metrics this job has, at most 1024")]
@@ -51,20 +44,6 @@ class MetricsView(Struct, frozen=True, kw_only=True):
     latest: views.Metrics
     not_finite: views.NotFinite = {}
     series: list[SeriesView]
-
-
-class LogLineView(Struct, frozen=True, kw_only=True):
-    generation: int
-    rank: int
-    at: views.Timestamp
-    line: str
-
-
-class LogsView(Struct, frozen=True, kw_only=True):
-    """The newest lines in the order of their times."""
-
-    job_id: str
-    lines: list[LogLineView]
 
 
 async def get_metrics(call: Call, query: MetricsQuery) -> web.StreamResponse:
@@ -100,19 +79,6 @@ async def metrics_response(
     )
 
 
-async def get_logs(call: Call, query: LogsQuery) -> web.StreamResponse:
-    """The newest lines of all ranks or one."""
-    job = job_of(call)
-    lines = await call.services.history.log_lines(job.job_id, query.rank, query.tail)
-    shown = [
-        LogLineView(
-            generation=one.generation, rank=one.rank, at=views.timestamp(one.at), line=one.line
-        )
-        for one in lines
-    ]
-    return json_response(LogsView(job_id=job.job_id, lines=shown))
-
-
 async def get_incidents(call: Call, query: Read) -> web.StreamResponse:
     """Failures and recoveries, oldest first."""
     job = job_of(call)
@@ -134,30 +100,6 @@ ROUTES = (
         handler=get_metrics,
         query=MetricsQuery,
         responses=(ResponseSpec(200, "Series by metric", MetricsView),),
-    ),
-    Route(
-        method="GET",
-        path="/api/jobs/{job_id}/logs",
-        name="getLogs",
-        summary="The newest lines that the workers wrote",
-        tag="jobs",
-        access=Access.READ,
-        handler=get_logs,
-        query=LogsQuery,
-        responses=(ResponseSpec(200, "Lines", LogsView),),
-    ),
-    Route(
-        method="GET",
-        path="/api/jobs/{job_id}/logs/stream",
-        name="streamLogs",
-        summary="Follow what the workers write, by Server-Sent Events; Last-Event-ID resumes at any node",
-        tag="jobs",
-        access=Access.READ,
-        handler=log_stream,
-        query=LogStreamQuery,
-        responses=(_SWITCH, _SSE),
-        gated=False,
-        head=False,
     ),
     Route(
         method="GET",

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from distroml.errors import InvalidRequest, InvalidSpec
 from distroml.http.handling.table import Call, Route
-from distroml.http.routes import housekeeping, job_records, jobs, summaries
+from distroml.http.routes import housekeeping, job_records, jobs, logs, summaries
 from distroml.http.server import limits
 from distroml.http.server.limits import Query
 from distroml.spec import MAX_WORKERS, JobSpec
@@ -62,7 +62,7 @@ def _with_workers(document: dict[str, Any]) -> dict[str, Any]:
 
 
 def _copy(name: str, **changes: Any) -> Route:
-    modules = (jobs, job_records, summaries, housekeeping)
+    modules = (jobs, job_records, logs, summaries, housekeeping)
     route: Route = next(one for module in modules for one in module.ROUTES if one.name == name)
     path = route.path.removeprefix("/api")
     return replace(
