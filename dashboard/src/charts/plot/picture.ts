@@ -1,0 +1,48 @@
+// All that is needed to draw a chart, worked out from its lines.
+
+import { type Axis, type Format, isNumber, type Line, type Mark, type Range, rangeOf, valuesIn } from "../line";
+import { linearScale, logScale, type Scale, tickLabels } from "../scale";
+
+/** Around the plotting area, in pixels. The left margin depends on the labels. */
+export const MARGINS = { top: 10, right: 18, bottom: 26 };
+const PIXELS_PER_TICK = 34;
+const LABEL = { least: 46, perCharacter: 7, gap: 12 };
+
+export interface Drawing {
+  lines: readonly Line[];
+  axis: Axis;
+  format: Format;
+  height: number;
+  marks: readonly Mark[];
+  log?: boolean;
+  /** The ends of the value axis, such as 0 and a capacity. Values beyond them are still shown. */
+  min?: number;
+  max?: number;
+  /** The number in the palette of the line that stands out. */
+  highlight?: number | null;
+}
+
+export interface Picture extends Drawing {
+  range: Range;
+  scale: Scale;
+  labels: string[];
+  left: number;
+}
+
+export const isDrawable = (value: unknown, log = false): value is number => isNumber(value) && (!log || value > 0);
+
+export function pictureOf(drawing: Drawing, [from, to]: Range): Picture {
+  const { lines, log, height, min, max, format, axis } = drawing;
+  const room = from < to ? 0 : axis === "time" ? 1000 : 1;
+  const range: Range = [Math.max(Math.min(0, from), from - room), to + room];
+  const values = rangeOf(valuesIn(lines, range).filter((value) => isDrawable(value, log)));
+  const wanted = Math.max(3, Math.floor((height - MARGINS.top - MARGINS.bottom) / PIXELS_PER_TICK) + 1);
+  const whole = log ? logScale(values ?? [1, 1], wanted) : linearScale(values ?? [0, 0], wanted, min, max);
+  const scale = values ? whole : { ...whole, ticks: [] };
+  const labels = tickLabels(scale.ticks, format);
+  const left = Math.max(LABEL.least, ...labels.map((label) => label.length * LABEL.perCharacter + LABEL.gap));
+  return { ...drawing, range, scale, labels, left };
+}
+
+/** From 0 at the left edge to 1 at the right. */
+export const shareOf = (x: number, [low, high]: Range) => (x - low) / (high - low);
