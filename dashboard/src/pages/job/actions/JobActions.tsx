@@ -1,5 +1,48 @@
+import { useState } from "react";
+import { Link, useNavigate } from "react-router";
+import { to } from "@/model/addresses";
+import { may, useCaller } from "@/session/caller";
+import { Dialog } from "@/ui/Dialog";
+import { Form } from "@/ui/Form";
 import type { TabProps } from "../job";
+import { ACTIONS, type JobAction, REMOVE } from "./actions";
+import styles from "./actions.module.css";
 
-export function JobActions(_: TabProps) {
-  return null;
+/** Buttons for what the caller may do with the job as it stands. */
+export function JobActions({ job }: TabProps) {
+  // Kept here, so that a dialog outlasts its button: if the job ends meanwhile, the node's refusal says so.
+  const [asked, setAsked] = useState<JobAction | null>(null);
+  const navigate = useNavigate();
+  const close = () => setAsked(null);
+  if (!may(useCaller(), "submit", job.project)) return null;
+  return (
+    <div className={styles.actions}>
+      <Link className="button" to={to.submit({ clone: job.job_id })}>
+        Clone
+      </Link>
+      {ACTIONS.filter((action) => action.applies(job)).map((action) => (
+        <button
+          key={action.label}
+          type="button"
+          className={action.danger ? "danger" : undefined}
+          onClick={() => setAsked(action)}
+        >
+          {action.label}
+        </button>
+      ))}
+      {asked && (
+        <Dialog title={asked.title} onClose={close}>
+          <Form
+            confirm={asked.confirm}
+            danger={asked.danger}
+            submit={() => asked.run(job)}
+            onCancel={close}
+            onDone={asked === REMOVE ? () => navigate(to.runs(), { replace: true }) : close}
+          >
+            <p>{asked.effect(job)}</p>
+          </Form>
+        </Dialog>
+      )}
+    </div>
+  );
 }

@@ -1,0 +1,80 @@
+// What can be done with a job as it stands, and what each action does to it.
+
+import { http } from "@/api/client";
+import { isDone, type JobStatus } from "@/model/statuses";
+import { type Job, ofJob } from "../job";
+
+export interface JobAction {
+  /** The text of its button. */
+  label: string;
+  title: string;
+  confirm: string;
+  danger?: boolean;
+  applies(job: Job): boolean;
+  effect(job: Job): string;
+  run(job: Job): Promise<unknown>;
+}
+
+const CAN_SAVE: JobStatus[] = ["STARTING", "RUNNING", "CHECKPOINTING", "RECOVERING"];
+
+const named = (verb: string) => ({ label: verb, title: `${verb} this job?`, confirm: `${verb} job` });
+
+const goesOn = (job: Job) => !isDone(job) && !job.stop_requested;
+
+function howItSaves(job: Job): string {
+  if (!job.workers.length) return "It has no workers now, and keeps what it has saved.";
+  if (job.spec.script) return "Its script is asked to end, and has some time to save.";
+  return job.spec.checkpointing?.enabled === false
+    ? "It was submitted without checkpoints."
+    : "It saves a checkpoint at the next step.";
+}
+
+/** Without `only`, cancelling would remove a job that has ended meanwhile. */
+const deletion = ({ job_id }: Job, only: "cancel" | "remove") =>
+  http.DELETE("/api/jobs/{job_id}", { params: { path: { job_id }, query: { only } } });
+
+export const REMOVE: JobAction = {
+  ...named("Remove"),
+  danger: true,
+  applies: isDone,
+  effect: () => "Its record, metrics, logs, checkpoints and files are deleted. This cannot be undone.",
+  run: (job) => deletion(job, "remove"),
+};
+
+export const ACTIONS: readonly JobAction[] = [
+  {
+    label: "Checkpoint",
+    title: "Save a checkpoint now?",
+    confirm: "Save checkpoint",
+    applies: (job) =>
+      goesOn(job) && CAN_SAVE.includes(job.status) && !job.spec.script && job.spec.checkpointing?.enabled !== false,
+    effect: () => "It saves at the next step and keeps training. The checkpoint is listed once it is committed.",
+    run: (job) => http.POST("/api/jobs/{job_id}/checkpoint", ofJob(job)),
+  },
+  {
+    ...named("Pause"),
+    applies: (job) => goesOn(job) && !job.pause_requested,
+    effect: (job) => `${howItSaves(job)} Its slots are free until you resume it.`,
+    run: (job) => http.POST("/api/jobs/{job_id}/pause", ofJob(job)),
+  },
+  {
+    ...named("Resume"),
+    applies: (job) => goesOn(job) && job.pause_requested,
+    effect: () => "It resumes from what it has saved, as soon as there are slots for it.",
+    run: (job) => http.POST("/api/jobs/{job_id}/resume", ofJob(job)),
+  },
+  {
+    ...named("Stop"),
+    applies: goesOn,
+    effect: (job) => `${howItSaves(job)} This ends the job.`,
+    run: (job) => http.POST("/api/jobs/{job_id}/stop", ofJob(job)),
+  },
+  {
+    ...named("Cancel"),
+    danger: true,
+    applies: (job) => !isDone(job),
+    effect: () => "It ends now, without a final checkpoint.",
+    run: (job) => deletion(job, "cancel"),
+  },
+  REMOVE,
+];
