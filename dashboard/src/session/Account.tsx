@@ -1,18 +1,30 @@
-import { http } from "@/api/client";
-import { refreshAll } from "@/api/queries";
+import { useMutation } from "@tanstack/react-query";
+import { Dialog } from "@/ui/Dialog";
+import { Form } from "@/ui/Form";
+import { Problem } from "@/ui/Notice";
 import { useCaller } from "./caller";
+import styles from "./session.module.css";
+import { signOut } from "./useSession";
 
 /** In the header: who is signed in. */
 export function Account() {
   const caller = useCaller();
+  const leaving = useMutation({ mutationFn: signOut });
+  if (!caller.accounts) return null;
   return (
-    caller.accounts && (
-      <span className="row">
-        <span className="soft">{caller.name}</span>
-        <button type="button" onClick={() => http.DELETE("/api/session").then(refreshAll)}>
-          Sign out
-        </button>
+    <span className="row">
+      <span className={styles.name} title={caller.name}>
+        {caller.name}
       </span>
-    )
+      <button type="button" onClick={() => leaving.isPending || leaving.mutate()}>
+        Sign out
+      </button>
+      {leaving.error && (
+        <Dialog title="You are still signed in" onClose={leaving.reset}>
+          <Problem error={leaving.error} />
+          <Form confirm="Try again" submit={signOut} onCancel={leaving.reset} />
+        </Dialog>
+      )}
+    </span>
   );
 }

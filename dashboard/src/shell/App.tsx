@@ -2,7 +2,7 @@ import { Suspense, useEffect, useRef } from "react";
 import { useLocation } from "react-router";
 import { CallerContext } from "@/session/caller";
 import { SignIn } from "@/session/SignIn";
-import { useSession } from "@/session/useSession";
+import { identityOf, useSession } from "@/session/useSession";
 import { Problem } from "@/ui/Notice";
 import { CrashBoundary } from "./CrashBoundary";
 import { Header } from "./Header";
@@ -21,12 +21,12 @@ export function App() {
   useEffect(() => {
     if (shown.current === subject) return;
     shown.current = subject;
-    main.current?.focus({ preventScroll: true });
+    if (caller) main.current?.focus({ preventScroll: true }); // the sign-in keeps it in its field
     scrollTo(0, 0);
-  }, [subject]);
+  }, [subject, caller]);
 
   return (
-    <CallerContext value={caller}>
+    <CallerContext key={identityOf(caller)} value={caller}>
       <header className={styles.header}>
         <button type="button" className="unseen" onClick={() => main.current?.focus()}>
           Skip to content
@@ -36,7 +36,15 @@ export function App() {
       </header>
       <main ref={main} tabIndex={-1} className={styles.main}>
         <CrashBoundary resetKey={pathname}>
-          <Suspense>{caller ? <Pages /> : session.data ? <SignIn /> : <Problem error={session.error} />}</Suspense>
+          <Suspense>
+            {caller ? (
+              <Pages />
+            ) : session.data ? (
+              <SignIn hasEnded={session.data.hasEnded} />
+            ) : (
+              <Problem error={session.error} />
+            )}
+          </Suspense>
         </CrashBoundary>
       </main>
     </CallerContext>
