@@ -114,6 +114,7 @@ _GROUPS = {
         "hosts:down": "Stop the nodes that 'up' has started.",
         "cluster:cluster": "Show the leader, the nodes and resource usage.",
         "cluster:nodes": "List the nodes and their resources.",
+        "node:node": "Show one node, or remove one that is gone.",
         "gpus:gpus": "List the GPUs with their state, use and jobs.",
         "doctor:doctor": "Check the cluster's health and suggest fixes.",
         "selftest:selftest": "Qualify the cluster's hardware with ordinary jobs.",
@@ -140,6 +141,7 @@ _WITH_COMMANDS = frozenset(
         "webhooks:webhook",
         "certs:certs",
         "voters:voter",
+        "node:node",
     }
 )
 """Commands with subcommands: the library lets only their own module set more than name and help."""

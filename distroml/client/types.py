@@ -174,6 +174,28 @@ class ArchivedRunList(TypedDict):
     next_cursor: int | None
 
 
+class AttentionSubject(TypedDict):
+    type: Literal["cluster", "job", "node"]
+    id: str
+    name: str
+    project: NotRequired[str | None]
+
+
+class AttentionItem(TypedDict):
+    kind: str
+    severity: Literal["error", "warning"]
+    subject: AttentionSubject
+    problem: str
+    advice: str
+    since: NotRequired[str | None]
+
+
+class AttentionList(TypedDict):
+    items: list[AttentionItem]
+    omitted: dict[str, int]
+    cluster_checked: bool
+
+
 class AuditRow(TypedDict):
     index: int
     at: str
@@ -928,8 +950,81 @@ class NodeView(TypedDict):
     cpus: float | None
     ranks_at: str | None
     apart_from: list[str]
+    disk_bytes: NotRequired[int | None]
+    disk_free_bytes: NotRequired[int | None]
+    version: NotRequired[str | None]
     registered_at: str
     changed_at: str
+
+
+class DiskFact(TypedDict):
+    use: str
+    size_bytes: NotRequired[int]
+    free_bytes: NotRequired[int]
+    inodes: NotRequired[int]
+    free_inodes: NotRequired[int]
+    trouble: NotRequired[str]
+
+
+class ClusterWorker(TypedDict):
+    job_id: str
+    job_name: str | None
+    run_id: str
+    generation: int
+    current: bool
+    rank: int
+    worker: int
+    node: str
+    pid: int | None
+    worker_pid: int | None
+    phase: str
+    step: int
+    epoch: int
+    started_at: str | None
+    timing: StepTiming | None
+
+
+class NodeIncident(TypedDict):
+    job_id: str
+    job_name: str
+    project: str
+    number: int
+    kind: FailureKind
+    rank: int | None
+    reason: str
+    observed_at: str
+    steps_lost: int | None
+
+
+class CertificateView(TypedDict):
+    use: str
+    title: str
+    expires_at: str
+    ends_soon: bool
+
+
+class NodeDetail(TypedDict):
+    node: NodeView
+    disks: list[DiskFact]
+    gpus: list[GpuView]
+    driver: GpuNodeView | None
+    workers: list[ClusterWorker]
+    incidents: list[NodeIncident]
+    incident_count: int
+    certificates: list[CertificateView] | None
+    findings: list[Finding] | None
+
+
+class NodeHistory(TypedDict):
+    node: str
+    recorded_by: str
+    recorded_since: str
+    interval_s: float
+    at: list[float]
+    cpu_percent: list[float | None]
+    memory_percent: list[float | None]
+    disk_percent: list[float | None]
+    slots_used: list[float | None]
 
 
 class NodeList(TypedDict):
@@ -1053,11 +1148,18 @@ class NodeResources(TypedDict):
     cpus: float | None
 
 
+class GpuCounts(TypedDict):
+    total: NotRequired[int]
+    used: NotRequired[int]
+    out_of_use: NotRequired[int]
+
+
 class ResourcesView(TypedDict):
     slots: Slots
     nodes: list[NodeResources]
     jobs: dict[str, int]
     workers: int
+    gpus: NotRequired[GpuCounts]
 
 
 class RevokedToken(TypedDict):
@@ -1345,24 +1447,6 @@ class WorkerGroupView(TypedDict):
     workers: list[ExternalWorkerView]
     checkpoint: GroupCheckpointView | None
     previous_checkpoint: GroupCheckpointView | None
-
-
-class ClusterWorker(TypedDict):
-    job_id: str
-    job_name: str | None
-    run_id: str
-    generation: int
-    current: bool
-    rank: int
-    worker: int
-    node: str
-    pid: int | None
-    worker_pid: int | None
-    phase: str
-    step: int
-    epoch: int
-    started_at: str | None
-    timing: StepTiming | None
 
 
 class WorkerList(TypedDict):

@@ -38,6 +38,7 @@ from distroml.model.reports import NodeReport
 from distroml.model.trees import Entry, Tree
 from distroml.runtime.checkpoint.format.manifest import Manifest
 from distroml.runtime.checkpoint.inspection import FileCheck, Survey
+from distroml.runtime.coordinator.monitoring.load_history import LoadHistory
 from distroml.runtime.datasets.previews.documents import Preview, Wanted
 from distroml.runtime.history.newest import Newest
 from distroml.runtime.inspection import wire
@@ -294,6 +295,8 @@ class Services(Protocol):
     def backups(self) -> Backups: ...
     @property
     def tally(self) -> Tally: ...
+    @property
+    def loads(self) -> LoadHistory: ...
     @property
     def groups(self) -> GroupWaits: ...
     @property

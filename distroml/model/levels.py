@@ -106,6 +106,7 @@ COMMANDS: Final[dict[str, int]] = {
     "SettleGpuError": 11,
     "RegisterGpus": 11,
     "SetGpuState": 11,
+    "RemoveNode": 13,
 }
 """Commands that are newer than the first level."""
 

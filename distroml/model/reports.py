@@ -388,6 +388,12 @@ class NodeReport(Struct, frozen=True, gc=False, kw_only=True):
     gpus: GpuReadings | None = None
     """None from a node without ``nvidia-smi``, and from an older one."""
 
+    @property
+    def fullest_disk(self) -> DiskFact | None:
+        """The one with the smallest share free, of those whose size is known."""
+        disks = (one for one in self.condition.disks if one.size_bytes) if self.condition else ()
+        return min(disks, key=lambda one: one.free_bytes / one.size_bytes, default=None)
+
 
 def is_echo(error: str) -> bool:
     """Whether a rank reports such an error when a peer has ended."""

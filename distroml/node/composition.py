@@ -516,6 +516,7 @@ class Composition:
         if self.observations.take_and_compare(report).news or self._changed_locally:
             self.coordinator.kick()
         self._changed_locally = False
+        self.services.loads.sample_if_due(self.observations.view)
         if self.registration.done:
             self.agreement.compare_at_rest(self.replica.state)
 

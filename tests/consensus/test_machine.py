@@ -26,6 +26,7 @@ from distroml.model import (
     levels,
 )
 from distroml.model import commands as c
+from distroml.model.commands.cluster import RemoveNode
 from distroml.model.commands.voters import AddVoter, RemoveVoter
 from distroml.spec import Checkpointing, InitFrom
 from tests.builders import (
@@ -885,6 +886,7 @@ COMMANDS = st.one_of(
     ACCOUNT_COMMANDS,
     BACKUP_COMMANDS,
     st.builds(AddVoter, name=st.sampled_from("ab"), by=st.none()),
+    st.builds(RemoveNode, name=st.sampled_from("abx"), by=st.none()),
     st.builds(RemoveVoter, name=st.sampled_from("abx"), by=st.none()),
     PROJECT_COMMANDS,
     HOUSEKEEPING_COMMANDS,

@@ -46,6 +46,7 @@ from distroml.model.commands import (
 )
 from distroml.model.reports import NodeReport, WorkerFact, WorkerPhase
 from distroml.node.services.job_files import JobFiles
+from distroml.runtime.coordinator.monitoring.load_history import LoadHistory
 from distroml.runtime.history.newest import Newest
 from distroml.spec import JobSpec
 from tests.http.inspection import Inspection
@@ -192,6 +193,7 @@ class MemoryNode:
         self.datasets: Any = None
         self.inspection = Inspection()
         self.backups = Backups()
+        self.loads = LoadHistory(time.monotonic)
         self.job_files = JobFiles(cast(Any, None))
         """Enough for jobs that have written nothing."""
         self.raft_view = Raft(leader=name)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Literal
 from urllib.parse import quote
 
 import msgspec
@@ -19,6 +19,43 @@ class ClusterCalls(Calls):
     async def nodes(self) -> types.NodeList:
         """All nodes that the cluster knows."""
         return await self._call("GET", "/api/cluster/nodes")
+
+    async def node(self, name: str) -> types.NodeDetail:
+        """One node with its disks, GPUs, certificates, workers, and the incidents that began there.
+
+        Raises:
+            NotFound: there is no such node.
+        """
+        return await self._call("GET", f"/api/cluster/nodes/{quote(name, safe='')}")
+
+    async def node_history(
+        self, name: str, span: Literal["hour", "day"] = "hour"
+    ) -> types.NodeHistory:
+        """A node's use of CPU, memory, disk and slots, since the responding node was started.
+
+        Raises:
+            NotFound: there is no such node.
+        """
+        path = f"/api/cluster/nodes/{quote(name, safe='')}/history"
+        return await self._call("GET", path, params={"span": span})
+
+    async def remove_node(self, name: str) -> types.NodeList:
+        """Remove a learner that has left or is lost. Returns the remaining nodes.
+
+        Raises:
+            NotFound: there is no such node.
+            Conflict: it runs or votes, or an active job last ran there.
+        """
+        return await self._call("DELETE", f"/api/cluster/nodes/{quote(name, safe='')}")
+
+    async def attention(self, failed_within_s: int | None = None) -> types.AttentionList:
+        """What needs attention: failed and stalled jobs, and for admins of the cluster what ``doctor`` finds.
+
+        Args:
+            failed_within_s: jobs that failed earlier are left out; by default a day.
+        """
+        params = {"failed_within_s": failed_within_s}
+        return await self._call("GET", "/api/attention", params=params)
 
     async def workers(self) -> types.WorkerList:
         """All worker processes."""
@@ -121,6 +158,10 @@ class BlockingClusterCalls:
     """The same for ``Client``."""
 
     nodes = blocking(ClusterCalls.nodes)
+    node = blocking(ClusterCalls.node)
+    node_history = blocking(ClusterCalls.node_history)
+    remove_node = blocking(ClusterCalls.remove_node)
+    attention = blocking(ClusterCalls.attention)
     workers = blocking(ClusterCalls.workers)
     resources = blocking(ClusterCalls.resources)
     demand = blocking(ClusterCalls.demand)

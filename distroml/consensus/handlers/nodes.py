@@ -10,6 +10,7 @@ from distroml.consensus.handlers.change import Change, Context, Handlers, Refuse
 from distroml.consensus.state import MAX_NODES, ClusterState
 from distroml.model import GONE, Node, NodeStatus
 from distroml.model import commands as c
+from distroml.model.commands.cluster import RemoveNode
 from distroml.model.commands.voters import RemoveVoter
 from distroml.model.nodes.host_failures import HostFailures
 
@@ -61,6 +62,22 @@ def _remove_voter(state: ClusterState, context: Context, command: RemoveVoter) -
     node = state.nodes.get(command.name)
     if node is None or node.status not in GONE or node.name in _with_ranks(state):
         return Change(state)
+    others = {name: one for name, one in state.nodes.items() if name != node.name}
+    return Change(_with_nodes(state, others))
+
+
+def _remove_node(state: ClusterState, context: Context, command: RemoveNode) -> Change:
+    """As ``_remove_voter``, but it says why a node stays. It is decided here, since the node may have come back."""
+    node = state.nodes.get(command.name)
+    if node is None:
+        raise Refused("not-found", f"There is no node '{command.name}'.")
+    if node.status not in GONE:
+        raise Refused("wrong-status", f"Node '{node.name}' is running. Drain and stop it first.")
+    if node.name in _with_ranks(state):
+        raise Refused(
+            "wrong-status",
+            f"An active job last ran on node '{node.name}'. Try again once it runs elsewhere or has ended.",
+        )
     others = {name: one for name, one in state.nodes.items() if name != node.name}
     return Change(_with_nodes(state, others))
 
@@ -128,6 +145,7 @@ def _changed(node: Node, context: Context, command: c.SetNodeStatus) -> Node:
 
 HANDLERS: Final[Handlers] = {
     c.RegisterNode: _register_node,
+    RemoveNode: _remove_node,
     RemoveVoter: _remove_voter,
     c.SetNodeStatus: _set_node_status,
 }

@@ -5,6 +5,7 @@ from __future__ import annotations
 from distroml.http.handling.table import Route
 from distroml.http.routes import (
     archive,
+    attention,
     audit,
     backups,
     checkpoints,
@@ -26,6 +27,7 @@ from distroml.http.routes import (
     leftovers,
     legacy,
     logs,
+    nodes,
     ops,
     pausing,
     projects,
@@ -62,6 +64,8 @@ ROUTES: tuple[Route, ...] = (
     *worker_groups.ROUTES,
     *external_workers.ROUTES,
     *cluster.ROUTES,
+    *nodes.ROUTES,
+    *attention.ROUTES,
     *gpus.ROUTES,
     *voters.ROUTES,
     *upgrade.ROUTES,

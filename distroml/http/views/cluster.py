@@ -10,7 +10,7 @@ from msgspec import Meta, Struct
 from distroml.consensus.state import ClusterState
 from distroml.http.services import ObservedNode, RaftView
 from distroml.http.views.jobs import Pid, Timestamp, WorkerPid, pid_of, timestamp
-from distroml.model import Node, NodeStatus
+from distroml.model import GONE, Node, NodeStatus
 from distroml.model.accounts import ALL_PROJECTS, Caller, Role
 from distroml.model.nodes.inventory import Inventory
 from distroml.model.reports import StepTiming
@@ -93,6 +93,9 @@ class NodeView(Struct, frozen=True, kw_only=True):
             description="nodes with whose ranks its own cannot connect, so that no job gets both; '*': all others"
         ),
     ]
+    disk_bytes: Annotated[int | None, Meta(description="size of its fullest disk")] = None
+    disk_free_bytes: int | None = None
+    version: Annotated[str | None, Meta(description="null: not known")] = None
     registered_at: Timestamp
     changed_at: Timestamp
 
@@ -145,6 +148,14 @@ class NodeResources(Struct, frozen=True, kw_only=True):
     cpus: Cpus
 
 
+class GpuCounts(Struct, frozen=True, kw_only=True):
+    """The registered GPUs of nodes that run."""
+
+    total: int = 0
+    used: Annotated[int, Meta(description="by ranks of all projects")] = 0
+    out_of_use: Annotated[int, Meta(description="drained, suspect, quarantined or missing")] = 0
+
+
 class ResourcesView(Struct, frozen=True, kw_only=True):
     """Slots of the cluster and of each node, and jobs by status."""
 
@@ -152,6 +163,7 @@ class ResourcesView(Struct, frozen=True, kw_only=True):
     nodes: list[NodeResources]
     jobs: dict[str, int]
     workers: Annotated[int, Meta(description="worker processes reported")]
+    gpus: GpuCounts = GpuCounts()
 
 
 class LeaderView(Struct, frozen=True, kw_only=True):
@@ -206,51 +218,68 @@ def node_views(
 ) -> NodeList:
     """All registered nodes by name."""
     used = state.slots_used()
-    views = []
-    for name, node in sorted(state.nodes.items()):
-        seen = _current(node, observed)
-        report = seen.report if seen else None
-        has = report.inventory if report else Inventory()
-        views.append(
-            NodeView(
-                name=name,
-                status=node.status,
-                reason=node.reason,
-                http=node.http,
-                incarnation=node.incarnation,
-                slots=node.slots,
-                slots_used=used.get(name, 0),
-                role="voter" if name in raft.voters else "learner",
-                leader=name == raft.leader,
-                self=name == self_name,
-                connected=seen.connected if seen else False,
-                heartbeat_age_s=round(seen.age_s, 3) if seen else None,
-                ready=report.ready if report else False,
-                unfit=(report.unfit or report.broken) if report else "",
-                torch_warning=report.torch_warning if report else "",
-                drained=node.drained,
-                set_aside=_set_aside(node, caller),
-                labels=has.labels,
-                gpus=has.gpus,
-                packages=has.packages,
-                secrets=_secret_names(has, caller),
-                draining=report.draining if report else node.status is NodeStatus.DRAINING,
-                notice_s=report.notice_s if report and node.status is NodeStatus.DRAINING else None,
-                applied_index=report.applied_index if report else None,
-                memory_bytes=report.memory_bytes if report else None,
-                memory_limit_bytes=(report.memory_limit_bytes or None) if report else None,
-                cpu_percent=report.cpu_percent if report else None,
-                ranks_at=(report.reach.host or None) if report else None,
-                apart_from=list(report.reach.apart) if report else [],
-                cpus=(report.cpus or None) if report else None,
-                registered_at=timestamp(node.registered_at),
-                changed_at=timestamp(node.changed_at),
-            )
-        )
-    return NodeList(views)
+    return NodeList(
+        [
+            node_view(node, observed, raft, self_name, caller, used.get(name, 0))
+            for name, node in sorted(state.nodes.items())
+        ]
+    )
 
 
-def _set_aside(node: Node, caller: Caller) -> SetAsideView | None:
+def node_view(
+    node: Node,
+    observed: Mapping[str, ObservedNode],
+    raft: RaftView,
+    self_name: str,
+    caller: Caller,
+    slots_used: int,
+) -> NodeView:
+    """One of them."""
+    name, seen = node.name, _current(node, observed)
+    report = seen.report if seen else None
+    has = report.inventory if report else Inventory()
+    disk = report.fullest_disk if report else None
+    return NodeView(
+        name=name,
+        status=node.status,
+        reason=node.reason,
+        http=node.http,
+        incarnation=node.incarnation,
+        slots=node.slots,
+        slots_used=slots_used,
+        role="voter" if name in raft.voters else "learner",
+        leader=name == raft.leader,
+        self=name == self_name,
+        connected=seen.connected if seen else False,
+        heartbeat_age_s=round(seen.age_s, 3) if seen else None,
+        ready=report.ready if report else False,
+        unfit=(report.unfit or report.broken) if report else "",
+        torch_warning=report.torch_warning if report else "",
+        drained=node.drained,
+        set_aside=set_aside_view(node, caller),
+        labels=has.labels,
+        gpus=has.gpus,
+        packages=has.packages,
+        secrets=_secret_names(has, caller),
+        draining=report.draining if report else node.status is NodeStatus.DRAINING,
+        notice_s=report.notice_s if report and node.status is NodeStatus.DRAINING else None,
+        applied_index=report.applied_index if report else None,
+        memory_bytes=report.memory_bytes if report else None,
+        memory_limit_bytes=(report.memory_limit_bytes or None) if report else None,
+        cpu_percent=report.cpu_percent if report else None,
+        ranks_at=(report.reach.host or None) if report else None,
+        apart_from=list(report.reach.apart) if report else [],
+        cpus=(report.cpus or None) if report else None,
+        disk_bytes=disk.size_bytes if disk else None,
+        disk_free_bytes=disk.free_bytes if disk else None,
+        version=(report.version or None) if report else None,
+        registered_at=timestamp(node.registered_at),
+        changed_at=timestamp(node.changed_at),
+    )
+
+
+def set_aside_view(node: Node, caller: Caller) -> SetAsideView | None:
+    """None unless the node is set aside for a project that the caller may see."""
     failures = node.failures
     is_for_all = ALL_PROJECTS in failures.aside_for
     projects = [one for one in failures.aside_for if is_for_all or caller.may(Role.READ, one)]
@@ -331,6 +360,18 @@ def resources_view(state: ClusterState, observed: Mapping[str, ObservedNode]) ->
         nodes=nodes,
         jobs={status.value: count for status, count in state.counts().items()},
         workers=sum(len(node.report.workers) for node in observed.values()),
+        gpus=_gpu_counts(state),
+    )
+
+
+def _gpu_counts(state: ClusterState) -> GpuCounts:
+    running = (node for node in state.nodes.values() if node.status not in GONE)
+    gpus = [(node.name, gpu) for node in running for gpu in node.gpus or ()]
+    used = state.gpus_used() if gpus else {}
+    return GpuCounts(
+        total=len(gpus),
+        used=sum((name, gpu.uuid) in used for name, gpu in gpus),
+        out_of_use=sum(not gpu.is_usable for _, gpu in gpus),
     )
 
 

@@ -159,7 +159,8 @@ def _nodes(facts: _Facts) -> Iterator[Finding]:
         if name not in facts.heard:
             if name not in facts.raft.voters and node.status is not NodeStatus.LEFT:
                 problem = f"this learner is down, or cut off from {facts.name}"
-                yield Finding("warning", name, problem, "Start it, unless it is permanently gone.")
+                advice = f"Start it. If it is permanently gone: 'distroml node remove {name}'."
+                yield Finding("warning", name, problem, advice)
         elif node.drained:
             yield Finding("note", name, "it is drained", f"To schedule ranks on it again: {undo}.")
         if projects := node.failures.aside_for:

@@ -59,12 +59,16 @@ class GpuList(Struct, frozen=True):
     nodes: list[GpuNodeView]
 
 
-def gpu_list(state: ClusterState, observed: Mapping[str, ObservedNode]) -> GpuList:
-    """By node and index."""
+def gpu_list(
+    state: ClusterState, observed: Mapping[str, ObservedNode], *, only: str | None = None
+) -> GpuList:
+    """By node and index; with ``only``, those of that node."""
     gpus: list[GpuView] = []
     nodes = []
     used = state.gpus_used() if any(node.gpus for node in state.nodes.values()) else {}
     for name, node in sorted(state.nodes.items()):
+        if only not in (None, name):
+            continue
         seen = _current(node, observed)
         readings = (seen.report.gpus if seen else None) or GpuReadings()
         for gpu in node.gpus or ():

@@ -34,6 +34,12 @@ class SetNodeStatus(Requested, frozen=True, gc=False, kw_only=True):
     """Of a drain: see ``Node.drain_deadline``. An earlier one stays."""
 
 
+class RemoveNode(Requested, frozen=True, gc=False, kw_only=True):
+    """Forget a node that is gone. The state does not know who votes, so its proposer checks that it is no voter."""
+
+    name: str
+
+
 class RaiseLevel(Requested, frozen=True, gc=False, kw_only=True):
     """All nodes know what ``levels`` lists up to ``level``: it may be used from here on.
 
@@ -63,5 +69,11 @@ class EraseRun(Requested, frozen=True, gc=False, kw_only=True):
 
 
 ClusterCommand = (
-    IdentifyCluster | EraseRun | RegisterNode | SetNodeStatus | RaiseLevel | TransferLeadership
+    IdentifyCluster
+    | EraseRun
+    | RegisterNode
+    | SetNodeStatus
+    | RemoveNode
+    | RaiseLevel
+    | TransferLeadership
 )

@@ -28,6 +28,7 @@ from distroml.node.services.counters import counters_of
 from distroml.node.services.history_view import HistoryView
 from distroml.node.services.job_files import JobFiles
 from distroml.node.services.parts import Parts
+from distroml.runtime.coordinator.monitoring.load_history import LoadHistory
 from distroml.runtime.coordinator.monitoring.observations import ObservedNode
 from distroml.runtime.history.records import StreamKey
 from distroml.runtime.storage.blobs.uploads import Uploads
@@ -46,6 +47,7 @@ class NodeServices:
         self.history = HistoryView(
             parts.history, parts.replicator.caught_up, self._is_imported, self._is_undone
         )
+        self.loads = LoadHistory(time.monotonic)
         self.files = parts.files
         self.archive = parts.archive.reader if parts.archive else None
         self.uploads = Uploads(parts.blobs)

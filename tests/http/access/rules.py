@@ -128,6 +128,10 @@ getCluster                 401      200  200    200   200  200
 getClusterWorkers          401      200  200    200   200  200
 getClusterResources        401      200  200    200   200  200
 getClusterNodes            401      200  200    200   200  200
+getNode                    401      200  200    200   200  200
+getNodeHistory             401      200  200    200   200  200
+removeNode                 401      403  403    403   403  409
+getAttention               401      200  200    200   200  200
 getClusterGpus             401      200  200    200   200  200
 getClusterLeader           401      200  200    200   200  200
 getClusterDigest           401      200  200    200   200  200
@@ -219,6 +223,9 @@ SAMPLES = {
     "noteBackup": Sample(body={"at": 1.0, "index": 1, "with_files": False}),
     "addVoter": Sample(path={"name": "a"}),
     "removeVoter": Sample(path={"name": "a"}),
+    "getNode": Sample(path={"name": "a"}),
+    "getNodeHistory": Sample(path={"name": "a"}),
+    "removeNode": Sample(path={"name": "a"}),
     "drainNode": Sample(path={"name": "a"}),
     "drainGpu": Sample(path={"name": "a", "gpu": "0"}),
     "getDashboardFile": Sample(path={"name": "main.js"}),

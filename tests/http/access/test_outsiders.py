@@ -22,6 +22,7 @@ from tests.runtime.storage.blobs.world import tree_with, upload_of
 
 SHARED = {"getClusterResources", "getClusterNodes", "getPrometheus", "getClusterDigest"}
 """They show how many slots are in use, and a hash of the whole state."""
+SHARED |= {"getNode", "getNodeHistory"}
 
 
 def plain(reply: Reply) -> tuple[int, list[str], bytes]:

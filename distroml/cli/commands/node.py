@@ -1,0 +1,56 @@
+"""``distroml node``: show one node, or remove one that is gone."""
+
+from __future__ import annotations
+
+from distroml.cli.commands.cluster import print_nodes
+from distroml.cli.context import Ctx, local_time, print_json, print_table, with_subcommands
+from distroml.cli.terminal import say
+from distroml.common.text.sizes import size
+
+node = with_subcommands("node")
+
+
+@node.command(name="show", sort_key=0)
+def show(name: str, /, *, ctx: Ctx) -> int:
+    """Show a node with its disks and certificates, and the failures of jobs that began there.
+
+    Args:
+        name: name of the node; it may be down.
+    """
+    detail = ctx.run(lambda client: client.node(name))
+    if ctx.json:
+        print_json(detail)
+        return 0
+    print_nodes({"nodes": [detail["node"]]})
+    say()
+    for disk in detail["disks"]:
+        room = f"{size(disk.get('free_bytes'))} of {size(disk.get('size_bytes'))} free"
+        say(f"{disk['use']} disk: {disk.get('trouble') or room}")
+    for one in detail["certificates"] or ():
+        say(f"{one['title']}: valid to {local_time(one['expires_at'])}")
+    for found in detail["findings"] or ():
+        say(f"{found['severity']}: {found['problem']}. {found.get('advice', '')}".rstrip())
+    say()
+    incidents = detail["incidents"]
+    print_table(
+        ("TIME", "JOB", "NAME", "REASON"),
+        (
+            (local_time(i["observed_at"]), i["job_id"], i["job_name"], i["reason"])
+            for i in incidents
+        ),
+        empty="No failure of a job began there.",
+    )
+    if detail["incident_count"] > len(incidents):
+        say(f"These are the newest {len(incidents)} of {detail['incident_count']:,}.")
+    return 0
+
+
+@node.command(name=["remove", "rm"], sort_key=1)
+def remove(name: str, /, *, ctx: Ctx) -> int:
+    """Remove a learner that has left or is lost. For a voter, use 'distroml voter remove'.
+
+    Args:
+        name: name of the node. If it is started again, it joins as a new one.
+    """
+    ctx.show(ctx.run(lambda client: client.remove_node(name)), f"Removed node {name}.")
+    return 0
