@@ -72,6 +72,10 @@ async def test_versions_and_what_became_of_registrations_are_listed(
     await expect(tab.rows("Tasks", "strict")).to_contain_text(re.compile("failed.*line 3", re.S))
     await tab.button("All versions").click()
     await tab.screenshot("datasets")
+    await tab.field("Search datasets").fill("NOTES")
+    await tab.page.reload()
+    await expect(tab.rows("Datasets")).to_contain_text(["notes@1", "notes@2"])
+    await expect(tab.rows("Datasets")).to_have_count(2)
     await tab.rows("Datasets", "notes@1").get_by_role("link").click()
     await expect(samples(tab)).to_contain_text(["Sentence 1."])
 
@@ -89,7 +93,7 @@ async def test_a_registration_shows_how_far_it_has_come(cluster: LocalCluster, t
         quarter = {"step": job["metrics"]["total_bytes"] / 4}
         await route.fulfill(json=job | {"status": "RUNNING", "workers": [quarter, quarter]})
 
-    await tab.page.route("**/api/datasets?*", task_runs)
+    await tab.page.route("**/api/datasets", task_runs)
     await tab.page.route("**/api/jobs/*", job_runs)
     await tab.page.goto(f"{cluster.urls[0]}/#/datasets")
     row = tab.rows("Tasks").first
@@ -99,6 +103,7 @@ async def test_a_registration_shows_how_far_it_has_come(cluster: LocalCluster, t
     await tab.page.unroute_all(behavior="ignoreErrors")
 
 
+@pytest.mark.quick
 async def test_a_version_shows_what_it_holds_as_text(cluster: LocalCluster, tab: Tab) -> None:
     await tab.page.goto(f"{cluster.urls[0]}/#/datasets/notes")
     await expect(tab.page.get_by_role("heading", level=1)).to_have_text("notes@2")
@@ -112,7 +117,7 @@ async def test_a_version_shows_what_it_holds_as_text(cluster: LocalCluster, tab:
 
 
 async def test_samples_are_paged_drawn_and_sorted_by_size(cluster: LocalCluster, tab: Tab) -> None:
-    await tab.page.goto(f"{cluster.urls[0]}/#/datasets/notes@2?project=default")
+    await tab.page.goto(f"{cluster.urls[0]}/#/datasets/notes%402?project=default")
     for name, first in (("Next", 10), ("Next", 20), ("Previous", 10), ("Next", 20)):
         await tab.button(name).click()
         await expect(samples(tab).first).to_contain_text(f"Sentence {first}.")
@@ -122,6 +127,8 @@ async def test_samples_are_paged_drawn_and_sorted_by_size(cluster: LocalCluster,
     async with tab.page.expect_response("**/samples?*which=random*") as drawn:
         await tab.button("Random").click()
     ids = [one["id"] for one in (await (await drawn.value).json())["samples"]]
+    await expect(samples(tab)).to_contain_text([f"id {one} ·" for one in ids])
+    await tab.page.reload()
     await expect(samples(tab)).to_contain_text([f"id {one} ·" for one in ids])
 
 
@@ -148,9 +155,10 @@ async def test_a_job_leads_to_the_versions_that_it_pinned(cluster: LocalCluster,
     }
     async with cluster.client() as client:
         job_id = (await client.submit(spec))["job_id"]
-        await tab.page.goto(f"{cluster.urls[0]}/#/jobs/{job_id}")
+        await tab.page.goto(f"{cluster.urls[0]}/#/jobs/{job_id}/charts")
+        await tab.shows("data_wait")
+        await tab.page.get_by_role("link", name="Details").click()
         await expect(tab.rows("Datasets", "notes@2")).to_contain_text("75 %")
-        await expect(tab.button("data_wait")).to_be_visible()
         await tab.screenshot("job-on-datasets")
         await tab.rows("Datasets", "notes@2").get_by_role("link").click()
         await tab.shows(f"in {job_id}")
