@@ -383,8 +383,11 @@ class RunView(TypedDict):
 
 class SeriesView(TypedDict):
     name: str
+    rank: NotRequired[int | None]
     steps: list[int]
     values: list[float | None]
+    times: NotRequired[list[float | None]]
+    means: NotRequired[list[float | None]]
     not_finite: NotRequired[dict[str, str]]
     total: int
     whole_from_step: NotRequired[int]
@@ -908,6 +911,7 @@ class MetricsView(TypedDict):
     job_id: str
     names: list[str]
     names_complete: bool
+    ranks: NotRequired[list[int] | None]
     latest: dict[str, float | None]
     not_finite: NotRequired[dict[str, str]]
     series: list[SeriesView]

@@ -120,6 +120,10 @@ class Series(Struct, frozen=True, kw_only=True):
     """Points before thinning."""
     whole_from_step: int = 0
     """The first step from which all points are kept; 0 if the whole range is."""
+    times: tuple[float | None, ...] = ()
+    """Of each point, in Unix seconds."""
+    means: tuple[float, ...] = ()
+    """For each point, of the values since the one before; empty if none is left out, or they are not known."""
 
 
 ReadSeries = Callable[[str, int, int | None, int], Awaitable[Series]]
@@ -133,6 +137,8 @@ class LatestMetrics(Struct, frozen=True, kw_only=True):
     """By name, in order of names."""
     complete: bool
     """False where there are more than history keeps track of."""
+    ranks: tuple[int, ...] | None = None
+    """Those that have reported any; None where they are not told apart."""
 
 
 class HistoryBatch(Struct, frozen=True, kw_only=True):
@@ -157,8 +163,17 @@ class History(Protocol):
         ...
 
     async def metric_series(
-        self, job_id: str, name: str, from_step: int, to_step: int | None, max_points: int
-    ) -> Series: ...
+        self,
+        job_id: str,
+        name: str,
+        from_step: int,
+        to_step: int | None,
+        max_points: int,
+        rank: int | None = None,
+    ) -> Series:
+        """Without a ``rank``, each step has the value of the lowest one that reported it."""
+        ...
+
     async def metric_extreme(
         self, job_id: str, name: str, *, highest: bool
     ) -> tuple[int, float] | None:

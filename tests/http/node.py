@@ -92,19 +92,30 @@ class MemoryHistory:
 
     async def latest_metrics(self, job_id: str) -> LatestMetrics:
         values = dict(sorted(self.newest_known(job_id).values.items()))
-        return LatestMetrics(values=values, complete=True)
+        ranks = tuple(sorted({point.rank for point in self._points(job_id)}))
+        return LatestMetrics(values=values, complete=True, ranks=ranks)
 
     async def metric_series(
-        self, job_id: str, name: str, from_step: int, to_step: int | None, max_points: int
+        self,
+        job_id: str,
+        name: str,
+        from_step: int,
+        to_step: int | None,
+        max_points: int,
+        rank: int | None = None,
     ) -> Series:
         points = [
-            (p.step, p.values[name])
+            p
             for p in self._points(job_id)
             if name in p.values and from_step <= p.step and (to_step is None or p.step <= to_step)
+            if rank in (None, p.rank)
         ]
         kept = points[:: max(1, -(-len(points) // max_points))]
         return Series(
-            steps=tuple(s for s, _ in kept), values=tuple(v for _, v in kept), total=len(points)
+            steps=tuple(p.step for p in kept),
+            values=tuple(p.values[name] for p in kept),
+            times=tuple(p.at for p in kept),
+            total=len(points),
         )
 
     async def metric_extreme(

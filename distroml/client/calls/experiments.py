@@ -76,11 +76,17 @@ class ExperimentCalls(Calls):
         *,
         metrics: Sequence[str] | None = None,
         best_is: Mapping[str, Literal["min", "max"]] | None = None,
+        max_metrics: int | None = None,
         max_points: int | None = None,
+        from_step: int | None = None,
+        to_step: int | None = None,
     ) -> types.Comparison:
         """Runs (or jobs) side by side: parameters that differ, and final value, best value and curve of each metric."""
         names = [metrics] if isinstance(metrics, str) else metrics
-        body = _body(run_ids=run_ids, metrics=names, best_is=best_is, max_points=max_points)
+        curves = {"max_points": max_points, "from_step": from_step, "to_step": to_step}
+        body = _body(
+            run_ids=run_ids, metrics=names, max_metrics=max_metrics, best_is=best_is, **curves
+        )
         return await self._call("POST", "/api/experiments/compare", body=body)
 
     async def label(

@@ -86,7 +86,7 @@ async def get_metrics(call: Call, query: MetricsQuery) -> web.StreamResponse:
     latest = list((await archive.latest_metrics(run, MAX_NAMES + 1)).items())
     known = LatestMetrics(values=dict(latest[:MAX_NAMES]), complete=len(latest) <= MAX_NAMES)
 
-    return await metrics_response(run.job, query, known, _series_of(archive, run))
+    return await metrics_response(run.job, query, known, {None: _series_of(archive, run)})
 
 
 async def get_incidents(call: Call, query: Query) -> web.StreamResponse:

@@ -26,6 +26,7 @@ from distroml.http.server.admission import UNKNOWN_JOB_WAIT_S
 from distroml.http.server.limits import Read
 from distroml.http.views.files import without_set_aside
 from distroml.http.views.jobs import not_finite, with_result
+from distroml.http.views.series import check_steps
 from distroml.model import Job
 
 MAX_RUNS = 32
@@ -68,10 +69,11 @@ class CompareRequest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=Tr
     ]
     metrics: Annotated[
         list[_MetricName],
-        Meta(
-            max_length=MAX_METRICS, description=f"default: the first {MAX_METRICS} of metric_names"
-        ),
+        Meta(max_length=MAX_METRICS, description="default: the first of metric_names"),
     ] = []
+    max_metrics: Annotated[
+        int, Meta(ge=0, le=MAX_METRICS, description="how many are compared if none are named")
+    ] = MAX_METRICS
     best_is: Annotated[
         dict[_MetricName, Direction],
         Meta(
@@ -87,6 +89,10 @@ class CompareRequest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=Tr
             description=f"of each curve; fewer where all together would have over {MAX_POINTS}",
         ),
     ] = 200
+    from_step: Annotated[
+        int, Meta(ge=0, le=2**53, description="of the curves; best values are those of all steps")
+    ] = 0
+    to_step: Annotated[int, Meta(ge=0, le=2**53, description="inclusive")] | None = None
 
 
 async def search(call: Call, query: SearchQuery) -> web.StreamResponse:
@@ -119,6 +125,7 @@ async def get_run(call: Call, query: Read) -> web.StreamResponse:
 async def compare(call: Call, query: Read) -> web.StreamResponse:
     """Parameters that differ, final and best values of metrics, and their curves. It changes nothing."""
     wish = await body_as(call, CompareRequest)
+    check_steps(wish.from_step, wish.to_step)
     jobs = await _jobs_of(call, wish.run_ids, "run_ids")
     runs = await _runs_with_all_metrics(call, jobs)
     names = _chosen_metrics(wish, runs)
@@ -127,8 +134,9 @@ async def compare(call: Call, query: Read) -> web.StreamResponse:
         name: wish.best_is.get(name) or comparison.direction_of(name, specs) for name in names
     }
     max_points = min(wish.max_points, MAX_POINTS // max(1, len(runs) * len(names)))
+    wish = replace(wish, max_points=max_points)
     # Run by run, since history keeps the index of only so many long jobs in memory.
-    found = [await _metrics_of(call, run, directions, max_points) for run in runs]
+    found = [await _metrics_of(call, run, directions, wish) for run in runs]
     metrics = [
         comparison.compared_metric(name, best_is, [of_run.get(name) for of_run in found])
         for name, best_is in directions.items()
@@ -146,17 +154,19 @@ def _chosen_metrics(wish: CompareRequest, runs: Sequence[RunView]) -> list[str]:
                     f"{', '.join(known[:MAX_METRICS]) or 'none'}.",
                     field=field,
                 )
-    return wish.metrics or known[:MAX_METRICS]
+    return wish.metrics or known[: wish.max_metrics]
 
 
 async def _metrics_of(
-    call: Call, run: RunView, directions: dict[str, Direction], max_points: int
+    call: Call, run: RunView, directions: dict[str, Direction], wish: CompareRequest
 ) -> dict[str, comparison.RunMetric]:
     history, found = call.services.history, {}
     for name in directions.keys() & run.metrics.keys():
-        curve = await history.metric_series(run.job_id, name, 0, None, max(1, max_points))
-        if not max_points:
-            curve = replace(curve, steps=(), values=())
+        curve = await history.metric_series(
+            run.job_id, name, wish.from_step, wish.to_step, max(1, wish.max_points)
+        )
+        if not wish.max_points:
+            curve = replace(curve, steps=(), values=(), times=(), means=())
         best = await history.metric_extreme(run.job_id, name, highest=directions[name] == "max")
         found[name] = comparison.run_metric(run, name, curve, best)
         await asyncio.sleep(0)

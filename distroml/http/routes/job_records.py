@@ -2,23 +2,28 @@
 
 from __future__ import annotations
 
+import asyncio
+from collections.abc import Mapping
 from functools import partial
+from itertools import product
 from typing import Annotated
 
 from aiohttp import web
 from msgspec import Meta, Struct
 
-from distroml.errors import InvalidRequest
 from distroml.http.handling.table import Access, Call, ResponseSpec, Route, job_of, json_response
 from distroml.http.server.limits import Read
 from distroml.http.services import LatestMetrics, ReadSeries
 from distroml.http.streams.sending import StreamQuery, events, stream
 from distroml.http.views import jobs as views
 from distroml.http.views.incidents import IncidentList, incident_view
-from distroml.http.views.series import SeriesView, series_view
+from distroml.http.views.series import SeriesView, check_steps, series_view
 from distroml.model import Job
 
 MAX_METRIC_NAMES = 64
+MAX_RANKS = 32
+MAX_POINTS = MAX_METRIC_NAMES * 10_000
+"""Points of all series of one response together."""
 
 
 class MetricsQuery(Read, frozen=True, kw_only=True):
@@ -35,43 +40,70 @@ class MetricsQuery(Read, frozen=True, kw_only=True):
     )
 
 
+class RankMetricsQuery(MetricsQuery, frozen=True, kw_only=True):
+    """Parameters of the metrics of a job that the cluster still has."""
+
+    rank: Annotated[
+        tuple[Annotated[int, Meta(ge=0, le=65_535)], ...],
+        Meta(
+            max_length=MAX_RANKS,
+            description="may be repeated: a series for each metric and rank, with fewer points where all together would have "
+            f"over {MAX_POINTS}; by default each step has the value of the lowest rank that reported it",
+        ),
+    ] = ()
+
+
 class MetricsView(Struct, frozen=True, kw_only=True):
     job_id: str
     names: Annotated[list[str], Meta(description="all metrics this job has, at most 1024")]
     names_complete: Annotated[
         bool, Meta(description="false where the job has more; those found later are left out")
     ]
+    ranks: Annotated[
+        list[int] | None,
+        Meta(
+            description="those that have reported any metric: rank 0, and in a script each that calls distroml.log; "
+            "null in the archive"
+        ),
+    ] = None
     latest: views.Metrics
     not_finite: views.NotFinite = {}
     series: list[SeriesView]
 
 
-async def get_metrics(call: Call, query: MetricsQuery) -> web.StreamResponse:
+async def get_metrics(call: Call, query: RankMetricsQuery) -> web.StreamResponse:
     """Metrics over steps."""
     job, history = job_of(call), call.services.history
     known = await history.latest_metrics(job.job_id)
-    return await metrics_response(job, query, known, partial(history.metric_series, job.job_id))
+    ranks = query.rank or (None,)
+    readers = {rank: partial(history.metric_series, job.job_id, rank=rank) for rank in ranks}
+    return await metrics_response(job, query, known, readers)
 
 
 async def metrics_response(
-    job: Job, query: MetricsQuery, known: LatestMetrics, read: ReadSeries
+    job: Job, query: MetricsQuery, known: LatestMetrics, readers: Mapping[int | None, ReadSeries]
 ) -> web.Response:
-    """The metrics of a job of the cluster or the archive."""
-    if query.to_step is not None and query.to_step < query.from_step:
-        raise InvalidRequest(
-            f"to_step ({query.to_step}) is before from_step ({query.from_step}).", field="to_step"
-        )
+    """The metrics of a job of the cluster or the archive.
+
+    Args:
+        readers: by rank; None stands for all ranks together.
+    """
+    check_steps(query.from_step, query.to_step)
     names = list(known.values)
     series = []
-    for name in dict.fromkeys(query.name or names[:MAX_METRIC_NAMES]):
-        one = await read(name, query.from_step, query.to_step, query.max_points)
-        series.append(series_view(name, one))
+    wanted = list(product(dict.fromkeys(query.name or names[:MAX_METRIC_NAMES]), readers))
+    max_points = min(query.max_points, MAX_POINTS // max(1, len(wanted)))
+    for name, rank in wanted:
+        one = await readers[rank](name, query.from_step, query.to_step, max_points)
+        series.append(series_view(name, one, rank))
+        await asyncio.sleep(0)
     latest = views.with_result(job, known.values)
     return json_response(
         MetricsView(
             job_id=job.job_id,
             names=names,
             names_complete=known.complete,
+            ranks=None if known.ranks is None else list(known.ranks),
             latest=latest,
             not_finite=views.not_finite(latest),
             series=series,
@@ -98,7 +130,7 @@ ROUTES = (
         tag="jobs",
         access=Access.READ,
         handler=get_metrics,
-        query=MetricsQuery,
+        query=RankMetricsQuery,
         responses=(ResponseSpec(200, "Series by metric", MetricsView),),
     ),
     Route(

@@ -6,16 +6,32 @@ from typing import Annotated
 
 from msgspec import Meta, Struct
 
+from distroml.errors import InvalidRequest
 from distroml.http.services import Series
 from distroml.http.views.jobs import not_finite
 
 
 class SeriesView(Struct, frozen=True, omit_defaults=True, kw_only=True):
-    """One metric over steps; ``steps`` and ``values`` have the same length."""
+    """One metric over steps; its lists have the same length."""
 
     name: str
+    rank: Annotated[int | None, Meta(description="left out unless ranks were asked for")] = None
     steps: list[int]
     values: list[float | None]
+    times: Annotated[
+        list[float | None],
+        Meta(
+            description="when each value was reported, in Unix seconds by the clock of its rank's host; "
+            "null where that is not known"
+        ),
+    ] = []
+    means: Annotated[
+        list[float | None],
+        Meta(
+            description="thinning keeps the extremes; for smoothing, this is the mean of the finite values after the previous "
+            "point, up to this one; left out if nothing was thinned, or the other values are not at hand"
+        ),
+    ] = []
     not_finite: Annotated[
         dict[str, str],
         Meta(
@@ -32,13 +48,24 @@ class SeriesView(Struct, frozen=True, omit_defaults=True, kw_only=True):
     ] = 0
 
 
-def series_view(name: str, series: Series) -> SeriesView:
+def check_steps(from_step: int, to_step: int | None) -> None:
+    """Raises InvalidRequest for a range that ends before it begins."""
+    if to_step is not None and to_step < from_step:
+        raise InvalidRequest(
+            f"to_step ({to_step}) is before from_step ({from_step}).", field="to_step"
+        )
+
+
+def series_view(name: str, series: Series, rank: int | None = None) -> SeriesView:
     """A series of history as a document."""
     at_step = dict(zip(map(str, series.steps), series.values, strict=True))
     return SeriesView(
         name=name,
+        rank=rank,
         steps=list(series.steps),
         values=list(series.values),
+        times=[at and round(at, 3) for at in series.times],
+        means=list(series.means),
         not_finite=not_finite(at_step),
         total=series.total,
         whole_from_step=series.whole_from_step,

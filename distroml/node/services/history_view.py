@@ -65,18 +65,27 @@ class HistoryView:
         await self.caught_up(job_id)
         latest, complete = await self._queries.latest_metrics(self._stored_as(job_id))
         values = {name: point.value for name, point in latest.items()}
-        return LatestMetrics(values=values, complete=complete)
+        ranks = tuple(self._queries.metric_ranks(self._stored_as(job_id)))
+        return LatestMetrics(values=values, complete=complete, ranks=ranks)
 
     async def metric_series(
-        self, job_id: str, name: str, from_step: int, to_step: int | None, max_points: int
+        self,
+        job_id: str,
+        name: str,
+        from_step: int,
+        to_step: int | None,
+        max_points: int,
+        rank: int | None = None,
     ) -> Series:
         await self.caught_up(job_id)
         found = await self._queries.metric_series(
-            self._stored_as(job_id), name, from_step, to_step, max_points
+            self._stored_as(job_id), name, from_step, to_step, max_points, rank
         )
         return Series(
             steps=tuple(point.step for point in found.points),
             values=tuple(point.value for point in found.points),
+            times=tuple(point.at for point in found.points),
+            means=tuple(found.means),
             total=found.total,
             whole_from_step=found.whole_from_step,
         )

@@ -57,6 +57,8 @@ class MetricSeries(Struct, frozen=True, kw_only=True):
     whole_from_step: int = 0
     """The first step of the range from which all points were kept; before it at most the extremes
     remain. 0 means that the whole range is complete."""
+    means: list[float] = []
+    """For each point, if they are known: see ``series.thinned``."""
 
 
 class LogLine(Struct, frozen=True):
@@ -140,7 +142,7 @@ class HistoryQueries:
             raise InvalidRequest(
                 f"max_points must be 1 to {MAX_POINTS}, not {max_points}.", field="max_points"
             )
-        ranks = self._ranks(job_id) if rank is None else [rank]
+        ranks = self.metric_ranks(job_id) if rank is None else [rank]
         last = LAST_STEP if to_step is None else to_step
         pieces = merge(await self._columns(job_id, ranks, name), from_step, last)
         total = sum(piece.count for piece in pieces)
@@ -148,8 +150,10 @@ class HistoryQueries:
             self._drop_thinned(job_id, ranks)
             pieces = merge(await self._columns(job_id, ranks, name), from_step, last)
             total = sum(piece.count for piece in pieces)
+        points, means = thinned(pieces, max_points)
         return MetricSeries(
-            points=thinned(pieces, max_points),
+            points=points,
+            means=means,
             total=total,
             whole_from_step=max((piece.whole_from for piece in pieces), default=0),
         )
@@ -158,7 +162,7 @@ class HistoryQueries:
         self, job_id: str, name: str, *, highest: bool
     ) -> tuple[int, float] | None:
         """Step and value of a metric's lowest or highest point. A thinned series may omit it, next to a NaN."""
-        columns = await self._columns(job_id, self._ranks(job_id), name)
+        columns = await self._columns(job_id, self.metric_ranks(job_id), name)
         return extreme(merge(columns, 0, LAST_STEP), highest=highest)
 
     async def latest_metrics(self, job_id: str) -> tuple[dict[str, MetricPoint], bool]:
@@ -181,7 +185,7 @@ class HistoryQueries:
         """Columns by metric: complete for the lowest rank, only the last record for the others."""
         named: dict[str, list[Column]] = {}
         complete = True
-        ranks = self._ranks(job_id)
+        ranks = self.metric_ranks(job_id)
         if ranks:
             index = await self._indexed(job_id, ranks[0])
             named = {name: list(columns.values()) for name, columns in index.columns.items()}
@@ -214,7 +218,8 @@ class HistoryQueries:
             if key.kind == "metrics" and not self._is_undone(key)
         ]
 
-    def _ranks(self, job_id: str) -> list[int]:
+    def metric_ranks(self, job_id: str) -> list[int]:
+        """The ranks that have reported any metric, ascending."""
         return sorted({key.rank for key, head in self._metric_streams(job_id) if head})
 
     async def _indexed(self, job_id: str, rank: int) -> _RankIndex:

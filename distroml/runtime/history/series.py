@@ -194,8 +194,11 @@ def _extremes_of_broken(part: Sequence[float]) -> set[int]:
     return chosen
 
 
-def thinned(pieces: Sequence[Piece], max_points: int) -> list[MetricPoint]:
-    """The points of a merged series, at most ``max_points`` of them (see ``thin``)."""
+def thinned(pieces: Sequence[Piece], max_points: int) -> tuple[list[MetricPoint], list[float]]:
+    """The points of a merged series, at most ``max_points`` of them (see ``thin``), and their ``means``.
+
+    There are no means if no point is left out, or if some were already gone.
+    """
     values: array[float] = array("d")
     steps: array[int] = array("q")
     starts: list[int] = []
@@ -206,11 +209,27 @@ def thinned(pieces: Sequence[Piece], max_points: int) -> list[MetricPoint]:
         if uneven:
             steps.extend(piece.column.steps[piece.start : piece.end])
     points: list[MetricPoint] = []
-    for index in thin(values, max_points, steps if uneven else None):
+    kept = thin(values, max_points, steps if uneven else None)
+    for index in kept:
         number = bisect_right(starts, index) - 1
         piece = pieces[number]
         points.append(piece.column.point(piece.start + index - starts[number]))
-    return points
+    return points, [] if uneven or len(kept) == len(values) else means(values, kept)
+
+
+def means(values: Sequence[float], kept: Sequence[int]) -> list[float]:
+    """For each kept index, the mean of the finite values after the one before, up to itself; NaN without any.
+
+    Kept points are extremes, so a curve that is smoothed from them would follow the outliers.
+    """
+    found = []
+    for before, index in pairwise([-1, *kept]):
+        part = values[before + 1 : index + 1]
+        if not math.isfinite(total := sum(part)):
+            part = list(filter(math.isfinite, part))
+            total = sum(part)
+        found.append(total / len(part) if part else math.nan)
+    return found
 
 
 def extreme(pieces: Iterable[Piece], *, highest: bool) -> tuple[int, float] | None:

@@ -124,6 +124,7 @@ async def test_series_are_those_of_the_cluster_after_rollbacks(server, voter):
         live = await HistoryQueries(node.history).metric_series(JOB, "loss", *span, most)
         kept = await node.reader.metric_series(run, "loss", *span, most)
         assert kept.steps == tuple(point.step for point in live.points)
+        assert kept.times == pytest.approx([point.at for point in live.points], abs=0.001)
         assert (kept.values, kept.total) == (tuple(one.value for one in live.points), live.total)
 
 

@@ -81,6 +81,20 @@ async def test_a_comparison_has_the_best_value_that_a_thinned_curve_lacks(api: A
     )
 
 
+async def test_curves_have_times_and_may_be_a_part_of_the_run(api: Api) -> None:
+    reply = await compare(api, "steady", metrics=["loss"], from_step=3, to_step=5)
+    [run] = reply.json["metrics"][0]["runs"]
+    assert run["curve"]["steps"] == run["curve"]["times"] == [3, 4, 5]
+    assert run["best_step"] == 100
+    assert (await compare(api, "steady", from_step=3, to_step=2)).json["field"] == "to_step"
+
+
+async def test_parameters_are_compared_without_any_curve(api: Api) -> None:
+    page = (await compare(api, "steady", "diverged", max_metrics=0)).json
+    assert (page["metrics"], page["metric_names"][0]) == ([], "loss")
+    assert page["differing_params"]["lr"] == [0.1, 9]
+
+
 async def test_metrics_and_their_direction_can_be_chosen(api: Api) -> None:
     add(api.node, ended("evicted", {"loss": 3.0}))
     reply = await compare(

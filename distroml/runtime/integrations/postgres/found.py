@@ -41,3 +41,5 @@ class Points(Struct, frozen=True):
     values: tuple[float, ...]
     total: int
     """Before thinning."""
+    times: tuple[float | None, ...] = ()
+    """Of each point, in Unix seconds; None for one that the database had no place for."""

@@ -45,7 +45,7 @@ SELECT name, value FROM (
 """
 _SERIES: Final = """
 WITH numbered AS (
-    SELECT step, value, row_number() OVER (ORDER BY step) - 1 AS place, count(*) OVER () AS total
+    SELECT step, value, reported_at, row_number() OVER (ORDER BY step) - 1 AS place, count(*) OVER () AS total
     FROM metrics WHERE run_key = $1 AND name = $2 AND step BETWEEN $3 AND $4
 ), bucketed AS (
     SELECT *, CASE WHEN total <= $5 OR place IN (0, total - 1) THEN -1 - place
@@ -56,7 +56,8 @@ WITH numbered AS (
         row_number() OVER (PARTITION BY bucket ORDER BY value DESC, step) AS highest
     FROM bucketed
 )
-SELECT step, value, total FROM ranked WHERE 1 IN (lowest, highest) ORDER BY step
+SELECT step, value, total, extract(epoch FROM reported_at)::float8
+FROM ranked WHERE 1 IN (lowest, highest) ORDER BY step
 """
 """The buckets of ``series.thin``, so that millions of points need not come to the node."""
 _ERASE: Final = """
@@ -115,8 +116,8 @@ class Reader:
         if not found:
             return Points((), (), 0)
         kept = (found[index] for index in thin([row["value"] for row in found], max_points))
-        steps, values, totals = zip(*kept, strict=True)
-        return Points(steps, values, totals[0])
+        steps, values, totals, times = zip(*kept, strict=True)
+        return Points(steps, values, totals[0], times)
 
     async def erase(self, run: ArchivedRun) -> None:
         async with self._transaction() as connection:
