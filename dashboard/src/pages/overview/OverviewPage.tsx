@@ -1,5 +1,29 @@
+import { Link } from "react-router";
+import { to } from "@/model/addresses";
+import { may, useCaller } from "@/session/caller";
 import { Page } from "@/ui/Page";
+import { Attention } from "./Attention";
+import { Figures } from "./Figures";
+import styles from "./overview.module.css";
 
 export default function OverviewPage() {
-  return <Page title="Overview">{null}</Page>;
+  const caller = useCaller();
+  const maySubmit = Object.keys(caller.roles).some((project) => may(caller, "submit", project));
+  return (
+    <Page
+      title="Overview"
+      actions={
+        maySubmit && (
+          <Link className="button primary" to={to.submit()}>
+            Submit a job
+          </Link>
+        )
+      }
+    >
+      <Attention />
+      <div className={styles.figures}>
+        <Figures />
+      </div>
+    </Page>
+  );
 }

@@ -1,0 +1,24 @@
+import type { ReactNode } from "react";
+import { Progress } from "@/ui/Status";
+import { NEARLY_FULL, wholePercent } from "./nodes";
+import styles from "./nodes.module.css";
+
+interface Props {
+  label: string;
+  share: number | null;
+  /** Whether being nearly full is bad, as it is for memory and disks. */
+  warns?: boolean;
+  /** By default the percentage. */
+  children?: ReactNode;
+}
+
+/** A figure over a bar. */
+export function Meter({ label, share, warns = false, children }: Props) {
+  if (share === null) return <span className="soft">–</span>;
+  return (
+    <div className={styles.meter}>
+      {children ?? wholePercent(share)}
+      <Progress label={label} value={share} tone={warns && share > NEARLY_FULL ? "bad" : "go"} />
+    </div>
+  );
+}

@@ -1,0 +1,5 @@
+/** A sentence of the API, with the commands that it quotes set as code. */
+export function WithCommands({ text }: { text: string }) {
+  const parts = text.split(/'(distroml [^']+)'/).map((part, place) => ({ part, place }));
+  return parts.map(({ part, place }) => (place % 2 ? <code key={place}>{part}</code> : part));
+}

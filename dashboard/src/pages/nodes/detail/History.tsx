@@ -1,0 +1,76 @@
+import { keepPreviousData } from "@tanstack/react-query";
+import { api, type Schema } from "@/api/client";
+import { every } from "@/api/queries";
+import { LineChart, type Mark } from "@/charts/LineChart";
+import { duration, figure } from "@/model/format";
+import { Card, Empty } from "@/ui/Card";
+import { Loaded } from "@/ui/Loaded";
+import { Choice } from "@/ui/Tabs";
+import { Time } from "@/ui/Time";
+import { useAddress } from "@/ui/useAddress";
+import { chosen, type OfNode } from "../nodes";
+import styles from "../nodes.module.css";
+
+const SAMPLE_MS = 10_000;
+const HEIGHT = 140;
+const SPANS = [
+  ["hour", "Hour"],
+  ["day", "Day"],
+] as const;
+const inPercent = (value: number) => `${figure(value)} %`;
+
+export function History({ detail }: OfNode) {
+  const [address, change] = useAddress();
+  const span = chosen(SPANS, address.get("span"));
+  const query = api.useQuery(
+    "get",
+    "/api/cluster/nodes/{name}/history",
+    { params: { path: { name: detail.node.name }, query: { span } } },
+    { ...every(SAMPLE_MS), placeholderData: keepPreviousData },
+  );
+  return (
+    <Card
+      title="History"
+      controls={<Choice label="Time shown" options={SPANS} value={span} onChange={(span) => change({ span })} />}
+    >
+      <Loaded query={query}>
+        {(history) => (
+          <div className="pad stack tight">
+            {history.at.length ? (
+              <Charts history={history} detail={detail} />
+            ) : (
+              <Empty>There is no sample of this node from the last {span}.</Empty>
+            )}
+            <p className="small soft">
+              {span === "hour" ? "A sample every" : "Means of"} {duration(history.interval_s).replace(" 0 s", "")}, kept
+              in memory by node {history.recorded_by} since it started on <Time at={history.recorded_since} />.
+            </p>
+          </div>
+        )}
+      </Loaded>
+    </Card>
+  );
+}
+
+function Charts({ history, detail: { node, incidents } }: OfNode & { history: Schema["NodeHistory"] }) {
+  const x = history.at.map((seconds) => 1000 * seconds);
+  const marks = incidents.map(
+    (one): Mark => ({ x: Date.parse(one.observed_at), kind: "failure", text: `${one.job_name}: ${one.reason}` }),
+  );
+  const charts = [
+    ...(node.slots ? [{ name: "Slots in use", y: history.slots_used, max: node.slots, format: figure }] : []),
+    { name: "CPU", y: history.cpu_percent, max: 100, format: inPercent },
+    { name: "Memory", y: history.memory_percent, max: 100, format: inPercent },
+    { name: "Fullest disk", y: history.disk_percent, max: 100, format: inPercent },
+  ];
+  return (
+    <div className={styles.charts}>
+      {charts.map(({ name, y, ...scale }) => (
+        <div key={name}>
+          <h3>{name}</h3>
+          <LineChart label={name} lines={[{ name, x, y }]} marks={marks} height={HEIGHT} min={0} {...scale} />
+        </div>
+      ))}
+    </div>
+  );
+}

@@ -1,0 +1,131 @@
+// What a node's record means for an operator: its load, what is wrong with it, and whether a search finds it.
+
+import type { Schema } from "@/api/client";
+import { capital, duration } from "@/model/format";
+import type { Tone } from "@/model/statuses";
+
+export type Node = Schema["NodeView"];
+export type Gpu = Schema["GpuView"];
+export type Driver = Schema["GpuNodeView"];
+export type OfNode = { detail: Schema["NodeDetail"] };
+export type Measure = "slots" | "cpu" | "memory" | "disk";
+
+/** A node with all that the API lists beside it. */
+export interface Host {
+  node: Node;
+  gpus: readonly Gpu[];
+  driver?: Driver | null;
+}
+
+export interface Remark {
+  tone: Tone;
+  text: string;
+}
+
+export const MEASURES = [
+  ["slots", "Slots"],
+  ["cpu", "CPU"],
+  ["memory", "Memory"],
+  ["disk", "Disk"],
+] as const;
+
+/** Learners hear of each other up to 10 s late. */
+const SILENT_S = 15;
+/** From here on `distroml doctor` warns of a disk. */
+export const NEARLY_FULL = 0.9;
+const NAMES = new Intl.Collator("en", { numeric: true });
+
+export const isGone = (node: Node) => node.status === "LOST" || node.status === "LEFT";
+
+/** Whether what it last reported still describes it. Without a majority, nobody can mark a dead node as lost. */
+export const isHeard = (node: Node) =>
+  !isGone(node) && node.connected && node.heartbeat_age_s !== null && node.heartbeat_age_s <= SILENT_S;
+
+/** The address of its own dashboard, unless that is this one or cannot respond. Older nodes may give any text. */
+export const dashboardOf = (node: Node) =>
+  !node.self && !isGone(node) && /^https?:\/\//.test(node.http) ? node.http : null;
+
+/** From 0 to 1; null if it is not known now. */
+export function shareOf(node: Node, measure: Measure): number | null {
+  const part = (used: number | null, all: number | null | undefined) =>
+    used !== null && all ? Math.min(1, used / all) : null;
+  if (measure === "slots") return isGone(node) ? null : part(node.slots_used, node.slots);
+  if (!isHeard(node)) return null;
+  if (measure === "cpu") return part(node.cpu_percent, 100);
+  if (measure === "memory") return part(node.memory_bytes, node.memory_limit_bytes);
+  return part((node.disk_bytes ?? 0) - (node.disk_free_bytes ?? 0), node.disk_bytes);
+}
+
+export const wholePercent = (share: number | null) => (share === null ? "–" : `${Math.round(100 * share)} %`);
+
+/** Why it takes no rank; null if it does. */
+export function faultOf(gpu: Gpu): Remark | null {
+  if (gpu.state !== "HEALTHY") {
+    return { tone: gpu.state === "QUARANTINED" ? "bad" : "warn", text: gpu.state.toLowerCase() };
+  }
+  if (gpu.drained) return { tone: "idle", text: "drained" };
+  return gpu.missing ? { tone: "bad", text: "missing" } : null;
+}
+
+/** What its status does not say. */
+export function remarksOn({ node, driver }: Host): Remark[] {
+  const { heartbeat_age_s: age, apart_from: apart } = node;
+  const others = apart.includes("*") ? "any other node" : apart.join(", ");
+  const ofReport: [Tone, string | false | null | undefined][] = [
+    ["warn", !isHeard(node) && (age === null ? "no report yet" : `last heard ${duration(age)} ago`)],
+    ["warn", node.notice_s != null && `its ranks must be gone in ${duration(node.notice_s)}`],
+    ["bad", node.unfit && `cannot start workers: ${node.unfit}`],
+    ["warn", node.torch_warning],
+    ["warn", driver?.problem],
+    ["warn", driver?.misfit],
+    ["warn", others && `its ranks cannot connect with those of ${others}`],
+  ];
+  const all: typeof ofReport = [
+    [node.status === "LOST" ? "bad" : "idle", node.status !== "ALIVE" && node.reason],
+    ["warn", node.set_aside?.reason],
+    ...(isGone(node) ? [] : ofReport),
+  ];
+  return all.flatMap(([tone, text]) => (text ? [{ tone, text: capital(text) }] : []));
+}
+
+/** What an operator has asked for, such as a drain, is no trouble. */
+export function isTroubled(host: Host): boolean {
+  const remarks = [...remarksOn(host), ...(isGone(host.node) ? [] : host.gpus.map(faultOf))];
+  return remarks.some((one) => one && one.tone !== "idle") || (shareOf(host.node, "disk") ?? 0) > NEARLY_FULL;
+}
+
+/** By name, with node-2 before node-10. */
+export function hostsOf(nodes: readonly Node[], listed: Schema["GpuList"] | undefined): Host[] {
+  const gpus = new Map<string, Gpu[]>(nodes.map(({ name }) => [name, []]));
+  for (const gpu of listed?.gpus ?? []) gpus.get(gpu.node)?.push(gpu);
+  const drivers = new Map(listed?.nodes.map((driver) => [driver.name, driver]));
+  return nodes
+    .map((node) => ({ node, gpus: gpus.get(node.name) ?? [], driver: drivers.get(node.name) }))
+    .sort((a, b) => NAMES.compare(a.node.name, b.node.name));
+}
+
+/** Whether each word is somewhere in its name, status, role, version, labels, remarks, GPUs or their jobs. */
+export function matches(host: Host, search: string): boolean {
+  const words = search.toLowerCase().split(/\s+/).filter(Boolean);
+  if (!words.length) return true;
+  const { node, gpus } = host;
+  const text = [
+    ...[node.name, node.status, node.role, node.version, node.leader ? "leader" : "", node.drained ? "drained" : ""],
+    ...Object.entries(node.labels ?? {}).map(([name, value]) => `${name}=${value}`),
+    ...remarksOn(host).map((one) => one.text),
+    ...gpus.flatMap((gpu) => [gpu.model, gpu.uuid, gpu.job_name, faultOf(gpu)?.text]),
+  ].join("\n");
+  return words.every((word) => text.toLowerCase().includes(word));
+}
+
+/** The highest first, and last those of which it is not known. */
+export const byMeasure = (hosts: readonly Host[], measure: Measure) =>
+  [...hosts].sort((a, b) => (shareOf(b.node, measure) ?? -1) - (shareOf(a.node, measure) ?? -1));
+
+/** The option that an address names, or the first. */
+export function chosen<T extends string>(
+  options: readonly [readonly [T, string], ...(readonly [T, string])[]],
+  named: string | null,
+): T {
+  return (options.find(([value]) => value === named) ?? options[0])[0];
+}
