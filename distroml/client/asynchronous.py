@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import AsyncGenerator, Sequence
-from typing import TYPE_CHECKING, Self
+from typing import TYPE_CHECKING, Self, cast
 
 from distroml.client.calls.accounts import AccountCalls
 from distroml.client.calls.archive import ArchiveCalls
@@ -35,7 +35,7 @@ from distroml.client.transport.session import DEFAULT_TIMEOUT_S, Json, Transport
 from distroml.client.transport.target import find_target
 
 if TYPE_CHECKING:
-    from distroml.client.types import StreamMessage
+    from distroml.client.types import ChangesMessage, StreamMessage
 
 __all__ = ["AsyncClient", "Json"]
 
@@ -114,6 +114,11 @@ class AsyncClient(
             Unavailable: no node could be reached for ``timeout_s``.
         """
         return self._transport.stream(job_path(job_id), cursor, types)
+
+    def stream_changes(self) -> AsyncGenerator[ChangesMessage, None]:
+        """Which jobs change, without end. A message whose ``complete`` is false means any: list them again."""
+        changes = self._transport.stream("/api/jobs", None, ())
+        return cast("AsyncGenerator[ChangesMessage, None]", changes)
 
     def stream_logs(
         self, job_id: str, cursor: str | None = None

@@ -32,7 +32,7 @@ from distroml.client.calls.worker_groups import BlockingWorkerGroupCalls
 from distroml.client.transport.session import DEFAULT_TIMEOUT_S
 
 if TYPE_CHECKING:
-    from distroml.client.types import StreamMessage
+    from distroml.client.types import ChangesMessage, StreamMessage
 
 __all__ = ["SAVE_TIMEOUT_S", "AsyncClient", "Client", "Json"]
 
@@ -115,7 +115,11 @@ class Client(
         """See ``AsyncClient.stream_logs``."""
         return self._each(self._client.stream_logs(job_id, cursor))
 
-    def _each(self, events: AsyncGenerator[StreamMessage, None]) -> Iterator[StreamMessage]:
+    def stream_changes(self) -> Iterator[ChangesMessage]:
+        """See ``AsyncClient.stream_changes``."""
+        return self._each(self._client.stream_changes())
+
+    def _each(self, events: AsyncGenerator[_T, None]) -> Iterator[_T]:
         try:
             while (event := self._run(_next(events))) is not None:
                 yield event
@@ -151,5 +155,5 @@ def run_on(client: Client, work: Callable[[AsyncClient], Coroutine[Any, Any, _T]
     return client._run(work(client._client))
 
 
-async def _next(events: AsyncGenerator[StreamMessage, None]) -> StreamMessage | None:
+async def _next(events: AsyncGenerator[_T, None]) -> _T | None:
     return await anext(events, None)

@@ -224,6 +224,14 @@ class CallerView(TypedDict):
     expires_at: str | None
 
 
+class ChangesMessage(TypedDict):
+    type: Literal["changes"]
+    changed: list[str]
+    progressed: list[str]
+    removed: list[str]
+    complete: bool
+
+
 class DataCursor(TypedDict):
     epoch: int
     batch: int

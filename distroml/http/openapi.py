@@ -6,6 +6,7 @@ responses from the exceptions that a route names and from what it passes on the 
 
 from __future__ import annotations
 
+import copy
 import re
 from collections.abc import Iterable, Sequence
 from http import HTTPStatus
@@ -36,7 +37,7 @@ Every node gives the same responses; a write sent to any of them goes through th
   can be resumed at any node. A reader that does not keep up is closed with code 1013 and may resume.
 """
 _BYTES = {BYTES_TYPE: {"schema": {"type": "string", "format": "binary"}}}
-_EVENT = {
+_EVENT: dict[str, Any] = {
     "description": "One Server-Sent Event; its id is a cursor",
     "type": "object",
     "required": ["data"],
@@ -182,10 +183,13 @@ def _responses(
 
 def _response(response: ResponseSpec, schema_of: dict[str, Any]) -> dict[str, Any]:
     shown: dict[str, Any] = {"description": response.meaning or HTTPStatus(response.status).phrase}
-    if response.body is not None:
+    if response.content_type == "text/event-stream":
+        event = copy.deepcopy(_EVENT)
+        if response.body is not None:
+            event["properties"]["data"]["contentSchema"] = schema_of[_key(response.body)]
+        shown["content"] = {response.content_type: {"schema": event}}
+    elif response.body is not None:
         shown["content"] = {response.content_type: {"schema": schema_of[_key(response.body)]}}
-    elif response.content_type == "text/event-stream":
-        shown["content"] = {response.content_type: {"schema": _EVENT}}
     elif response.content_type == BYTES_TYPE:
         shown["content"] = _BYTES
     elif response.content_type != JSON_TYPE:

@@ -27,6 +27,7 @@ from distroml.http.server.connections import JsonResponse
 from distroml.http.server.limits import HttpSettings, Query
 from distroml.http.server.throttling import Gate, Share
 from distroml.http.services import Services
+from distroml.http.streams.changes import JobChanges
 from distroml.model import Job
 from distroml.model.accounts import Caller, Role
 from distroml.runtime.history.newest import Newest
@@ -60,6 +61,7 @@ class Shared(Struct, frozen=True, kw_only=True):
     lasting: LastingRequests
     telemetry: Telemetry
     job_bodies: JobBodies
+    job_changes: JobChanges
     openapi: bytes
 
 

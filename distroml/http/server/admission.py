@@ -25,6 +25,7 @@ from distroml.http.server.connections import Request
 from distroml.http.server.limits import Query, Read
 from distroml.http.server.throttling import Gate, RateLimit
 from distroml.http.services import Services
+from distroml.http.streams.changes import JobChanges
 from distroml.model.accounts import ALL_PROJECTS, NOBODY, Caller, Role
 
 UNKNOWN_JOB_WAIT_S = 2.0
@@ -54,6 +55,7 @@ class Admission:
             lasting=LastingRequests(services.authenticator.ended),
             telemetry=Telemetry((requests, streams, self._by_token, self._by_address)),
             job_bodies=JobBodies(services),
+            job_changes=JobChanges(services),
             openapi=openapi,
         )
 

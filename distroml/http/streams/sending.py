@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import aclosing, suppress
 from typing import Annotated
 
@@ -32,6 +32,8 @@ DROP_GRACE_S = 5.0
 SSE_RETRY_MS = 1000
 
 _log = logging.getLogger(__name__)
+
+_Source = Callable[[], AsyncGenerator[Message]]
 
 
 class StreamQuery(Read, frozen=True, kw_only=True):
@@ -61,7 +63,9 @@ async def stream(call: Call, query: StreamQuery) -> web.StreamResponse:
 
 async def events(call: Call, query: StreamQuery) -> web.StreamResponse:
     """Server-Sent Events; ``Last-Event-ID`` resumes like ``cursor``."""
-    return await _events(call, query.cursor, Wanted(_types(query.types)))
+    cursor = call.request.headers.get("Last-Event-ID") or query.cursor
+    reader = await Reader.open(call.services, job_of(call), cursor, Wanted(_types(query.types)))
+    return await _events(call, reader.follow)
 
 
 async def log_stream(call: Call, query: LogStreamQuery) -> web.StreamResponse:
@@ -69,20 +73,28 @@ async def log_stream(call: Call, query: LogStreamQuery) -> web.StreamResponse:
     return await _either(call, query.cursor, Wanted(frozenset({MessageType.LOG}), query.rank))
 
 
+async def send(call: Call, source: _Source) -> web.StreamResponse:
+    """Any messages: over a WebSocket where the client asks for an upgrade, as Server-Sent Events otherwise."""
+    return await (_websocket if _upgrades(call) else _events)(call, source)
+
+
+def _upgrades(call: Call) -> bool:
+    return call.request.headers.get("Upgrade", "").lower() == "websocket"
+
+
 async def _either(call: Call, cursor: str | None, wanted: Wanted) -> web.StreamResponse:
-    upgrades = call.request.headers.get("Upgrade", "").lower() == "websocket"
-    return await (_websocket if upgrades else _events)(call, cursor, wanted)
-
-
-async def _events(call: Call, cursor: str | None, wanted: Wanted) -> web.StreamResponse:
-    last = call.request.headers.get("Last-Event-ID")
+    last = None if _upgrades(call) else call.request.headers.get("Last-Event-ID")
     reader = await Reader.open(call.services, job_of(call), last or cursor, wanted)
+    return await send(call, reader.follow)
+
+
+async def _events(call: Call, source: _Source) -> web.StreamResponse:
     with call.streams.enter():
         response = web.StreamResponse(
             headers={"Content-Type": "text/event-stream", "Cache-Control": "no-store"}
         )
         await response.prepare(call.request)
-        sending = asyncio.create_task(_send_events(call, response, reader))
+        sending = asyncio.create_task(_send_events(call, response, source))
         code, reason = await _until_over(call, sending)
         if code in (WSCloseCode.OK, WSCloseCode.GOING_AWAY, WSCloseCode.POLICY_VIOLATION):
             with suppress(ConnectionError, TimeoutError):
@@ -93,8 +105,7 @@ async def _events(call: Call, cursor: str | None, wanted: Wanted) -> web.StreamR
     return response
 
 
-async def _websocket(call: Call, cursor: str | None, wanted: Wanted) -> web.StreamResponse:
-    reader = await Reader.open(call.services, job_of(call), cursor, wanted)
+async def _websocket(call: Call, source: _Source) -> web.StreamResponse:
     socket = web.WebSocketResponse(
         heartbeat=call.settings.stream_heartbeat_s,
         timeout=CLOSE_GRACE_S,
@@ -105,7 +116,7 @@ async def _websocket(call: Call, cursor: str | None, wanted: Wanted) -> web.Stre
         raise InvalidRequest("This is not a valid WebSocket handshake.", field="Upgrade")
     with call.streams.enter():
         await socket.prepare(call.request)
-        sending = asyncio.create_task(_send_frames(call, socket, reader))
+        sending = asyncio.create_task(_send_frames(call, socket, source))
         code, reason = await _until_over(call, sending, asyncio.create_task(_listen(socket)))
         with suppress(ConnectionError):
             await socket.close(code=code, message=reason.encode(), drain=False)
@@ -114,16 +125,16 @@ async def _websocket(call: Call, cursor: str | None, wanted: Wanted) -> web.Stre
     return socket
 
 
-async def _send_frames(call: Call, socket: web.WebSocketResponse, reader: Reader) -> None:
-    async with aclosing(reader.follow()) as messages:
+async def _send_frames(call: Call, socket: web.WebSocketResponse, source: _Source) -> None:
+    async with aclosing(source()) as messages:
         async for message in messages:
             if message is not HEARTBEAT:
                 await _sent(call, socket.send_str(message.data.decode()))
 
 
-async def _send_events(call: Call, response: web.StreamResponse, reader: Reader) -> None:
+async def _send_events(call: Call, response: web.StreamResponse, source: _Source) -> None:
     await _sent(call, response.write(f"retry: {SSE_RETRY_MS}\n\n".encode()))
-    async with aclosing(reader.follow()) as messages:
+    async with aclosing(source()) as messages:
         async for message in messages:
             await _sent(call, response.write(_sse(message)))
 
@@ -150,7 +161,7 @@ async def _until_over(
     except ConnectionError:
         return WSCloseCode.ABNORMAL_CLOSURE, ""
     except Exception:
-        _log.exception("stream of job %s failed", call.request.match_info["job_id"])
+        _log.exception("stream %s failed", call.request.rel_url.raw_path)
         return WSCloseCode.INTERNAL_ERROR, "an internal error of this node"
     finally:
         await cancel_all(tasks)

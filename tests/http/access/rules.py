@@ -39,6 +39,7 @@ endExec                    401      404  403    204   204  204
 streamLogs                 401      404  200    200   200  200
 streamJob                  401      404  200    200   200  200
 streamJobEvents            401      404  200    200   200  200
+streamChanges              401      200  200    200   200  200
 
 legacySubmitJob            401      404  403    201   201  201
 legacyListJobs             401      200  200    200   200  200

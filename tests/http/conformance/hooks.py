@@ -33,7 +33,9 @@ def before_call(context: Any, case: Any, kwargs: dict[str, Any]) -> None:
     if str(path.get("token_id", "none")) in token:
         path["token_id"] = "another"
     is_stream = case.path.endswith(("/stream", "/events"))
-    if is_stream and str(path.get("job_id")).startswith("job-"):
+    if case.path == "/api/jobs/stream":
+        case.query = {"cursor": "earlier"}  # refused, since this stream never ends
+    elif is_stream and str(path.get("job_id")).startswith("job-"):
         path["job_id"] = GIVEN["ended"]  # the stream of a queued job has no end
     elif not is_stream:
         # Generated names hardly ever exist, so half of them become ones that do.

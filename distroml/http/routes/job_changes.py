@@ -1,0 +1,46 @@
+"""The stream that tells lists of jobs when to ask again."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Annotated, Literal
+
+from aiohttp import web
+from msgspec import Meta
+
+from distroml.http.handling.table import Access, Call, ResponseSpec, Route
+from distroml.http.server.limits import Read
+from distroml.http.streams.changes import ChangesMessage
+from distroml.http.streams.sending import send
+
+
+class ChangesQuery(Read, frozen=True, kw_only=True):
+    """The parameters of a job's stream, so that one reader serves both. Each has one value here."""
+
+    cursor: Annotated[Literal["now"], Meta(description="this stream is not resumed")] = "now"
+    types: Literal["changes"] = "changes"
+
+
+async def stream_changes(call: Call, query: ChangesQuery) -> web.StreamResponse:
+    """The ids of your jobs that have changed, at most once a second. The first message says that any may have."""
+    return await send(call, partial(call.shared.job_changes.follow, call.caller))
+
+
+ROUTES = (
+    Route(
+        method="GET",
+        path="/api/jobs/stream",
+        name="streamChanges",
+        summary="Follow which jobs change: WebSocket on upgrade, Server-Sent Events otherwise",
+        tag="jobs",
+        access=Access.READ,
+        handler=stream_changes,
+        query=ChangesQuery,
+        responses=(
+            ResponseSpec(101, "WebSocket: one JSON message per text frame"),
+            ResponseSpec(200, "Server-Sent Events", ChangesMessage, "text/event-stream"),
+        ),
+        gated=False,
+        head=False,
+    ),
+)

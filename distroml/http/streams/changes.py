@@ -1,0 +1,147 @@
+"""Which jobs have changed, for those who show lists of them.
+
+While anybody reads, the node compares its jobs with those of its last look, once for all readers. So a burst of submits is
+one message, and the log does no work for it. Nothing is resumed: a reader begins with "anything may have changed".
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import deque
+from collections.abc import AsyncGenerator, Mapping
+from typing import Annotated
+
+import msgspec
+from msgspec import Meta, Struct
+
+from distroml.http.services import Services
+from distroml.http.streams.messages import HEARTBEAT, Message
+from distroml.model import Job
+from distroml.model.accounts import ALL_PROJECTS, Caller
+
+MAX_IDS = 1000
+"""Of each list in a message."""
+MAX_LOOKS = 16
+"""How far a reader may fall behind and still be told which jobs changed."""
+CHANGES = "changes"
+
+_Projects = dict[str, str]
+"""The project of each job, by id."""
+
+
+class ChangesMessage(Struct, frozen=True, tag=CHANGES, tag_field="type", kw_only=True):
+    """The ids of the jobs that have changed since the last message. At most one comes in a second."""
+
+    changed: Annotated[list[str], Meta(description="new, or with another status, label or record")]
+    progressed: Annotated[list[str], Meta(description="their workers have another step or phase")]
+    removed: list[str]
+    complete: Annotated[
+        bool,
+        Meta(
+            description=f"false: any job may have changed; so in the first message, and where a list would have over {MAX_IDS}"
+        ),
+    ]
+
+
+_ANYTHING = ChangesMessage(changed=[], progressed=[], removed=[], complete=False)
+
+
+class _Look(Struct, frozen=True):
+    """What differed from the look before."""
+
+    changed: _Projects
+    progressed: _Projects
+    removed: _Projects
+
+
+class JobChanges:
+    """The changes of all jobs of a node. Each reader is told those of their own projects."""
+
+    def __init__(self, services: Services) -> None:
+        self._services = services
+        self._readers = 0
+        self._looks: deque[_Look] = deque(maxlen=MAX_LOOKS)
+        self._count = 0
+        self._due_s = 0.0
+        self._jobs: Mapping[str, Job] = {}
+        self._workers: set[tuple[object, ...]] = set()
+
+    async def follow(self, caller: Caller) -> AsyncGenerator[Message]:
+        """Messages without end."""
+        settings = self._services.settings
+        if not self._readers:
+            self._jobs, self._workers = self._services.state().jobs, self._worker_facts()
+        self._readers += 1
+        try:
+            seen, beat_at = self._count, time.monotonic()
+            yield _encoded(_ANYTHING)
+            while True:
+                await asyncio.sleep(settings.stream_resource_s)
+                self._look()
+                news, seen = self._since(seen, caller), self._count
+                if news is not None:
+                    yield _encoded(news)
+                elif time.monotonic() - beat_at >= settings.stream_heartbeat_s:
+                    beat_at = time.monotonic()
+                    yield HEARTBEAT
+        finally:
+            self._readers -= 1
+            if not self._readers:
+                self._jobs, self._workers = {}, set()
+                self._looks.clear()
+
+    def _look(self) -> None:
+        if time.monotonic() < self._due_s:
+            return
+        self._due_s = time.monotonic() + self._services.settings.stream_resource_s
+        before, jobs, workers = self._jobs, self._services.state().jobs, self._worker_facts()
+        look = _Look({}, {}, {})
+        if jobs is not before:
+            look.changed.update(
+                (key, job.project) for key, job in jobs.items() if before.get(key) is not job
+            )
+            look.removed.update((key, before[key].project) for key in before.keys() - jobs.keys())
+        moved = {str(job_id) for job_id, *_ in workers ^ self._workers}
+        look.progressed.update((key, jobs[key].project) for key in moved if key in jobs)
+        self._jobs, self._workers = jobs, workers
+        self._looks.append(look)
+        self._count += 1
+
+    def _worker_facts(self) -> set[tuple[object, ...]]:
+        return {
+            (fact.job_id, fact.rank, fact.phase, fact.step, int(fact.data_waiting_s))
+            for node in self._services.observed().values()
+            for fact in node.report.workers
+        }
+
+    def _since(self, seen: int, caller: Caller) -> ChangesMessage | None:
+        missed = self._count - seen
+        if missed > len(self._looks):
+            return _ANYTHING
+        looks = list(self._looks)[len(self._looks) - missed :]
+        removed = _readable([look.removed for look in looks], caller)
+        changed = _readable([look.changed for look in looks], caller)
+        progressed = _readable([look.progressed for look in looks], caller)
+        most = max(map(len, (removed, changed, progressed)))
+        if most > MAX_IDS:
+            return _ANYTHING
+        if not most:
+            return None
+        return ChangesMessage(
+            changed=sorted(changed & self._jobs.keys()),
+            progressed=sorted(progressed & self._jobs.keys()),
+            removed=sorted(removed - self._jobs.keys()),
+            complete=True,
+        )
+
+
+def _readable(parts: list[_Projects], caller: Caller) -> set[str]:
+    roles = caller.roles
+    if ALL_PROJECTS in roles:
+        return set[str]().union(*parts)
+    return {key for part in parts for key, project in part.items() if project in roles}
+
+
+def _encoded(message: ChangesMessage) -> Message:
+    return Message(CHANGES, msgspec.json.encode(message))
