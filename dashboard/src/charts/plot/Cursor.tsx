@@ -65,7 +65,7 @@ export function Cursor({ label, picture, onZoom }: Props) {
   const closest = all.toSorted((a, b) => distance(a) - distance(b)).slice(0, MAX_READINGS);
   const readings = closest.toSorted((a, b) => heightOf(b) - heightOf(a));
   const notes = picture.marks.filter((mark) => Math.abs(mark.x - at) <= slack).slice(0, 3);
-  const isSingle = lines.length === 1;
+  const isSingle = !(picture.named ?? lines.length > 1);
   const place = isSingle ? (readings[0]?.x ?? at) : at;
   const words = readings.map((one) => (isSingle ? format(one.y) : `${one.name} ${format(one.y)}`));
   const share = shareOf(at, range);

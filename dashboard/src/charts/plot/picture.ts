@@ -20,6 +20,8 @@ export interface Drawing {
   max?: number;
   /** The number in the palette of the line that stands out. */
   highlight?: number | null;
+  /** Whether values are read with the name of their line; by default, if there are several. */
+  named?: boolean;
 }
 
 export interface Picture extends Drawing {

@@ -1,0 +1,87 @@
+import { memo, useCallback, useMemo, useState } from "react";
+import { count } from "@/model/format";
+import { Empty, Panel } from "@/ui/Card";
+import { HEIGHTS, MetricChart } from "./MetricChart";
+import styles from "./metrics.module.css";
+import { groupsOf, matching } from "./model/groups";
+import { listText, toggle } from "./model/view";
+import { useSetting } from "./setting";
+
+/** A larger group begins closed, or it would push all that follow out of reach. */
+const MAX_OPEN = 24;
+/** Charts this near to the window are drawn, so that they are there when they come into view. */
+const AHEAD = "250px";
+
+interface Props {
+  names: readonly string[];
+  /** Asks for a large chart of a metric. It has to keep its identity. */
+  onChoose(name: string): void;
+}
+
+/** The metrics that the search finds, in groups. Only those in view are fetched and drawn. */
+export function MetricGrid({ names, onChoose }: Props) {
+  const { view, change } = useSetting();
+  const groups = useMemo(() => {
+    const found = new Set(matching(names, view.search));
+    const all = groupsOf(names).map((group) => ({ ...group, names: group.names.filter((name) => found.has(name)) }));
+    return all.filter((group) => group.names.length);
+  }, [names, view.search]);
+  if (!groups.length) {
+    return (
+      <Panel>
+        <Empty>No metric matches “{view.search}”. Try fewer words.</Empty>
+      </Panel>
+    );
+  }
+  return groups.map(({ prefix, names }, i) => {
+    const id = prefix || "-";
+    const opens = i === 0 || names.length <= MAX_OPEN || view.search !== "";
+    const isOpen = opens !== view.toggled.includes(id);
+    return (
+      <div key={id} className="stack tight">
+        <h2 className={styles.group}>
+          <button
+            type="button"
+            aria-expanded={isOpen}
+            onClick={() => change?.({ toggled: listText(toggle(view.toggled, id)) }, { replace: true })}
+          >
+            <span>{prefix.slice(0, -1) || "General"}</span> <span className="soft small">{count(names.length)}</span>
+          </button>
+        </h2>
+        {isOpen && (
+          <div className={styles.grid}>
+            {names.map((name) => (
+              <Tile key={name} name={name} onChoose={onChoose} />
+            ))}
+          </div>
+        )}
+      </div>
+    );
+  });
+}
+
+const Tile = memo(function Tile({ name, onChoose }: { name: string; onChoose: Props["onChoose"] }) {
+  const [isNear, setNear] = useState(false);
+  const ref = useCallback((element: HTMLElement | null) => {
+    if (!element) return;
+    const observer = new IntersectionObserver((entries) => setNear(entries.at(-1)?.isIntersecting ?? false), {
+      rootMargin: AHEAD,
+    });
+    observer.observe(element);
+    return () => observer.disconnect();
+  }, []);
+  return (
+    <div ref={ref} className={styles.tile}>
+      <h3>
+        <button type="button" title={`Enlarge ${name}`} onClick={() => onChoose(name)}>
+          {name}
+        </button>
+      </h3>
+      {isNear ? (
+        <MetricChart metric={name} size="small" />
+      ) : (
+        <div className={styles.away} style={{ height: HEIGHTS.small }} />
+      )}
+    </div>
+  );
+});

@@ -1,0 +1,42 @@
+// Which metrics a search finds, and under which headings they stand.
+
+import { chooseMetric } from "@/model/metrics";
+
+export interface Group {
+  /** With its separator; empty for the metrics that have none. */
+  prefix: string;
+  names: string[];
+}
+
+/** `train_loss` and `train_time` are no group yet, but `class_0` to `class_99` are. */
+const LEAST_WITH_UNDERSCORE = 6;
+const NATURAL = new Intl.Collator("en", { numeric: true });
+
+/** Names that contain all words, in any case; `|` separates alternatives. */
+export function matching(names: readonly string[], search: string): string[] {
+  const alternatives = search
+    .toLowerCase()
+    .split("|")
+    .flatMap((part) => (part.trim() ? [part.trim().split(/\s+/)] : []));
+  if (!alternatives.length) return [...names];
+  return names.filter((name) => alternatives.some((words) => words.every((word) => name.toLowerCase().includes(word))));
+}
+
+const prefixOf = (name: string) => (/^[^/]+\//.exec(name) ?? /^[^._]+[._]/.exec(name))?.[0] ?? "";
+
+/** The group with the main loss comes first, and that loss first in it. */
+export function groupsOf(names: readonly string[]): Group[] {
+  const sizes = new Map<string, number>();
+  for (const prefix of names.map(prefixOf)) sizes.set(prefix, (sizes.get(prefix) ?? 0) + 1);
+  const sorted = names.toSorted(NATURAL.compare);
+  const lead = chooseMetric(sorted);
+  const groups = new Map<string, string[]>();
+  for (const name of sorted.sort((a, b) => Number(b === lead) - Number(a === lead))) {
+    const own = prefixOf(name);
+    const least = own.endsWith("/") ? 1 : own.endsWith(".") ? 2 : LEAST_WITH_UNDERSCORE;
+    const prefix = (sizes.get(own) ?? 0) >= least ? own : "";
+    if (!groups.get(prefix)?.push(name)) groups.set(prefix, [name]);
+  }
+  const [first, ...others] = [...groups].map(([prefix, names]) => ({ prefix, names }));
+  return first ? [first, ...others.sort((a, b) => NATURAL.compare(a.prefix, b.prefix))] : [];
+}

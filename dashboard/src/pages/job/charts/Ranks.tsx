@@ -1,0 +1,69 @@
+// A line for each rank, where several report metrics.
+
+import { Swatch } from "@/charts/Swatch";
+import type { Job } from "../job";
+import styles from "./charts.module.css";
+
+/** The API's limit, and about as many lines as can be told apart. */
+const RANKS_AT_ONCE = 32;
+export const NO_RANKS: readonly number[] = [];
+
+/** An adapter's other ranks only repeat what a lost rank 0 had not sent. */
+export const separateRanks = (job: Job, ranks: readonly number[] | null | undefined) =>
+  job.spec.script && ranks && ranks.length > 1 ? ranks : NO_RANKS;
+
+export const ranksFrom = (ranks: readonly number[], first: number) =>
+  ranks.filter((rank) => rank >= first).slice(0, RANKS_AT_ONCE);
+
+/** Whose values the charts show, if the job has several ranks. */
+export function whoReports(job: Job, ranks: readonly number[], shown: readonly number[]): string {
+  if (shown.length) return "Ranks other than 0 have only what they pass to distroml.log.";
+  if (ranks.length) return "Each step has the value of the lowest rank that reported it.";
+  if ((job.spec.resources?.workers ?? 1) === 1) return "";
+  return job.spec.script
+    ? "One rank reports these metrics; others get lines of their own by calling distroml.log."
+    : "Rank 0 reports these metrics for all ranks.";
+}
+
+interface ChoiceProps {
+  ranks: readonly number[];
+  first: number | undefined;
+  onChange(first: string): void;
+}
+
+export function RankChoice({ ranks, first, onChange }: ChoiceProps) {
+  const pages = ranks.filter((rank, i) => i % RANKS_AT_ONCE === 0 || rank === first);
+  return (
+    <select aria-label="Ranks" value={first ?? ""} onChange={(event) => onChange(event.target.value)}>
+      <option value="">Lowest rank</option>
+      {pages.map((rank) => (
+        <option key={rank} value={rank}>
+          {pages.length === 1 ? "Each rank" : `Ranks ${rank} to ${ranksFrom(ranks, rank).at(-1)}`}
+        </option>
+      ))}
+    </select>
+  );
+}
+
+interface LegendProps {
+  ranks: readonly number[];
+  highlighted: number | null;
+  onHighlight(rank: number | null): void;
+}
+
+export function RankLegend({ ranks, highlighted, onHighlight }: LegendProps) {
+  return (
+    <fieldset className={styles.ranks} aria-label="Highlight a rank">
+      {ranks.map((rank, i) => (
+        <button
+          key={rank}
+          type="button"
+          aria-pressed={rank === highlighted}
+          onClick={() => onHighlight(rank === highlighted ? null : rank)}
+        >
+          <Swatch colour={i} /> rank {rank}
+        </button>
+      ))}
+    </fieldset>
+  );
+}
