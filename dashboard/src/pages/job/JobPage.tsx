@@ -1,14 +1,15 @@
 import { lazy, Suspense } from "react";
 import { Route, Routes, useParams } from "react-router";
-import { api } from "@/api/client";
-import { every } from "@/api/queries";
+import type { StreamState } from "@/api/stream";
 import { standing } from "@/model/statuses";
 import { Loaded } from "@/ui/Loaded";
 import { Page } from "@/ui/Page";
 import { Status } from "@/ui/Status";
 import { Tabs } from "@/ui/Tabs";
 import { JobActions } from "./actions/JobActions";
-import { type Job, ofJob } from "./job";
+import type { Job } from "./job";
+import styles from "./job.module.css";
+import { useLiveJob } from "./useLiveJob";
 
 const TABS = [
   ["", "Story", lazy(() => import("./story/StoryTab"))],
@@ -20,15 +21,34 @@ const TABS = [
   ["/details", "Details", lazy(() => import("./details/DetailsTab"))],
 ] as const;
 
+const CONNECTION: Record<StreamState, string> = {
+  connecting: "connecting",
+  live: "live",
+  reconnecting: "reconnecting",
+  ended: "run is over",
+};
+
 export default function JobPage() {
   const { jobId = "" } = useParams();
-  const query = api.useQuery("get", "/api/jobs/{job_id}", ofJob({ job_id: jobId }), every());
-  return <Loaded query={query}>{(job) => <JobView key={job.job_id} job={job} />}</Loaded>;
+  return <LiveJob key={jobId} jobId={jobId} />;
 }
 
-function JobView({ job }: { job: Job }) {
+function LiveJob({ jobId }: { jobId: string }) {
+  const { query, stream } = useLiveJob(jobId);
+  return <Loaded query={query}>{(job) => <JobView job={job} stream={stream} />}</Loaded>;
+}
+
+function JobView({ job, stream }: { job: Job; stream: StreamState }) {
+  const badge = (
+    <>
+      <Status status={standing(job)} />
+      <span role="status" className={styles.connection} data-state={stream}>
+        {CONNECTION[stream]}
+      </span>
+    </>
+  );
   return (
-    <Page title={job.name} badge={<Status status={standing(job)} />} actions={<JobActions job={job} />}>
+    <Page title={job.name} state={standing(job).toLowerCase()} badge={badge} actions={<JobActions job={job} />}>
       <Tabs label="Parts of the job" tabs={TABS.map(([path, name]) => [`/jobs/${job.job_id}${path}`, name])} />
       <Suspense>
         <Routes>

@@ -1,4 +1,5 @@
 import type { Schema } from "@/api/client";
+import { isDone } from "@/model/statuses";
 
 export type Job = Schema["JobView"];
 
@@ -9,3 +10,16 @@ export interface TabProps {
 
 /** The parameters of a request about one job. */
 export const ofJob = ({ job_id }: { job_id: string }) => ({ params: { path: { job_id } } });
+
+type Resources = Pick<Schema["ResourceMessage"], "workers" | "step" | "total_steps" | "epoch" | "eta_s" | "reason">;
+
+/** The job with what its stream has said of its workers. A job that has ended has none. */
+export function withResources(job: Job, { workers, step, total_steps, epoch, eta_s, reason }: Resources): Job {
+  return isDone(job) ? job : { ...job, workers, step, total_steps, epoch, eta_s, reason: reason || job.reason };
+}
+
+/** Whether the rest of the document, such as its metrics or its generation, may have changed too. */
+export function hasMovedOn(job: Pick<Job, "step" | "workers">, news: Pick<Resources, "step" | "workers">): boolean {
+  const places = ({ workers }: typeof job) => workers.map(({ node, phase }) => `${node} ${phase}`).join();
+  return news.step !== job.step || places(news) !== places(job);
+}
