@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterable
 from typing import Annotated, Final
 
@@ -22,8 +23,9 @@ _ALL_GPUS: Final = ResponseSpec(200, "All GPUs, and the drivers of their nodes",
 
 
 async def get_gpus(call: Call, query: Read) -> web.StreamResponse:
-    """All GPUs."""
-    return json_response(gpu_list(call.services.state(), call.services.observed()))
+    """All GPUs. There may be thousands, so they are listed in a thread."""
+    facts = call.services.state(), dict(call.services.observed())
+    return json_response(await asyncio.to_thread(gpu_list, *facts))
 
 
 class GpuDrainRequest(Struct, frozen=True, forbid_unknown_fields=True):

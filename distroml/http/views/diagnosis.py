@@ -181,9 +181,18 @@ def _nodes(facts: _Facts) -> Iterator[Finding]:
 
 
 def _gpus(facts: _Facts) -> Iterator[Finding]:
-    listed = gpu_list(facts.state, facts.heard)
+    # The overview asks every few seconds, and there may be thousands of healthy ones.
+    listed = gpu_list(facts.state, facts.heard, healthy=False)
     gpus = [gpu for gpu in listed.gpus if gpu.node in facts.heard]
-    counts = Counter(gpu.node for gpu in gpus if not gpu.missing)
+    missing = {(gpu.node, gpu.uuid) for gpu in gpus if gpu.missing}
+    present = [
+        (name, gpu.uuid)
+        for name, one in sorted(facts.state.nodes.items())
+        if name in facts.heard
+        for gpu in one.gpus or ()
+        if (name, gpu.uuid) not in missing
+    ]
+    counts = Counter(name for name, _ in present)
     for node in listed.nodes:
         name, slots = node.name, facts.state.nodes[node.name].slots
         if node.problem:
@@ -204,9 +213,9 @@ def _gpus(facts: _Facts) -> Iterator[Finding]:
     yield from filter(None, map(_gpu_finding, gpus))
     first_nodes: dict[str, str] = {}
     shared = {
-        (first, gpu.node): None
-        for gpu in gpus
-        if not gpu.missing and (first := first_nodes.setdefault(gpu.uuid, gpu.node)) != gpu.node
+        (first, name): None
+        for name, uuid in present
+        if (first := first_nodes.setdefault(uuid, name)) != name
     }
     for first, name in shared:
         advice = "Give each node of a host its own GPUs with CUDA_VISIBLE_DEVICES."

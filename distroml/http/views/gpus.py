@@ -60,9 +60,18 @@ class GpuList(Struct, frozen=True):
 
 
 def gpu_list(
-    state: ClusterState, observed: Mapping[str, ObservedNode], *, only: str | None = None
+    state: ClusterState,
+    observed: Mapping[str, ObservedNode],
+    *,
+    only: str | None = None,
+    healthy: bool = True,
 ) -> GpuList:
-    """By node and index; with ``only``, those of that node."""
+    """By node and index.
+
+    Args:
+        only: the name of a node, whose GPUs are wanted.
+        healthy: False leaves out the GPUs of which neither the log nor the driver says anything bad.
+    """
     gpus: list[GpuView] = []
     nodes = []
     used = state.gpus_used() if any(node.gpus for node in state.nodes.values()) else {}
@@ -71,7 +80,10 @@ def gpu_list(
             continue
         seen = _current(node, observed)
         readings = (seen.report.gpus if seen else None) or GpuReadings()
+        faulty = {s.uuid for s in readings.samples if s.lost or s.ecc_errors or s.recovery_action}
         for gpu in node.gpus or ():
+            if not healthy and gpu.is_usable and gpu.uuid not in faulty:
+                continue
             user = used.get((name, gpu.uuid))
             job = state.jobs.get(user) if user else None
             gpus.append(_view(node, gpu, readings.sample(gpu.uuid), job, in_use=user is not None))

@@ -3,9 +3,10 @@ import { to } from "@/model/addresses";
 import { bytes, joined } from "@/model/format";
 import { Pill, Tags } from "@/ui/Status";
 import { Table } from "@/ui/Table";
+import { Time } from "@/ui/Time";
 import { Meter } from "./Meter";
 import { NodeStatus } from "./NodeStatus";
-import { dashboardOf, faultOf, type Host, isGone, remarksOn, shareOf } from "./nodes";
+import { dashboardOf, faultOf, type Host, isGone, remarksOn, shareOf, wholePercent } from "./nodes";
 import styles from "./nodes.module.css";
 import { WithCommands } from "./WithCommands";
 
@@ -45,7 +46,7 @@ export function NodeTable({ hosts, withGpus }: { hosts: readonly Host[]; withGpu
           heading: "Memory",
           cell: ({ node }) => (
             <Meter label={`Memory of ${node.name}`} share={shareOf(node, "memory")} warns>
-              {bytes(node.memory_bytes)} of {bytes(node.memory_limit_bytes)}
+              {wholePercent(shareOf(node, "memory"))} of {bytes(node.memory_limit_bytes)}
             </Meter>
           ),
         },
@@ -53,7 +54,7 @@ export function NodeTable({ hosts, withGpus }: { hosts: readonly Host[]; withGpu
           heading: "Disk",
           cell: ({ node }) => (
             <Meter label={`Disk of ${node.name}`} share={shareOf(node, "disk")} warns>
-              {bytes(node.disk_free_bytes)} free
+              {wholePercent(shareOf(node, "disk"))} · {bytes(node.disk_free_bytes)} free
             </Meter>
           ),
         },
@@ -80,6 +81,11 @@ function Standing({ host }: { host: Host }) {
     <div className={styles.lines}>
       <div className="row">
         <NodeStatus node={host.node} />
+        {isGone(host.node) && (
+          <span className="small soft">
+            <Time at={host.node.changed_at} relative />
+          </span>
+        )}
       </div>
       {remarksOn(host).map(({ tone, text }) => (
         <div key={text} className={styles.remark} data-tone={tone}>

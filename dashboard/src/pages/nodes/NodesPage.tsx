@@ -16,8 +16,10 @@ import styles from "./nodes.module.css";
 
 /** From so many nodes on there is a heat map, and the page asks less often. */
 const MANY = 50;
-const MANY_POLL_MS = 10_000;
-const PAGE_SIZE = 50;
+const MANY_NODES_MS = 10_000;
+/** The GPUs of 500 nodes take 1.5 MB. */
+const MANY_GPUS_MS = 30_000;
+const PAGE_SIZE = 25;
 const FILTERS = [
   ["all", "All"],
   ["problems", "With problems"],
@@ -26,16 +28,16 @@ const FILTERS = [
 const PASSES = { all: () => true, problems: isTroubled, down: ({ node }: Host) => isGone(node) };
 const ORDERS = [["name", "Name"], ...MEASURES] as const;
 
-const paceFor = (list?: Schema["NodeList"]) => every(list && list.nodes.length >= MANY ? MANY_POLL_MS : POLL_MS);
+const paceFor = (list: Schema["NodeList"] | undefined, ifManyMs: number) => every(list && list.nodes.length >= MANY ? ifManyMs : POLL_MS);
 
 export default function NodesPage() {
   const nodes = api.useQuery(
     "get",
     "/api/cluster/nodes",
     {},
-    { refetchInterval: (query) => paceFor(query.state.data).refetchInterval(query) },
+    { refetchInterval: (query) => paceFor(query.state.data, MANY_NODES_MS).refetchInterval(query) },
   );
-  const gpus = api.useQuery("get", "/api/cluster/gpus", {}, paceFor(nodes.data));
+  const gpus = api.useQuery("get", "/api/cluster/gpus", {}, paceFor(nodes.data, MANY_GPUS_MS));
   const hosts = useMemo(() => nodes.data && hostsOf(nodes.data.nodes, gpus.data), [nodes.data, gpus.data]);
   return (
     <Page title="Nodes" badge={hosts && <span className="soft">{tally(hosts)}</span>}>

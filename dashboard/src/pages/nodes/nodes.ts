@@ -68,7 +68,7 @@ export function faultOf(gpu: Gpu): Remark | null {
 }
 
 /** What its status does not say. */
-export function remarksOn({ node, driver }: Host): Remark[] {
+export function remarksOn({ node, gpus, driver }: Host): Remark[] {
   const { heartbeat_age_s: age, apart_from: apart } = node;
   const others = apart.includes("*") ? "any other node" : apart.join(", ");
   const ofReport: [Tone, string | false | null | undefined][] = [
@@ -76,7 +76,8 @@ export function remarksOn({ node, driver }: Host): Remark[] {
     ["warn", node.notice_s != null && `its ranks must be gone in ${duration(node.notice_s)}`],
     ["bad", node.unfit && `cannot start workers: ${node.unfit}`],
     ["warn", node.torch_warning],
-    ["warn", driver?.problem],
+    // Many images have nvidia-smi on hosts that never had a GPU.
+    [node.gpus || gpus.length ? "warn" : "idle", driver?.problem],
     ["warn", driver?.misfit],
     ["warn", others && `its ranks cannot connect with those of ${others}`],
   ];

@@ -6,7 +6,7 @@ import { Pill, Tags } from "@/ui/Status";
 import { Table } from "@/ui/Table";
 import { Time } from "@/ui/Time";
 import { Meter } from "../Meter";
-import { isHeard, type OfNode } from "../nodes";
+import { isHeard, type OfNode, wholePercent } from "../nodes";
 import styles from "../nodes.module.css";
 
 export function Properties({ detail: { node, certificates } }: OfNode) {
@@ -74,10 +74,10 @@ export function Disks({ detail: { node, disks } }: OfNode) {
               ),
             },
             {
-              heading: "Space",
+              heading: "Space in use",
               cell: ({ use, free_bytes: free, size_bytes: size }) => (
                 <Meter label={`Space in use on the ${use} disk`} share={used(free, size)} warns>
-                  {bytes(free)} of {bytes(size)} free
+                  {wholePercent(used(free, size))} of {bytes(size)} · {bytes(free)} free
                 </Meter>
               ),
             },

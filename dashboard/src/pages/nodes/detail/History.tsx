@@ -2,7 +2,8 @@ import { keepPreviousData } from "@tanstack/react-query";
 import { api, type Schema } from "@/api/client";
 import { every } from "@/api/queries";
 import { LineChart, type Mark } from "@/charts/LineChart";
-import { duration, figure } from "@/model/format";
+import { now } from "@/model/clock";
+import { figure } from "@/model/format";
 import { Card, Empty } from "@/ui/Card";
 import { Loaded } from "@/ui/Loaded";
 import { Choice } from "@/ui/Tabs";
@@ -42,8 +43,9 @@ export function History({ detail }: OfNode) {
               <Empty>There is no sample of this node from the last {span}.</Empty>
             )}
             <p className="small soft">
-              {span === "hour" ? "A sample every" : "Means of"} {duration(history.interval_s).replace(" 0 s", "")}, kept
+              {history.interval_s < 60 ? `A sample every ${history.interval_s} seconds` : `Means of ${history.interval_s / 60} minutes`}, kept
               in memory by node {history.recorded_by} since it started on <Time at={history.recorded_since} />.
+              {detail.incidents.length > 0 && " Dashed lines are incidents."}
             </p>
           </div>
         )}
@@ -54,6 +56,8 @@ export function History({ detail }: OfNode) {
 
 function Charts({ history, detail: { node, incidents } }: OfNode & { history: Schema["NodeHistory"] }) {
   const x = history.at.map((seconds) => 1000 * seconds);
+  // Up to now, so that the lines of a node that is down end where it fell silent.
+  const range = [x[0] ?? 0, Math.max(x.at(-1) ?? 0, now())] as const;
   const marks = incidents.map(
     (one): Mark => ({ x: Date.parse(one.observed_at), kind: "failure", text: `${one.job_name}: ${one.reason}` }),
   );
@@ -68,7 +72,7 @@ function Charts({ history, detail: { node, incidents } }: OfNode & { history: Sc
       {charts.map(({ name, y, ...scale }) => (
         <div key={name}>
           <h3>{name}</h3>
-          <LineChart label={name} lines={[{ name, x, y }]} marks={marks} height={HEIGHT} min={0} {...scale} />
+          <LineChart label={name} lines={[{ name, x, y }]} range={range} marks={marks} height={HEIGHT} min={0} {...scale} />
         </div>
       ))}
     </div>

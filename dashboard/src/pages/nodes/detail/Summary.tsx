@@ -1,3 +1,6 @@
+import { Fragment } from "react";
+import { Link } from "react-router";
+import { to } from "@/model/addresses";
 import { bytes, capital, figure } from "@/model/format";
 import { Panel } from "@/ui/Card";
 import { Fact, Facts } from "@/ui/Facts";
@@ -11,9 +14,10 @@ const TONES = { error: "bad", warning: "warn", note: "idle" } as const;
 /** An administrator gets the diagnosis, which says all that the remarks do, and what to do. */
 export function Problems({ detail }: OfNode) {
   const { node, findings } = detail;
+  const failed = node.set_aside?.jobs ?? [];
   const notices = findings
     ? findings
-        .filter(({ severity }) => severity !== "note")
+        .filter(({ severity, problem }) => severity !== "note" || problem === detail.driver?.problem)
         .map((one) => ({ tone: TONES[one.severity], text: `${capital(one.problem)}. ${one.advice}` }))
     : remarksOn(detail).filter(({ text }) => text !== capital(node.reason));
   return (
@@ -29,6 +33,17 @@ export function Problems({ detail }: OfNode) {
           <WithCommands text={text} />
         </Notice>
       ))}
+      {failed.length > 0 && (
+        <p>
+          Jobs that failed here and not elsewhere:{" "}
+          {failed.map((id, place) => (
+            <Fragment key={id}>
+              {place > 0 && ", "}
+              <Link to={to.job(id)}>{detail.incidents.find((one) => one.job_id === id)?.job_name ?? id}</Link>
+            </Fragment>
+          ))}
+        </p>
+      )}
     </>
   );
 }
