@@ -795,6 +795,7 @@ class JobFile(TypedDict):
     executable: bool
     blake3: str | None
     link: str | None
+    contains: NotRequired[int]
 
 
 class JobFileList(TypedDict):

@@ -41,10 +41,23 @@ class RecordCalls(Calls):
         params = {"rank": rank, "tail": tail}
         return await self._call("GET", job_path(job_id, "logs"), params=params)
 
-    async def files(self, job_id: str, path: str | None = None) -> types.JobFileList:
-        """What a script has written, or the part of it at or below ``path``: ``{"files": [...], ...}``, all pages in one."""
+    async def files(
+        self,
+        job_id: str,
+        path: str | None = None,
+        *,
+        search: str | None = None,
+        folders: bool = False,
+    ) -> types.JobFileList:
+        """What a script has written, or the part of it at or below ``path``: ``{"files": [...], ...}``, all pages in one.
+
+        Args:
+            search: only paths with this text, in any case.
+            folders: one level only; each directory is one entry.
+        """
         files: list[types.JobFile] = []
         params: dict[str, str | int | None] = {"path": path, "limit": FILES_PER_PAGE}
+        params |= {"search": search, "folders": "true" if folders else None}
         while True:
             page: types.JobFileList = await self._call(
                 "GET", job_path(job_id, "files"), params=params

@@ -24,6 +24,14 @@ class FilesQuery(Read, frozen=True, kw_only=True):
         str,
         Meta(max_length=MAX_PATH_BYTES, description="only this file, or all below this directory"),
     ] = ""
+    search: Annotated[
+        str,
+        Meta(max_length=MAX_PATH_BYTES, description="only paths with this text, in any case"),
+    ] = ""
+    folders: Annotated[
+        bool,
+        Meta(description="one level only: each directory is one entry, with its contents' size"),
+    ] = False
     limit: Annotated[int, Meta(ge=1, le=10_000, description="files per page")] = 1000
     cursor: Annotated[
         str, Meta(max_length=MAX_PATH_BYTES, description="next_cursor of the last page")
@@ -41,6 +49,8 @@ async def list_files(call: Call, query: FilesQuery) -> web.StreamResponse:
         path=query.path,
         after=query.cursor,
         limit=query.limit,
+        search=query.search,
+        folders=query.folders,
     )
     return json_response(page)
 

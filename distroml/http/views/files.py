@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Annotated, Literal
 
 from msgspec import Meta, Struct
+from msgspec.structs import replace
 
 from distroml.errors import NotFound
 from distroml.http.views.jobs import Timestamp, timestamp
@@ -15,7 +16,7 @@ MAX_LINKS = 40
 
 
 class JobFile(Struct, frozen=True, kw_only=True):
-    """A file, a link or an empty directory."""
+    """A file, a link, or a directory: an empty one, or with ``folders`` one that stands for its contents."""
 
     path: str
     type: Literal["file", "link", "directory"]
@@ -24,6 +25,9 @@ class JobFile(Struct, frozen=True, kw_only=True):
     executable: bool
     blake3: Annotated[str | None, Meta(description="of a file's contents")]
     link: Annotated[str | None, Meta(description="where a link points")]
+    contains: Annotated[
+        int, Meta(description="with folders: entries below a directory, on all levels")
+    ] = 0
 
 
 class JobFileList(Struct, frozen=True, kw_only=True):
@@ -46,17 +50,29 @@ def without_set_aside(tree: Tree) -> list[Entry]:
     return [one for one in tree.entries if not is_within(one.path, SET_ASIDE)]
 
 
-def file_list(job_id: str, tree: Tree, *, path: str, after: str, limit: int) -> JobFileList:
-    """What is at or below ``path``, starting after the path ``after``."""
+def file_list(
+    job_id: str,
+    tree: Tree,
+    *,
+    path: str,
+    after: str,
+    limit: int,
+    search: str = "",
+    folders: bool = False,
+) -> JobFileList:
+    """What is at or below ``path``, starting after the path ``after``. The totals count all levels."""
     path = "/".join(_parts(path))
     found = _below(tree, path) if path else without_set_aside(tree)
-    rest = [entry for entry in found if entry.path > after]
+    if wanted := search.casefold():
+        found = [entry for entry in found if wanted in entry.path.casefold()]
+    rows = _one_level(found, path) if folders else {entry.path: [entry] for entry in found}
+    rest = sorted(row for row in rows if row > after)
     return JobFileList(
         job_id=job_id,
-        files=[_view(entry) for entry in rest[:limit]],
+        files=[_row(row, rows[row]) for row in rest[:limit]],
         total_files=len(found),
         size_bytes=sum(entry.size_bytes for entry in found),
-        next_cursor=rest[limit - 1].path if len(rest) > limit else None,
+        next_cursor=rest[limit - 1] if len(rest) > limit else None,
         set_aside=[] if path else [_view(entry) for entry in _below(tree, SET_ASIDE)[:limit]],
     )
 
@@ -108,6 +124,29 @@ def _parts(path: str) -> list[str]:
 def _below(tree: Tree, path: str) -> list[Entry]:
     inside = f"{path}/" if path else ""
     return [one for one in tree.entries if one.path == path or one.path.startswith(inside)]
+
+
+def _one_level(entries: list[Entry], path: str) -> dict[str, list[Entry]]:
+    """By the path of what is directly in ``path``: the entries at or below that."""
+    start = len(path) + 1 if path else 0
+    rows: dict[str, list[Entry]] = {}
+    for entry in entries:
+        end = entry.path.find("/", start)
+        if entry.path != path or not entry.is_directory:
+            rows.setdefault(entry.path if end < 0 else entry.path[:end], []).append(entry)
+    return rows
+
+
+def _row(path: str, entries: list[Entry]) -> JobFile:
+    inside = [entry for entry in entries if entry.path != path]
+    if not inside:
+        return _view(entries[0])
+    directory = Entry(
+        path=path,
+        size_bytes=sum(entry.size_bytes for entry in inside),
+        modified_ns=max(entry.modified_ns for entry in inside),
+    )
+    return replace(_view(directory), contains=len(inside))
 
 
 def _view(entry: Entry) -> JobFile:

@@ -8,6 +8,7 @@ import aiohttp
 import pytest
 from msgspec.structs import replace
 
+from distroml.client import AsyncClient
 from distroml.model import trees
 from distroml.model.trees import Entry
 from distroml.runtime.storage.blobs import downloads
@@ -108,3 +109,25 @@ async def test_files_that_are_away_or_lost_are_told_apart(api: Api, world: BlobW
     world.start("b")
     world.damage("b", LARGE)
     assert (await api.get(f"{URL}/out/model.pt")).json["type"] == "/problems/files-lost"
+
+
+async def test_one_level_has_each_directory_as_one_entry(api: Api) -> None:
+    async def listed(**params: str | int) -> list[tuple[str, str, int]]:
+        page = (await api.get(URL, params={"folders": "true", **params})).json
+        return [(one["path"], one["type"], one["contains"]) for one in page["files"]]
+
+    top = await listed()
+    assert ("out", "directory", 3) in top
+    assert not any("/" in path for path, _, _ in top)
+    assert await listed(cursor="loop", limit=1) == [("out", "directory", 3)]
+    assert await listed(cursor="out", limit=1) == [("output.html", "file", 0)]
+    assert [path for path, _, _ in await listed(path="out")] == ["out/best.pt", ODD, "out/model.pt"]
+    assert await listed(path="output.html") == [("output.html", "file", 0)]
+
+
+async def test_paths_are_searched_in_any_case(api: Api) -> None:
+    async with AsyncClient(api.base) as client:
+        found = await client.files(JOB, search="GRÖ")
+        assert ([one["path"] for one in found["files"]], found["size_bytes"]) == ([ODD], 3)
+        (folder,) = (await client.files(JOB, search=".pt", folders=True))["files"]
+        assert (folder["path"], folder["contains"], folder["size_bytes"]) == ("out", 2, len(LARGE))
