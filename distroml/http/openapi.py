@@ -20,6 +20,7 @@ from distroml.http.handling.table import Access, ResponseSpec, Route
 from distroml.http.server.limits import BYTES_TYPE, JOB_ID_PATTERN, JSON_TYPE, KEY_HEADER
 from distroml.http.server.problems import PROBLEM_TYPE, Problem
 from distroml.http.streams.messages import MESSAGES
+from distroml.http.views.spec_schema import annotate
 
 _REF = "#/components/schemas/{name}"
 _DESCRIPTION = """\
@@ -30,6 +31,7 @@ Every node gives the same responses; a write sent to any of them goes through th
 - Errors are RFC 9457 problem documents; `field` names the offending place.
 - Writes take `Idempotency-Key`: a retry with the same key has the effect of one request, and its response carries
   `Idempotent-Replayed: true`.
+- In `JobSpec`, `x-scope` says which jobs may set a field (`scripts`, `adapters` or `both`), and `x-choices` lists its values.
 - Times are RFC 3339 strings in UTC with milliseconds.
 - Each response carries `X-DistroML-Node` (the responding node), `X-DistroML-Index` (log index applied there) and
   `X-Request-Id`.
@@ -82,6 +84,7 @@ def document(routes: Iterable[Route], version: str) -> bytes:
         "anyOf": [schema_of[_key(kind)] for kind in MESSAGES],
     }
     components["MetricMessage"]["additionalProperties"] = {"type": ["number", "null"]}
+    annotate(components)
     components["Problem"]["additionalProperties"] = True
     described = msgspec.json.encode(
         {

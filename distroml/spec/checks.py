@@ -41,6 +41,7 @@ _CHOICES: dict[str, tuple[tuple[str, ...], tuple[str, ...]]] = {
     "model": (("mlp", "cnn", "transformer"), ()),
 }
 _CHOICE_FIELDS = [(path, *path.rpartition(".")[::2], *values) for path, values in _CHOICES.items()]
+CHOICES = {path: available for path, (available, _) in _CHOICES.items()}
 # which built-in models can read which built-in datasets
 _READS: dict[str, tuple[str, ...]] = {
     "mlp": ("synthetic", "digits"),

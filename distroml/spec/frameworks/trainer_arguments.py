@@ -35,7 +35,7 @@ REGRESSION: Final = "regression"
 _HUB_NAME: Final = re.compile(r"(\w[\w.-]*/)?\w[\w.-]*\Z")
 _OPTIMIZERS: Final = {"adamw_torch_fused": "adamw", "adamw_torch": "adamw", "sgd": "sgd"}
 _WITHOUT_OPTIONS: Final = ("linear", "constant", "constant_with_warmup")
-_CHOICES: Final[dict[str, Collection[str]]] = {
+CHOICES: Final[dict[str, Collection[str]]] = {
     "task": (CAUSAL, MASKED, SEQ2SEQ, CLASSIFICATION),
     "dtype": ("float32", "bfloat16"),
     "problem_type": (SINGLE, MULTI, REGRESSION),
@@ -223,7 +223,7 @@ def check_same_base(spec: JobSpec, origin: JobSpec) -> None:
 
 
 def _check_choices(section: HuggingFace) -> None:
-    for path, choices in _CHOICES.items():
+    for path, choices in CHOICES.items():
         if (value := _at(section, path)) is not None and value not in choices:
             shown = value[:MAX_SHOWN]
             _refuse(
