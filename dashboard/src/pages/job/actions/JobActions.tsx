@@ -1,6 +1,7 @@
 import { useState } from "react";
 import { Link, useNavigate } from "react-router";
 import { to } from "@/model/addresses";
+import { worksOnDataset } from "@/model/datasetJobs";
 import { may, useCaller } from "@/session/caller";
 import { Dialog } from "@/ui/Dialog";
 import { Form } from "@/ui/Form";
@@ -17,9 +18,11 @@ export function JobActions({ job }: TabProps) {
   if (!may(useCaller(), "submit", job.project)) return null;
   return (
     <div className={styles.actions}>
-      <Link className="button" to={to.submit({ clone: job.job_id })}>
-        Clone
-      </Link>
+      {!worksOnDataset(job) && (
+        <Link className="button" to={to.submit({ clone: job.job_id })}>
+          Clone
+        </Link>
+      )}
       {ACTIONS.filter((action) => action.applies(job)).map((action) => (
         <button
           key={action.label}

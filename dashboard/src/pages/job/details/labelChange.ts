@@ -1,0 +1,16 @@
+export interface Labels {
+  tags: ReadonlyMap<string, string>;
+  group: string;
+  notes: string;
+}
+
+/** Only what was edited, so that what somebody else has changed meanwhile stays. Null removes a tag. */
+export function labelChange(before: Labels, after: Labels) {
+  const removed = [...before.tags.keys()].filter((name) => !after.tags.has(name)).map((name) => [name, null] as const);
+  const written = [...after.tags].filter(([name, value]) => before.tags.get(name) !== value);
+  return {
+    tags: Object.fromEntries<string | null>([...removed, ...written]),
+    ...(after.group !== before.group && { group: after.group }),
+    ...(after.notes !== before.notes && { notes: after.notes }),
+  };
+}

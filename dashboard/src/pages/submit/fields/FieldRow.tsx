@@ -1,0 +1,85 @@
+import { useId, useRef, useState } from "react";
+import { joined } from "@/model/format";
+import { defaultOf, kindOf } from "../spec/draft";
+import { type Json, valueAt } from "../spec/json";
+import type { Shape, SpecField } from "../spec/schema";
+import { Control, LONG_TEXTS } from "./Control";
+import { useEditing } from "./editing";
+import styles from "./fields.module.css";
+
+const SHAPE_NAMES = { scalar: "text", list: "list", map: "table" };
+const nameOf = (shape: Shape) => (shape.is === "section" ? shape.title.toLowerCase() : SHAPE_NAMES[shape.is]);
+
+function holds(shape: Shape, value: Json): boolean {
+  if (value instanceof Map) return shape.is === "map" || shape.is === "section";
+  return shape.is === (Array.isArray(value) ? "list" : "scalar");
+}
+
+/** One field, under the name that it has in files and refusals. */
+export function FieldRow({ field }: { field: SpecField }) {
+  const { spec, change, refusal } = useEditing();
+  const id = useId();
+  const value = valueAt(spec, field.path);
+  const [chosen, setChosen] = useState(field.shapes[0]);
+  const shape = (value != null && field.shapes.find((one) => holds(one, value))) || chosen;
+  const ofOtherShapes = useRef(new Map<Shape, Json | undefined>());
+  const isRefused = refusal?.id === field.id;
+  const describedBy = `${id}-hint${isRefused ? ` ${id}-refusal` : ""}`;
+  const isGroup = shape.is === "map" || shape.is === "section";
+  const Name = isGroup ? "span" : "label";
+
+  function choose(next: Shape) {
+    ofOtherShapes.current.set(shape, value);
+    setChosen(next);
+    change(field.path, ofOtherShapes.current.get(next));
+  }
+
+  return (
+    <div className={styles.field} data-field={field.id} data-wide={isGroup || LONG_TEXTS.includes(field.id)}>
+      <div className={styles.head}>
+        <Name htmlFor={isGroup ? undefined : id} className={styles.name}>
+          {field.id}
+        </Name>
+        {field.shapes.length > 1 && (
+          <select
+            aria-label={`Form of ${field.id}`}
+            data-shape
+            value={field.shapes.indexOf(shape)}
+            onChange={({ target }) => choose(field.shapes[Number(target.value)] ?? shape)}
+          >
+            {field.shapes.map((one, i) => (
+              <option key={nameOf(one)} value={i}>
+                {nameOf(one)}
+              </option>
+            ))}
+          </select>
+        )}
+      </div>
+      <Control
+        field={field}
+        shape={shape}
+        labelled={{ id, "aria-describedby": describedBy, "aria-invalid": isRefused }}
+      />
+      {isRefused && (
+        <p id={`${id}-refusal`} role="alert" className={styles.refusal}>
+          {refusal.message}
+        </p>
+      )}
+      <p id={`${id}-hint`} className="small soft">
+        {joined(
+          field.isRequired && "required",
+          (shape.is === "section" && shape.fields[0]?.description) || describe(field, kindOf(spec) === "scripts"),
+          shape.is === "scalar" && shape.range,
+          field.id.startsWith("hyperparameters.") && defaultOf(field, spec) === undefined && "empty: as in Trainer",
+        )}
+      </p>
+    </div>
+  );
+}
+
+/** The schema describes these two for files and for all kinds of jobs. */
+function describe(field: SpecField, isScript: boolean): string {
+  if (field.id === "code") return "name of code that was uploaded before; empty: the nodes have it";
+  if (field.id === "dataset" && isScript) return "optional: a registered dataset for distroml.dataset()";
+  return field.description;
+}

@@ -1,0 +1,20 @@
+import { api } from "@/api/client";
+import { may, useCaller } from "@/session/caller";
+import type { Editing } from "./fields/editing";
+import { kindOf } from "./spec/draft";
+import type { JsonObject } from "./spec/json";
+import type { SpecField } from "./spec/schema";
+
+/** The projects that the caller may submit to, and the datasets of the chosen one. The form works without them. */
+export function useSuggestions(fields: readonly SpecField[], spec: JsonObject): Editing["suggestions"] {
+  const caller = useCaller();
+  const projects = api.useQuery("get", "/api/projects").data?.projects ?? [];
+  const datasets = api.useQuery("get", "/api/datasets").data?.datasets ?? [];
+  const project = spec.get("project");
+  const builtIn = kindOf(spec) === "scripts" ? [] : (fields.find(({ id }) => id === "dataset")?.examples ?? []);
+  const registered = datasets.filter((one) => !project || one.project === project).map((one) => one.reference);
+  return {
+    project: projects.map((one) => one.name).filter((name) => may(caller, "submit", name)),
+    dataset: [...new Set([...builtIn, ...registered])],
+  };
+}
