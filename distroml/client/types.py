@@ -1331,6 +1331,70 @@ class EndMessage(TypedDict):
 StreamMessage = MetricMessage | StateMessage | CheckpointMessage | LogMessage | ResourceMessage | EndMessage
 
 
+class LossView(TypedDict):
+    kind: FailureKind
+    failures: int
+    seconds: float
+    steps: float
+
+
+TimePart = Literal["paused", "queued", "recovering", "starting", "training", "waiting"]
+
+
+class PeriodView(TypedDict):
+    part: TimePart
+    began_at: str
+    ended_at: str | None
+    generation: int | None
+    reason: str
+    inferred: bool
+
+
+class RanksView(TypedDict):
+    first_rank: int
+    last_rank: int
+    node: str
+
+
+class PastGenerationView(TypedDict):
+    number: int
+    began_at: str
+    ended_at: str | None
+    ended_because: str
+    world_size: int
+    placed: list[RanksView]
+
+
+class FailureView(TypedDict):
+    number: int
+    kind: FailureKind
+    reason: str
+    rank: int | None
+    node: str | None
+    observed_at: str
+    decided_at: str
+    lost_s: float | None
+
+
+class CommitView(TypedDict):
+    step: int
+    committed_at: str
+    kept: bool
+
+
+class TimelineView(TypedDict):
+    job_id: str
+    as_of: str
+    goodput: float | None
+    seconds: dict[str, float]
+    losses: list[LossView]
+    periods: list[PeriodView]
+    dropped_periods: int
+    generations: list[PastGenerationView]
+    failures: list[FailureView]
+    checkpoints: list[CommitView]
+
+
 class TokenView(TypedDict):
     token_id: str
     name: str

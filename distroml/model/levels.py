@@ -202,6 +202,7 @@ FIELDS: Final[dict[str, int]] = {
     "Generation.gpus": 11,
     "PlaceSpares.gpus": 11,
     "Job.gpu_model": 11,
+    "Job.timeline": 13,
 }
 """Fields of commands, of the state and of all that is in them that are newer than the first level.
 

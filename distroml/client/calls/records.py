@@ -79,6 +79,10 @@ class RecordCalls(Calls):
         """What failed, why, and how long each recovery took."""
         return await self._call("GET", job_path(job_id, "incidents"))
 
+    async def timeline(self, job_id: str) -> types.TimelineView:
+        """What the job did when, the nodes of its ranks in each generation, and its goodput."""
+        return await self._call("GET", job_path(job_id, "timeline"))
+
 
 class BlockingRecordCalls:
     """The same for ``Client``."""
@@ -88,3 +92,4 @@ class BlockingRecordCalls:
     files = blocking(RecordCalls.files)
     download_file = blocking(RecordCalls.download_file)
     incidents = blocking(RecordCalls.incidents)
+    timeline = blocking(RecordCalls.timeline)

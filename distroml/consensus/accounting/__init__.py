@@ -1,1 +1,1 @@
-"""Who used what, as part of the replicated state: quota usage, shares and timesheets. Pure."""
+"""Who used what, as part of the replicated state: quota usage, shares, timesheets and timelines. Pure."""

@@ -12,6 +12,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from distroml.consensus.accounting.shares import SHARES_LEVEL, beyond_their_part
+from distroml.consensus.accounting.timelines import recorded
 from distroml.consensus.accounting.timesheets import counted
 from distroml.consensus.handlers.leftovers import with_leftovers_of
 from distroml.consensus.state import MAX_ENDED_BYTES, MAX_ENDED_INCIDENTS, ClusterState
@@ -112,6 +113,7 @@ def stamped(
     """As ``updated``, but the job is yet to be put into the state: for many jobs, the table is copied once."""
     job = replace(job, changed_at=context.at, change_index=context.index, **changes)
     state, job = counted(state, job)
+    job = recorded(state.level, state.jobs[job.job_id], job)
     if job.terminal:
         job = replace(job, awaits=False, size_bytes=0)
         written = levels.as_of(state.level, job)

@@ -9,6 +9,7 @@ from distroml.model.jobs.generations import Generation
 from distroml.model.jobs.incidents import Culprit, Incident
 from distroml.model.jobs.saved import Checkpoint, CheckpointStatus, KeptFolder
 from distroml.model.jobs.statuses import LIMITABLE, STOPPED, TERMINAL, JobStatus
+from distroml.model.jobs.timelines import Timeline
 from distroml.model.jobs.timesheets import Timesheet
 from distroml.model.jobs.traces import SpanContext, parse_traceparent
 from distroml.model.nodes.platforms import PlatformUse
@@ -161,6 +162,8 @@ class Job(Struct, frozen=True, gc=False, kw_only=True):
     """What the jobs trained on from which it has its weights, the first one first. They say what its labels mean."""
     gpu_model: str = ""
     """That of the GPUs which it was given first, if they had one. It gets no other, which would compute other bits."""
+    timeline: Timeline | None = None
+    """What it did when; None until that first changes."""
 
     @property
     def needs(self) -> str | None:

@@ -31,6 +31,7 @@ getSummary                 401      404  200    200   200  200
 getMetrics                 401      404  200    200   200  200
 getLogs                    401      404  200    200   200  200
 getIncidents               401      404  200    200   200  200
+getTimeline                401      404  200    200   200  200
 getStacks                  401      404  200    200   200  200
 startExec                  401      404  403    201   201  201
 readExecOutput             401      404  403    200   200  200

@@ -1,0 +1,121 @@
+"""Adds each change of a job to its timeline. Pure; like timesheets, it uses only times from the log.
+
+The limits decide what the replicated state holds, so other ones need another level.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from msgspec.structs import replace
+
+from distroml.consensus.accounting.timesheets import part_of, timesheet_of
+from distroml.model import Generation, Job
+from distroml.model.jobs.timelines import FailureMark, Period, Timeline, as_ranges, nodes_by_rank
+from distroml.model.jobs.timesheets import Loss, TimePart
+
+LEVEL: Final = 13
+MAX_PERIODS: Final = 256
+"""A failure makes three."""
+MAX_RANGES: Final = 2048
+"""Of moved ranks, in all periods. The newest period stays whatever it has."""
+MAX_COMMITS: Final = 64
+MAX_REASON_CHARS: Final = 240
+WITH_RANKS: Final = (TimePart.STARTING, TimePart.TRAINING, TimePart.RECOVERING)
+
+
+def timeline_of(job: Job) -> Timeline:
+    """Only the present period for a job that has not changed since its submission, or since the upgrade."""
+    if job.timeline is not None:
+        return job.timeline
+    part = part_of(job)
+    if part is None:
+        return Timeline()
+    since, ranks = timesheet_of(job).since, _ranks_of(job, part)
+    if ranks is None:
+        return Timeline(periods=(Period(since, part),))
+    since = max(since, ranks.running_at or 0.0)
+    period = Period(since, part, ranks.number, _short(ranks.reason), len(ranks.members))
+    places = as_ranges((member.rank, member.node) for member in ranks.members)
+    return Timeline(periods=(period,), places=places)
+
+
+def recorded(level: int, before: Job, job: Job) -> Job:
+    """``job`` with the change from ``before`` in its timeline."""
+    if level < LEVEL or before.terminal:
+        return job
+    timeline = known = timeline_of(before)
+    part, last = part_of(job), known.periods[-1]
+    ranks = _ranks_of(job, part)
+    if part is not last.part or (ranks.number if ranks else 0) != last.generation:
+        timeline = _bounded(_with_period(timeline, before, job, ranks))
+    elif ranks and before.at_work and ranks.reason != before.at_work.reason:
+        timeline = _with_reason(timeline, ranks)
+    if job.checkpoints is not before.checkpoints and _has_committed(before, job):
+        commits = (*timeline.commits, (job.changed_at, job.committed_step))
+        timeline = replace(timeline, commits=commits[-MAX_COMMITS:])
+    return job if timeline is known else replace(job, timeline=timeline)
+
+
+def _ranks_of(job: Job, part: TimePart | None) -> Generation | None:
+    return job.at_work if part in WITH_RANKS else None
+
+
+def _has_committed(before: Job, job: Job) -> bool:
+    was = (before.committed_step, before.committed_generation)
+    return (job.committed_step, job.committed_generation) != was
+
+
+def _with_period(timeline: Timeline, before: Job, job: Job, ranks: Generation | None) -> Timeline:
+    last, places = timeline.periods[-1], timeline.places
+    # Two nodes' clocks may differ.
+    period = Period(max(job.changed_at, last.since), part_of(job))
+    if ranks is None:
+        period = replace(period, reason=_short(job.reason))
+    else:
+        period = replace(period, generation=ranks.number, world_size=len(ranks.members))
+    if ranks is not None and ranks.number != last.generation:
+        nodes = {member.rank: member.node for member in ranks.members}
+        left = (one for one in nodes_by_rank(places).items() if nodes.get(one[0]) != one[1])
+        period = replace(period, reason=_short(ranks.reason), before=as_ranges(left))
+        places = as_ranges(nodes.items())
+    if job.failures > before.failures:
+        period = replace(period, failure=_mark(before, job))
+    return replace(timeline, periods=(*timeline.periods, period), places=places)
+
+
+def _mark(before: Job, job: Job) -> FailureMark:
+    incident, lost = job.incidents[-1], sum(timesheet_of(before).totals.losses.values(), Loss())
+    cause = incident.cause
+    return FailureMark(
+        incident.number, cause.kind, cause.rank, cause.node, incident.observed_at, lost.seconds
+    )
+
+
+def _with_reason(timeline: Timeline, ranks: Generation) -> Timeline:
+    """The reason of a script's generation later gets what came of the restart."""
+    periods = tuple(
+        replace(one, reason=_short(ranks.reason))
+        if one.generation == ranks.number and one.reason
+        else one
+        for one in timeline.periods
+    )
+    return replace(timeline, periods=periods)
+
+
+def _bounded(timeline: Timeline) -> Timeline:
+    periods = timeline.periods
+    first = max(0, len(periods) - MAX_PERIODS)
+    ranges = sum([len(one.before) for one in periods[first:]])
+    while ranges > MAX_RANGES and first < len(periods) - 1:
+        ranges -= len(periods[first].before)
+        first += 1
+    return replace(timeline, periods=periods[first:], dropped=timeline.dropped + first)
+
+
+def _short(reason: str) -> str:
+    """Its end stays, which says how the run goes on."""
+    if len(reason) <= MAX_REASON_CHARS:
+        return reason
+    half = MAX_REASON_CHARS // 2
+    return f"{reason[: half - 1]}…{reason[-half:]}"

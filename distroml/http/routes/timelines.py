@@ -1,0 +1,29 @@
+"""The past of a job: what it did when, where its ranks were, and its goodput."""
+
+from __future__ import annotations
+
+from aiohttp import web
+
+from distroml.http.handling.table import Access, Call, ResponseSpec, Route, job_of, json_response
+from distroml.http.server.limits import Read
+from distroml.http.views.timelines import TimelineView, timeline_view
+
+
+async def get_timeline(call: Call, query: Read) -> web.StreamResponse:
+    """What the job did when, the nodes of its ranks, its failures with their costs, and its goodput."""
+    return json_response(timeline_view(job_of(call), call.now))
+
+
+ROUTES = (
+    Route(
+        method="GET",
+        path="/api/jobs/{job_id}/timeline",
+        name="getTimeline",
+        summary="Past generations, changes of state and goodput",
+        tag="jobs",
+        access=Access.READ,
+        handler=get_timeline,
+        query=Read,
+        responses=(ResponseSpec(200, "The timeline", TimelineView),),
+    ),
+)
