@@ -11,13 +11,8 @@ import os
 import re
 import sys
 
-from distroml.common.text.printable import STEERS, printable
+from distroml.common.text.printable import SEQUENCE, STEERS, printable
 
-_SEQUENCE = re.compile(
-    r"(?:\x1b\[|\x9b)[0-?]*[ -/]*[@-~]"  # colours, cursor, erasing
-    r"|(?:\x1b[\]PX^_]|[\x90\x98\x9d-\x9f]).*?(?:\x07|\x1b\\|\x9c)"  # titles, links, clipboard, device strings
-    r"|\x1b[ -/]+[0-~]|\x1b[0-OQ-WYZ\\`-~]"  # character sets, resets and the like
-)
 _COLOUR = re.compile(r"\x1b\[[0-9;:]*m")
 _PLAIN = "\x1b[0m"
 
@@ -30,7 +25,7 @@ def log_line(text: str, *, colours: bool) -> str:
     """
     shown = last_state(text)
     pieces, at, coloured = [], 0, False
-    for found in _SEQUENCE.finditer(shown):
+    for found in SEQUENCE.finditer(shown):
         pieces.append(STEERS.sub("\ufffd", shown[at : found.start()]))
         at = found.end()
         if colours and _COLOUR.fullmatch(found[0]):

@@ -24,6 +24,7 @@ from distroml.client.calls.doctor import DoctorCalls
 from distroml.client.calls.experiments import ExperimentCalls
 from distroml.client.calls.inspection import InspectionCalls
 from distroml.client.calls.jobs import JobCalls
+from distroml.client.calls.logs import LogCalls
 from distroml.client.calls.pausing import PausingCalls
 from distroml.client.calls.projects import ProjectCalls
 from distroml.client.calls.records import RecordCalls
@@ -50,6 +51,7 @@ class AsyncClient(
     ExperimentCalls,
     InspectionCalls,
     JobCalls,
+    LogCalls,
     PausingCalls,
     ProjectCalls,
     RecordCalls,

@@ -22,6 +22,7 @@ from distroml.client.calls.doctor import BlockingDoctorCalls
 from distroml.client.calls.experiments import BlockingExperimentCalls
 from distroml.client.calls.inspection import BlockingInspectionCalls
 from distroml.client.calls.jobs import BlockingJobCalls
+from distroml.client.calls.logs import BlockingLogCalls
 from distroml.client.calls.pausing import BlockingPausingCalls
 from distroml.client.calls.projects import BlockingProjectCalls
 from distroml.client.calls.records import BlockingRecordCalls
@@ -52,6 +53,7 @@ class Client(
     BlockingExperimentCalls,
     BlockingInspectionCalls,
     BlockingJobCalls,
+    BlockingLogCalls,
     BlockingPausingCalls,
     BlockingProjectCalls,
     BlockingRecordCalls,

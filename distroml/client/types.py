@@ -904,6 +904,25 @@ class LeftoverList(TypedDict):
     leftovers: list[LeftoverView]
 
 
+class LogPageLine(TypedDict):
+    generation: int
+    rank: int
+    at: str
+    line: str
+    id: str
+
+
+class LogPageView(TypedDict):
+    job_id: str
+    lines: list[LogPageLine]
+    before: str
+    after: str
+    more: bool
+    kept_lines: int
+    dropped_lines: int
+    complete: bool
+
+
 class LogLineView(TypedDict):
     generation: int
     rank: int

@@ -40,6 +40,7 @@ from distroml.runtime.checkpoint.format.manifest import Manifest
 from distroml.runtime.checkpoint.inspection import FileCheck, Survey
 from distroml.runtime.coordinator.monitoring.load_history import LoadHistory
 from distroml.runtime.datasets.previews.documents import Preview, Wanted
+from distroml.runtime.history.log_pages import LogPage, LogRequest
 from distroml.runtime.history.newest import Newest
 from distroml.runtime.inspection import wire
 from distroml.runtime.integrations.postgres.found import ArchivedRun, Points, Search
@@ -193,6 +194,7 @@ class History(Protocol):
         ...
 
     async def log_lines(self, job_id: str, rank: int | None, tail: int) -> Sequence[LogLine]: ...
+    async def log_page(self, job_id: str, request: LogRequest) -> LogPage: ...
     def end_position(self, job_id: str) -> str:
         """The position after everything known now: URL-safe text, as all positions are."""
         ...

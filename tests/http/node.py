@@ -47,9 +47,11 @@ from distroml.model.commands import (
 from distroml.model.reports import NodeReport, WorkerFact, WorkerPhase
 from distroml.node.services.job_files import JobFiles
 from distroml.runtime.coordinator.monitoring.load_history import LoadHistory
+from distroml.runtime.history.log_pages import LogPage, LogRequest
 from distroml.runtime.history.newest import Newest
 from distroml.spec import JobSpec
 from tests.http.inspection import Inspection
+from tests.http.stored_logs import StoredLogs
 
 WAIT_S = 20.0
 """Bound of every wait in these tests."""
@@ -78,6 +80,7 @@ class MemoryHistory:
     def __init__(self) -> None:
         self.records: dict[str, list[MetricPoint | LogLine]] = {}
         self.wakes: dict[str, set[asyncio.Event]] = {}
+        self.stored_logs = StoredLogs()
 
     def add(self, job_id: str, *records: MetricPoint | LogLine) -> None:
         self.records.setdefault(job_id, []).extend(records)
@@ -140,6 +143,9 @@ class MemoryHistory:
             if isinstance(r, LogLine) and rank in (None, r.rank)
         ]
         return lines[len(lines) - min(tail, len(lines)) :]
+
+    async def log_page(self, job_id: str, request: LogRequest) -> LogPage:
+        return await self.stored_logs.read(job_id, self.records.get(job_id, []), request)
 
     def end_position(self, job_id: str) -> str:
         return str(len(self.records.get(job_id, [])))

@@ -6,23 +6,34 @@ import asyncio
 import sys
 from collections.abc import Mapping
 from contextlib import aclosing
-from typing import TYPE_CHECKING, Annotated
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, TypedDict
 
 from cyclopts import Parameter
 
 from distroml.cli.commands.watch import NOW, exit_code
 from distroml.cli.context import Ctx, JobReference, print_json, print_json_line
+from distroml.cli.durations import parse_duration
 from distroml.cli.lookup import find_job
 from distroml.cli.terminal import has_colours, log_line, note
 from distroml.client import AsyncClient
 from distroml.client.job_document import shown_status
-from distroml.errors import Unavailable
+from distroml.errors import InvalidRequest, Unavailable
 from distroml.model import TERMINAL, WAITING, JobStatus
 
 if TYPE_CHECKING:
     from distroml.client import types
 
 DEFAULT_TAIL = 200
+LINES_PER_PAGE = 5000
+
+
+class _Wanted(TypedDict):
+    rank: int | None
+    text: str | None
+    match_case: bool
+    since: datetime | None
 
 
 def logs(
@@ -32,6 +43,10 @@ def logs(
     follow: Annotated[bool, Parameter(name=("--follow", "-f"), show_default=False)] = False,
     rank: int | None = None,
     tail: int = DEFAULT_TAIL,
+    grep: str | None = None,
+    match_case: Annotated[bool, Parameter(show_default=False)] = False,
+    since: str | None = None,
+    output: Annotated[Path | None, Parameter(name=("--output", "-o"))] = None,
     ctx: Ctx,
 ) -> int:
     """Print the output of a job's workers.
@@ -40,7 +55,22 @@ def logs(
         follow: stream output until the job finishes; exits 0 if it is COMPLETED, else 1.
         rank: only this rank's output.
         tail: start with this many of the most recent lines.
+        grep: only lines that contain this text, from the whole log.
+        match_case: with --grep, tell upper from lower case.
+        since: how far back, such as 30m or 7d.
+        output: save all such lines to this file, with their times.
     """
+    if follow and (grep or since or output):
+        raise InvalidRequest(
+            "--follow does not go with --grep, --since or --output; leave one out."
+        )
+    back = None if since is None else timedelta(seconds=parse_duration(since, "--since"))
+    wanted = _Wanted(
+        rank=rank,
+        text=grep,
+        match_case=match_case,
+        since=None if back is None else datetime.now(UTC) - back,
+    )
 
     async def work(client: AsyncClient) -> int:
         job = await find_job(client, job_id)
@@ -49,6 +79,13 @@ def logs(
             note(missing)
         if follow:
             return await follow_logs(client, job["job_id"], rank, tail, as_json=ctx.json)
+        if output is not None:
+            size = await client.download_logs(job["job_id"], output, **wanted)
+            ctx.show({"path": str(output), "size_bytes": size}, f"Saved the log as {output}.")
+            return 0
+        if grep or since:
+            await _print_matches(client, job["job_id"], wanted, tail, as_json=ctx.json)
+            return 0
         page = await client.logs(job["job_id"], rank=rank, tail=tail)
         if ctx.json:
             print_json(page)
@@ -60,6 +97,29 @@ def logs(
         return 0
 
     return ctx.run(work)
+
+
+async def _print_matches(
+    client: AsyncClient, job_id: str, wanted: _Wanted, tail: int, *, as_json: bool
+) -> None:
+    lines: list[types.LogPageLine] = []
+    cursor, more, complete = None, True, True
+    while more and len(lines) < tail:
+        limit = min(tail - len(lines), LINES_PER_PAGE)
+        page = await client.log_page(job_id, cursor=cursor, limit=limit, **wanted)
+        lines[:0] = page["lines"]
+        cursor, more, complete = page["before"], page["more"], page["complete"]
+    if as_json:
+        print_json({"job_id": job_id, "lines": lines, "more": more, "complete": complete})
+        return
+    for line in lines:
+        _print_line(line, wanted["rank"])
+    if more:
+        note(f"Stopped at the newest {len(lines)}; raise --tail for older ones.")
+    elif not complete:
+        note("Older lines of this log were dropped to save space.")
+    elif not lines:
+        note("No line matches.")
 
 
 def unknown_rank(job: types.JobView, rank: int | None) -> str:

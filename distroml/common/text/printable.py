@@ -11,6 +11,12 @@ _DIRECTIONS = r"\u061c\u200e\u200f\u202a-\u202e\u2066-\u2069"
 _HIDDEN = r"\u206a-\u206f\ufff9-\ufffb\U000e0000-\U000e007f"
 STEERS: Final = re.compile(f"[{_CONTROLS}{_DIRECTIONS}{_HIDDEN}]")
 """One character that a terminal obeys; line ends are among them."""
+SEQUENCE: Final = re.compile(
+    r"(?:\x1b\[|\x9b)[0-?]*[ -/]*[@-~]"  # colours, cursor, erasing
+    r"|(?:\x1b[\]PX^_]|[\x90\x98\x9d-\x9f]).*?(?:\x07|\x1b\\|\x9c)"  # titles, links, clipboard, device strings
+    r"|\x1b[ -/]+[0-~]|\x1b[0-OQ-WYZ\\`-~]"  # character sets, resets and the like
+)
+"""Several characters that a terminal obeys."""
 _LINE_BREAKS = re.compile(r"[ \t]*[\r\n\u2028\u2029]+[ \t]*")
 
 

@@ -11,6 +11,7 @@ from distroml.http.services import HistoryBatch, LatestMetrics, LogLine, MetricP
 from distroml.http.streams.wakes import Wakes
 from distroml.runtime.control.messages import MetricRecord
 from distroml.runtime.history.following import Entry, follow
+from distroml.runtime.history.log_pages import LogPage, LogPages, LogRequest
 from distroml.runtime.history.newest import Newest, NewestValues
 from distroml.runtime.history.queries import HistoryQueries
 from distroml.runtime.history.records import StreamKey, UndecodableRecord, decode_log, decode_metric
@@ -44,6 +45,7 @@ class HistoryView:
         self._is_imported = is_imported
         self._queries = HistoryQueries(store, is_undone=is_undone)
         self._newest = NewestValues(store, is_undone)
+        self._logs = LogPages(store)
         self._wakes = Wakes()
         store.listen(self._on_written)
 
@@ -97,6 +99,10 @@ class HistoryView:
             LogLine(generation=one.generation, rank=one.rank, at=one.at, line=one.line)
             for one in page.lines
         ]
+
+    async def log_page(self, job_id: str, request: LogRequest) -> LogPage:
+        await self.caught_up(job_id)
+        return await self._logs.read(self._stored_as(job_id), request)
 
     def end_position(self, job_id: str) -> str:
         return follow(self._store, self._stored_as(job_id), from_now=True).cursor()

@@ -1,5 +1,5 @@
 """Metrics and logs, which every node can serve for all jobs.
 
-``records`` are kept in ``storage`` and copied between nodes by ``replication``. ``queries`` and ``series`` read
-them; ``following`` and ``cursors`` stream them.
+``records`` are kept in ``storage`` and copied between nodes by ``replication``. ``queries``, ``series`` and
+``log_pages`` read them; ``following`` and ``cursors`` stream them.
 """

@@ -110,6 +110,16 @@ class Position:
             self._has_new_generation = True
         generations[key.generation][_PLACE_OF_KIND[key.kind]][key.rank] = next_seq
 
+    def listed(self) -> dict[StreamKey, int]:
+        """The inverse of ``at``, without what is folded."""
+        return {
+            StreamKey(self.job_id, run_id, number, rank, kind): seq
+            for run_id, run in self.runs.items()
+            for number, generation in run.generations.items()
+            for kind, of_kind in zip(KINDS, generation, strict=True)
+            for rank, seq in of_kind.items()
+        }
+
     def streams(self) -> int:
         """Number of streams listed."""
         return sum(

@@ -30,6 +30,8 @@ listSummaries              401      200  200    200   200  200
 getSummary                 401      404  200    200   200  200
 getMetrics                 401      404  200    200   200  200
 getLogs                    401      404  200    200   200  200
+readLogs                   401      404  200    200   200  200
+downloadLogs               401      404  200    200   200  200
 getIncidents               401      404  200    200   200  200
 getTimeline                401      404  200    200   200  200
 getStacks                  401      404  200    200   200  200

@@ -24,6 +24,7 @@ FRAME_BYTES = 64 * 1024
 """Payload after which the next record begins a new frame."""
 MAX_PAYLOAD_BYTES = 4 * FRAME_BYTES
 _HEADER = struct.Struct(">IIQI")
+HEADER_BYTES = _HEADER.size
 _ID = ID_PATTERN.removeprefix("^").removesuffix(r"\Z")
 _NAME = re.compile(
     rf"(?P<kind>{'|'.join(KINDS)})\.(?P<run>{_ID})\.(?P<generation>\d{{1,10}})"
@@ -103,6 +104,22 @@ def frames(data: bytes, first_seq: int, base: int = 0) -> Iterator[Frame]:
             return
         yield Frame(first, count, base + offset, base + end, view[body:end])
         first_seq, offset = first_seq + count, end
+
+
+def frame_bytes(header: bytes) -> int:
+    """The size of the frame that begins so; 0 if that is no header."""
+    length = _HEADER.unpack_from(header)[0] if len(header) >= _HEADER.size else None
+    return 0 if length is None or length > MAX_PAYLOAD_BYTES else _HEADER.size + length
+
+
+def stretches(data: bytes, least_bytes: int) -> Iterator[tuple[int, int, int]]:
+    """Divide ``data`` at frame boundaries: ``(first sequence, offset, end)``. Only ``frames`` checks what is in them."""
+    offset, last, unpack = 0, len(data) - _HEADER.size, _HEADER.unpack_from
+    while offset <= last:
+        start, enough = offset, min(offset + least_bytes, last + 1)
+        while offset < enough:
+            offset += HEADER_BYTES + unpack(data, offset)[0]
+        yield unpack(data, start)[2], start, min(offset, len(data))
 
 
 def records_of(frame: Frame) -> list[bytes]:

@@ -23,7 +23,7 @@ from distroml.runtime.history.storage.downsampling import outline_path, read_bef
 from distroml.runtime.history.storage.holdings import Holdings
 from distroml.runtime.history.storage.jobs import JobHistory, open_job
 from distroml.runtime.history.storage.limits import HistoryLimits
-from distroml.runtime.history.storage.streams import Stream, StreamWrite
+from distroml.runtime.history.storage.streams import HeldStream, Stream, StreamWrite
 from distroml.runtime.history.storage.subscriptions import Subscription, Subscriptions, Written
 from distroml.runtime.history.storage.writeback import Writeback
 
@@ -255,6 +255,20 @@ class HistoryStore:
         if job is None:
             return {}
         return {key: (stream.first_seq, stream.written) for key, stream in job.streams.items()}
+
+    def held_logs(self, job_id: str) -> list[HeldStream]:
+        """The files of a job's log lines."""
+        job = self._job(job_id)
+        return [
+            HeldStream(key, one.directory, one.segments, one.first_seq, one.written)
+            for key, one in (job.streams.items() if job else ())
+            if key.kind == "logs"
+        ]
+
+    def lost_streams(self, job_id: str) -> bool:
+        """Whether whole generations of a job were dropped, or all of it."""
+        job = self._job(job_id)
+        return self.evicted(job_id) or bool(job and job.floors)
 
     def own_heads(self, job_id: str) -> dict[StreamKey, int]:
         """The sequence number after the newest accepted record of the newest streams of a job that originate here.

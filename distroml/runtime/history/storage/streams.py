@@ -33,6 +33,17 @@ class StreamWrite:
         return sum(len(data) for _, _, data in self.writes)
 
 
+@dataclass(frozen=True, slots=True)
+class HeldStream:
+    """What is on disk of a stream at one moment, for a reader in another thread."""
+
+    key: StreamKey
+    directory: Path
+    segments: tuple[Segment, ...]
+    first_seq: int
+    head: int
+
+
 @dataclass(slots=True, eq=False)
 class Stream:
     """State of one stream; made by ``open_stream`` or empty, changed only in the event loop."""
