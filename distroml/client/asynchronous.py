@@ -28,6 +28,7 @@ from distroml.client.calls.logs import LogCalls
 from distroml.client.calls.pausing import PausingCalls
 from distroml.client.calls.projects import ProjectCalls
 from distroml.client.calls.records import RecordCalls
+from distroml.client.calls.run_tables import RunTableCalls
 from distroml.client.calls.sign_in import SignInCalls
 from distroml.client.calls.voters import VoterCalls
 from distroml.client.calls.webhooks import WebhookCalls
@@ -55,6 +56,7 @@ class AsyncClient(
     PausingCalls,
     ProjectCalls,
     RecordCalls,
+    RunTableCalls,
     ArchiveCalls,
     SignInCalls,
     VoterCalls,

@@ -26,6 +26,7 @@ from distroml.client.calls.logs import BlockingLogCalls
 from distroml.client.calls.pausing import BlockingPausingCalls
 from distroml.client.calls.projects import BlockingProjectCalls
 from distroml.client.calls.records import BlockingRecordCalls
+from distroml.client.calls.run_tables import BlockingRunTableCalls
 from distroml.client.calls.sign_in import BlockingSignInCalls
 from distroml.client.calls.voters import BlockingVoterCalls
 from distroml.client.calls.webhooks import BlockingWebhookCalls
@@ -57,6 +58,7 @@ class Client(
     BlockingPausingCalls,
     BlockingProjectCalls,
     BlockingRecordCalls,
+    BlockingRunTableCalls,
     BlockingArchiveCalls,
     BlockingSignInCalls,
     BlockingVoterCalls,

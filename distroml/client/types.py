@@ -387,6 +387,16 @@ class RunView(TypedDict):
     params: dict[str, bool | int | float | str]
     metrics: dict[str, float | None]
     not_finite: dict[str, str]
+    loss_metric: str | None
+    reason: str
+    total_steps: int | None
+    progress: float | None
+    eta_s: float | None
+    world_size: int
+    ranks: int
+    data_waiting_s: float
+    stop_requested: bool
+    pause_requested: bool
 
 
 class SeriesView(TypedDict):
@@ -622,6 +632,21 @@ class Explanation(TypedDict):
     title: str
     status: int
     meaning: str
+
+
+class FieldName(TypedDict):
+    name: str
+    field: str
+    runs: int
+    values: list[str]
+
+
+class FieldNames(TypedDict):
+    metrics: list[FieldName]
+    params: list[FieldName]
+    tags: list[FieldName]
+    runs: int
+    complete: bool
 
 
 class FreedView(TypedDict):
@@ -1235,11 +1260,44 @@ class RunDetail(TypedDict):
     params: dict[str, bool | int | float | str]
     metrics: dict[str, float | None]
     not_finite: dict[str, str]
+    loss_metric: str | None
+    reason: str
+    total_steps: int | None
+    progress: float | None
+    eta_s: float | None
+    world_size: int
+    ranks: int
+    data_waiting_s: float
+    stop_requested: bool
+    pause_requested: bool
     spec: dict[str, Any]
     artifacts: list[Artifact]
     artifacts_total: int
     artifacts_problem: str | None
     links: dict[str, str]
+
+
+class Aggregate(TypedDict):
+    runs: int
+    not_finite: int
+    min: float | None
+    mean: float | None
+    max: float | None
+    stdev: float | None
+
+
+class RunGroup(TypedDict):
+    value: bool | int | float | str | None
+    filter: str
+    runs: int
+    statuses: dict[str, int]
+    aggregates: list[Aggregate | None]
+
+
+class RunGroupList(TypedDict):
+    groups: list[RunGroup]
+    total: int
+    runs: int
 
 
 class RunList(TypedDict):
@@ -1254,6 +1312,18 @@ class SaveRequestView(TypedDict):
     saved_request: int
     step: int
     status: JobStatus
+
+
+class SavedRunsView(TypedDict):
+    project: str
+    name: str
+    query: str
+    owner: str
+    saved_at: str
+
+
+class SavedViewList(TypedDict):
+    views: list[SavedRunsView]
 
 
 class SessionView(TypedDict):

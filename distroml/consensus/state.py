@@ -24,7 +24,7 @@ from distroml.model.datasets.task import DatasetTask
 from distroml.model.jobs.leftovers import Leftover
 from distroml.model.jobs.timesheets import ProjectTotals
 from distroml.model.nodes.roster import Roster
-from distroml.model.projects import Project
+from distroml.model.projects import Project, SavedView
 from distroml.model.webhooks import Notifications
 from distroml.model.worker_groups import WorkerGroups
 from distroml.spec.names import DEFAULT_PROJECT
@@ -105,6 +105,8 @@ class ClusterState(Struct, frozen=True, kw_only=True):
     """When a backup last reported that it reads files. Garbage waits for it."""
     refoundings: tuple[Refounding, ...] = ()
     """The last ones, the oldest first."""
+    saved_views: dict[str, dict[str, SavedView]] = {}
+    """By project and name."""
 
     def project(self, name: str) -> Project | None:
         """The project of that name, if there is one."""

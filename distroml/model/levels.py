@@ -106,6 +106,8 @@ COMMANDS: Final[dict[str, int]] = {
     "SettleGpuError": 11,
     "RegisterGpus": 11,
     "SetGpuState": 11,
+    "SaveView": 13,
+    "RemoveView": 13,
     "RemoveNode": 13,
 }
 """Commands that are newer than the first level."""
@@ -203,6 +205,7 @@ FIELDS: Final[dict[str, int]] = {
     "PlaceSpares.gpus": 11,
     "Job.gpu_model": 11,
     "Job.timeline": 13,
+    "ClusterState.saved_views": 13,
 }
 """Fields of commands, of the state and of all that is in them that are newer than the first level.
 

@@ -9,6 +9,8 @@ from msgspec.structs import asdict, replace
 
 MAX_PROJECTS: Final = 256
 MAX_STORES: Final = 16
+MAX_VIEWS: Final = 32
+"""Saved views of one project."""
 NAME_RULE: Final = (
     "1 to 63 lower-case letters, digits, '-' or '_', with a letter or digit at both ends"
 )
@@ -16,6 +18,15 @@ NAME_RULE: Final = (
 ProjectName = Annotated[
     str,
     Meta(max_length=63, pattern=r"^[a-z0-9]([a-z0-9_-]*[a-z0-9])?\Z", description=NAME_RULE),
+]
+ViewName = Annotated[str, Meta(min_length=1, max_length=63)]
+ViewQuery = Annotated[
+    str,
+    Meta(
+        max_length=2048,
+        pattern=r"^[!-~]*\Z",
+        description="of the dashboard's address /#/runs, percent-encoded, such as status=failed&sort=-loss",
+    ),
 ]
 _Amount = Annotated[int, Meta(ge=0, le=2**62)]
 _Stores = Annotated[tuple[Annotated[str, Meta(max_length=1024)], ...], Meta(max_length=MAX_STORES)]
@@ -65,6 +76,14 @@ class Project(Struct, frozen=True, gc=False, kw_only=True):
     """The same for CPU time, in CPUs."""
     uid: str = ""
     """Distinguishes it from earlier projects of its name, whose runs may be in the archive."""
+
+
+class SavedView(Struct, frozen=True, gc=False, kw_only=True):
+    """A filter, an order and columns for the project's runs."""
+
+    query: str
+    owner: str
+    saved_at: float
 
 
 class QuotaPatch(Struct, frozen=True, gc=False, kw_only=True, forbid_unknown_fields=True):

@@ -49,6 +49,7 @@ from tests.consensus.handlers.test_folders import commit_folder
 from tests.consensus.handlers.test_gpus import GPU_COMMANDS
 from tests.consensus.handlers.test_housekeeping import HOUSEKEEPING_COMMANDS
 from tests.consensus.handlers.test_projects import PROJECT_COMMANDS
+from tests.consensus.handlers.test_saved_views import SAVED_VIEW_COMMANDS
 from tests.consensus.handlers.test_tracking import TRACKING_COMMANDS
 from tests.consensus.handlers.test_webhooks import WEBHOOK_COMMANDS
 from tests.consensus.handlers.test_worker_groups import WORKER_GROUP_COMMANDS
@@ -889,6 +890,7 @@ COMMANDS = st.one_of(
     st.builds(RemoveNode, name=st.sampled_from("abx"), by=st.none()),
     st.builds(RemoveVoter, name=st.sampled_from("abx"), by=st.none()),
     PROJECT_COMMANDS,
+    SAVED_VIEW_COMMANDS,
     HOUSEKEEPING_COMMANDS,
     WEBHOOK_COMMANDS,
     TRACKING_COMMANDS,

@@ -55,15 +55,30 @@ class ExperimentCalls(Calls):
         tags: TagsLike = (),
         limit: int | None = None,
         cursor: str | None = None,
+        search: str | None = None,
+        active: bool | None = None,
+        submitted_by: str | None = None,
+        job_ids: Sequence[str] | None = None,
+        columns: str | Sequence[str] | None = None,
+        offset: int | None = None,
     ) -> types.RunList:
         """One page of runs: ``{"runs": [...], "total": ..., "next_cursor": ...}``.
 
         Args:
             filter: such as ``metrics.loss < 0.5 and params.lr = 0.1``.
             sort: such as ``metrics.accuracy desc``; default: the newest first.
+            search: words that must all occur in name, ids, group, tags, notes or ``submitted_by``.
+            columns: such as ``metrics.accuracy``; runs then have only these parameters and metrics, and their loss.
         """
         page = {"filter": filter, "sort": sort, "limit": limit, "cursor": cursor}
-        params = {**choosing(status, name, project, group, tags), **page}
+        params = {
+            **choosing(status, name, project, group, tags),
+            **narrowing(search, active, submitted_by),
+            **page,
+            "job_ids": comma_list(job_ids),
+            "columns": comma_list(columns),
+            "offset": offset,
+        }
         return await self._call("GET", "/api/experiments", params=params)
 
     async def experiment(self, run_id: str) -> types.RunDetail:
@@ -162,6 +177,17 @@ def choosing(
         "group": group,
         "tag": _words(tags) or None,
     }
+
+
+def narrowing(search: str | None, active: bool | None, submitted_by: str | None) -> Params:
+    """The further ones that choose among runs."""
+    is_active = None if active is None else str(active).lower()
+    return {"search": search, "active": is_active, "submitted_by": submitted_by}
+
+
+def comma_list(items: str | Sequence[str] | None) -> str | None:
+    """Text is taken to be such a list already."""
+    return items if items is None or isinstance(items, str) else ",".join(items)
 
 
 def _words(tags: TagsLike) -> list[str]:

@@ -59,6 +59,7 @@ def _remove_project(state: ClusterState, context: Context, command: RemoveProjec
         without_webhooks_of(without_datasets_of(disowned(state, name), name), name),
         projects={key: one for key, one in state.projects.items() if key != name},
         start_debts={key: one for key, one in state.start_debts.items() if key != name},
+        saved_views={key: one for key, one in state.saved_views.items() if key != name},
         claims={key: one for key, one in state.claims.items() if key != name},
         project_totals={key: one for key, one in state.project_totals.items() if key != name},
         accounts=state.accounts.without_project(name, context.at),

@@ -51,6 +51,7 @@ class ScopedServices:
         fields = asdict(whole)
         fields["jobs"] = _Filtered(whole.jobs, lambda _, job: job.spec.project in roles)
         fields["projects"] = _Filtered(whole.projects, lambda name, _: name in roles)
+        fields["saved_views"] = _Filtered(whole.saved_views, lambda name, _: name in roles)
         fields["datasets"] = _Filtered(whole.datasets, lambda name, _: name in roles)
         fields["dataset_tasks"] = _Filtered(
             whole.dataset_tasks, lambda _, one: one.project in roles

@@ -1,1 +1,1 @@
-"""Runs as experiments: their parameters, searching among them, and comparing them. Pure; ``routes.experiments`` reads for it."""
+"""Runs as experiments: their parameters, searching among them, and comparing them. Pure; the routes read for it."""

@@ -2,27 +2,32 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterable, Mapping
 from enum import StrEnum
-from functools import cached_property
 from operator import attrgetter
 
 from msgspec import Struct
 
-from distroml.http.experiments.params import Value, params_of
-from distroml.http.views.summaries import duration_s
+from distroml.http.experiments.params import Value, params_of_job
+from distroml.http.views.summaries import duration_s, loss_name
 from distroml.model import Job
 from distroml.runtime.control.messages import MAX_METRIC_NAMES
 
 TIMES = ("created_at", "started_at", "finished_at")
-NUMBERS = ("duration_s", "restarts")
+NUMBERS = ("duration_s", "restarts", "workers", "step", "loss")
+BARE_NAME = r"[\w./@-]+"
+"""A name that needs no quotes."""
 _OF_JOB = ("run_id", "job_id", "name", "project", "submitted_by", "outcome", "restarts")
-ATTRIBUTES: Mapping[str, Callable[[Job], Value | None]] = {
-    **{name: attrgetter(name) for name in (*_OF_JOB, *TIMES)},
-    "status": lambda job: job.outcome or job.status,
-    "group": attrgetter("labels.group"),
-    "notes": attrgetter("labels.notes"),
-    "duration_s": duration_s,
+ATTRIBUTES: Mapping[str, Callable[[Run], Value | None]] = {
+    **{name: attrgetter(f"job.{name}") for name in (*_OF_JOB, *TIMES)},
+    "status": lambda run: run.job.outcome or run.job.status,
+    "group": attrgetter("job.labels.group"),
+    "notes": attrgetter("job.labels.notes"),
+    "duration_s": lambda run: duration_s(run.job),
+    "workers": attrgetter("job.spec.resources.workers"),
+    "step": attrgetter("step"),
+    "loss": lambda run: run.metrics.get(loss_name(run.metrics) or ""),
 }
 _NOT_IN_RESULTS = frozenset({"lr", "step_time", "throughput", "bytes_sent", "bytes_uncompressed"})
 """Metrics that the step loop records and leaves out of a run's result."""
@@ -43,38 +48,62 @@ class Field(Struct, frozen=True):
     kind: Kind
     name: str
 
+    @property
+    def text(self) -> str:
+        """As a filter spells it."""
+        if self.kind is Kind.ATTRIBUTE:
+            return self.name
+        is_bare = re.fullmatch(BARE_NAME, self.name)
+        name = self.name if is_bare else in_quotes(self.name, '"')
+        return f"{self.kind}.{name}"
+
+
+STEP = Field(Kind.ATTRIBUTE, "step")
+LOSS = Field(Kind.ATTRIBUTE, "loss")
+
 
 class Run:
     """A job with its newest metrics, as a search reads it."""
 
-    def __init__(self, job: Job, metrics: Mapping[str, float]) -> None:
-        self.job = job
-        self._metrics = metrics
+    __slots__ = ("job", "metrics", "step")
+
+    def __init__(self, job: Job, metrics: Mapping[str, float], step: int | None = None) -> None:
+        self.job, self.metrics, self.step = job, metrics, step
 
     def get(self, field: Field) -> Value | None:
         """The value of a field; None if the run has no such field."""
         match field.kind:
             case Kind.METRIC:
-                return self._metrics.get(field.name)
+                return self.metrics.get(field.name)
             case Kind.PARAM:
-                return self._params.get(field.name, self._params.get(_short(field.name)))
+                return param_of(params_of_job(self.job), field.name)
             case Kind.TAG:
                 return self.job.labels.tags.get(field.name)
             case Kind.ATTRIBUTE:
-                return ATTRIBUTES[field.name](self.job)
+                return ATTRIBUTES[field.name](self)
 
-    @cached_property
-    def _params(self) -> dict[str, Value]:
-        return params_of(self.job.spec, self.job.datasets)
+
+def param_of(params: Mapping[str, Value], name: str) -> Value | None:
+    """A parameter may be named as in a specification or on a command line."""
+    if name in params:
+        return params[name]
+    short = name.removeprefix("hyperparameters.").removeprefix("resources.")
+    return params.get(short.replace("-", "_"))
+
+
+def in_quotes(text: str, quote: str) -> str:
+    """A quote inside is written twice, as in SQL."""
+    return quote + text.replace(quote, 2 * quote) + quote
+
+
+def metrics_read_by(fields: Iterable[Field]) -> set[str]:
+    """The names of the metrics among some fields."""
+    return {field.name for field in fields if field.kind is Kind.METRIC or field == LOSS}
 
 
 def needs_history(job: Job, metrics: Iterable[str]) -> bool:
     """Whether one of the metrics may be in the job's history only, which can take a read from disk."""
     final = job.result.metrics if job.result else {}
     has_all = 0 < len(final) < MAX_METRIC_NAMES
-    return any(name not in final and (name in _NOT_IN_RESULTS or not has_all) for name in metrics)
-
-
-def _short(name: str) -> str:
-    """A parameter may be named as in a specification or on a command line."""
-    return name.removeprefix("hyperparameters.").removeprefix("resources.").replace("-", "_")
+    missing = [one for one in metrics if one not in final]
+    return bool(missing) and not (has_all and _NOT_IN_RESULTS.isdisjoint(missing))

@@ -9,16 +9,17 @@ import fnmatch
 import math
 import operator
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from datetime import UTC, datetime
 from typing import Any
 
 from msgspec import Struct
 
-from distroml.http.experiments.fields import NUMBERS, TIMES, Field, Kind, Run
+from distroml.http.experiments.fields import NUMBERS, TIMES, Field, Kind, Run, in_quotes
 from distroml.http.experiments.params import Value, typed
 from distroml.http.experiments.scanner import Scanner
 from distroml.http.handling.job_pages import STATUSES
+from distroml.model import Job
 
 _ORDERS: dict[str, Callable[[Any, Any], bool]] = {
     "<": operator.lt,
@@ -77,6 +78,20 @@ def parse_filter(text: str) -> list[Condition]:
         scanner.expect(r"and\b", "'and' or the end; text with spaces goes in quotes")
         conditions.append(_condition(scanner))
     return conditions
+
+
+def spelled(value: Value) -> str:
+    """A value as a filter has to write it."""
+    return in_quotes(value, "'") if isinstance(value, str) else str(value).lower()
+
+
+def has_words(job: Job, words: Sequence[str]) -> bool:
+    """Whether each of the words, which are casefolded, occurs in what people know a job by."""
+    labels = job.labels
+    tags = map("=".join, labels.tags.items())
+    parts = (job.name, job.job_id, job.run_id, job.submitted_by, labels.group, labels.notes, *tags)
+    text = " ".join(parts).casefold()
+    return all(word in text for word in words)
 
 
 def _condition(scanner: Scanner) -> Condition:

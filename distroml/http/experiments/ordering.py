@@ -59,27 +59,30 @@ def _order(scanner: Scanner) -> Order:
 
 
 class Page:
-    """The first ``limit`` runs after a cursor, of all that are added. It never holds or sorts many more than these.
+    """The first ``limit`` runs after a cursor and ``offset`` more, of all that are added. It never holds many more than these.
 
     Raises:
         InvalidRequest: the cursor is not one of this order.
     """
 
-    def __init__(self, orders: Sequence[Order], limit: int, cursor: str | None) -> None:
-        self._orders, self._limit = orders, limit
+    def __init__(
+        self, orders: Sequence[Order], limit: int, cursor: str | None, offset: int = 0
+    ) -> None:
+        self._orders, self._limit, self._offset = orders, offset + limit, offset
         self._fingerprint = zlib.crc32(msgspec.msgpack.encode(orders))
         self._after = () if cursor is None else self._key_in(cursor)
         self._first: list[tuple[_Key, Job]] = []
-        self._has_more = False
+        self._last: _Key | None = None
+        """The key of the last run that is kept, once others were let go."""
         self.total = 0
         """Runs on all pages."""
 
     def add(self, run: Run) -> None:
         """Count a run, and keep it while it may be on this page."""
         self.total += 1
-        parts = [_part(run.get(order.field), order.descending) for order in self._orders]
+        parts = [place_of(run.get(order.field), order.descending) for order in self._orders]
         key = (*parts, (_NUMBER, -run.job.submit_index, b""))
-        if key > self._after:
+        if key > self._after and (self._last is None or key < self._last):
             self._first.append((key, run.job))
             if len(self._first) > 2 * self._limit:
                 self._trim()
@@ -87,15 +90,16 @@ class Page:
     def finish(self) -> tuple[list[Job], str | None]:
         """Its jobs in order, and the cursor of the next page if there is one."""
         self._trim()
-        jobs = [job for _, job in self._first]
-        if not self._has_more:
+        jobs = [job for _, job in self._first[self._offset :]]
+        if self._last is None:
             return jobs, None
         return jobs, encode_cursor(msgspec.msgpack.encode((self._fingerprint, self._first[-1][0])))
 
     def _trim(self) -> None:
         self._first.sort(key=itemgetter(0))
-        self._has_more |= len(self._first) > self._limit
-        del self._first[self._limit :]
+        if len(self._first) > self._limit:
+            del self._first[self._limit :]
+            self._last = self._first[-1][0]
 
     def _key_in(self, cursor: str) -> _Key:
         try:
@@ -109,7 +113,8 @@ class Page:
         )
 
 
-def _part(held: Value | None, descending: bool) -> _Part:
+def place_of(held: Value | None, descending: bool) -> _Part:
+    """The sort key of a value."""
     value = typed(held) if isinstance(held, str) else held  # tags are text, and 9 comes before 10
     if value is None:
         return _MISSING, 0.0, b""

@@ -5,13 +5,15 @@ from __future__ import annotations
 import math
 import re
 import shlex
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from itertools import takewhile
 from typing import Any
 
 from msgspec import to_builtins
 from msgspec.structs import asdict
 
+from distroml.common.lru import Recent
+from distroml.model import Job
 from distroml.model.datasets.dataset import PinnedDataset
 from distroml.spec import MODEL_OPTIONS, JobSpec
 from distroml.spec.checks import dataset_options_of
@@ -22,6 +24,11 @@ Value = bool | int | float | str
 
 MAX_WORDS = 512
 """Words of a command that are read."""
+MAX_KNOWN_BYTES = 64 * 1024 * 1024
+"""Enough for 20,000 jobs with 35 parameters."""
+
+_BYTES_PER_PARAM = 90
+_known = Recent[tuple[str, int, float, int], dict[str, Value]](MAX_KNOWN_BYTES)
 
 _INTEGER = re.compile(r"[-+]?[0-9]+")
 _DECIMAL = re.compile(r"[-+]?([0-9]+(\.[0-9]*)?|\.[0-9]+)([eE][-+]?[0-9]+)?")
@@ -30,7 +37,20 @@ _OPTION = re.compile(r"--?([A-Za-z_][\w./-]*)(?:=(.*))?", re.DOTALL)
 _ASSIGNMENT = re.compile(r"\+{0,2}([A-Za-z_][\w./-]*)=(.*)", re.DOTALL)
 """As Hydra and others take them: ``optimizer.lr=0.1``."""
 _QUOTING = re.compile(r"""['"\\]""")
+_QUOTED = re.compile(r"""(?:'[^']*'|"[^"]*")""")
+_WORD = re.compile(r"""(?:[^ \t\r\n'"]++|'[^']*+'|"[^"]*+")++""")
 _SWITCHES = {"true": True, "false": False}
+
+
+def params_of_job(job: Job) -> Mapping[str, Value]:
+    """``params_of``, remembered: a search by a parameter asks for those of every job, and an open page repeats it."""
+    key = (job.run_id, job.submit_index, job.created_at, len(job.datasets))
+    params = _known.get(key)
+    if params is None:
+        params = params_of(job.spec, job.datasets)
+        texts = sum([len(value) for value in params.values() if type(value) is str])
+        _known.put(key, params, _BYTES_PER_PARAM * len(params) + texts)
+    return params
 
 
 def params_of(spec: JobSpec, datasets: Sequence[PinnedDataset] = ()) -> dict[str, Value]:
@@ -125,4 +145,13 @@ def _values(following: Sequence[str]) -> Sequence[str]:
 def _words(command: str) -> list[str]:
     if not _QUOTING.search(command):
         return command.split()  # shlex takes a hundred times as long, for each of thousands of runs
+    if "\\" not in command:
+        words = _WORD.findall(command)
+        return [
+            _QUOTED.sub(_inside, word) if "'" in word or '"' in word else word for word in words
+        ]
     return shlex.split(re.sub(r"(?<=\s)\\\r?\n", "", command))
+
+
+def _inside(quoted: re.Match[str]) -> str:
+    return quoted[0][1:-1]

@@ -6,7 +6,9 @@ import re
 
 from distroml.common.text.suggestions import meant
 from distroml.errors import InvalidRequest
-from distroml.http.experiments.fields import ATTRIBUTES, Field, Kind
+from distroml.http.experiments.fields import ATTRIBUTES, BARE_NAME, Field, Kind
+
+MAX_COLUMNS = 64
 
 _KINDS = {
     **{spelling: kind for kind in Kind for spelling in (kind.value, kind.removesuffix("s"))},
@@ -59,7 +61,7 @@ class Scanner:
                 raise self.error(f"expected metrics., params. or tags.{meant(spelling, _KINDS)}")
             kind = _KINDS[spelling]
         name = self.quoted() or self.expect(
-            r"[\w./@-]+", "a field such as metrics.loss, params.lr, tags.data or status"
+            BARE_NAME, "a field such as metrics.loss, params.lr, tags.data or status"
         )
         if kind is Kind.ATTRIBUTE and name not in ATTRIBUTES:
             raise self.error(
@@ -74,3 +76,15 @@ class Scanner:
             f"{self._parameter}, at character {self._tried + 1}: {what.rstrip('.')}.\n  {line}\n  {' ' * self._tried}^",
             field=self._parameter,
         )
+
+
+def parse_columns(text: str) -> list[Field]:
+    """The fields of a comma list. Raises InvalidRequest, which points at the place."""
+    scanner = Scanner(text, "columns")
+    fields = [] if scanner.ended else [scanner.field()]
+    while not scanner.ended:
+        scanner.expect(",", "a comma or the end")
+        if len(fields) == MAX_COLUMNS:
+            raise scanner.error(f"choose at most {MAX_COLUMNS} columns")
+        fields.append(scanner.field())
+    return fields

@@ -8,11 +8,12 @@ from typing import Annotated, Literal
 from urllib.parse import quote
 
 from msgspec import Meta, Struct
-from msgspec.structs import asdict
+from msgspec.structs import asdict, replace
 
-from distroml.http.experiments.params import Value, params_of
+from distroml.http.experiments.fields import Field, Kind, param_of
+from distroml.http.experiments.params import Value, params_of_job
 from distroml.http.views.jobs import OUTCOME_MEANING, JobView, Metrics, NotFinite, Timestamp
-from distroml.http.views.summaries import Duration, duration_s
+from distroml.http.views.summaries import Duration, duration_s, loss_name, share_done
 from distroml.model import Checkpoint, CheckpointStatus, Job, JobStatus
 from distroml.model.trees import Entry
 from distroml.spec import JobSpec
@@ -42,6 +43,20 @@ class RunView(Struct, frozen=True, kw_only=True):
     params: dict[str, Value]
     metrics: Annotated[Metrics, Meta(description="newest value of each metric")]
     not_finite: NotFinite
+    loss_metric: Annotated[
+        str | None, Meta(description="the metric that the field loss means, such as train/loss")
+    ]
+    reason: Annotated[str, Meta(description="why it has this status, and what it waits for")]
+    total_steps: int | None
+    progress: Annotated[float | None, Meta(description="0 to 1; null while the total is unknown")]
+    eta_s: Annotated[float | None, Meta(description="null unless it trains towards a known total")]
+    world_size: Annotated[int, Meta(description="workers that it asks for")]
+    ranks: Annotated[int, Meta(description="workers that it has now")]
+    data_waiting_s: Annotated[
+        float, Meta(description="the longest that one of them has been waiting for a dataset")
+    ]
+    stop_requested: bool
+    pause_requested: bool
 
 
 class RunList(Struct, frozen=True):
@@ -82,7 +97,27 @@ _OF_JOB_VIEW = [name for name in RunView.__struct_fields__ if name in JobView.__
 def run_view(job: Job, view: JobView) -> RunView:
     """The run of a job."""
     shared = {name: getattr(view, name) for name in _OF_JOB_VIEW}
-    return RunView(**shared, duration_s=duration_s(job), params=params_of(job.spec, job.datasets))
+    return RunView(
+        **shared,
+        duration_s=duration_s(job),
+        params=dict(params_of_job(job)),
+        loss_metric=loss_name(view.metrics),
+        progress=share_done(view),
+        ranks=len(view.workers),
+        data_waiting_s=max((worker.data_waiting_s for worker in view.workers), default=0.0),
+    )
+
+
+def with_only(run: RunView, columns: Sequence[Field]) -> RunView:
+    """The run with no parameters and metrics but these, and its loss."""
+    names = {one.name for one in columns if one.kind is Kind.METRIC} | {run.loss_metric}
+    params = {one.name: param_of(run.params, one.name) for one in columns if one.kind is Kind.PARAM}
+    return replace(
+        run,
+        params={name: value for name, value in params.items() if value is not None},
+        metrics={name: value for name, value in run.metrics.items() if name in names},
+        not_finite={name: value for name, value in run.not_finite.items() if name in names},
+    )
 
 
 def run_detail(job: Job, run: RunView, entries: Sequence[Entry], problem: str | None) -> RunDetail:

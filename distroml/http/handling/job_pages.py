@@ -7,7 +7,7 @@ import base64
 import time
 from collections.abc import AsyncIterator, Iterable, Sequence
 from operator import attrgetter
-from typing import Annotated
+from typing import Annotated, TypeVar
 
 from msgspec import Meta
 
@@ -35,6 +35,7 @@ TagFilters = Annotated[
     ),
 ]
 _EVERY_JOB = Selection()
+_T = TypeVar("_T")
 
 
 class JobsQuery(Read, frozen=True, kw_only=True):
@@ -85,8 +86,8 @@ def page_of(call: Call, query: ListQuery) -> tuple[list[Job], str | None]:
     return page, encode_cursor(b"j%d" % page[-1].submit_index) if len(found) > len(page) else None
 
 
-async def in_turns(jobs: Iterable[Job]) -> AsyncIterator[Job]:
-    """The jobs one by one, letting other tasks run every ``TURN_S``."""
+async def in_turns(jobs: Iterable[_T]) -> AsyncIterator[_T]:
+    """The jobs, or other items, one by one, letting other tasks run every ``TURN_S``."""
     until_s = time.monotonic() + TURN_S
     for job in jobs:
         yield job

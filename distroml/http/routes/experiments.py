@@ -1,4 +1,4 @@
-"""Experiments: searching runs, one run with its artifacts, and runs side by side."""
+"""Experiments: one run with its artifacts, and runs side by side."""
 
 from __future__ import annotations
 
@@ -15,12 +15,9 @@ from distroml.common.text.suggestions import meant
 from distroml.errors import FilesAway, FilesLost, InvalidRequest, NotFound, StoreError, Unavailable
 from distroml.http.experiments import comparison
 from distroml.http.experiments.comparison import Comparison, Direction
-from distroml.http.experiments.fields import Kind, Run, needs_history
-from distroml.http.experiments.filters import parse_filter
-from distroml.http.experiments.ordering import Page, parse_sort
-from distroml.http.experiments.views import RunDetail, RunList, RunView, run_detail, run_view
-from distroml.http.handling.job_pages import JobsQuery, in_turns, selected, with_views
-from distroml.http.handling.table import Access, Call, ResponseSpec, Route, json_response, newest_of
+from distroml.http.experiments.views import RunDetail, RunView, run_detail, run_view
+from distroml.http.handling.job_pages import with_views
+from distroml.http.handling.table import Access, Call, ResponseSpec, Route, json_response
 from distroml.http.handling.writes import body_as
 from distroml.http.server.admission import UNKNOWN_JOB_WAIT_S
 from distroml.http.server.limits import Read
@@ -35,29 +32,6 @@ MAX_POINTS = 200_000
 """Points of all curves of one comparison together."""
 
 _MetricName = Annotated[str, Meta(min_length=1, max_length=128)]
-
-
-class SearchQuery(JobsQuery, frozen=True, kw_only=True):
-    """Parameters of a search."""
-
-    filter: Annotated[
-        str,
-        Meta(
-            max_length=2000,
-            description="such as: metrics.loss < 0.5 and params.lr in (0.1, 0.01) and tags.data = 'v2'",
-        ),
-    ] = ""
-    sort: Annotated[
-        str,
-        Meta(
-            max_length=1000,
-            description="such as: metrics.accuracy desc, params.lr; default: the newest first",
-        ),
-    ] = ""
-    limit: Annotated[int, Meta(ge=1, le=1000, description="runs per page")] = 100
-    cursor: (
-        Annotated[str, Meta(max_length=4096, description="next_cursor of the last page")] | None
-    ) = None
 
 
 class CompareRequest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -93,22 +67,6 @@ class CompareRequest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=Tr
         int, Meta(ge=0, le=2**53, description="of the curves; best values are those of all steps")
     ] = 0
     to_step: Annotated[int, Meta(ge=0, le=2**53, description="inclusive")] | None = None
-
-
-async def search(call: Call, query: SearchQuery) -> web.StreamResponse:
-    """Runs that meet a filter, in any order."""
-    conditions, orders = parse_filter(query.filter), parse_sort(query.sort)
-    fields = [one.field for one in conditions] + [one.field for one in orders]
-    metrics = {field.name for field in fields if field.kind is Kind.METRIC}
-    page = Page(orders, query.limit, query.cursor)
-    async for job in in_turns(selected(call, query)):
-        recorded = (await newest_of(call, job)).values if needs_history(job, metrics) else {}
-        run = Run(job, with_result(job, recorded))
-        if all(condition.holds(run) for condition in conditions):
-            page.add(run)
-    jobs, cursor = page.finish()
-    runs = [run_view(job, view) async for job, view in with_views(call, jobs)]
-    return json_response(RunList(runs, page.total, cursor))
 
 
 async def get_run(call: Call, query: Read) -> web.StreamResponse:
@@ -206,17 +164,6 @@ def _find(call: Call, ids: Sequence[str], field: str) -> list[Job]:
 
 
 ROUTES = (
-    Route(
-        method="GET",
-        path="/api/experiments",
-        name="searchRuns",
-        summary="Runs, filtered and sorted by any metric, parameter or tag",
-        tag="experiments",
-        access=Access.READ,
-        handler=search,
-        query=SearchQuery,
-        responses=(ResponseSpec(200, "A page of runs", RunList),),
-    ),
     Route(
         method="POST",
         path="/api/experiments/compare",

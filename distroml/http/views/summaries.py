@@ -53,7 +53,7 @@ class JobSummaryList(Struct, frozen=True):
 
 def summary_of(job: Job, view: JobView, now: float) -> JobSummary:
     """The summary of a job at ``now`` (Unix seconds)."""
-    loss = _loss(view.metrics)
+    loss = view.metrics.get(loss_name(view.metrics) or "")
     return JobSummary(
         job_id=job.job_id,
         run_id=job.run_id,
@@ -65,7 +65,7 @@ def summary_of(job: Job, view: JobView, now: float) -> JobSummary:
         world_size=view.world_size,
         step=view.step,
         total_steps=view.total_steps,
-        progress=_progress(view),
+        progress=share_done(view),
         steps_per_s=_steps_per_s(job, view, now),
         eta_s=view.eta_s,
         elapsed_s=duration_s(job) if job.terminal else _ran_s(job, now),
@@ -94,7 +94,8 @@ def _between_s(began_at: float | None, ended_at: float | None) -> float | None:
     return round(max(0.0, ended_at - began_at), 3)
 
 
-def _progress(view: JobView) -> float | None:
+def share_done(view: JobView) -> float | None:
+    """From 0 to 1; None while the total is unknown."""
     if view.status is JobStatus.COMPLETED:
         return 1.0
     return min(1.0, view.step / view.total_steps) if view.total_steps else None
@@ -116,9 +117,10 @@ def _steps_per_s(job: Job, view: JobView, now: float) -> float | None:
     return steps / took_s if took_s and steps > 0 else None
 
 
-def _loss(metrics: Mapping[str, float | None]) -> float | None:
+def loss_name(metrics: Mapping[str, float | None]) -> str | None:
+    """The metric that stands for a job's loss: ``loss``, else one such as ``train/loss``."""
     if "loss" in metrics:
-        return metrics["loss"]
+        return "loss"
     names = [name for name in metrics if "loss" in name.lower()]
     names.sort(key=lambda name: ("train" not in name.lower(), len(name), name))
-    return metrics[names[0]] if names else None
+    return names[0] if names else None

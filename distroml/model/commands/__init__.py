@@ -55,6 +55,7 @@ from distroml.model.commands.jobs import (
 )
 from distroml.model.commands.pausing import PausingCommand
 from distroml.model.commands.projects import ProjectCommand
+from distroml.model.commands.saved_views import SavedViewCommand
 from distroml.model.commands.tracking import RecordTracking
 from distroml.model.commands.voters import VoterCommand
 from distroml.model.commands.webhooks import WebhookCommand
@@ -113,6 +114,7 @@ AnyCommand = (
     | BackupCommand
     | VoterCommand
     | ProjectCommand
+    | SavedViewCommand
     | PausingCommand
     | WebhookCommand
     | HousekeepingCommand

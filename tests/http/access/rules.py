@@ -56,6 +56,11 @@ legacyGetLogs              401      404  200    200   200  200
 legacyStreamLogs           401      404  200    200   200  200
 
 searchRuns                 401      200  200    200   200  200
+groupRuns                  401      200  200    200   200  200
+listRunNames               401      200  200    200   200  200
+listViews                  401      200  200    200   200  200
+saveView                   401      404  403    200   200  200
+removeView                 401      404  403    403   204  204
 getRun                     401      404  200    200   200  200
 compareRuns                401      404  200    200   200  200
 
@@ -190,6 +195,8 @@ SAMPLES = {
     "labelJob": Sample({"tags": {"a": "b"}}),
     "purgeJobs": Sample({"status": "CANCELLED"}),
     "legacyPurgeJobs": Sample({"status": "CANCELLED"}),
+    "saveView": Sample({"name": "best", "query": "sort=loss", **_VISION}),
+    "removeView": Sample(query={"name": "kept", **_VISION}),
     "compareRuns": Sample({"run_ids": [RUN]}),
     "importCheckpoints": Sample({"store": "local", **_VISION}),
     "freeLeftovers": Sample({"all": True, **_VISION}),

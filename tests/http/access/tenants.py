@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from distroml.http.handling.table import Route
 from distroml.model import commands as c
 from distroml.model.accounts import Actor, Role
+from distroml.model.commands.saved_views import SaveView
 from distroml.model.commands.webhooks import AddWebhook, AllowWebhooks, SetWebhookSecret
 from distroml.model.commands.worker_groups import RegisterWorker
 from distroml.model.webhooks import Webhook, webhook_id_at
@@ -63,6 +64,7 @@ class Tenants:
             "webhook_id": self._plant_webhook(),
             "group": self._plant_group(),
         }
+        self._apply(SaveView(project="vision", name="kept", query=MARKER, owner=MARKER))
         self._plant_jobs(world)
         self._plant_checkpoints(directory)
 

@@ -65,7 +65,7 @@ def test_a_filter_selects(text: str, names: str) -> None:
 @pytest.mark.parametrize(
     ("marked", "told"),
     [
-        ("^loss < 1", "write metrics.loss"),
+        ("^accuracy < 1", "write metrics.accuracy"),
         ("^metrcs.loss < 1", "perhaps metrics"),
         ("metrics.loss ^~ 1", "one of ="),
         ("metrics.loss < ^low", "a number"),

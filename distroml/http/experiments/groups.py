@@ -1,0 +1,137 @@
+"""Runs with the same value of a field, and the mean and range of their numbers."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Sequence
+from typing import Annotated
+
+from msgspec import Meta, Struct
+
+from distroml.errors import InvalidRequest
+from distroml.http.experiments.fields import NUMBERS, TIMES, Field, Kind, Run
+from distroml.http.experiments.filters import spelled
+from distroml.http.experiments.ordering import Order, place_of
+from distroml.http.experiments.params import Value, typed
+from distroml.http.experiments.scanner import Scanner
+
+
+class Aggregate(Struct, frozen=True, kw_only=True):
+    """The numbers that the runs of a group have in one field."""
+
+    runs: Annotated[int, Meta(description="those with a finite number; only they count")]
+    not_finite: Annotated[int, Meta(description="runs with NaN or an infinity")]
+    min: float | None
+    mean: float | None
+    max: float | None
+    stdev: Annotated[float | None, Meta(description="of the sample; null below two runs")]
+
+
+class RunGroup(Struct, frozen=True, kw_only=True):
+    """The runs that have one value."""
+
+    value: Annotated[Value | None, Meta(description="null: the runs without the field")]
+    filter: Annotated[str, Meta(description="the condition that selects them")]
+    runs: int
+    statuses: Annotated[dict[str, int], Meta(description="runs by outcome, or status if active")]
+    aggregates: Annotated[
+        list[Aggregate | None], Meta(description="for each of columns; null where none is a number")
+    ]
+
+
+class RunGroupList(Struct, frozen=True, kw_only=True):
+    """A page of groups."""
+
+    groups: list[RunGroup]
+    total: Annotated[int, Meta(description="groups on all pages")]
+    runs: Annotated[int, Meta(description="in all groups")]
+
+
+def parse_group_field(text: str) -> Field:
+    """What to group by. Raises InvalidRequest, which points at the place."""
+    scanner = Scanner(text, "by")
+    field = scanner.field()
+    if field.kind is Kind.METRIC or (
+        field.kind is Kind.ATTRIBUTE and field.name in (*TIMES, "loss")
+    ):
+        raise InvalidRequest(
+            "by: group by a parameter, a tag or a field such as group, not by a metric or a time.",
+            field="by",
+        )
+    if not scanner.ended:
+        scanner.expect(r"\Z", "the end; runs are grouped by one field")
+    return field
+
+
+class Groups:
+    """Takes runs, the newest first."""
+
+    def __init__(self, by: Field) -> None:
+        self._by = by
+        self.members: dict[Value | None, list[Run]] = {}
+        """By value, in the order of each group's newest run."""
+
+    def add(self, run: Run) -> None:
+        self.members.setdefault(run.get(self._by), []).append(run)
+
+    def place(self, value: Value | None, orders: Sequence[Order]) -> list[tuple[int, float, bytes]]:
+        """The sort key of a group: by its value, or by the mean of its runs."""
+        return [
+            place_of(
+                value if one.field == self._by else _mean(self.members[value], one.field),
+                one.descending,
+            )
+            for one in orders
+        ]
+
+    def without_aggregates(self, value: Value | None) -> RunGroup:
+        runs = self.members[value]
+        condition = "is null" if value is None else f"= {spelled(value)}"
+        return RunGroup(
+            value=value,
+            filter=f"{self._by.text} {condition}",
+            runs=len(runs),
+            statuses=Counter(run.job.outcome or run.job.status.value for run in runs),
+            aggregates=[],
+        )
+
+
+def aggregate(runs: Sequence[Run], field: Field) -> Aggregate | None:
+    """None where no run has a number in the field."""
+    if field.kind is Kind.ATTRIBUTE and field.name not in NUMBERS:
+        return None
+    numbers = _numbers(runs, field)
+    if not numbers:
+        return None
+    finite = list(filter(math.isfinite, numbers))
+    mean, stdev = _mean_of(finite), None
+    if mean is not None and len(finite) > 1:
+        stdev = math.hypot(*(one - mean for one in finite)) / math.sqrt(len(finite) - 1)
+    return Aggregate(
+        runs=len(finite),
+        not_finite=len(numbers) - len(finite),
+        min=min(finite, default=None),
+        mean=mean,
+        max=max(finite, default=None),
+        stdev=stdev,
+    )
+
+
+def _mean(runs: Sequence[Run], field: Field) -> float | None:
+    return _mean_of(list(filter(math.isfinite, _numbers(runs, field))))
+
+
+def _mean_of(numbers: Sequence[float]) -> float | None:
+    if not numbers:
+        return None
+    # Divided first, since the sum of large numbers overflows. Equal numbers are their own mean, whatever the rounding.
+    mean = sum(one / len(numbers) for one in numbers)
+    return min(max(mean, min(numbers)), max(numbers))
+
+
+def _numbers(runs: Sequence[Run], field: Field) -> list[float]:
+    values = [run.get(field) for run in runs]
+    if field.kind is Kind.TAG:
+        values = [typed(one) if isinstance(one, str) else one for one in values]
+    return [float(one) for one in values if type(one) is float or type(one) is int]

@@ -1,0 +1,85 @@
+"""Which metrics, parameters and tags some runs have."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Mapping
+from typing import Annotated
+
+from msgspec import Meta, Struct
+
+from distroml.http.experiments.fields import Field, Kind
+from distroml.http.experiments.filters import spelled
+from distroml.http.experiments.params import Value
+
+MAX_NAMES = 2000
+"""Of each kind."""
+MAX_VALUES = 8
+MAX_VALUE_CHARACTERS = 128
+
+
+class FieldName(Struct, frozen=True, kw_only=True):
+    """A metric, parameter or tag."""
+
+    name: str
+    field: Annotated[
+        str, Meta(description="as filters, orders and columns spell it", examples=["metrics.loss"])
+    ]
+    runs: Annotated[int, Meta(description="how many have it")]
+    values: Annotated[
+        list[str],
+        Meta(description=f"up to {MAX_VALUES} of the newest runs, as filters spell them"),
+    ]
+
+
+class FieldNames(Struct, frozen=True, kw_only=True):
+    """What runs can be filtered and sorted by, each kind in the order of names."""
+
+    metrics: list[FieldName]
+    params: list[FieldName]
+    tags: list[FieldName]
+    runs: Annotated[int, Meta(description="how many were looked at")]
+    complete: Annotated[
+        bool, Meta(description=f"false: a kind has over {MAX_NAMES}; the newest runs' are listed")
+    ]
+
+
+class NameCounts:
+    """The names of one kind. Takes runs, the newest first."""
+
+    def __init__(self, kind: Kind) -> None:
+        self._kind = kind
+        self._runs = Counter[str]()
+        self._values: dict[str, dict[Value, None]] = {}
+        self._known: set[tuple[str, Value]] = set()
+        self.complete = True
+
+    def count(self, names: Iterable[str]) -> None:
+        """Those of one run."""
+        self._runs.update(names)
+        while len(self._runs) > MAX_NAMES:
+            self._runs.popitem()
+            self.complete = False
+
+    def add(self, values: Mapping[str, Value]) -> None:
+        """As ``count``, and keeps some values."""
+        self.count(values.keys())
+        for name, value in values.items() - self._known:
+            if name in self._runs and len(kept := self._values.setdefault(name, {})) < MAX_VALUES:
+                kept[value] = None
+                self._known.add((name, value))
+
+    def listed(self) -> list[FieldName]:
+        return [
+            FieldName(
+                name=name,
+                field=Field(self._kind, name).text,
+                runs=runs,
+                values=[
+                    text
+                    for text in map(spelled, self._values.get(name, ()))
+                    if len(text) <= MAX_VALUE_CHARACTERS
+                ],
+            )
+            for name, runs in sorted(self._runs.items())
+        ]
