@@ -27,26 +27,30 @@ SAVED_VIEW_COMMANDS = st.one_of(
 def test_a_view_is_changed_only_by_its_owner_or_an_admin() -> None:
     log = Log()
     log.ok(save())
-    assert log(save(owner="other")).error == log(remove(owner="other")).error == "permission-denied"
+    assert (
+        log(save(owner="other")).outcome.error
+        == log(remove(owner="other")).outcome.error
+        == "permission-denied"
+    )
     log.ok(save(owner="admin", is_admin=True))
     view = log.state.saved_views["default"]["best"]
     assert (view.query, view.owner) == ("admin", "ci")
     log.ok(remove())
     assert log.state.saved_views == {}
-    assert log(remove()).error == "not-found"
+    assert log(remove()).outcome.error == "not-found"
 
 
 def test_a_full_project_takes_no_further_view() -> None:
     log = Log()
     for number in range(MAX_VIEWS):
         log.ok(save(str(number)))
-    assert "remove one first" in log(save()).detail
+    assert "remove one first" in log(save()).outcome.detail
     log.ok(save("0"))
 
 
 def test_views_go_with_their_project() -> None:
     log, view = Log(), SaveView(project="vision", name="best", query="", owner="")
-    assert log(view).error
+    assert log(view).outcome.error
     log.ok(CreateProject(project=Project(name="vision")))
     log.ok(view)
     log.ok(RemoveProject(project="vision"))

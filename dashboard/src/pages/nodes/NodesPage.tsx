@@ -28,7 +28,8 @@ const FILTERS = [
 const PASSES = { all: () => true, problems: isTroubled, down: ({ node }: Host) => isGone(node) };
 const ORDERS = [["name", "Name"], ...MEASURES] as const;
 
-const paceFor = (list: Schema["NodeList"] | undefined, ifManyMs: number) => every(list && list.nodes.length >= MANY ? ifManyMs : POLL_MS);
+const paceFor = (list: Schema["NodeList"] | undefined, ifManyMs: number) =>
+  every(list && list.nodes.length >= MANY ? ifManyMs : POLL_MS);
 
 export default function NodesPage() {
   const nodes = api.useQuery(

@@ -43,8 +43,10 @@ export function History({ detail }: OfNode) {
               <Empty>There is no sample of this node from the last {span}.</Empty>
             )}
             <p className="small soft">
-              {history.interval_s < 60 ? `A sample every ${history.interval_s} seconds` : `Means of ${history.interval_s / 60} minutes`}, kept
-              in memory by node {history.recorded_by} since it started on <Time at={history.recorded_since} />.
+              {history.interval_s < 60
+                ? `A sample every ${history.interval_s} seconds`
+                : `Means of ${history.interval_s / 60} minutes`}
+              , kept in memory by node {history.recorded_by} since it started on <Time at={history.recorded_since} />.
               {detail.incidents.length > 0 && " Dashed lines are incidents."}
             </p>
           </div>
@@ -72,7 +74,15 @@ function Charts({ history, detail: { node, incidents } }: OfNode & { history: Sc
       {charts.map(({ name, y, ...scale }) => (
         <div key={name}>
           <h3>{name}</h3>
-          <LineChart label={name} lines={[{ name, x, y }]} range={range} marks={marks} height={HEIGHT} min={0} {...scale} />
+          <LineChart
+            label={name}
+            lines={[{ name, x, y }]}
+            range={range}
+            marks={marks}
+            height={HEIGHT}
+            min={0}
+            {...scale}
+          />
         </div>
       ))}
     </div>

@@ -1,0 +1,102 @@
+// What can be done with several runs at once. Each is a request of its own, and may fail alone.
+
+import { http } from "@/api/client";
+import { isFinal, messageOf } from "@/api/errors";
+import { isDone } from "@/model/statuses";
+import type { Run } from "./fields";
+
+const AT_ONCE = 4;
+
+export interface BulkAction {
+  verb: string;
+  /** As in "Stopped 3 runs". */
+  past: string;
+  effect: string;
+  danger?: boolean;
+  applies(run: Run): boolean;
+  /** `values` are those of the dialog's fields. */
+  request(run: Run, values: FormData): Promise<unknown>;
+}
+
+export interface Failure {
+  run: Run;
+  message: string;
+}
+
+const of = ({ job_id }: Run) => ({ path: { job_id } });
+const goesOn = (run: Run) => !isDone(run) && !run.stop_requested;
+
+export const TAG: BulkAction = {
+  verb: "Tag",
+  past: "Tagged",
+  effect: "Their other tags stay.",
+  applies: () => true,
+  request(run, values) {
+    const text = (name: string) => String(values.get(name) ?? "").trim();
+    const tags = Object.fromEntries([[text("name"), values.has("remove") ? null : text("value")]]);
+    return http.PATCH("/api/jobs/{job_id}", { params: of(run), body: { tags } });
+  },
+};
+
+// Without `only`, cancelling would remove a job that has ended meanwhile.
+const deletion = (only: "cancel" | "remove") => (run: Run) =>
+  http.DELETE("/api/jobs/{job_id}", { params: { ...of(run), query: { only } } });
+
+export const ACTIONS: readonly BulkAction[] = [
+  TAG,
+  {
+    verb: "Pause",
+    past: "Paused",
+    effect: "Each saves its state, and frees its slots until you resume it.",
+    applies: (run) => goesOn(run) && !run.pause_requested,
+    request: (run) => http.POST("/api/jobs/{job_id}/pause", { params: of(run) }),
+  },
+  {
+    verb: "Resume",
+    past: "Resumed",
+    effect: "Each resumes from what it has saved, as soon as there are slots for it.",
+    applies: (run) => goesOn(run) && run.pause_requested,
+    request: (run) => http.POST("/api/jobs/{job_id}/resume", { params: of(run) }),
+  },
+  {
+    verb: "Stop",
+    past: "Stopped",
+    effect: "Each saves its state, and then ends for good.",
+    applies: goesOn,
+    request: (run) => http.POST("/api/jobs/{job_id}/stop", { params: of(run) }),
+  },
+  {
+    verb: "Cancel",
+    past: "Cancelled",
+    effect: "Each ends now, without a final checkpoint.",
+    danger: true,
+    applies: (run) => !isDone(run),
+    request: deletion("cancel"),
+  },
+  {
+    verb: "Remove",
+    past: "Removed",
+    effect: "Their records, metrics and logs are deleted for good. Checkpoints and files stay.",
+    danger: true,
+    applies: isDone,
+    request: deletion("remove"),
+  },
+];
+
+/** Returns the failures, in the order of the runs. Once the node is unavailable, the rest is not tried. */
+export async function forEach(runs: readonly Run[], request: (run: Run) => Promise<unknown>): Promise<Failure[]> {
+  const messages = new Map<Run, string>();
+  const waiting = [...runs];
+  async function work() {
+    for (let run = waiting.shift(); run; run = waiting.shift()) {
+      try {
+        await request(run);
+      } catch (error) {
+        messages.set(run, isFinal(error) ? messageOf(error) : `${messageOf(error)} It may have been done even so.`);
+        if (!isFinal(error)) for (const other of waiting.splice(0)) messages.set(other, "Not tried.");
+      }
+    }
+  }
+  await Promise.all(Array.from({ length: AT_ONCE }, work));
+  return runs.filter((run) => messages.has(run)).map((run) => ({ run, message: messages.get(run) ?? "" }));
+}
