@@ -56,7 +56,7 @@ export function MetricChart({ metric, size, note }: Props) {
   if (extent && !values.length) remarks.unshift("no value in this range");
   const newest = size === "small" && source.curves === 1 ? curves[0]?.points.at(-1)?.value : undefined;
 
-  let whenEmpty = "There is no curve: only a final value is kept, or none.";
+  let whenEmpty = source.curves > 1 ? "None of these has a curve of this metric." : "There is no curve to show.";
   if (!all) whenEmpty = error ? messageOf(error) : "";
   else if (all.length && !curves.length) whenEmpty = "All that have this metric are hidden.";
 

@@ -11,6 +11,8 @@ import { useSetting } from "./setting";
 const MAX_OPEN = 24;
 /** Charts this near to the window are drawn, so that they are there when they come into view. */
 const AHEAD = "250px";
+/** So few are all drawn, also for printing and for screen readers. */
+const FEW = 12;
 
 interface Props {
   names: readonly string[];
@@ -33,6 +35,7 @@ export function MetricGrid({ names, onChoose }: Props) {
       </Panel>
     );
   }
+  const eager = groups.flatMap((group) => group.names).length <= FEW;
   return groups.map(({ prefix, names }, i) => {
     const id = prefix || "-";
     const opens = i === 0 || names.length <= MAX_OPEN || view.search !== "";
@@ -51,7 +54,7 @@ export function MetricGrid({ names, onChoose }: Props) {
         {isOpen && (
           <div className={styles.grid}>
             {names.map((name) => (
-              <Tile key={name} name={name} onChoose={onChoose} />
+              <Tile key={name} name={name} eager={eager} onChoose={onChoose} />
             ))}
           </div>
         )}
@@ -60,7 +63,15 @@ export function MetricGrid({ names, onChoose }: Props) {
   });
 }
 
-const Tile = memo(function Tile({ name, onChoose }: { name: string; onChoose: Props["onChoose"] }) {
+const Tile = memo(function Tile({
+  name,
+  eager,
+  onChoose,
+}: {
+  name: string;
+  eager: boolean;
+  onChoose: Props["onChoose"];
+}) {
   const [isNear, setNear] = useState(false);
   const ref = useCallback((element: HTMLElement | null) => {
     if (!element) return;
@@ -77,7 +88,7 @@ const Tile = memo(function Tile({ name, onChoose }: { name: string; onChoose: Pr
           {name}
         </button>
       </h3>
-      {isNear ? (
+      {eager || isNear ? (
         <MetricChart metric={name} size="small" />
       ) : (
         <div className={styles.away} style={{ height: HEIGHTS.small }} />

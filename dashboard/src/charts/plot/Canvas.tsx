@@ -38,7 +38,14 @@ function optionsOf(current: () => Picture, isTime: boolean, look: Look): uPlot.O
     scales: { x: { time: isTime, range: () => [...current().range] }, y: { range: [0, 1] } },
     series: [{}, { paths: () => null, points: { show: false } }],
     axes: [
-      { ...common, ...x, size: MARGINS.bottom, gap: 8, grid: { show: false } },
+      {
+        ...common,
+        ...x,
+        size: MARGINS.bottom,
+        gap: 8,
+        grid: { show: false },
+        border: { show: true, stroke: themeColour("line"), width: 1 },
+      },
       {
         ...common,
         size: () => current().left,

@@ -93,7 +93,7 @@ export function Cursor({ label, picture, onZoom }: Props) {
       onBlur={leave}
       onPointerDown={(event) => {
         const from = pointed(event);
-        if (!onZoom || event.button !== 0 || event.pointerType === "touch") return;
+        if (!onZoom || event.button !== 0) return;
         event.currentTarget.setPointerCapture(event.pointerId);
         setDrag([from, from]);
       }}

@@ -59,7 +59,7 @@ export function paint({ ctx, bbox }: uPlot, picture: Picture, look: Look) {
   ctx.rect(bbox.left - 4 * unit, top - 4 * unit, bbox.width + 8 * unit, bbox.height + 8 * unit);
   ctx.clip();
   ctx.lineJoin = "round";
-  const [bad, ok, text] = [themeColour("bad"), themeColour("ok"), themeColour("text")];
+  const [bad, ok, warn] = [themeColour("bad"), themeColour("ok"), themeColour("warn")];
   for (const { x, kind } of marks.filter((mark) => isWithin(mark.x, range))) {
     const path = new Path2D();
     if (kind === "checkpoint") {
@@ -67,7 +67,9 @@ export function paint({ ctx, bbox }: uPlot, picture: Picture, look: Look) {
       dot(path, xOf(x), bottom, 3);
       ctx.fill(path);
     } else {
-      pen(kind === "failure" ? bad : text, 1.25, 0.85, kind === "failure" ? [4, 4] : []);
+      // A chosen step is a band, since a line would hide a spike at it.
+      if (kind === "chosen") pen(warn, 8, 0.25);
+      else pen(bad, 1.25, 0.85, [4, 4]);
       path.moveTo(xOf(x), top);
       path.lineTo(xOf(x), bottom);
       ctx.stroke(path);
@@ -80,10 +82,11 @@ export function paint({ ctx, bbox }: uPlot, picture: Picture, look: Look) {
     const { colour, dash } = penOf(number, look);
     const alpha = hasHighlight && number !== highlight ? 0.16 : 1;
     if (line.smooth) {
-      pen(colour, 1, alpha * 0.3);
+      pen(colour, 1, alpha * (lines.length > MANY_LINES ? 0.15 : 0.28));
       curve(line.x, line.y);
     }
-    pen(colour, number === highlight ? 2.5 : lines.length > MANY_LINES ? 1.25 : 1.6, alpha, dash);
+    const isDense = lines.length > MANY_LINES || (!line.smooth && line.x.length * unit > bbox.width);
+    pen(colour, number === highlight ? 2.5 : isDense ? 1.2 : 1.6, alpha, dash);
     curve(line.x, line.smooth ?? line.y);
     pen(lines.length > 1 ? colour : bad, 1, alpha);
     notFinite(line);

@@ -1,6 +1,5 @@
 import { Link } from "react-router";
 import { MetricChart } from "@/charts/metrics/MetricChart";
-import { useSetting } from "@/charts/metrics/setting";
 import { to } from "@/model/addresses";
 import { count, duration, figure } from "@/model/format";
 import { standing } from "@/model/statuses";
@@ -8,12 +7,19 @@ import { Card, Empty, Panel } from "@/ui/Card";
 import { Problem } from "@/ui/Notice";
 import { Pill, Status, Tags } from "@/ui/Status";
 import { Table } from "@/ui/Table";
+import { Choice } from "@/ui/Tabs";
+import { useAddress } from "@/ui/useAddress";
 import styles from "./compare.module.css";
 import { type Comparison, useBests } from "./comparison";
 import { RunName } from "./RunList";
-import { bestAmong, finalOf, type Run } from "./runs";
+import { bestAmong, bestFirst, finalOf, type Run } from "./runs";
 
 export const NO_METRIC = "None of these runs has reported a metric.";
+
+const ORDERS = [
+  ["chosen", "As chosen"],
+  ["best", "Best first"],
+] as const;
 
 interface Props {
   comparison: Comparison;
@@ -23,12 +29,13 @@ interface Props {
 
 /** One metric's curves, and how each run did in it. */
 export function Summary({ comparison, runs, metric }: Props) {
-  const { change } = useSetting();
+  const [query, change] = useAddress();
+  const order = query.get("order") === "best" ? "best" : "chosen";
   const bests = useBests(comparison, metric ? [metric] : []);
   const [compared] = bests.data ?? [];
   const best = compared ? bestAmong(compared, runs) : [];
   const choice = (
-    <select aria-label="Metric" value={metric} onChange={(event) => change?.({ metric: event.target.value })}>
+    <select aria-label="Metric" value={metric} onChange={(event) => change({ metric: event.target.value })}>
       {comparison.metric_names.map((name) => (
         <option key={name} value={name}>
           {name}
@@ -49,12 +56,24 @@ export function Summary({ comparison, runs, metric }: Props) {
           <Empty>{NO_METRIC}</Empty>
         </Panel>
       )}
-      <Card title="Runs">
+      <Card
+        title="Runs"
+        controls={
+          metric && (
+            <Choice
+              label="Order"
+              options={ORDERS}
+              value={order}
+              onChange={(next) => change({ order: next === "best" ? next : null })}
+            />
+          )
+        }
+      >
         {!bests.data && <Problem error={bests.error} />}
         <div aria-busy={bests.isLoading}>
           <Table
             label="Runs"
-            rows={runs}
+            rows={compared && order === "best" ? bestFirst(compared, runs) : runs}
             keyOf={(run) => run.index}
             columns={[
               {

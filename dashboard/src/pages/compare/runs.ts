@@ -35,6 +35,13 @@ export function bestAmong(metric: Schema["ComparedMetric"], runs: readonly Run[]
   return runs.filter((run) => bestOf(run) === best);
 }
 
+/** Those without a finite value come last. */
+export function bestFirst(metric: Schema["ComparedMetric"], runs: readonly Run[]): Run[] {
+  const sign = metric.best_is === "min" ? 1 : -1;
+  const rankOf = (run: Run) => sign * (metric.runs[run.index]?.best ?? sign * Infinity);
+  return runs.toSorted((a, b) => rankOf(a) - rankOf(b) || 0);
+}
+
 /** A row for each run, with all parameters and the last value of each metric. */
 export function tableOf(runs: readonly Run[], metrics: readonly string[]): Cell[][] {
   const params = [...new Set(runs.flatMap((run) => Object.keys(run.params)))].sort();

@@ -114,6 +114,6 @@ export function remarksOn(curves: readonly Curve[], values: readonly number[], l
   if (hidden === finite.length && hidden) remarks.push("linear scale: no value is above 0");
   else if (hidden) remarks.push(`left out: ${isThinned ? "at least " : ""}${plural(hidden, "value")} at or below 0`);
   if (wholeFrom) remarks.push(`before step ${count(wholeFrom)}: the lowest and highest values only`);
-  if (isThinned) remarks.push("thinned, with all extremes");
+  if (isThinned) remarks.push("thinned, spikes kept");
   return remarks;
 }

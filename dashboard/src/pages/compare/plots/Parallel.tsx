@@ -4,7 +4,7 @@ import type { Dimension } from "./dimension";
 import { describe, heightFor, Label, type RunMarks, Runs } from "./marks";
 import styles from "./plots.module.css";
 
-const [TOP, BOTTOM, LEAST_GAP, MOST_SIDE] = [40, 14, 110, 84];
+const [TOP, BOTTOM, LEAST_GAP, MOST_SIDE] = [40, 14, 110, 120];
 
 export function Parallel({ dimensions, ...marks }: RunMarks & { dimensions: readonly Dimension[] }) {
   const [ref, available] = useWidth();
@@ -60,7 +60,7 @@ export function Parallel({ dimensions, ...marks }: RunMarks & { dimensions: read
                 <Label
                   key={at}
                   text={label}
-                  room={(isOuter ? side : gap * 0.8) - 8}
+                  room={(isOuter ? side - 16 : gap * 0.8) - 8}
                   x={xOf(i) + (isLast ? 8 : -8)}
                   y={yOf(at)}
                   anchor={isLast ? "start" : "end"}

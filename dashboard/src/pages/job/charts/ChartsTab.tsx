@@ -104,7 +104,7 @@ function Charts({ job, catalogue }: TabProps & { catalogue: Schema["MetricsView"
             )}
             {step !== null && (
               <div className="row">
-                <span>The solid line marks step {count(step)}.</span>
+                <span>The band marks step {count(step)}.</span>
                 <button
                   type="button"
                   onClick={() => change({ x: null, from: Math.max(0, step - STEPS_AROUND), to: step + STEPS_AROUND })}
