@@ -1,5 +1,47 @@
+import { Card } from "@/ui/Card";
+import { Loaded } from "@/ui/Loaded";
+import { LeadChart } from "../charts/LeadChart";
 import type { TabProps } from "../job";
+import { EventList } from "./EventList";
+import { fatalOf } from "./events";
+import { IncidentDetails } from "./IncidentDetails";
+import { Lanes } from "./lanes/Lanes";
+import { useIncidents, useTimeline } from "./past";
+import { Summary } from "./Summary";
+import styles from "./story.module.css";
 
 export default function StoryTab({ job }: TabProps) {
-  return <p>{job.name}</p>;
+  const [timeline, incidents] = [useTimeline(job), useIncidents(job)];
+  const known = incidents.data ?? [];
+  const fatal = fatalOf(job, known);
+  const past = {
+    data: timeline.data && incidents.data && timeline.data,
+    error: timeline.error ?? incidents.error,
+  };
+  return (
+    <div className="stack">
+      {job.status === "FAILED" && (
+        <section className={`${styles.failed} stack tight pad`} aria-label="Why it failed">
+          <h2>Why it failed</h2>
+          <p>{job.reason}</p>
+          {fatal && (
+            <IncidentDetails
+              job={job}
+              incident={fatal}
+              failure={timeline.data?.failures.find(({ number }) => number === fatal.number)}
+              isFatal
+            />
+          )}
+        </section>
+      )}
+      <Summary job={job} timeline={timeline.data} />
+      {timeline.data && <Lanes job={job} timeline={timeline.data} incidents={known} />}
+      <div className="columns">
+        <Card title="What happened">
+          <Loaded query={past}>{(data) => <EventList job={job} timeline={data} incidents={known} />}</Loaded>
+        </Card>
+        <LeadChart job={job} />
+      </div>
+    </div>
+  );
 }

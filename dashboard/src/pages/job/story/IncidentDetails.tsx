@@ -1,0 +1,137 @@
+import type { ReactNode } from "react";
+import { Link } from "react-router";
+import { to } from "@/model/addresses";
+import { count, duration, joined, plural } from "@/model/format";
+import { Time } from "@/ui/Time";
+import { useAddress } from "@/ui/useAddress";
+import type { TabProps } from "../job";
+import { StackList } from "../workers/StackList";
+import { ranksInWords } from "../workers/sentences";
+import { outputOf, withoutGeneration } from "./events";
+import { around } from "./lanes/axis";
+import type { Failure, Incident } from "./past";
+import styles from "./story.module.css";
+
+/** The end of a traceback says most. */
+const LAST_LINES = { fatal: 16, other: 8 };
+
+const PHASES: Record<string, string> = {
+  detect: "From its first sign until it was decided that the generation had failed",
+  decide: "Until the next generation was formed: backoff, and waiting for slots",
+  abort: "Until the survivors had left their collectives",
+  rendezvous: "Until all ranks were connected",
+  restore: "Until all ranks had the state",
+  first_step: "Until all ranks had completed a step",
+};
+
+interface Props extends TabProps {
+  incident: Incident;
+  failure: Failure | undefined;
+  /** Why the next generation is as it is. */
+  continuation?: string;
+  isFatal?: boolean;
+}
+
+export function IncidentDetails({ job, incident, failure, continuation, isFatal = false }: Props) {
+  const { cause } = incident;
+  const output = outputOf(cause);
+  const reason = isFatal ? job.reason : incident.reason;
+  const isErrorNews = cause.error && !reason.includes(cause.error) && !output.at(-1)?.includes(cause.error);
+  return (
+    <>
+      {isFatal && !job.reason.includes(incident.reason.replace(/^generation \d+: /, "")) && (
+        <p>{withoutGeneration(incident.reason)}</p>
+      )}
+      {isErrorNews && <p className="mono">{cause.error}</p>}
+      {output.length > 0 && <Output lines={output} most={LAST_LINES[isFatal ? "fatal" : "other"]} />}
+      {cause.stacks && <StackList stacks={cause.stacks} />}
+      <Phases phases={incident.phases_ms} isFatal={isFatal} />
+      <p className="small soft">
+        {isFatal && (
+          <>
+            Incident {incident.number} · <Time at={incident.observed_at} /> ·{" "}
+          </>
+        )}
+        {joined(
+          `${isFatal ? "generation" : "Generation"} ${incident.generation}, after step ${count(incident.highest_step)}`,
+          incident.collateral.length > 0 && `${ranksInWords(incident.collateral)} ended with it`,
+          incident.source && `state: ${incident.source}`,
+        )}
+      </p>
+      {continuation && <p className="small soft">Then {continuation}</p>}
+      <Moment
+        job={job}
+        at={incident.observed_at}
+        until={incident.first_step_at ?? incident.recovered_at ?? incident.decided_at}
+        rank={cause.rank}
+        step={incident.highest_step}
+      >
+        {failure?.node && <Link to={to.node(failure.node)}>Node {failure.node}</Link>}
+        <Link to={to.job(job.job_id, { incident: incident.number })}>Link to this incident</Link>
+      </Moment>
+    </>
+  );
+}
+
+function Output({ lines, most }: { lines: string[]; most: number }) {
+  const earlier = lines.length > most + 2 ? lines.slice(0, -most) : [];
+  return (
+    <div className={styles.output}>
+      {earlier.length > 0 && (
+        <details>
+          <summary className="small soft">{plural(earlier.length, "earlier line")}</summary>
+          <pre>{earlier.join("\n")}</pre>
+        </details>
+      )}
+      <pre>{lines.slice(earlier.length).join("\n")}</pre>
+    </div>
+  );
+}
+
+function Phases({ phases, isFatal }: { phases: Incident["phases_ms"]; isFatal: boolean }) {
+  const parts = Object.entries(phases).filter(([name]) => name !== "total");
+  if (isFatal || !parts.length) return null;
+  const sum = parts.reduce((all, [, ms]) => all + ms, 0);
+  return (
+    <div>
+      <div className={styles.phaseBar}>
+        {parts.map(([name, ms]) => ms > 0 && <i key={name} data-phase={name} style={{ flexGrow: (100 * ms) / sum }} />)}
+      </div>
+      <ul className={styles.key} aria-label="Phases of the recovery">
+        {parts.map(([name, ms]) => (
+          <li key={name} title={PHASES[name]}>
+            <i data-phase={name} />
+            {name.replace("_", " ")} {duration(ms / 1000)}
+          </li>
+        ))}
+      </ul>
+    </div>
+  );
+}
+
+interface MomentProps extends TabProps {
+  at: string;
+  until: string;
+  rank: number | null | undefined;
+  step?: number;
+  children?: ReactNode;
+}
+
+/** The ways to a moment in the other views of the job. */
+export function Moment({ job, at, until, rank, step, children }: MomentProps) {
+  const [, change] = useAddress();
+  function zoom() {
+    change({ ...around(Date.parse(at), Date.parse(until)) });
+    document.getElementById("lanes")?.scrollIntoView({ block: "nearest" });
+  }
+  return (
+    <div className={styles.links}>
+      <Link to={to.logs(job.job_id, { at, rank })}>{rank == null ? "Log" : `Log of rank ${rank}`}</Link>
+      {step !== undefined && <Link to={to.charts(job.job_id, { step })}>Curves at step {count(step)}</Link>}
+      <button type="button" onClick={zoom}>
+        Zoom the timeline
+      </button>
+      {children}
+    </div>
+  );
+}

@@ -1,0 +1,129 @@
+import { Link } from "react-router";
+import { now } from "@/model/clock";
+import { bytes, count, dateAndTime, duration, figure, joined, percent, plural } from "@/model/format";
+import { metricsOf } from "@/model/metrics";
+import { isDone, isWaiting, toneOf } from "@/model/statuses";
+import { Panel } from "@/ui/Card";
+import { Fact, Facts } from "@/ui/Facts";
+import { Notice } from "@/ui/Notice";
+import { Progress, Tags } from "@/ui/Status";
+import type { Job, TabProps } from "../job";
+import { dataWait, strategyOf } from "../workers/sentences";
+import { stragglersOf } from "../workers/stragglers";
+import type { Timeline } from "./past";
+import styles from "./story.module.css";
+
+interface Props extends TabProps {
+  timeline: Timeline | undefined;
+}
+
+/** A script need not say how many steps it has. */
+const isEndless = (job: Job) => Boolean(job.spec.script) && !job.total_steps;
+
+export function Summary({ job, timeline }: Props) {
+  const waitsForData = dataWait(job.workers);
+  const stragglers = stragglersOf(job);
+  const progress = job.status === "COMPLETED" ? 1 : job.total_steps ? job.step / job.total_steps : 0;
+  return (
+    <Panel>
+      <div className={styles.summary}>
+        <Figures job={job} timeline={timeline} />
+        {!isEndless(job) && <Progress value={progress} label="Progress" tone={toneOf(job.status)} />}
+        {job.status !== "FAILED" && (
+          <div aria-live="polite">{isWaiting(job) ? <Notice>{job.reason}</Notice> : <p>{job.reason}</p>}</div>
+        )}
+        {waitsForData && <Notice>{waitsForData}</Notice>}
+        {job.not_finite_step != null && (
+          <Notice tone="bad">The loss was NaN or infinite at step {count(job.not_finite_step)}.</Notice>
+        )}
+        {job.layout?.warning && <Notice>{job.layout.warning}</Notice>}
+        {stragglers?.isSevere && (
+          <Notice>
+            {stragglers.sentence} <Link to={`/jobs/${job.job_id}/workers`}>See the workers</Link>
+          </Notice>
+        )}
+        {job.spec.script && <pre className={styles.command}>{job.spec.script}</pre>}
+        {job.notes && <p className={styles.notes}>{job.notes}</p>}
+        <div className="row soft small">
+          <span>
+            {joined(
+              `project ${job.project}`,
+              job.group && `group ${job.group}`,
+              job.submitted_by && `by ${job.submitted_by}`,
+              job.layout && strategyOf(job.layout),
+            )}
+          </span>
+          <Tags tags={job.tags} />
+          <span className="grow" />
+          <span className="mono">{joined(job.job_id, job.run_id)}</span>
+        </div>
+      </div>
+    </Panel>
+  );
+}
+
+function Figures({ job, timeline }: Props) {
+  const metrics = metricsOf(job);
+  const { script } = job.spec;
+  const lostS = timeline?.losses.reduce((sum, loss) => sum + loss.seconds, 0);
+  const saved = job.checkpoints.newest_step;
+  return (
+    <Facts>
+      <Fact name="Goodput" detail={lostS ? `${duration(lostS)} lost to failures` : "share of useful training"}>
+        {percent(timeline?.goodput)}
+      </Fact>
+      <Fact name="Step" detail={!script && `epoch ${count(job.epoch)}`}>
+        {count(job.step)}
+        {job.total_steps ? <span className={styles.total}> of {count(job.total_steps)}</span> : null}
+      </Fact>
+      <Fact name="Loss" detail={metrics.has("accuracy") && `accuracy ${figure(metrics.get("accuracy"))}`}>
+        {figure(metrics.get("loss"))}
+      </Fact>
+      <TimeFact job={job} timeline={timeline} />
+      <Fact name="Incidents" detail={joined(plural(job.restarts, "restart"), `generation ${job.generation}`)}>
+        {count(job.incidents)}
+      </Fact>
+      {!script && <Fact name="Samples/s">{figure(metrics.get("throughput"))}</Fact>}
+      {metrics.has("data_wait") && (
+        <Fact name="Data wait" detail="in the last step">
+          {duration(metrics.get("data_wait"))}
+        </Fact>
+      )}
+      {!script && <Fact name="Checkpoint">{saved === null ? "none" : `step ${count(saved)}`}</Fact>}
+      {script && job.workers.length > 0 && <StandbyFact job={job} />}
+    </Facts>
+  );
+}
+
+function TimeFact({ job, timeline }: Props) {
+  const end = job.finished_at ? Date.parse(job.finished_at) : now();
+  const since = (time: string | null) => duration(time ? Math.max(0, end - Date.parse(time)) / 1000 : null);
+  const pausedS = timeline?.seconds.paused;
+  const paused = pausedS ? `${duration(pausedS)} of it paused` : undefined;
+  const [name, value, detail] = isDone(job)
+    ? ["Took", since(job.started_at), job.started_at && paused]
+    : isWaiting(job)
+      ? ["Waiting for", since(waitsSince(job, timeline)), `since ${dateAndTime(waitsSince(job, timeline))}`]
+      : isEndless(job)
+        ? ["Running for", since(job.started_at), paused]
+        : ["Time left", duration(job.eta_s), `started ${since(job.started_at)} ago`];
+  return (
+    <Fact name={name} detail={detail}>
+      {value}
+    </Fact>
+  );
+}
+
+/** A new tag changes the job too, but begins no new wait. */
+const waitsSince = (job: Job, timeline: Timeline | undefined) => timeline?.periods.at(-1)?.began_at ?? job.changed_at;
+
+function StandbyFact({ job }: TabProps) {
+  if (!job.spec.standby) return <Fact name="Standby">off</Fact>;
+  const ready = job.workers.flatMap(({ standby }) => (standby?.ready ? [standby] : []));
+  const memory = ready.reduce((sum, standby) => sum + (standby.memory_bytes ?? 0), 0);
+  return (
+    <Fact name="Standby ready" detail={memory > 0 && bytes(memory)}>
+      {ready.length} of {job.workers.length}
+    </Fact>
+  );
+}

@@ -1,0 +1,185 @@
+import { type PointerEvent, useLayoutEffect, useRef, useState } from "react";
+import { count, dateAndTime, plural } from "@/model/format";
+import { useAddress } from "@/ui/useAddress";
+import type { Timeline } from "../past";
+import { around, clustered, type Span, shareOf, ticksOf } from "./axis";
+import styles from "./lanes.module.css";
+import type { Bar, Lane } from "./model";
+
+const PIN_PX = 30;
+const DIAMOND_PX = 10;
+const TICK_PX = 95;
+const LEAST_LABEL_PX = 24;
+const LEAST_DRAG_PX = 6;
+const MOST_NAMED_STAYS = 5;
+
+interface Props {
+  timeline: Timeline;
+  lanes: readonly Lane[];
+  bars: readonly Bar[];
+  span: Span;
+  onZoom(span: Span): void;
+}
+
+const inPercent = (share: number) => `${(100 * share).toFixed(3)}%`;
+const pointAt = (span: Span, at: number) => ({ left: inPercent(shareOf(span, at)) });
+const overlaps = (span: Span, other: Span) => other.to >= span.from && other.from <= span.to;
+const holds = (span: Span, at: number) => at >= span.from && at <= span.to;
+
+function stretchOf(span: Span, { from, to }: Span) {
+  const [left, right] = [Math.max(0, shareOf(span, from)), Math.min(1, shareOf(span, to))];
+  return { left: inPercent(left), width: inPercent(right - left) };
+}
+
+export function Plot({ timeline, lanes, bars, span, onZoom }: Props) {
+  const [, change] = useAddress();
+  const [axis, width] = useWidth();
+  const [drag, setDrag] = useState<Span | null>(null);
+  const msPerPx = (span.to - span.from) / width;
+  const visible = bars.flatMap((bar, key) => (overlaps(span, bar) ? { ...bar, key, style: stretchOf(span, bar) } : []));
+  const dragged = drag && { from: Math.min(drag.from, drag.to), to: Math.max(drag.from, drag.to) };
+
+  const timeAt = (event: PointerEvent) =>
+    span.from + (event.clientX - event.currentTarget.getBoundingClientRect().left) * msPerPx;
+  const selects = {
+    onPointerDown(event: PointerEvent) {
+      if (event.button) return;
+      event.currentTarget.setPointerCapture(event.pointerId);
+      setDrag({ from: timeAt(event), to: timeAt(event) });
+    },
+    onPointerMove: (event: PointerEvent) => drag && setDrag({ from: drag.from, to: timeAt(event) }),
+    onPointerCancel: () => setDrag(null),
+    onPointerUp() {
+      if (dragged && dragged.to - dragged.from > LEAST_DRAG_PX * msPerPx) onZoom(dragged);
+      setDrag(null);
+    },
+  };
+
+  return (
+    <div className={styles.plot} data-dense={lanes.length > 8 || undefined}>
+      <span />
+      <Marks timeline={timeline} span={span} msPerPx={msPerPx} onZoom={onZoom} />
+      {lanes.map((lane) => (
+        <div key={lane.first} className={styles.lane}>
+          {lane.first === lane.last ? (
+            <span>rank {lane.first}</span>
+          ) : (
+            <button
+              type="button"
+              title="Show only these ranks"
+              onClick={() => change({ ranks: `${lane.first}-${lane.last}` })}
+            >
+              <span className="unseen">Ranks </span>
+              {lane.first}–{lane.last}
+            </button>
+          )}
+          <div className={styles.track} role="img" aria-label={describe(lane)} {...selects}>
+            {visible.map(
+              ({ key, kind, ranks, inferred, title, style }) =>
+                lane.first < ranks && (
+                  <i key={key} data-kind={kind} data-inferred={inferred || undefined} title={title} style={style} />
+                ),
+            )}
+            <LaneMarks lane={lane} span={span} msPerPx={msPerPx} />
+            {dragged && <span className={styles.selection} style={stretchOf(span, dragged)} />}
+          </div>
+        </div>
+      ))}
+      <span />
+      <div ref={axis} className={styles.axis} aria-hidden>
+        {ticksOf(span, Math.max(3, width / TICK_PX)).map(
+          ({ at, label }) =>
+            span.to - at > (TICK_PX / 4) * msPerPx && (
+              <span key={at} style={pointAt(span, at)}>
+                {label}
+              </span>
+            ),
+        )}
+      </div>
+    </div>
+  );
+}
+
+function LaneMarks({ lane, span, msPerPx }: { lane: Lane; span: Span; msPerPx: number }) {
+  const isRoomy = (stay: Span) =>
+    Math.min(stay.to, span.to) - Math.max(stay.from, span.from) > LEAST_LABEL_PX * msPerPx;
+  return (
+    <>
+      {lane.stays.filter(isRoomy).map((stay) => (
+        <span key={stay.from} className={styles.stay} style={stretchOf(span, stay)}>
+          <span data-move={stay.isMove || undefined}>
+            {stay.isMove && stay.from >= span.from && "→ "}
+            {stay.label}
+          </span>
+        </span>
+      ))}
+      {lane.failures.map(({ number, observed_at, reason }) => {
+        const at = Date.parse(observed_at);
+        return holds(span, at) && <b key={number} className={styles.cross} title={reason} style={pointAt(span, at)} />;
+      })}
+    </>
+  );
+}
+
+/** Checkpoints, and a numbered pin for each incident. Pins that would cover each other become one. */
+function Marks({ timeline, span, msPerPx, onZoom }: Pick<Props, "timeline" | "span" | "onZoom"> & { msPerPx: number }) {
+  const [query, change] = useAddress();
+  const shown = <T extends { at: number }>(items: T[]) =>
+    items.filter(({ at }) => holds(span, at)).sort((a, b) => a.at - b.at);
+  const commits = shown(timeline.checkpoints.map((one) => ({ ...one, at: Date.parse(one.committed_at) })));
+  const failures = shown(timeline.failures.map((one) => ({ ...one, at: Date.parse(one.observed_at) })));
+  return (
+    <div className={styles.marks}>
+      {clustered(commits, DIAMOND_PX * msPerPx).map((group) => (
+        <i
+          key={`${group[0].at} ${group[0].step}`}
+          className={styles.diamond}
+          data-gone={!group.some(({ kept }) => kept) || undefined}
+          title={`Checkpoint of step ${count(group[0].step)} · ${dateAndTime(group[0].at)}${group.length > 1 ? `, and ${group.length - 1} more` : ""}`}
+          style={pointAt(span, group[0].at)}
+        />
+      ))}
+      {clustered(failures, PIN_PX * msPerPx).map((group) => {
+        const [first, last] = [group[0], group.at(-1) ?? group[0]];
+        const name =
+          first === last
+            ? `Incident ${first.number}: ${first.reason}`
+            : `${group.length}× from incident ${first.number} on: zoom in`;
+        return (
+          <button
+            key={first.number}
+            type="button"
+            className={styles.pin}
+            aria-label={name}
+            aria-current={group.some(({ number }) => String(number) === query.get("incident")) || undefined}
+            title={name}
+            style={pointAt(span, first.at)}
+            onClick={() => (first === last ? change({ incident: first.number }) : onZoom(around(first.at, last.at)))}
+          >
+            {first === last ? first.number : `${group.length}×`}
+          </button>
+        );
+      })}
+    </div>
+  );
+}
+
+function describe({ first, last, stays, failures }: Lane): string {
+  const who = first === last ? `Rank ${first}` : `Ranks ${first} to ${last}`;
+  const nodes = stays.slice(-MOST_NAMED_STAYS).map(({ label }) => label);
+  const where = nodes.length
+    ? `${stays.length > nodes.length ? "lately " : ""}on ${nodes.join(", then ")}`
+    : "no known node";
+  return `${who}: ${where}; ${plural(failures.length, "failure")}`;
+}
+
+function useWidth() {
+  const element = useRef<HTMLDivElement>(null);
+  const [width, setWidth] = useState(1000);
+  useLayoutEffect(() => {
+    const observer = new ResizeObserver(([entry]) => setWidth(entry?.contentRect.width || 1000));
+    if (element.current) observer.observe(element.current);
+    return () => observer.disconnect();
+  }, []);
+  return [element, width] as const;
+}

@@ -1,0 +1,128 @@
+// Which lanes there are, and what is in each. Times are Unix milliseconds; what still lasts ends at infinity.
+
+import { capital, dateAndTime, duration, joined, plural } from "@/model/format";
+import type { Failure, Incident, Period, Timeline } from "../past";
+import type { Span } from "./axis";
+
+export type Kind = Period["part"] | "failing";
+export interface Ranks {
+  first: number;
+  last: number;
+}
+export interface Bar extends Span {
+  kind: Kind;
+  /** How many ranks it is about. */
+  ranks: number;
+  inferred: boolean;
+  title: string;
+}
+/** A time in which the ranks of a lane stayed on their nodes. */
+export interface Stay extends Span {
+  label: string;
+  isMove: boolean;
+}
+export interface Lane extends Ranks {
+  stays: Stay[];
+  failures: Failure[];
+}
+
+export const NAMES: Record<Kind, string> = {
+  training: "training",
+  failing: "failure not yet detected",
+  waiting: "waiting after a failure",
+  recovering: "recovering",
+  starting: "starting",
+  paused: "paused",
+  queued: "queued",
+};
+
+const MOST_SINGLE = 16;
+const BLOCKS = 8;
+const MOST_CULPRITS = 4;
+const ALL = Number.POSITIVE_INFINITY;
+
+const spanOf = (from: string, to: string | null): Span => ({ from: Date.parse(from), to: to ? Date.parse(to) : ALL });
+
+/** A lane for each rank. Many ranks share lanes, except those that failed last. */
+export function folded({ first, last }: Ranks, failed: readonly number[]): Ranks[] {
+  const size = last - first + 1;
+  const block = size <= MOST_SINGLE ? 1 : 2 ** Math.ceil(Math.log2(size / BLOCKS));
+  const culprits = [...new Set(failed.filter((rank) => rank >= first && rank <= last).reverse())];
+  const cuts = new Set(culprits.slice(0, MOST_CULPRITS).flatMap((rank) => [rank, rank + 1]));
+  for (let rank = first; rank <= last; rank += block) cuts.add(rank);
+  const firsts = [...cuts].filter((rank) => rank <= last).sort((a, b) => a - b);
+  return firsts.map((rank, index) => ({ first: rank, last: (firsts[index + 1] ?? last + 1) - 1 }));
+}
+
+export function lanesOf(timeline: Timeline, shown: Ranks): Lane[] {
+  const failed = timeline.failures.flatMap(({ rank }) => rank ?? []);
+  const lanes = folded(shown, failed).map((ranks): Lane => ({ ...ranks, stays: [], failures: [] }));
+  const nodes: string[] = [];
+  const placed = new Map<Lane, string[]>();
+  const failures = new Map(timeline.failures.map((failure) => [failure.decided_at, failure]));
+  for (const generation of timeline.generations) {
+    nodes.length = generation.world_size;
+    for (const { first_rank, last_rank, node } of generation.placed) nodes.fill(node, first_rank, last_rank + 1);
+    const span = spanOf(generation.began_at, generation.ended_at);
+    const failure = failures.get(generation.ended_at ?? "");
+    for (const lane of lanes) {
+      const [now, before, stay] = [nodes.slice(lane.first, lane.last + 1), placed.get(lane), lane.stays.at(-1)];
+      if (failure?.rank === null && failure.node && now.includes(failure.node)) lane.failures.push(failure);
+      placed.set(lane, now);
+      if (!now.length) continue;
+      const isSame = before?.length === now.length && now.every((node, index) => node === before[index]);
+      if (stay && isSame) stay.to = span.to;
+      else lane.stays.push({ ...span, label: labelOf(now), isMove: before !== undefined });
+    }
+  }
+  for (const lane of lanes) {
+    lane.failures.push(
+      ...timeline.failures.filter(({ rank }) => rank !== null && rank >= lane.first && rank <= lane.last),
+    );
+  }
+  return lanes;
+}
+
+function labelOf(nodes: readonly string[]): string {
+  const names = [...new Set(nodes)];
+  return names.length > 2 ? plural(names.length, "node") : names.join(", ");
+}
+
+/** Later ones are drawn on top. `restarts` are incidents of a script, which counts as training while it starts again. */
+export function barsOf(timeline: Timeline, restarts: readonly Incident[]): Bar[] {
+  const sizes = new Map(timeline.generations.map(({ number, world_size }) => [number, world_size]));
+  const endedAt = new Map(timeline.generations.map(({ ended_at, world_size }) => [ended_at, world_size]));
+  function bar(kind: Kind, span: Span, ranks = ALL, reason = "", inferred = false): Bar {
+    const lasted = span.to < ALL && duration((span.to - span.from) / 1000);
+    const title = joined(
+      capital(NAMES[kind]),
+      lasted,
+      `from ${dateAndTime(span.from)}`,
+      inferred && "inferred",
+      reason,
+    );
+    return { ...span, kind, ranks, inferred, title };
+  }
+  return [
+    ...timeline.periods.map(({ part, began_at, ended_at, generation, reason, inferred }) =>
+      bar(part, spanOf(began_at, ended_at), sizes.get(generation ?? 0), reason, inferred),
+    ),
+    ...restarts.flatMap(({ recovered_at: from, first_step_at: to, next_generation }) =>
+      from && to && from < to ? bar("recovering", spanOf(from, to), sizes.get(next_generation ?? 0)) : [],
+    ),
+    ...timeline.failures.map(({ observed_at, decided_at, reason }) =>
+      bar("failing", spanOf(observed_at, decided_at), endedAt.get(decided_at), reason),
+    ),
+  ].filter(({ from, to }) => from <= to);
+}
+
+/** The ranks that an address such as `64-127` asks for, of `size` in all. */
+export function ranksOf(text: string | null, size: number): Ranks {
+  const [first, last] =
+    /^(\d+)-(\d+)$/
+      .exec(text ?? "")
+      ?.slice(1)
+      .map(Number) ?? [];
+  const isValid = first !== undefined && last !== undefined && first <= last && first < size;
+  return isValid ? { first, last: Math.min(last, size - 1) } : { first: 0, last: size - 1 };
+}

@@ -1,0 +1,35 @@
+// What the node knows of a job's past.
+
+import { keepPreviousData, useQuery } from "@tanstack/react-query";
+import { dataOf, http, type Schema } from "@/api/client";
+import { every } from "@/api/queries";
+import { isDone } from "@/model/statuses";
+import { type Job, ofJob } from "../job";
+
+export type Timeline = Schema["TimelineView"];
+export type Period = Schema["PeriodView"];
+export type Failure = Schema["FailureView"];
+export type Incident = Schema["IncidentView"];
+
+/** Goodput changes with time alone. */
+const GOODPUT_MS = 5000;
+/** Each change of the job has its own key, and the one before is of no further use. */
+const UNTIL_NEXT_CHANGE = { placeholderData: keepPreviousData, gcTime: 5000 };
+
+export function useTimeline(job: Job) {
+  return useQuery({
+    queryKey: ["timeline", job.job_id, job.changed_at, job.status],
+    queryFn: () => dataOf(http.GET("/api/jobs/{job_id}/timeline", ofJob(job))),
+    ...UNTIL_NEXT_CHANGE,
+    ...every(isDone(job) ? false : GOODPUT_MS),
+  });
+}
+
+export function useIncidents(job: Job) {
+  return useQuery({
+    queryKey: ["incidents", job.job_id, job.incidents, job.incidents && job.changed_at],
+    queryFn: async (): Promise<Incident[]> =>
+      job.incidents ? (await dataOf(http.GET("/api/jobs/{job_id}/incidents", ofJob(job)))).incidents : [],
+    ...UNTIL_NEXT_CHANGE,
+  });
+}

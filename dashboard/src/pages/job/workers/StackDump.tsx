@@ -1,0 +1,35 @@
+import { useMutation } from "@tanstack/react-query";
+import { dataOf, http } from "@/api/client";
+import { Card, Empty } from "@/ui/Card";
+import { Problem } from "@/ui/Notice";
+import { Time } from "@/ui/Time";
+import { ofJob, type TabProps } from "../job";
+import { StackList } from "./StackList";
+
+/** Only on request, since it interrupts every rank for a moment. */
+export function StackDump({ job }: TabProps) {
+  const dump = useMutation({ mutationFn: () => dataOf(http.GET("/api/jobs/{job_id}/stacks", ofJob(job))) });
+  const button = (
+    <button type="button" onClick={() => dump.isPending || dump.mutate()}>
+      Dump stacks
+    </button>
+  );
+  return (
+    <Card title="Stacks" controls={button}>
+      <Problem error={dump.error} />
+      <div aria-busy={dump.isPending}>
+        {dump.data && (
+          <div className="stack tight pad">
+            <p className="small soft">
+              Generation {dump.data.generation}, <Time at={dump.data.taken_at} />. Equal stacks are shown once, the
+              rarest first.
+            </p>
+            <StackList stacks={dump.data} nodes={dump.data.nodes} />
+          </div>
+        )}
+        {dump.isIdle && <Empty>A dump shows where each rank is in its Python code. Training goes on.</Empty>}
+        {dump.isPending && <Empty>Asking all ranks…</Empty>}
+      </div>
+    </Card>
+  );
+}

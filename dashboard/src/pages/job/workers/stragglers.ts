@@ -1,0 +1,74 @@
+// Which ranks hold the others up. All ranks take equally long for a step, so only their own work tells them apart.
+
+import type { Schema } from "@/api/client";
+import { capital, count, duration } from "@/model/format";
+import type { Job } from "../job";
+import { ranksInWords, type Worker } from "./sentences";
+
+export type Timed = Worker & { timing: Schema["StepTiming"] };
+
+export interface Stragglers {
+  ranks: number[];
+  sentence: string;
+  /** The others idle for much of each step, and the job's layout does not explain it. */
+  isSevere: boolean;
+}
+
+/** A straggler's own work takes so many times as long as that of the faster ranks, */
+const LEAST_RATIO = 1.3;
+/** and the difference is so much of a step, */
+const LEAST_SHARE = 0.1;
+/** and more than a scheduler's jitter. */
+const LEAST_EXCESS_S = 0.002;
+const SEVERE_IDLE_SHARE = 0.33;
+const MOST_NAMED_NODES = 3;
+
+export const ownWork = ({ timing }: Timed) => timing.data_s + timing.compute_s;
+
+/** The means of a rank that does not train are those of an earlier time. */
+export const timedOf = (workers: readonly Worker[]) =>
+  workers.filter((worker): worker is Timed => worker.phase === "TRAINING" && worker.timing != null);
+
+function quantile(workers: readonly Timed[], of: (worker: Timed) => number, share = 0.5): number {
+  return workers.map(of).sort((a, b) => a - b)[Math.floor((workers.length - 1) * share)] ?? 0;
+}
+
+export function stragglersOf(job: Pick<Job, "workers" | "world_size" | "layout">): Stragglers | null {
+  const timed = timedOf(job.workers);
+  // The lower quartile, since a slow node may have most of the ranks.
+  const usual = quantile(timed, ownWork, 0.25);
+  const stepS = quantile(timed, ({ timing }) => timing.step_s);
+  const limit = Math.max(LEAST_RATIO * usual, usual + LEAST_SHARE * stepS, usual + LEAST_EXCESS_S);
+  const slow = timed.filter((worker) => ownWork(worker) >= limit);
+  const others = timed.filter((worker) => ownWork(worker) < limit);
+  if (!slow.length) return null;
+
+  const compared = (part: "data_s" | "compute_s") =>
+    [slow, others].map((group) => quantile(group, ({ timing }) => timing[part])) as [number, number];
+  const [data, compute] = [compared("data_s"), compared("compute_s")];
+  const isData = data[0] - data[1] > compute[0] - compute[1];
+  const [theirs, ofOthers] = isData ? data : compute;
+  const idle = stepS > 0 ? quantile(others, ({ timing }) => timing.idle_s) / stepS : 0;
+  const ranks = slow.map(({ rank }) => rank);
+  const excuse = excuseOf(job);
+  const sentence = [
+    `${capital(ranksInWords(ranks))} on ${nodesOf(slow)} ${slow.length === 1 ? "is a straggler" : "are stragglers"}:`,
+    `${isData ? "getting data" : "computing"} takes ${duration(theirs)} a step there, and ${duration(ofOthers)} elsewhere.`,
+    `The other ranks are idle for ${count(100 * idle)} % of each step.`,
+    ...(excuse && !isData ? [excuse] : []),
+  ].join(" ");
+  return { ranks, sentence, isSevere: idle >= SEVERE_IDLE_SHARE && (isData || !excuse) };
+}
+
+function nodesOf(workers: readonly Worker[]): string {
+  const nodes = [...new Set(workers.map(({ node }) => node))];
+  if (nodes.length > MOST_NAMED_NODES) return `${count(nodes.length)} nodes`;
+  return `${nodes.length === 1 ? "node" : "nodes"} ${nodes.join(", ")}`;
+}
+
+/** Why ranks may have unequal work, so that no node need be slow. */
+function excuseOf({ workers, world_size, layout }: Pick<Job, "workers" | "world_size" | "layout">): string | null {
+  if (world_size % workers.length)
+    return `${workers.length} ranks share the work of ${world_size}, so some have more of it than others.`;
+  return layout?.mesh.pipeline ? "The stages of a pipeline may have unequal work." : null;
+}
