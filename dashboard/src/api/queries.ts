@@ -2,6 +2,7 @@
 
 import { QueryClient } from "@tanstack/react-query";
 import { isFinal } from "./errors";
+import { shared } from "./sharing";
 
 export const POLL_MS = 2000;
 const RETRY_MS = 3000;
@@ -19,7 +20,7 @@ export function every(intervalMs: number | false = POLL_MS) {
 export const queryClient = new QueryClient({
   defaultOptions: {
     // A node on loopback or in a private network is reachable when the browser thinks that it is offline.
-    queries: { ...every(false), retry: false, networkMode: "always" },
+    queries: { ...every(false), retry: false, networkMode: "always", structuralSharing: shared },
     mutations: { networkMode: "always" },
   },
 });
