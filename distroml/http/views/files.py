@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from typing import Annotated, Literal
 
 from msgspec import Meta, Struct
-from msgspec.structs import replace
 
 from distroml.errors import NotFound
 from distroml.http.views.jobs import Timestamp, timestamp
@@ -65,14 +65,14 @@ def file_list(
     found = _below(tree, path) if path else without_set_aside(tree)
     if wanted := search.casefold():
         found = [entry for entry in found if wanted in entry.path.casefold()]
-    rows = _one_level(found, path) if folders else {entry.path: [entry] for entry in found}
-    rest = sorted(row for row in rows if row > after)
+    rows, contents = _one_level(found, path) if folders else (found, {})
+    rest = [entry for entry in rows if entry.path > after]
     return JobFileList(
         job_id=job_id,
-        files=[_row(row, rows[row]) for row in rest[:limit]],
+        files=[_view(entry, len(contents.get(entry.path, ()))) for entry in rest[:limit]],
         total_files=len(found),
         size_bytes=sum(entry.size_bytes for entry in found),
-        next_cursor=rest[limit - 1] if len(rest) > limit else None,
+        next_cursor=rest[limit - 1].path if len(rest) > limit else None,
         set_aside=[] if path else [_view(entry) for entry in _below(tree, SET_ASIDE)[:limit]],
     )
 
@@ -126,30 +126,26 @@ def _below(tree: Tree, path: str) -> list[Entry]:
     return [one for one in tree.entries if one.path == path or one.path.startswith(inside)]
 
 
-def _one_level(entries: list[Entry], path: str) -> dict[str, list[Entry]]:
-    """By the path of what is directly in ``path``: the entries at or below that."""
+def _one_level(entries: list[Entry], path: str) -> tuple[list[Entry], dict[str, list[Entry]]]:
+    """What is directly in ``path``, with each directory as one entry; and what those contain."""
     start = len(path) + 1 if path else 0
-    rows: dict[str, list[Entry]] = {}
+    rows: dict[str, Entry] = {}
+    contents: dict[str, list[Entry]] = defaultdict(list)
     for entry in entries:
-        end = entry.path.find("/", start)
-        if entry.path != path or not entry.is_directory:
-            rows.setdefault(entry.path if end < 0 else entry.path[:end], []).append(entry)
-    return rows
+        if (end := entry.path.find("/", start)) >= 0:
+            contents[entry.path[:end]].append(entry)
+        elif entry.path != path or not entry.is_directory:
+            rows[entry.path] = entry
+    for directory, inside in contents.items():
+        rows[directory] = Entry(
+            path=directory,
+            size_bytes=sum(entry.size_bytes for entry in inside),
+            modified_ns=max(entry.modified_ns for entry in inside),
+        )
+    return [rows[one] for one in sorted(rows)], contents
 
 
-def _row(path: str, entries: list[Entry]) -> JobFile:
-    inside = [entry for entry in entries if entry.path != path]
-    if not inside:
-        return _view(entries[0])
-    directory = Entry(
-        path=path,
-        size_bytes=sum(entry.size_bytes for entry in inside),
-        modified_ns=max(entry.modified_ns for entry in inside),
-    )
-    return replace(_view(directory), contains=len(inside))
-
-
-def _view(entry: Entry) -> JobFile:
+def _view(entry: Entry, contains: int = 0) -> JobFile:
     return JobFile(
         path=entry.path,
         type="file" if entry.blob else "link" if entry.link else "directory",
@@ -158,4 +154,5 @@ def _view(entry: Entry) -> JobFile:
         executable=entry.executable,
         blake3=entry.blob or None,
         link=entry.link or None,
+        contains=contains,
     )
