@@ -11,6 +11,7 @@ import pytest
 from msgspec.structs import replace
 from playwright.async_api import Download, Locator, expect
 
+from distroml.consensus.handlers.change import with_job
 from distroml.errors import StoreError
 from distroml.http.handling import slow_responses
 from distroml.model import JobStatus
@@ -21,6 +22,7 @@ from distroml.node.services.job_files import JobFiles
 from distroml.runtime.storage.stores.file import FileStore
 from distroml.runtime.storage.stores.opening import Stores
 from distroml.spec import Checkpointing, JobSpec
+from distroml.spec.tracking import Progress, TrackerStatus
 from tests.consensus.dataset_commands import indexed, register
 from tests.dashboard.site import Site
 from tests.dashboard.tab import MARKUP, Tab
@@ -83,6 +85,7 @@ async def test_labels_are_text_and_files_download_with_the_session(site: Site, t
     await expect(labels).to_contain_text(f"note={MARKUP}")
     await tab.screenshot("job-details-script")
     await link(tab, "Files").click()
+    await tab.field("Search files").fill("MODEL")
     assert (await download(tab, link(tab, "model.txt")))[1] == b"weights"
 
 
@@ -149,13 +152,28 @@ async def test_editing_labels_keeps_what_another_changed_meanwhile(api: Api, tab
     assert json.loads((await download(tab, tab.button("Download JSON")))[1]) == job["spec"]
 
 
-async def test_a_job_leads_to_the_versions_that_it_pinned(api: Api, tab: Tab) -> None:
+async def test_a_job_leads_to_its_pinned_versions_and_its_trackers(api: Api, tab: Tab) -> None:
     register(api.node.apply, indexed())
     job = (await api.call("POST", "/api/jobs", json={"script": "t.py", "dataset": "wiki"})).json
+    trackers = {
+        "mlflow": Progress(
+            status=TrackerStatus.RETRYING, link="https://mlflow.test/1", error=MARKUP
+        ),
+        "tensorboard": Progress(status=TrackerStatus.FOLLOWING, link="/events/run", step=1200),
+    }
+    state, tracked = (
+        api.node.state(),
+        replace(api.node.job(job["job_id"]), trackers=trackers, change_index=10**6),
+    )
+    api.node.replica.state = with_job(state, tracked)
     await tab.page.goto(f"{api.base}/#/jobs/{job['job_id']}/details")
     await expect(tab.rows("Datasets").get_by_role("link")).to_have_attribute(
         "href", "#/datasets/wiki@1?project=default"
     )
+    card = tab.page.get_by_role("region", name="Trackers")
+    await expect(card.get_by_role("link")).to_have_text(["https://mlflow.test/1"])
+    await expect(card).to_contain_text(MARKUP)
+    await tab.screenshot("job-details-trackers")
 
 
 async def test_checkpoints_are_saved_downloaded_verified_deleted_and_continued(

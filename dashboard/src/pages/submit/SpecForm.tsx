@@ -93,6 +93,8 @@ function Editor({ fields, initial, children, startOver }: Props & { startOver():
       ref={form}
       className={styles.layout}
       aria-busy={isSending}
+      // Enter in one of so many inputs is too easily pressed to start a job.
+      onKeyDown={(event) => event.key === "Enter" && event.target instanceof HTMLInputElement && event.preventDefault()}
       onSubmit={(event) => {
         event.preventDefault();
         setSearch(""); // it could hide the field that a refusal names
@@ -143,7 +145,6 @@ function Editor({ fields, initial, children, startOver }: Props & { startOver():
                 placeholder="Search settings"
                 value={search}
                 onChange={({ target }) => setSearch(target.value)}
-                onKeyDown={(event) => event.key === "Enter" && event.preventDefault()}
               />
             }
           >

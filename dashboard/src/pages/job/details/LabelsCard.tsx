@@ -25,7 +25,15 @@ export function LabelsCard({ job }: TabProps) {
   return (
     <Card title="Labels" controls={edit}>
       <Rows>
-        <Row name="Tags">{Object.keys(job.tags).length ? <Tags tags={job.tags} /> : NONE}</Row>
+        <Row name="Tags">
+          {Object.keys(job.tags).length ? (
+            <div className={styles.tags}>
+              <Tags tags={job.tags} />
+            </div>
+          ) : (
+            NONE
+          )}
+        </Row>
         <Row name="Group">
           {job.group ? <Link to={to.runs({ project: job.project, group: job.group })}>{job.group}</Link> : NONE}
         </Row>

@@ -2,6 +2,7 @@ import { keepPreviousData } from "@tanstack/react-query";
 import { Fragment, useState } from "react";
 import { Link } from "react-router";
 import { api, type Schema } from "@/api/client";
+import { isFinal } from "@/api/errors";
 import { every } from "@/api/queries";
 import { to } from "@/model/addresses";
 import { worksOnDataset } from "@/model/datasetJobs";
@@ -64,7 +65,7 @@ function Files({ job }: TabProps) {
   );
   return (
     <Card title="Files" controls={controls}>
-      {query.data && <Problem error={query.error} />}
+      {query.data && !isFinal(query.error) && <Problem error={query.error} />}
       <div className={`row ${styles.bar}`}>
         <Breadcrumbs path={path} />
         <span className="grow" />

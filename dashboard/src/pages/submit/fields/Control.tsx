@@ -1,4 +1,4 @@
-import { defaultOf } from "../spec/draft";
+import { defaultOf, kindOf } from "../spec/draft";
 import { objectOf, valueAt } from "../spec/json";
 import type { Shape, SpecField } from "../spec/schema";
 import { fromText, toText } from "../spec/values";
@@ -55,7 +55,9 @@ export function Control({ field, shape, labelled }: { field: SpecField; shape: S
   }
 
   const text = toText(value, shape.types);
-  const placeholder = usual === null ? "" : toText(usual, shape.types);
+  const isMeaningless = field.id === "dataset" && kindOf(spec) === "scripts";
+  const usualText = usual === null || isMeaningless ? "" : toText(usual, shape.types);
+  const placeholder = usualText && `${usualText} (default)`;
   const props = {
     ...labelled,
     value: value === null && usual === null ? "" : text,
@@ -64,10 +66,10 @@ export function Control({ field, shape, labelled }: { field: SpecField; shape: S
   };
   const choices = shape.types[0] === "boolean" ? ["true", "false"] : field.choices;
   if (choices) {
-    const others = [...new Set([...choices, props.value])].filter((one) => one && one !== placeholder);
+    const others = [...new Set([...choices, props.value])].filter((one) => one && one !== usualText);
     return (
-      <select {...props} value={props.value === placeholder ? "" : props.value}>
-        <option value="">{placeholder ? `${placeholder} (default)` : "default"}</option>
+      <select {...props} value={props.value === usualText ? "" : props.value}>
+        <option value="">{placeholder || "default"}</option>
         {others.map((one) => (
           <option key={one}>{one}</option>
         ))}

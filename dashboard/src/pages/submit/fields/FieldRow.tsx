@@ -38,7 +38,9 @@ export function FieldRow({ field }: { field: SpecField }) {
     <div className={styles.field} data-field={field.id} data-wide={isGroup || LONG_TEXTS.includes(field.id)}>
       <div className={styles.head}>
         <Name htmlFor={isGroup ? undefined : id} className={styles.name}>
-          {field.id}
+          {field.path.length > 1 && <span className={styles.parent}>{field.path.slice(0, -1).join(".")}.</span>}
+          <wbr />
+          {field.path.at(-1)}
         </Name>
         {field.shapes.length > 1 && (
           <select
@@ -69,7 +71,7 @@ export function FieldRow({ field }: { field: SpecField }) {
         {joined(
           field.isRequired && "required",
           (shape.is === "section" && shape.fields[0]?.description) || describe(field, kindOf(spec) === "scripts"),
-          shape.is === "scalar" && shape.range,
+          shape.is === "scalar" && !/^\d/.test(field.description) && shape.range, // unless that begins with its own
           field.id.startsWith("hyperparameters.") && defaultOf(field, spec) === undefined && "empty: as in Trainer",
         )}
       </p>
@@ -81,5 +83,5 @@ export function FieldRow({ field }: { field: SpecField }) {
 function describe(field: SpecField, isScript: boolean): string {
   if (field.id === "code") return "name of code that was uploaded before; empty: the nodes have it";
   if (field.id === "dataset" && isScript) return "optional: a registered dataset for distroml.dataset()";
-  return field.description;
+  return field.default === null ? field.description.replace(/\bnull\b/g, "empty") : field.description;
 }

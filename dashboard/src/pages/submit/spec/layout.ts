@@ -7,7 +7,16 @@ import { appliesTo, childrenOf, flattened, isSection, type Kind, type SpecField 
 const COMMON: Record<Kind, string[]> = {
   scripts: ["script", "name", "project", "resources.workers", "resources.gpus_per_worker", "code", "dataset"],
   adapters: [
-    ...["name", "project", "model", "entrypoint", "dataset", "resources.workers", "resources.gpus_per_worker"],
+    ...[
+      "name",
+      "project",
+      "framework",
+      "model",
+      "entrypoint",
+      "dataset",
+      "resources.workers",
+      "resources.gpus_per_worker",
+    ],
     ...["hyperparameters.lr", "hyperparameters.batch_size", "hyperparameters.epochs", "steps"],
   ],
 };

@@ -1,4 +1,5 @@
 import { useQuery } from "@tanstack/react-query";
+import { useId } from "react";
 import { dataOf, http } from "@/api/client";
 import { objectOf, parse, valueAt } from "./json";
 import type { Origin } from "./origin";
@@ -20,7 +21,7 @@ export function useSpecFields() {
 /** A job as it is when the component appears. */
 export function useOrigin(jobId: string) {
   return useQuery({
-    queryKey: ["origin", jobId],
+    queryKey: ["origin", jobId, useId()], // not shared: another page may have read it long ago
     staleTime: "static",
     gcTime: 0,
     async queryFn({ signal }): Promise<Origin> {
