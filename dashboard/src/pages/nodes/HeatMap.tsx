@@ -1,5 +1,4 @@
-import { type KeyboardEvent, useState } from "react";
-import { Link } from "react-router";
+import { type KeyboardEvent, memo, useCallback, useState } from "react";
 import { to } from "@/model/addresses";
 import { joined } from "@/model/format";
 import { Card } from "@/ui/Card";
@@ -7,7 +6,7 @@ import { Choice } from "@/ui/Tabs";
 import { useAddress } from "@/ui/useAddress";
 import { cellAfter, SHADES, shadeOf } from "./heat";
 import styles from "./heat.module.css";
-import { chosen, type Host, isGone, isTroubled, MEASURES, remarksOn, shareOf, wholePercent } from "./nodes";
+import { chosen, type Host, isGone, isTroubled, MEASURES, type Measure, remarksOn, shareOf, wholePercent } from "./nodes";
 
 /** A square for each node. It is one stop for the Tab key; the arrow keys move within it. */
 export function HeatMap({ hosts }: { hosts: readonly Host[] }) {
@@ -15,19 +14,12 @@ export function HeatMap({ hosts }: { hosts: readonly Host[] }) {
   const measure = chosen(MEASURES, query.get("by"));
   const [focused, setFocused] = useState<string | null>(null);
   const [pointed, setPointed] = useState<string | null>(null);
+  const focus = useCallback((name: string) => {
+    setFocused(name);
+    setPointed(null);
+  }, []);
   const named = (name: string | null) => hosts.find(({ node }) => node.name === name);
   const [stop, shown] = [named(focused) ?? hosts[0], named(pointed ?? focused)];
-
-  function move(event: KeyboardEvent<HTMLElement>, from: number) {
-    const grid = event.currentTarget.closest("ul");
-    if (!grid || event.altKey || event.metaKey) return;
-    const columns = getComputedStyle(grid).gridTemplateColumns.split(" ").length;
-    const next = cellAfter(event.key, from, hosts.length, columns);
-    if (next === null) return;
-    event.preventDefault();
-    setPointed(null);
-    grid.querySelectorAll("a")[next]?.focus();
-  }
 
   return (
     <Card
@@ -36,27 +28,9 @@ export function HeatMap({ hosts }: { hosts: readonly Host[] }) {
     >
       <div className="pad stack tight">
         <ul className={styles.grid} aria-label="Nodes; the arrow keys move" onPointerLeave={() => setPointed(null)}>
-          {hosts.map((host, index) => {
-            const { name, status } = host.node;
-            const share = shareOf(host.node, measure);
-            const value = share === null ? "not known" : wholePercent(share);
-            const troubled = isTroubled(host);
-            return (
-              <li key={name}>
-                <Link
-                  to={to.node(name)}
-                  className={styles.cell}
-                  data-shade={isGone(host.node) ? status : share === null ? "unknown" : shadeOf(share)}
-                  data-troubled={troubled && !isGone(host.node)}
-                  aria-label={`${name}: ${isGone(host.node) ? status.toLowerCase() : value}${troubled ? ", has a problem" : ""}`}
-                  tabIndex={host === stop ? 0 : -1}
-                  onFocus={() => setFocused(name)}
-                  onPointerMove={() => setPointed(name)}
-                  onKeyDown={(event) => move(event, index)}
-                />
-              </li>
-            );
-          })}
+          {hosts.map((host) => (
+            <Cell key={host.node.name} host={host} measure={measure} isStop={host === stop} onFocus={focus} onPoint={setPointed} />
+          ))}
         </ul>
         <p className={styles.readout}>
           {shown ? <Readout host={shown} /> : "Point at a node, or move with the arrow keys."}
@@ -65,6 +39,49 @@ export function HeatMap({ hosts }: { hosts: readonly Host[] }) {
       </div>
     </Card>
   );
+}
+
+interface CellProps {
+  host: Host;
+  measure: Measure;
+  isStop: boolean;
+  onFocus(name: string): void;
+  onPoint(name: string): void;
+}
+
+/** Memoized, and not the router's link, so that a key does not render a thousand of them again. */
+const Cell = memo(function Cell({ host, measure, isStop, onFocus, onPoint }: CellProps) {
+  const { node } = host;
+  const share = shareOf(node, measure);
+  const value = isGone(node) ? node.status.toLowerCase() : share === null ? "not known" : wholePercent(share);
+  const troubled = !isGone(node) && isTroubled(host);
+  return (
+    <li>
+      <a
+        href={`#${to.node(node.name)}`}
+        className={styles.cell}
+        data-shade={isGone(node) ? node.status : share === null ? "unknown" : shadeOf(share)}
+        data-troubled={troubled}
+        tabIndex={isStop ? 0 : -1}
+        onFocus={() => onFocus(node.name)}
+        onPointerMove={() => onPoint(node.name)}
+        onKeyDown={move}
+      >
+        <span className="unseen">{`${node.name}: ${value}${troubled ? ", has a problem" : ""}`}</span>
+      </a>
+    </li>
+  );
+});
+
+function move(event: KeyboardEvent<HTMLAnchorElement>) {
+  const grid = event.currentTarget.closest("ul");
+  if (!grid || event.altKey || event.metaKey) return;
+  const cells = [...grid.querySelectorAll("a")];
+  const columns = getComputedStyle(grid).gridTemplateColumns.split(" ").length;
+  const next = cellAfter(event.key, cells.indexOf(event.currentTarget), cells.length, columns);
+  if (next === null) return;
+  event.preventDefault();
+  cells[next]?.focus();
 }
 
 function Readout({ host }: { host: Host }) {

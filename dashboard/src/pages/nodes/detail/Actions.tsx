@@ -118,7 +118,11 @@ function Remove({ node }: { node: Node }) {
     >
       <p>
         The cluster forgets the node, with its drain and the state of its GPUs. If it is started again, it joins as a
-        new one. Keep its disk for as long as the overview reports missing copies.
+        new one.{" "}
+      </p>
+      <p>
+        Jobs stop waiting for checkpoints that only this node had. Keep its disk for as long as the overview reports
+        missing copies.
       </p>
     </Action>
   );
