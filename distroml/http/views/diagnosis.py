@@ -9,6 +9,7 @@ from typing import Annotated, Final, Literal
 
 from msgspec import Meta, Struct
 
+from distroml.common.text.sizes import size
 from distroml.consensus.state import ClusterState
 from distroml.http.services import ObservedNode, RaftView
 from distroml.http.views.gpus import GpuView, gpu_list
@@ -269,12 +270,12 @@ def _disks(facts: _Facts) -> Iterator[Finding]:
     room = "Cancel or remove jobs, or delete other files there; see docs/operations/disks.md."
     for name, condition in facts.conditions.items():
         # The store is usually on the data directory's disk, which is then named once.
-        sizes = set()
+        named = set()
         for disk in condition.disks:
-            size = (disk.size_bytes, disk.inodes, bool(disk.trouble))
-            if size in sizes:
+            which = (disk.size_bytes, disk.inodes, bool(disk.trouble))
+            if which in named:
                 continue
-            sizes.add(size)
+            named.add(which)
             if disk.trouble:
                 advice = (
                     room if _shortage(disk) else "Mount or repair it; the node needs no restart."
@@ -294,7 +295,7 @@ def _disks(facts: _Facts) -> Iterator[Finding]:
 
 def _shortage(disk: DiskFact) -> str:
     if disk.free_bytes < LOW_SHARE * disk.size_bytes:
-        return f"{disk.free_bytes / 2**20:,.0f} of {disk.size_bytes / 2**20:,.0f} MiB free"
+        return f"{size(disk.free_bytes)} of {size(disk.size_bytes)} free"
     if disk.free_inodes < LOW_SHARE * disk.inodes:
         return f"{disk.free_inodes:,} of {disk.inodes:,} inodes free"
     return ""

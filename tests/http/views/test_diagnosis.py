@@ -124,7 +124,7 @@ def found(*harms: Harm) -> list[str]:
         (lambda node: [gpus(name)(node) for name in "bc"], "warning gpus c: it offers GPUs that b"),
         (finds("b", unlinked=("c", "gone")), "error links b: it has no link with c"),
         (reports("b", reach=Reach(apart=("c",))), "warning links b: its ranks cannot connect"),
-        (disks(free_bytes=2**26), "warning disks b: its data disk has 64 of 1,024 MiB free"),
+        (disks(free_bytes=2**26), "warning disks b: its data disk has 64.0 MiB of 1.0 GiB free"),
         (disks(free_inodes=99), "warning disks b: its data disk has 99 of 1,000 inodes free"),
         (disks(trouble="read-only"), "error disks b: it gets no ranks: read-only"),
         (reports("d", broken="its log"), "error disks d: it gets no ranks: its log"),
