@@ -6,7 +6,17 @@ import { Choice } from "@/ui/Tabs";
 import { useAddress } from "@/ui/useAddress";
 import { cellAfter, SHADES, shadeOf } from "./heat";
 import styles from "./heat.module.css";
-import { chosen, type Host, isGone, isTroubled, MEASURES, type Measure, remarksOn, shareOf, wholePercent } from "./nodes";
+import {
+  chosen,
+  type Host,
+  isGone,
+  isTroubled,
+  MEASURES,
+  type Measure,
+  remarksOn,
+  shareOf,
+  wholePercent,
+} from "./nodes";
 
 /** A square for each node. It is one stop for the Tab key; the arrow keys move within it. */
 export function HeatMap({ hosts }: { hosts: readonly Host[] }) {
@@ -29,7 +39,14 @@ export function HeatMap({ hosts }: { hosts: readonly Host[] }) {
       <div className="pad stack tight">
         <ul className={styles.grid} aria-label="Nodes; the arrow keys move" onPointerLeave={() => setPointed(null)}>
           {hosts.map((host) => (
-            <Cell key={host.node.name} host={host} measure={measure} isStop={host === stop} onFocus={focus} onPoint={setPointed} />
+            <Cell
+              key={host.node.name}
+              host={host}
+              measure={measure}
+              isStop={host === stop}
+              onFocus={focus}
+              onPoint={setPointed}
+            />
           ))}
         </ul>
         <p className={styles.readout}>

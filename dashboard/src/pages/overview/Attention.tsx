@@ -15,6 +15,7 @@ import { type Group, groupsOf, type Item, totalOf } from "./groups";
 import styles from "./overview.module.css";
 
 const POLL_MS = 5000;
+const DEFAULT_PROJECT = "default";
 const SHOWN_OF_A_KIND = 2;
 const WINDOWS = [
   ["day", "the last day"],
@@ -119,24 +120,19 @@ function Row({ item, title }: { item: Item; title: string }) {
         <span className="unseen">{item.severity}</span>
       </span>
       <div>
-        {type === "job" && (
-          <Link className={styles.subject} to={to.job(id)}>
-            {name}
-          </Link>
-        )}
-        {type === "node" && (
-          <Link className={styles.subject} to={to.node(id)}>
-            Node {name}
-          </Link>
-        )}{" "}
-        {project && <span className="small soft">{project}</span>}
-        <p>{capital(item.problem)}</p>
-        <p className="small soft">
-          {item.kind === "job_failed" ? (
-            <Link to={to.logs(id)}>Read its log</Link>
-          ) : (
-            <WithCommands text={item.advice} />
+        <div className={styles.problem}>
+          {type !== "cluster" && (
+            <>
+              <Link className={styles.subject} to={type === "job" ? to.job(id) : to.node(id)}>
+                {type === "job" ? name : `Node ${name}`}
+              </Link>{" "}
+            </>
           )}
+          {capital(item.problem)}
+        </div>
+        <p className="small soft">
+          {project && project !== DEFAULT_PROJECT && `Project ${project} · `}
+          {item.kind === "job_failed" ? <Link to={to.logs(id)}>Read its log</Link> : <WithCommands text={item.advice} />}
         </p>
       </div>
       <span className="small soft">{item.since && <Time at={item.since} relative />}</span>

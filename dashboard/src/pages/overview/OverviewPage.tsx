@@ -4,6 +4,7 @@ import { may, useCaller } from "@/session/caller";
 import { Page } from "@/ui/Page";
 import { Attention } from "./Attention";
 import { Figures } from "./Figures";
+import { Jobs } from "./Jobs";
 import styles from "./overview.module.css";
 
 export default function OverviewPage() {
@@ -24,6 +25,7 @@ export default function OverviewPage() {
       <div className={styles.figures}>
         <Figures />
       </div>
+      <Jobs />
     </Page>
   );
 }
