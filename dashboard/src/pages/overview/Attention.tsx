@@ -132,7 +132,11 @@ function Row({ item, title }: { item: Item; title: string }) {
         </div>
         <p className="small soft">
           {project && project !== DEFAULT_PROJECT && `Project ${project} · `}
-          {item.kind === "job_failed" ? <Link to={to.logs(id)}>Read its log</Link> : <WithCommands text={item.advice} />}
+          {item.kind === "job_failed" ? (
+            <Link to={to.logs(id)}>Read its log</Link>
+          ) : (
+            <WithCommands text={item.advice} />
+          )}
         </p>
       </div>
       <span className="small soft">{item.since && <Time at={item.since} relative />}</span>
