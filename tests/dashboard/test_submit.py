@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 from playwright.async_api import Locator, Route, expect
 
+from distroml.model.commands import SubmitJob
 from tests.consensus.dataset_commands import indexed, register
 from tests.dashboard.tab import MARKUP, Tab
 from tests.http.node import Api
@@ -99,7 +100,7 @@ async def test_only_what_differs_is_sent_and_a_double_click_sends_it_once(
         "env": {"VERSION": "1.10"},
     }
     await tab.has_status("queued")
-    assert len(api.node.proposed) == 1
+    assert sum(isinstance(command, SubmitJob) for command in api.node.proposed) == 1
 
 
 async def test_a_refusal_stands_at_its_field_and_nothing_is_lost(api: Api, tab: Tab) -> None:
