@@ -213,6 +213,18 @@ class AuditPage(TypedDict):
     next_cursor: str | None
 
 
+class LastBackupView(TypedDict):
+    at: str
+    index: int
+    with_files: bool
+    overdue: bool
+
+
+class BackupState(TypedDict):
+    recorded: bool
+    last: LastBackupView | None
+
+
 Role = Literal["admin", "read", "submit"]
 
 
@@ -346,6 +358,11 @@ class CheckpointList(TypedDict):
     saved_request: NotRequired[int]
 
 
+class ComingLevel(TypedDict):
+    level: int
+    brings: str | None
+
+
 class NodeVersion(TypedDict):
     name: str
     role: str
@@ -363,6 +380,7 @@ class ClusterView(TypedDict):
     level: int
     newest_level: int
     can_finish: bool
+    coming: list[ComingLevel]
     nodes: list[NodeVersion]
     differing: list[Difference]
 
@@ -1163,6 +1181,10 @@ class ProjectList(TypedDict):
     projects: list[ProjectView]
 
 
+class ProviderPage(TypedDict):
+    url: str
+
+
 class PurgeView(TypedDict):
     removed: list[str]
     count: int
@@ -1505,6 +1527,17 @@ class Upload(TypedDict):
     files: int
     size_bytes: int
     missing: list[str]
+
+
+class DailyUsage(TypedDict):
+    project: str
+    slot_seconds: list[int]
+    gpu_seconds: list[int]
+
+
+class UsageHistory(TypedDict):
+    days: list[str]
+    projects: list[DailyUsage]
 
 
 class FileView(TypedDict):

@@ -206,6 +206,7 @@ FIELDS: Final[dict[str, int]] = {
     "Job.gpu_model": 11,
     "Job.timeline": 13,
     "ClusterState.saved_views": 13,
+    "ProjectTotals.days": 13,
 }
 """Fields of commands, of the state and of all that is in them that are newer than the first level.
 

@@ -29,6 +29,8 @@ class OidcSettings(Struct, frozen=True, kw_only=True):
     roles_claim: str
     grants: tuple[Grant, ...] = ()
     public_client_secret: str = ""
+    session_s: int = 0
+    """How long a browser stays signed in; 0: as long as its token lasts."""
     authorities: str = ""
     """PEM; empty: those of the system."""
 

@@ -43,6 +43,8 @@ class Provider(FakeNode):
         self.google_secret = ""
         """With one it answers as Google does."""
         self.browser_answer = {"code": "granted"}
+        self.nonce = ""
+        """Replaces the one that the client sent."""
         self._begun: Mapping[str, Any] = {}
         self.add_key()
 
@@ -153,7 +155,9 @@ class Provider(FakeNode):
             return {"error": "invalid_grant"}
         self.refresh_tokens.add(fresh := secrets.token_hex())
         return {
-            "id_token": self.token() if self.id_token_at_first or "refresh_token" in form else None,
+            "id_token": self.token(nonce=self.nonce or self._begun.get("nonce"))
+            if self.id_token_at_first or "refresh_token" in form
+            else None,
             "access_token": self.token(aud="api"),
             "refresh_token": fresh,
         }

@@ -16,6 +16,7 @@ from distroml.common.files import replace_durably
 from distroml.errors import InvalidRequest, NotBuilt, StoreError, Unavailable
 
 if TYPE_CHECKING:
+    from distroml.client import types
     from distroml.model.backup_file import Backup
 
 BACKUP_TIMEOUT_S = 7 * 24 * 3600.0
@@ -96,11 +97,16 @@ class BackupCalls(Calls):
             noted = True
         return {**made, "noted": noted}
 
+    async def backup_state(self) -> types.BackupState:
+        """When the last backup was made, and whether that is too long ago."""
+        return await self._call("GET", f"{_PATH}/state")
+
 
 class BlockingBackupCalls:
     """The same for ``Client``."""
 
     backup = blocking(BackupCalls.backup)
+    backup_state = blocking(BackupCalls.backup_state)
 
 
 def _described(backup: Backup) -> BackupDescription:

@@ -25,6 +25,10 @@ class ProjectCalls(Calls):
         """One project with its quota and usage."""
         return await self._call("GET", _path(name))
 
+    async def usage(self, days: int = 30) -> types.UsageHistory:
+        """The slot and GPU seconds of your projects on each of the last days, in UTC."""
+        return await self._call("GET", "/api/usage", params={"days": days})
+
     async def create_project(
         self, /, name: str, *, key: str | None = None, **settings: object
     ) -> types.ProjectView:
@@ -57,6 +61,7 @@ class BlockingProjectCalls:
 
     projects = blocking(ProjectCalls.projects)
     project = blocking(ProjectCalls.project)
+    usage = blocking(ProjectCalls.usage)
     create_project = blocking(ProjectCalls.create_project)
     change_project = blocking(ProjectCalls.change_project)
     remove_project = blocking(ProjectCalls.remove_project)

@@ -6,13 +6,11 @@ The device flow needs no browser on this machine, so it works over SSH too. Toke
 from __future__ import annotations
 
 import base64
-import hashlib
 import secrets
 import time
 from asyncio import sleep, wait_for
 from collections.abc import Callable, Mapping
 from typing import Any, Final
-from urllib.parse import urlencode
 
 import msgspec
 from msgspec import Struct
@@ -20,9 +18,10 @@ from msgspec.structs import replace
 
 from distroml.client.login.credentials_file import Login, Renewal, Token
 from distroml.errors import UNDECODABLE, Unauthorized, Unavailable
+from distroml.security import code_flow
 from distroml.security.claims import why_no_roles
+from distroml.security.code_flow import Tokens
 from distroml.security.identity_provider import Endpoints, ProviderRefused, ask, discover
-from distroml.security.trust import is_confidential
 
 DEVICE_GRANT: Final = "urn:ietf:params:oauth:grant-type:device_code"
 MAX_WAIT_S: Final = 1800.0
@@ -31,6 +30,7 @@ SLOW_DOWN_S: Final = 5.0
 RENEW_AT: Final = 0.75
 """The part of its lifetime after which a token is renewed."""
 RETRY_RENEWAL_S: Final = 15.0
+VERIFIER_BYTES: Final = 48
 _IF_BLOCKED: Final = "If your organisation blocks the device flow, add --browser."
 
 Show = Callable[[str, str], None]
@@ -46,12 +46,6 @@ class _DeviceCode(Struct):
     """Google's name for it."""
     verification_uri_complete: str | None = None
     interval: float = 5.0
-
-
-class _Tokens(Struct):
-    access_token: str = ""
-    id_token: str | None = None
-    refresh_token: str | None = None
 
 
 class _Times(Struct):
@@ -131,12 +125,12 @@ async def revoke(renewal: Renewal) -> None:
         await ask(renewal.revocation_endpoint, object, form=form)
 
 
-async def _refresh(renewal: Renewal) -> _Tokens:
+async def _refresh(renewal: Renewal) -> Tokens:
     return await _grant(renewal, grant_type="refresh_token", refresh_token=renewal.refresh_token)
 
 
-async def _grant(renewal: Renewal, **form: str) -> _Tokens:
-    return await ask(renewal.token_endpoint, _Tokens, form=form | renewal.client)
+async def _grant(renewal: Renewal, **form: str) -> Tokens:
+    return await ask(renewal.token_endpoint, Tokens, form=form | renewal.client)
 
 
 def _scopes(wanted: str, endpoints: Endpoints) -> str:
@@ -146,35 +140,22 @@ def _scopes(wanted: str, endpoints: Endpoints) -> str:
     return wanted
 
 
-def _pkce() -> tuple[dict[str, str], dict[str, str]]:
-    """The fields for the first request, and those that prove in the last one that it is from the same client (RFC 7636)."""
-    verifier = secrets.token_urlsafe(48)
-    challenge = base64.urlsafe_b64encode(hashlib.sha256(verifier.encode()).digest())
-    first = {"code_challenge": challenge.decode().rstrip("="), "code_challenge_method": "S256"}
-    return first, {"code_verifier": verifier}
-
-
 async def _by_browser(
     endpoints: Endpoints, renewal: Renewal, wish: dict[str, str], show: Show, port: int
-) -> _Tokens:
+) -> Tokens:
     from distroml.client.login import (
         loopback,  # aiohttp costs more than the rest of the command line
     )
 
-    page = endpoints.authorization_endpoint
-    if not (page and is_confidential(page) and renewal.token_endpoint):
+    if not code_flow.is_offered(endpoints):
         raise Unauthorized(
             f"{endpoints.issuer} does not offer the device flow or the browser flow that is needed. Have one turned on, or "
             "give one of its tokens to 'distroml login' without --oidc."
         )
-    (challenge, proof), state = _pkce(), secrets.token_urlsafe()
+    verifier, state = secrets.token_urlsafe(VERIFIER_BYTES), secrets.token_urlsafe()
+    challenge = code_flow.challenge_of(verifier)
     async with loopback.listening(port, state) as (redirect_uri, coming):
-        query = (
-            wish
-            | challenge
-            | {"response_type": "code", "redirect_uri": redirect_uri, "state": state}
-        )
-        show(f"{page}{'&' if '?' in page else '?'}{urlencode(query)}", "")
+        show(code_flow.page_of(endpoints, wish | challenge, redirect_uri, state), "")
         try:
             response = await wait_for(coming, MAX_WAIT_S)
         except TimeoutError:
@@ -183,18 +164,12 @@ async def _by_browser(
             ) from None
     if "code" not in response:
         raise ProviderRefused(response.get("error", "no code"), response.get("error_description"))
-    return await _grant(
-        renewal,
-        grant_type="authorization_code",
-        code=response["code"],
-        redirect_uri=redirect_uri,
-        **proof,
-    )
+    return await _grant(renewal, **code_flow.exchange_of(response["code"], redirect_uri, verifier))
 
 
 async def _by_device(
     endpoints: Endpoints, renewal: Renewal, wish: dict[str, str], show: Show
-) -> _Tokens | None:
+) -> Tokens | None:
     """None: the provider does not offer it to this client."""
     if not (url := endpoints.device_authorization_endpoint) or not renewal.token_endpoint:
         return None
@@ -206,7 +181,8 @@ async def _by_device(
             if refusal.code != "invalid_request":
                 raise
             # RFC 8628 has no PKCE, so only a provider that misses it gets it: Keycloak, where a client enforces it.
-            challenge, proof = _pkce()
+            proof = {"code_verifier": secrets.token_urlsafe(VERIFIER_BYTES)}
+            challenge = code_flow.challenge_of(proof["code_verifier"])
             code = await ask(url, _DeviceCode, form=wish | challenge)
     except ProviderRefused as refusal:
         if refusal.code == "unauthorized_client" and endpoints.authorization_endpoint:
@@ -221,7 +197,7 @@ async def _by_device(
     return await _poll(renewal, code, proof)
 
 
-async def _poll(renewal: Renewal, code: _DeviceCode, proof: dict[str, str]) -> _Tokens:
+async def _poll(renewal: Renewal, code: _DeviceCode, proof: dict[str, str]) -> Tokens:
     left_s, interval_s = min(code.expires_in, MAX_WAIT_S), max(code.interval, MIN_INTERVAL_S)
     outage: Unavailable | None = None
     while (left_s := left_s - interval_s) > 0:
@@ -245,7 +221,7 @@ async def _poll(renewal: Renewal, code: _DeviceCode, proof: dict[str, str]) -> _
     )
 
 
-def _with_tokens(login: Login, renewal: Renewal, tokens: _Tokens) -> Login:
+def _with_tokens(login: Login, renewal: Renewal, tokens: Tokens) -> Login:
     id_token = tokens.id_token if renewal.wants_id_token else None
     token, now = id_token or tokens.access_token, time.time()
     lifetime_s = _lifetime_s(token, now)

@@ -10,8 +10,10 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from distroml.consensus.accounting import daily_use
+from distroml.consensus.accounting.usage import usage_of
 from distroml.consensus.state import ClusterState
-from distroml.model import BLAMELESS, TERMINAL, Cause, Job, JobStatus
+from distroml.model import ADMITTED, BLAMELESS, TERMINAL, Cause, Job, JobStatus
 from distroml.model.jobs.timesheets import (
     QUEUE_BUCKETS_S,
     Loss,
@@ -80,6 +82,9 @@ def counted(state: ClusterState, job: Job) -> tuple[ClusterState, Job]:
 
     project = state.project_totals.get(job.project, ProjectTotals())
     project = replace(project, totals=project.totals + added)
+    if before.status in ADMITTED and state.level >= daily_use.LEVEL:
+        days = daily_use.with_use(project.days, usage_of(before), before.changed_at, job.changed_at)
+        project = replace(project, days=days)
     if before.started_at is None and job.started_at is not None:
         project = _with_queue_time(project, sheet.totals.seconds.get(TimePart.QUEUED, 0.0))
     state = replace(state, project_totals={**state.project_totals, job.project: project})

@@ -21,6 +21,7 @@ from aiohttp import hdrs, web
 from distroml.consensus.state import ClusterState
 from distroml.errors import DistroMLError, TooManyRequests, Unauthorized, Unavailable
 from distroml.http.auth.attempts import Attempts
+from distroml.http.auth.browser import BrowserSignIn
 from distroml.http.auth.lease import LEASE_S, RENEW_AFTER_S, Lease
 from distroml.model import Event, levels
 from distroml.model.accounts import ANYBODY, NOBODY, Caller, Token, TokenStatus
@@ -69,6 +70,7 @@ class Authenticator:
     Args:
         stale_reads_s: how long reads and streams continue while this node is cut off.
         verify_jwt: checks bearer values that are not the cluster's own tokens.
+        browser_sign_in: None where browsers cannot sign in at an identity provider.
     """
 
     def __init__(
@@ -77,12 +79,14 @@ class Authenticator:
         *,
         stale_reads_s: float = LEASE_S,
         verify_jwt: Callable[[str], Awaitable[Caller]] | None = None,
+        browser_sign_in: BrowserSignIn | None = None,
         clock: Callable[[], float] = time.time,
         monotonic: Callable[[], float] = time.monotonic,
     ) -> None:
         self.closed = False
         """Ask for credentials even while the state does not say so."""
         self.stale_reads_s = stale_reads_s
+        self.browser_sign_in = browser_sign_in
         self._node = node
         self._verify_jwt = verify_jwt
         self._clock = clock

@@ -134,13 +134,21 @@ class OidcVerifier:
             Unauthorized: it is not valid here.
             Unavailable: its key is not known, and the provider cannot be asked now.
         """
+        return self.caller_of(await self.claims_of(token, self._settings.audience))
+
+    async def claims_of(self, token: str, audience: str) -> dict[str, Any]:
+        """The claims of a valid token for that audience. Raises as ``verify``."""
         try:
-            claims = await self._claims(token)
-            required = msgspec.convert(claims, _Required)
-            if required.exp <= time.time():
+            claims = await self._claims(token, audience)
+            if msgspec.convert(claims, _Required).exp <= time.time():
                 raise jwt.ExpiredSignatureError
         except _MALFORMED as error:
-            raise Unauthorized(self._explain(error)) from None
+            raise Unauthorized(self._explain(error, audience)) from None
+        return claims
+
+    def caller_of(self, claims: dict[str, Any]) -> Caller:
+        """Whom the claims of a valid token describe."""
+        required = msgspec.convert(claims, _Required)
         caller = Caller(
             name=name_of(claims),
             roles=roles_of(claims, self._settings.roles_claim, self._settings.grants),
@@ -154,7 +162,7 @@ class OidcVerifier:
             _log.warning("%s has no roles. %s", caller.name, why)
         return caller
 
-    async def _claims(self, token: str) -> dict[str, Any]:
+    async def _claims(self, token: str, audience: str) -> dict[str, Any]:
         began_s = self._monotonic()
         unverified = jwt.decode_complete(token, options={"verify_signature": False})
         header = unverified["header"]
@@ -164,13 +172,15 @@ class OidcVerifier:
             raise jwt.InvalidIssuerError
         keys = await self._keys.known()
         try:
-            return self._decode(token, header, keys)
+            return self._decode(token, header, keys, audience)
         except jwt.InvalidSignatureError:
             if "kid" in header and any(key.get("kid") == header["kid"] for key in keys):
                 raise
-        return self._decode(token, header, await self._keys.newer_than(began_s))
+        return self._decode(token, header, await self._keys.newer_than(began_s), audience)
 
-    def _decode(self, token: str, header: dict[str, Any], keys: list[Jwk]) -> dict[str, Any]:
+    def _decode(
+        self, token: str, header: dict[str, Any], keys: list[Jwk], audience: str
+    ) -> dict[str, Any]:
         algorithm = header["alg"]
         for key in keys:
             if (
@@ -183,14 +193,14 @@ class OidcVerifier:
                     token,
                     jwt.PyJWK(key, algorithm),
                     algorithms=[algorithm],
-                    audience=self._settings.audience,
+                    audience=audience,
                     issuer=self._issuers,
                     leeway=CLOCK_SKEW_S,
                     options={"require": ["exp", "sub"], "enforce_minimum_key_length": True},
                 )
         raise jwt.InvalidSignatureError
 
-    def _explain(self, error: Exception) -> str:
+    def _explain(self, error: Exception, audience: str) -> str:
         """In words of our own, since the library's may quote the token."""
         match error:
             case jwt.ExpiredSignatureError():
@@ -200,7 +210,7 @@ class OidcVerifier:
             case jwt.InvalidIssuerError():
                 return f"This token is not from {self._settings.issuer}, the cluster's identity provider."
             case jwt.InvalidAudienceError():
-                return f"This token is for another service; its 'aud' must be '{self._settings.audience}'."
+                return f"This token is for another service; its 'aud' must be '{audience}'."
             case jwt.InvalidAlgorithmError():
                 return "This token must be signed with an asymmetric algorithm, such as RS256."
             case jwt.InvalidSignatureError():

@@ -10,9 +10,11 @@ from msgspec import Meta, Struct
 
 from distroml.errors import Conflict, NotBuilt
 from distroml.http.handling.attachments import attachment, send
-from distroml.http.handling.table import Access, Call, ResponseSpec, Route
+from distroml.http.handling.table import Access, Call, ResponseSpec, Route, json_response
 from distroml.http.handling.writes import body_as, proposed
 from distroml.http.server.limits import BYTES_TYPE, Query, Read
+from distroml.http.views.diagnosis import BACKUP_AGE_S
+from distroml.http.views.jobs import Timestamp, timestamp
 from distroml.model import levels
 from distroml.model.backups import LastBackup
 from distroml.model.commands.backups import BeginBackup, RecordBackup
@@ -30,6 +32,35 @@ class BackupNote(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     at: Annotated[float, Meta(ge=0, le=2**40)]
     index: Annotated[int, Meta(ge=0, le=2**62)]
     with_files: bool
+
+
+class LastBackupView(Struct, frozen=True, kw_only=True):
+    """The newest backup that a client has verified."""
+
+    at: Timestamp
+    index: Annotated[int, Meta(description="of the last entry of the log that it has")]
+    with_files: bool
+    overdue: Annotated[bool, Meta(description="so old that 'distroml doctor' warns")]
+
+
+class BackupState(Struct, frozen=True, kw_only=True):
+    """What the cluster knows of its backups."""
+
+    recorded: Annotated[bool, Meta(description="false: the cluster's level does not record them")]
+    last: LastBackupView | None
+
+
+async def get_backup_state(call: Call, query: Read) -> web.StreamResponse:
+    """When the last backup was made."""
+    state, view = call.services.state(), None
+    if last := state.last_backup:
+        view = LastBackupView(
+            at=timestamp(last.at),
+            index=last.index,
+            with_files=last.with_files,
+            overdue=call.now - last.at > BACKUP_AGE_S,
+        )
+    return json_response(BackupState(recorded=levels.knows(state.level, RecordBackup), last=view))
 
 
 async def get_backup(call: Call, query: BackupQuery) -> web.StreamResponse:
@@ -71,6 +102,17 @@ ROUTES = (
         responses=(ResponseSpec(200, "A tar archive", content_type=BYTES_TYPE),),
         proposes=True,
         head=False,
+    ),
+    Route(
+        method="GET",
+        path="/api/cluster/backup/state",
+        name="getBackupState",
+        summary="When the last backup was made",
+        tag="cluster",
+        access=Access.CLUSTER_ADMIN,
+        handler=get_backup_state,
+        query=Read,
+        responses=(ResponseSpec(200, "The last backup", BackupState),),
     ),
     Route(
         method="PUT",

@@ -5,9 +5,13 @@ from __future__ import annotations
 import asyncio
 import secrets
 from collections.abc import Iterable
+from datetime import UTC, datetime
+from typing import Annotated
 
 from aiohttp import web
+from msgspec import Meta
 
+from distroml.consensus.accounting import daily_use
 from distroml.consensus.accounting.usage import stored_bytes
 from distroml.consensus.state import ClusterState
 from distroml.errors import InvalidSpec, NotBuilt, NotFound
@@ -22,23 +26,57 @@ from distroml.http.handling.table import (
 from distroml.http.handling.writes import body_as, proposed, replayed, write_fields
 from distroml.http.server import limits
 from distroml.http.server.limits import Query, Read
-from distroml.http.views.projects import ProjectList, ProjectView, project_view
-from distroml.model import Job
+from distroml.http.views.projects import (
+    ProjectList,
+    ProjectView,
+    UsageHistory,
+    daily_usage,
+    project_view,
+)
+from distroml.model import ADMITTED, Job
 from distroml.model.accounts import Role
 from distroml.model.commands import Outcome
 from distroml.model.commands.projects import ChangeProject, CreateProject, RemoveProject
+from distroml.model.jobs.timesheets import ProjectTotals
 from distroml.model.projects import NewProject, Project, ProjectPatch, patched
 from distroml.spec.names import DEFAULT_PROJECT
 from distroml.spec.store_urls import parse_project_store
 
 
+class UsageQuery(Read, frozen=True, kw_only=True):
+    """Parameters of the usage over time."""
+
+    days: Annotated[int, Meta(ge=1, le=daily_use.MAX_DAYS, description="how many, up to today")] = (
+        30
+    )
+
+
 async def list_projects(call: Call, query: Read) -> web.StreamResponse:
     """The caller's projects with their quotas and what they use."""
     state = call.services.state()
-    names = sorted(
-        name for name in {DEFAULT_PROJECT, *state.projects} if call.caller.may(Role.READ, name)
-    )
-    return json_response(ProjectList(await _views(state, names)))
+    return json_response(ProjectList(await _views(state, _readable(call, state))))
+
+
+async def get_usage(call: Call, query: UsageQuery) -> web.StreamResponse:
+    """The slot and GPU time of the caller's projects, by day and up to now."""
+    state, now = call.services.state(), call.now
+    if state.level < daily_use.LEVEL:
+        raise NotBuilt(
+            "Usage over time is counted once the cluster's upgrade is finished; 'distroml upgrade' shows how far that is."
+        )
+    today = daily_use.day_of(now)
+    days = range(today - query.days + 1, today + 1)
+    admitted: dict[str, list[Job]] = {name: [] for name in _readable(call, state)}
+    for job in state.jobs.values():
+        if job.status in ADMITTED and job.project in admitted:
+            admitted[job.project].append(job)
+    projects = []
+    for name, jobs in admitted.items():
+        await asyncio.sleep(0)  # there may be hundreds, each with a year
+        counted = state.project_totals.get(name, ProjectTotals()).days
+        projects.append(daily_usage(name, counted, jobs, days, now))
+    dates = [datetime.fromtimestamp(day * daily_use.DAY_S, UTC).date().isoformat() for day in days]
+    return json_response(UsageHistory(days=dates, projects=projects))
 
 
 async def get_project(call: Call, query: Read) -> web.StreamResponse:
@@ -71,6 +109,11 @@ async def remove_project(call: Call, query: Query) -> web.StreamResponse:
     await limits.read_nothing(call.request, call.settings)
     outcome = await proposed(call, RemoveProject(**write_fields(call), project=_named(call)))
     return web.Response(status=204, headers=replayed(outcome))
+
+
+def _readable(call: Call, state: ClusterState) -> list[str]:
+    names = {DEFAULT_PROJECT, *state.projects}
+    return sorted(name for name in names if call.caller.may(Role.READ, name))
 
 
 def _named(call: Call) -> str:
@@ -114,6 +157,18 @@ ROUTES = (
         handler=list_projects,
         query=Read,
         responses=(ResponseSpec(200, "The projects", ProjectList),),
+    ),
+    Route(
+        method="GET",
+        path="/api/usage",
+        name="getUsage",
+        summary="The slot and GPU time of your projects, by day",
+        tag="projects",
+        access=Access.READ,
+        handler=get_usage,
+        query=UsageQuery,
+        responses=(ResponseSpec(200, "The usage", UsageHistory),),
+        errors=(NotBuilt,),
     ),
     Route(
         method="POST",

@@ -47,12 +47,19 @@ async def sign_in(call: Call, query: Query) -> web.StreamResponse:
         raise Conflict(ACCOUNTS_OFF)
     if call.caller.session:
         raise PermissionDenied("A session cannot extend itself; sign in with a token.")
+    return await open_session(call, call.caller)
+
+
+async def open_session(call: Call, caller: Caller, lasts_s: float | None = None) -> web.Response:
+    """The response that signs a browser in; by default for ``SESSION_S``, and no longer than the credentials last."""
     now, secret = call.now, secrets.token_hex(tokens.SECRET_BYTES)
-    expires_at = min(now + SESSION_S, call.caller.expires_at or math.inf)
-    caller = replace(call.caller, session=tokens.digest(secret), expires_at=expires_at)
-    await proposed(call, OpenSession(caller=caller))
+    expires_at = now + lasts_s if lasts_s else min(now + SESSION_S, caller.expires_at or math.inf)
+    caller = replace(caller, session=tokens.digest(secret), expires_at=expires_at)
+    await proposed(call, OpenSession(caller=caller, by=caller.actor(call.address)))
     response = json_response(caller_view(caller))
-    _set_cookie(call, response, secret, math.ceil(expires_at - now))
+    set_cookie(
+        call, response, call.services.authenticator.cookie, secret, math.ceil(expires_at - now)
+    )
     return response
 
 
@@ -65,7 +72,7 @@ async def sign_out(call: Call, query: Query) -> web.StreamResponse:
         # It is refused only if the token was revoked meanwhile, which has ended the session too.
         await call.services.propose(command, call.settings.write_timeout_s)
     response = web.Response(status=204)
-    _set_cookie(call, response, "", 0)
+    set_cookie(call, response, call.services.authenticator.cookie, "", 0)
     return response
 
 
@@ -79,11 +86,12 @@ async def _caller(call: Call) -> Caller:
         return NOBODY
 
 
-def _set_cookie(call: Call, response: web.Response, value: str, max_age_s: int) -> None:
+def set_cookie(call: Call, response: web.Response, name: str, value: str, max_age_s: int) -> None:
+    """One that scripts cannot read, and that only our own pages send."""
     # Behind a proxy that ends TLS, only the page's origin shows that the browser uses it.
     secure = call.request.secure or call.request.headers.get("Origin", "").startswith("https://")
     response.set_cookie(
-        call.services.authenticator.cookie,
+        name,
         value,
         max_age=max_age_s,
         httponly=True,

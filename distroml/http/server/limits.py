@@ -154,6 +154,8 @@ def parse_query(request: web.Request, kind: type[T]) -> T:
     for name in dict.fromkeys(request.query):
         given = request.query.getall(name)
         if name not in types:
+            if not kind.__struct_config__.forbid_unknown_fields:
+                continue
             known = ", ".join(types) or "none"
             raise InvalidRequest(
                 f"Unknown query parameter {name[:100]!r}; this path takes: {known}.",

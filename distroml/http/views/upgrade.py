@@ -11,6 +11,9 @@ from distroml.consensus.state import ClusterState
 from distroml.http.services import ObservedNode, RaftView
 from distroml.model import GONE, Node, levels
 
+MAX_COMING = 100
+"""The newest level is what another node reports."""
+
 
 class NodeVersion(Struct, frozen=True, kw_only=True):
     """What one node runs."""
@@ -34,6 +37,13 @@ class Difference(Struct, frozen=True, kw_only=True):
     index: Annotated[int, Meta(description="index of the log where that was seen last")]
 
 
+class ComingLevel(Struct, frozen=True, kw_only=True):
+    """A level that is not in use yet."""
+
+    level: int
+    brings: Annotated[str | None, Meta(description="null: the responding node does not know it")]
+
+
 class ClusterView(Struct, frozen=True, kw_only=True):
     """The level that a cluster works at, and whether its nodes know a newer one."""
 
@@ -42,6 +52,7 @@ class ClusterView(Struct, frozen=True, kw_only=True):
     can_finish: Annotated[
         bool, Meta(description="all nodes know the newest level, and it is not in use yet")
     ]
+    coming: Annotated[list[ComingLevel], Meta(description="what finishing the upgrade brings")]
     nodes: list[NodeVersion]
     differing: Annotated[
         list[Difference],
@@ -67,6 +78,10 @@ def cluster_view(
         level=state.level,
         newest_level=newest,
         can_finish=state.level < newest and not any(one.holds_back for one in nodes),
+        coming=[
+            ComingLevel(level=level, brings=levels.INTRODUCED.get(level))
+            for level in range(state.level + 1, newest + 1)[:MAX_COMING]
+        ],
         nodes=nodes,
         differing=[Difference(node=name, index=differing[name]) for name in sorted(differing)],
     )

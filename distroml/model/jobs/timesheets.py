@@ -70,6 +70,13 @@ class Timesheet(Struct, frozen=True, gc=False, kw_only=True):
     setback: Setback | None = None
 
 
+class DayOfUse(Struct, frozen=True, gc=False, array_like=True):
+    """What the ranks of a project's jobs held in one day, times how long."""
+
+    slot_s: float = 0.0
+    gpu_s: float = 0.0
+
+
 class ProjectTotals(Struct, frozen=True, gc=False, kw_only=True):
     """The totals of all jobs that a project has had, including removed ones."""
 
@@ -77,3 +84,5 @@ class ProjectTotals(Struct, frozen=True, gc=False, kw_only=True):
     queue_counts: tuple[int, ...] = (0,) * (len(QUEUE_BUCKETS_S) + 1)
     """Jobs by how long they were queued before their first start; the last count is beyond all buckets."""
     queue_sum_s: float = 0.0
+    days: dict[int, DayOfUse] = {}
+    """By the number of the day in UTC. A job's time since its last change is not in it yet."""

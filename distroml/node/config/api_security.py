@@ -100,6 +100,7 @@ def oidc_of(settings: NodeSettings) -> OidcSettings | None:
         roles_claim=settings.oidc_roles_claim or ("groups" if grants else "distroml_roles"),
         grants=grants,
         public_client_secret=settings.oidc_public_client_secret,
+        session_s=settings.oidc_session_s,
         authorities=read_authorities(_path(ca_file), field="oidc_ca") if ca_file else "",
     )
 

@@ -355,7 +355,9 @@ class NodeSettings(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     ] = ""
     oidc_client_id: Annotated[
         str,
-        Meta(description="id of the public OIDC client that 'distroml login --oidc' uses"),
+        Meta(
+            description="id of the public OIDC client that the dashboard and 'distroml login --oidc' use"
+        ),
     ] = ""
     oidc_public_client_secret: Annotated[
         str,
@@ -385,6 +387,15 @@ class NodeSettings(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
             "--oidc-roles, distroml_roles)"
         ),
     ] = ""
+    oidc_session_s: Annotated[
+        int,
+        Meta(
+            ge=0,
+            le=7 * 86_400,
+            description="how long a sign-in to the dashboard through the provider lasts and keeps its roles, s "
+            "(default: as long as the provider's token, and at most 12 hours)",
+        ),
+    ] = 0
     oidc_ca: Annotated[
         str,
         Meta(

@@ -14,6 +14,7 @@ from distroml.consensus.raft.types import ChangeNotConfirmed, NotLeader, RaftSta
 from distroml.consensus.state import ClusterState, digest_state
 from distroml.errors import Conflict, NotFound, OutcomeUnknown, Unavailable
 from distroml.http.auth.authenticator import Authenticator
+from distroml.http.auth.browser import BrowserSignIn
 from distroml.http.metrics.tally import Tally
 from distroml.http.server.addresses import parse_proxies
 from distroml.http.server.crowd import fitting
@@ -69,13 +70,18 @@ class NodeServices:
         self.settings = fitting(settings, open_files.limit())
         self.groups = GroupWaits(parts.replica, self.settings, parts.heartbeats.take)
         self.version = __version__
-        verify_jwt = None
-        if parts.config.oidc:
+        verify_jwt = browser_sign_in = None
+        if oidc := parts.config.oidc:
             from distroml.http.auth.oidc import OidcVerifier  # PyJWT is an extra
 
-            verify_jwt = OidcVerifier(parts.config.oidc).verify
+            verifier = OidcVerifier(oidc)
+            verify_jwt = verifier.verify
+            browser_sign_in = BrowserSignIn(oidc, verifier) if oidc.client_id else None
         self.authenticator = Authenticator(
-            self, stale_reads_s=chosen.stale_reads_ms / 1000, verify_jwt=verify_jwt
+            self,
+            stale_reads_s=chosen.stale_reads_ms / 1000,
+            verify_jwt=verify_jwt,
+            browser_sign_in=browser_sign_in,
         )
 
     @property

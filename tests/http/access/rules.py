@@ -119,11 +119,15 @@ removeWorkerGroup          401      404  403    409   409  409
 
 listProjects               401      200  200    200   200  200
 getProject                 401      404  200    200   200  200
+getUsage                   401      200  200    200   200  200
 createProject              401      403  403    403   403  201
 changeProject              401      403  403    403   403  200
 removeProject              401      403  403    403   403  409
 
 getSignIn                  200      200  200    200   200  200
+beginSignIn                409      409  409    409   409  409
+returnFromProvider         303      303  303    303   303  303
+finishSignIn               409      409  409    409   409  409
 getSession                 200      200  200    200   200  200
 signIn                     401      200  200    200   200  200
 signOut                    204      204  204    204   204  204
@@ -153,6 +157,7 @@ finishUpgrade              401      403  403    403   403  200
 addVoter                   401      403  403    403   403  200
 removeVoter                401      403  403    403   403  200
 getBackup                  401      403  403    403   403  200
+getBackupState             401      403  403    403   403  200
 noteBackup                 401      403  403    403   403  204
 
 getDiagnosis               401      403  403    403   403  200
@@ -227,6 +232,7 @@ SAMPLES = {
     ),
     "leaveWorkerGroup": Sample(_WORKER, _VISION),
     "removeWorkerGroup": Sample(query=_VISION),
+    "finishSignIn": Sample({"state": "s", "code": "c"}),
     "createProject": Sample({"name": "fresh"}),
     "changeProject": Sample({"weight": 2}),
     "createToken": Sample({"name": "ci", "roles": {"vision": "read"}}),

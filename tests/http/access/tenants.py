@@ -77,6 +77,7 @@ class Tenants:
             params=sample.query | query,
             data=None if sample.body is None else msgspec.json.encode(sample.body),
             headers={"Content-Type": "application/json", **self.headers[caller]},
+            allow_redirects=False,
         )
         async with asyncio.timeout(WAIT_S), request as response:
             endless = response.content_type == "text/event-stream"

@@ -15,9 +15,10 @@ async def test_garbage_waits_only_for_files_and_a_backup_counts_once_it_is_noted
     assert not api.node.state().files_read_at
     assert (await api.get(f"{PATH}?files=true")).status == 200
     assert api.node.state().files_read_at
-    assert api.node.state().last_backup is None
+    assert (await api.get(f"{PATH}/state")).json == {"recorded": True, "last": None}
     assert (await api.call("PUT", PATH, json=NOTE)).status == 204
     assert api.node.state().last_backup == LastBackup(**NOTE)
+    assert (await api.get(f"{PATH}/state")).json["last"]["overdue"]
 
 
 async def test_during_an_upgrade_it_is_linearizable_without_an_entry(api: Api) -> None:

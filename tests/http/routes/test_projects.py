@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from distroml.http.metrics.jobs import MAX_JOBS
 from distroml.model.accounts import Role
 from tests.http.callers import add_project, headers_of
@@ -63,3 +65,23 @@ async def test_a_long_line_hides_no_running_job_from_the_metrics(
         node.submit(f"job-{number}")
     node.run(node.submit("job-late", project="vision"))
     assert b"job-late" in (await api.get("/metrics")).body
+
+
+async def test_usage_over_time_includes_running_jobs_and_only_own_projects(
+    api: Api, node: MemoryNode
+) -> None:
+    add_project(node, "vision")
+    node.run(node.submit("job-1", project="vision"))
+    node.run(node.submit("job-2"))
+    jobs = {name: replace(job, changed_at=0.0) for name, job in node.state().jobs.items()}
+    node.replica.state = replace(node.state(), jobs=jobs)
+    reply = await api.get("/api/usage?days=3", headers=headers_of(node, vision=Role.READ))
+    [vision] = reply.json["projects"]
+    assert (vision["project"], len(reply.json["days"])) == ("vision", 3)
+    assert vision["slot_seconds"][0] == 2 * 86_400
+    assert vision["gpu_seconds"] == [0, 0, 0]
+
+
+async def test_usage_over_time_waits_for_the_upgrade(api: Api, node: MemoryNode) -> None:
+    node.replica.state = replace(node.state(), level=12)
+    assert "upgrade is finished" in (await api.get("/api/usage")).json["detail"]

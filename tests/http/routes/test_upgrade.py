@@ -36,6 +36,7 @@ async def test_it_ends_once_all_nodes_know_what_is_new(api: Api) -> None:
         "",
         "it knows level 1: install the new version there and restart it",
     ]
+    assert shown["coming"][0] == {"level": 2, "brings": levels.INTRODUCED[2]}
     refused = await api.call("POST", "/api/cluster/upgrade")
     assert refused.status == 409
     assert "b: it knows level 1: install" in refused.json["detail"]

@@ -1,0 +1,50 @@
+"""The messages of the authorization code flow with PKCE (RFC 7636), which nodes and the command line share."""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+from collections.abc import Mapping
+from urllib.parse import urlencode
+
+from msgspec import Struct
+
+from distroml.security.identity_provider import Endpoints
+from distroml.security.trust import is_confidential
+
+
+class Tokens(Struct):
+    """The response of a token endpoint."""
+
+    access_token: str = ""
+    id_token: str | None = None
+    refresh_token: str | None = None
+
+
+def challenge_of(verifier: str) -> dict[str, str]:
+    """The fields of the first request by which the last one can prove that it is from the same client."""
+    challenge = base64.urlsafe_b64encode(hashlib.sha256(verifier.encode()).digest())
+    return {"code_challenge": challenge.decode().rstrip("="), "code_challenge_method": "S256"}
+
+
+def is_offered(endpoints: Endpoints) -> bool:
+    """Whether the provider has this flow, at a page that is safe for passwords."""
+    page = endpoints.authorization_endpoint
+    return bool(page and is_confidential(page) and endpoints.token_endpoint)
+
+
+def page_of(endpoints: Endpoints, wish: Mapping[str, str], redirect_uri: str, state: str) -> str:
+    """The URL at which the user signs in."""
+    page = endpoints.authorization_endpoint or ""
+    query = {**wish, "response_type": "code", "redirect_uri": redirect_uri, "state": state}
+    return f"{page}{'&' if '?' in page else '?'}{urlencode(query)}"
+
+
+def exchange_of(code: str, redirect_uri: str, verifier: str) -> dict[str, str]:
+    """The form that gets tokens for a code, without the client's fields."""
+    return {
+        "grant_type": "authorization_code",
+        "code": code,
+        "redirect_uri": redirect_uri,
+        "code_verifier": verifier,
+    }
