@@ -1,13 +1,17 @@
+import { useMutation } from "@tanstack/react-query";
 import { useEffect, useRef } from "react";
+import { api } from "@/api/client";
 import { Panel } from "@/ui/Card";
 import { Field, Form, textOf } from "@/ui/Form";
-import { Notice } from "@/ui/Notice";
+import { Notice, Problem } from "@/ui/Notice";
 import { Page } from "@/ui/Page";
+import { goToProvider } from "./provider";
 import styles from "./session.module.css";
-import { signIn } from "./useSession";
+import { type Session, signIn } from "./useSession";
 
 /** Stands in for every page until there is a session. The address stays, so a link leads to its page afterwards. */
-export function SignIn({ hasEnded }: { hasEnded: boolean }) {
+export function SignIn({ session: { hasEnded, refusal } }: { session: Session }) {
+  const oidc = api.useQuery("get", "/api/sign-in").data?.oidc;
   const token = useRef<HTMLInputElement>(null);
   useEffect(() => token.current?.focus(), []);
   return (
@@ -19,6 +23,8 @@ export function SignIn({ hasEnded }: { hasEnded: boolean }) {
               <Notice>Your session has ended: it has expired, or its token was revoked.</Notice>
             </div>
           )}
+          {oidc?.client_id && <WithProvider issuer={oidc.issuer} refusal={refusal} />}
+          {!oidc?.client_id && <Problem error={refusal} />}
           <Form confirm="Sign in" submit={(values) => signIn(textOf(values, "token"))}>
             <Field
               label="Token"
@@ -35,5 +41,25 @@ export function SignIn({ hasEnded }: { hasEnded: boolean }) {
         </Page>
       </Panel>
     </div>
+  );
+}
+
+function WithProvider({ issuer, refusal }: { issuer: string; refusal: unknown }) {
+  const going = useMutation({ mutationFn: goToProvider });
+  return (
+    <>
+      <Problem error={going.isIdle ? refusal : going.error} />
+      <div className="stack tight">
+        <button
+          type="button"
+          className={`primary ${styles.provider}`}
+          onClick={() => going.isPending || going.mutate()}
+        >
+          Sign in with your organisation
+        </button>
+        <p className={styles.issuer}>at {issuer.split("/")[2]}</p>
+      </div>
+      <p className={styles.or}>or</p>
+    </>
   );
 }

@@ -25,3 +25,9 @@ export function may(caller: Caller, role: Role, project: string): boolean {
     return held !== undefined && ROLES.indexOf(held) >= ROLES.indexOf(role);
   });
 }
+
+/** Whether the caller has the role in at least one project. */
+export const maySomewhere = (caller: Caller, role: Role) =>
+  Object.keys(caller.roles).some((project) => may(caller, role, project));
+
+export const isClusterAdmin = (caller: Caller) => may(caller, "admin", ALL_PROJECTS);

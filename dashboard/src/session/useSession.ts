@@ -4,15 +4,20 @@ import { dataOf, http } from "@/api/client";
 import { ApiError } from "@/api/errors";
 import { every, queryClient } from "@/api/queries";
 import type { Caller } from "./caller";
+import { finishAtProvider } from "./provider";
 
 const SESSION_MS = 30_000;
 const queryKey = ["session"];
+const NOT_KEPT =
+  "The sign-in is valid, but the browser did not keep the session. Allow cookies for this address, and use HTTPS if the node does.";
 
-interface Session {
+export interface Session {
   /** Null if the cluster asks for a sign-in. */
   caller: Caller | null;
   /** Somebody was signed in here, and did not sign out. */
   hasEnded: boolean;
+  /** Why the sign-in at the identity provider has failed. */
+  refusal?: unknown;
 }
 
 /** Changes when the page has to start afresh. */
@@ -31,11 +36,13 @@ export function useSession() {
 }
 
 async function load({ signal }: { signal: AbortSignal }): Promise<Session> {
+  const returned = await finishAtProvider();
   const { caller } = await dataOf(http.GET("/api/session", { signal }));
   const before = queryClient.getQueryData<Session>(queryKey);
   if (before && identityOf(before.caller) === identityOf(caller)) return before;
-  if (before) forgetAnswers();
-  return { caller, hasEnded: !caller && Boolean(before?.caller?.accounts) };
+  if (!before) return { caller, hasEnded: false, refusal: returned && (returned.refusal ?? NOT_KEPT) };
+  forgetAnswers();
+  return { caller, hasEnded: !caller && Boolean(before.caller?.accounts) };
 }
 
 /** Before the next caller's page is drawn, so that it never has what the last one was shown. */
@@ -52,9 +59,7 @@ export async function signIn(token: string) {
   await http.POST("/api/session", { headers: { Authorization: `Bearer ${token}` } });
   await queryClient.cancelQueries({ queryKey });
   if (!(await queryClient.fetchQuery({ queryKey, queryFn: load })).caller) {
-    throw new ApiError(
-      "The token is valid, but the browser did not keep the session. Allow cookies for this address, and use HTTPS if the node does.",
-    );
+    throw new ApiError(NOT_KEPT);
   }
 }
 

@@ -37,13 +37,7 @@ export function App() {
       <main ref={main} tabIndex={-1} className={styles.main}>
         <CrashBoundary resetKey={pathname}>
           <Suspense>
-            {caller ? (
-              <Pages />
-            ) : session.data ? (
-              <SignIn hasEnded={session.data.hasEnded} />
-            ) : (
-              <Problem error={session.error} />
-            )}
+            {caller ? <Pages /> : session.data ? <SignIn session={session.data} /> : <Problem error={session.error} />}
           </Suspense>
         </CrashBoundary>
       </main>

@@ -1,0 +1,90 @@
+import { useEffect, useEffectEvent, useId, useState } from "react";
+import { Field } from "@/ui/Form";
+import { useAddress } from "@/ui/useAddress";
+import styles from "../admin.module.css";
+import { useProjects } from "../useProjects";
+import type { AuditRecord } from "./records";
+
+const TYPING_MS = 300;
+
+/** `records` are those in view; their values are offered while one types. */
+export function AuditFilters({ records }: { records: readonly AuditRecord[] }) {
+  const [address, change] = useAddress();
+  const project = address.get("project") ?? "";
+  const projects = new Set([...useProjects("admin"), project].filter(Boolean)); // it may be a removed one
+  const bound = (name: string) => ({
+    value: address.get(name) ?? "",
+    onChange: (event: { target: { value: string } }) => change({ [name]: event.target.value, cursor: null }),
+  });
+  return (
+    <search className={`pad ${styles.filters}`}>
+      <TextFilter name="who" label="Who" placeholder="name or token id" offers={records.map((one) => one.who)} />
+      <TextFilter
+        name="action"
+        label="Action"
+        placeholder="such as submit-job"
+        offers={records.map((one) => one.action)}
+      />
+      <Field label="Project">
+        {(control) => (
+          <select {...control} {...bound("project")}>
+            <option value="">any</option>
+            {[...projects].map((name) => (
+              <option key={name}>{name}</option>
+            ))}
+          </select>
+        )}
+      </Field>
+      <TextFilter name="target" label="Target" placeholder="id or name" offers={records.map((one) => one.target)} />
+      <Field label="Outcome">
+        {(control) => (
+          <select {...control} {...bound("outcome")}>
+            <option value="">any</option>
+            <option>ok</option>
+            <option>refused</option>
+          </select>
+        )}
+      </Field>
+      <Field label="Since">
+        {(control) => <input {...control} {...bound("since")} type="date" max="9999-01-01" />}
+      </Field>
+    </search>
+  );
+}
+
+function TextFilter(props: { name: string; label: string; placeholder: string; offers: readonly string[] }) {
+  const { name, label, placeholder, offers } = props;
+  const [address, change] = useAddress();
+  const [typed, setTyped] = useState<string | null>(null);
+  const list = useId();
+  const apply = useEffectEvent(() => {
+    change({ [name]: typed, cursor: null }, { replace: true });
+    setTyped(null);
+  });
+  useEffect(() => {
+    if (typed === null) return;
+    const timer = setTimeout(apply, TYPING_MS);
+    return () => clearTimeout(timer);
+  }, [typed]);
+  return (
+    <Field label={label}>
+      {(control) => (
+        <>
+          <input
+            {...control}
+            list={list}
+            maxLength={200}
+            placeholder={placeholder}
+            value={typed ?? address.get(name) ?? ""}
+            onChange={(event) => setTyped(event.target.value)}
+          />
+          <datalist id={list}>
+            {[...new Set(offers)].sort().map((offer) => (
+              <option key={offer} value={offer} />
+            ))}
+          </datalist>
+        </>
+      )}
+    </Field>
+  );
+}
