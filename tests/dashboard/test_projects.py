@@ -36,7 +36,7 @@ async def test_without_accounts_anybody_edits_and_usage_is_charted(api: Api, tab
     add_project(node, "robotics")
     for size, name in enumerate(("robotics", "speech", "vision"), 1):
         node.register(name)
-        node.run(node.submit(f"job-{name}", project=name))
+        node.form(node.submit(f"job-{name}", project=name), node=name)
         hours = (size * (100 + 40 * math.sin(day / size)) for day in range(30))
         days = {today - day: DayOfUse(3600 * h, 1800 * h) for day, h in enumerate(hours)}
         totals[name] = ProjectTotals(days=days)

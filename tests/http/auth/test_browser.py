@@ -54,7 +54,8 @@ async def test_another_node_finishes_it_behind_a_proxy_that_ends_tls(
     async with served(other) as second:
         reply = await finish(second, *await visit(api, **page))
     assert reply.json["roles"] == {"default": "submit"}
-    assert "Secure" in begun.headers["Set-Cookie"] and "Secure" in reply.headers["Set-Cookie"]
+    assert "Secure" in begun.headers["Set-Cookie"]
+    assert "Secure" in reply.headers["Set-Cookie"]
     [record] = other.state().audit.latest
     assert (record.action, record.who) == ("open-session", "researcher")
     assert provider.count(DISCOVERY) == 3  # once by each node, and once for the keys
@@ -101,7 +102,8 @@ async def test_failures_are_explained_and_open_no_session(
     trust(api.node, provider)
     vars(provider).update(fault)
     reply = await finish(api, *await visit(api))
-    assert reply.status == status and told in reply.json["detail"]
+    assert reply.status == status
+    assert told in reply.json["detail"]
     assert not api.node.state().accounts.sessions
 
 
