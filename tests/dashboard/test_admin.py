@@ -79,6 +79,7 @@ async def test_voters_are_changed(api: Api, tab: Tab) -> None:
     hear(api.node, "c", levels.NEWEST)
     await tab.page.goto(f"{api.base}/#/admin/voters")
     await expect(tab.rows("Voters")).to_contain_text(["leader", "It is down"])
+    await tab.shows("Too few voters count")
     await tab.screenshot("admin-voters")
     await tab.button("Add voter").click()
     await tab.button("Make it a voter").click()

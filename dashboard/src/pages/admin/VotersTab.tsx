@@ -30,13 +30,19 @@ export function VotersTab() {
               <Fact name="Needed for a majority">{majority}</Fact>
               <Fact name="May still fail">{may_fail}</Fact>
             </Facts>
-            {may_fail === 0 && (
-              <Notice>
-                The cluster cannot afford to lose a voter.{" "}
-                {voters.length < 3
-                  ? "Three voters tolerate one failure."
-                  : "Bring back or replace those that do not count."}
+            {voters.filter(({ trouble }) => !trouble).length < majority ? (
+              <Notice tone="bad">
+                Too few voters count for a majority, so nothing can change. Start those that are down.
               </Notice>
+            ) : (
+              may_fail === 0 && (
+                <Notice>
+                  The cluster cannot afford to lose a voter.{" "}
+                  {voters.length < 3
+                    ? "Three voters tolerate one failure."
+                    : "Bring back or replace those that do not count."}
+                </Notice>
+              )
             )}
           </div>
           <Table

@@ -118,8 +118,8 @@ function SettingsFields({ texts }: { texts: Texts }) {
         <Input
           texts={texts}
           name="min_run_s"
-          label="Minimum run in seconds"
-          hint="Before a job may be preempted."
+          label="Minimum run"
+          hint="Seconds before a job may be preempted."
           type="number"
           min={0}
           max={MAX_LIMIT}

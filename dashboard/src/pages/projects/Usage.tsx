@@ -58,6 +58,7 @@ function UsageOf({ history, resource }: { history: History; resource: Resource }
   if (!uses.length) return <Empty>No job has held a {resource === "gpu" ? "GPU" : "slot"} in this time.</Empty>;
   const unit = UNITS[resource];
   const all = sum(uses.map(({ total }) => total));
+  const first = Math.min(...uses.map(({ hours }) => hours.findIndex(Boolean)));
   // At the viewer's midnight, since the chart labels local time and must show each day under its own date.
   const x = history.days.map((day) => Date.parse(`${day}T00:00`));
   return (
@@ -70,7 +71,10 @@ function UsageOf({ history, resource }: { history: History; resource: Resource }
           height={220}
           legend={false}
         />
-        <p className="small soft">{unit} per day in UTC, including jobs that were removed. Today is not over yet.</p>
+        <p className="small soft">
+          {unit} per day in UTC, including jobs that were removed. Today is not over yet.
+          {first > 0 && ` None is recorded before ${history.days[first]}.`}
+        </p>
       </div>
       <Table
         label="Usage by project"
@@ -87,7 +91,7 @@ function UsageOf({ history, resource }: { history: History; resource: Resource }
             ),
           },
           { heading: unit, kind: "number", cell: ({ total }) => figure(total) },
-          { heading: "Of these", kind: "number", cell: ({ total }) => percent(total / all) },
+          { heading: "Share", kind: "number", cell: ({ total }) => percent(total / all) },
         ]}
       />
     </div>

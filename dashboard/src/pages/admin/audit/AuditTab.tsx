@@ -22,19 +22,27 @@ const EXPORT_PAGE = 1000;
 const JOB_ID = /^job-[\w-]+$/;
 
 const COLUMNS: readonly Column<AuditRecord>[] = [
-  { heading: "Time", cell: ({ at }) => <Time at={at} /> },
+  { heading: "Action", cell: ({ action }) => <span className="nowrap">{action}</span> },
   {
     heading: "Who",
     kind: "text",
     cell: ({ who, token_id }) => <span title={token_id && `token ${token_id}`}>{who}</span>,
   },
-  { heading: "Action", cell: ({ action }) => <span className="nowrap">{action}</span> },
+  { heading: "When", cell: ({ at }) => <Time at={at} /> },
   { heading: "Project", cell: ({ project }) => project },
   {
     heading: "Target",
     kind: "text",
     cell: ({ target }) => (
-      <span className="mono">{JOB_ID.test(target) ? <Link to={to.job(target)}>{target}</Link> : target}</span>
+      <span className="mono">
+        {JOB_ID.test(target) ? (
+          <Link className="nowrap" to={to.job(target)}>
+            {target}
+          </Link>
+        ) : (
+          target
+        )}
+      </span>
     ),
   },
   { heading: "Outcome", cell: ({ outcome }) => <Pill tone={outcome === "ok" ? "ok" : "bad"}>{outcome}</Pill> },

@@ -15,6 +15,7 @@ const LIMIT = 100;
 const TONES = { PENDING: "warn", DELIVERED: "ok", FAILED: "bad" } as const;
 
 const COLUMNS: readonly Column<Schema["DeliveryView"]>[] = [
+  { heading: "Status", cell: ({ status }) => <Pill tone={TONES[status]}>{status.toLowerCase()}</Pill> },
   { heading: "Time", cell: (one) => <Time at={one.created_at} /> },
   { heading: "Event", cell: (one) => one.event },
   {
@@ -27,7 +28,6 @@ const COLUMNS: readonly Column<Schema["DeliveryView"]>[] = [
       ),
   },
   { heading: "Receiver", kind: "text", cell: (one) => joined(one.url, one.webhook_id) },
-  { heading: "Status", cell: ({ status }) => <Pill tone={TONES[status]}>{status.toLowerCase()}</Pill> },
   { heading: "Attempts", kind: "number", cell: (one) => one.attempts },
   {
     heading: "Last result",

@@ -31,6 +31,7 @@ export function Webhooks() {
       dataOf(http.POST("/api/webhooks/{webhook_id}/test", { params: { path: { webhook_id } } })),
     onSuccess: () => void refreshAll(),
   });
+  const isListed = query.data?.webhooks.some((one) => one.webhook_id === test.variables?.webhook_id);
   const manages = (one: Webhook) => may(caller, one.job_id ? "submit" : "admin", one.project);
 
   const actionsOf = (one: Webhook) =>
@@ -103,7 +104,9 @@ export function Webhooks() {
         }
       </Loaded>
       <Problem error={test.error} />
-      <div role="status">{test.data && <TestResult webhook={test.variables} id={test.data.delivery_id} />}</div>
+      <div role="status">
+        {test.data && isListed && <TestResult webhook={test.variables} id={test.data.delivery_id} />}
+      </div>
     </Card>
   );
 }
