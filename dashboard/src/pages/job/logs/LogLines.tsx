@@ -1,0 +1,138 @@
+import { useVirtualizer } from "@tanstack/react-virtual";
+import {
+  type KeyboardEvent,
+  type ReactNode,
+  type UIEvent,
+  useCallback,
+  useEffect,
+  useEffectEvent,
+  useLayoutEffect,
+  useRef,
+} from "react";
+import type { Line } from "./excerpt";
+import styles from "./logs.module.css";
+
+const ROW_PX = 20;
+/** More is loaded when the reader is within so many lines of an end. */
+const AHEAD_LINES = 100;
+const AT_END_PX = 8;
+
+interface Props {
+  lines: readonly Line[];
+  /** Changes when `lines` are from another place of the log. */
+  opening?: number;
+  /** Without a current line, and without following. */
+  opensAtEnd: boolean;
+  /** Is brought into view when it changes. */
+  current?: string;
+  isFollowing: boolean;
+  /** Whether the last of `lines` is the newest of the log. */
+  endsNow: boolean;
+  wraps: boolean;
+  isBusy: boolean;
+  row(line: Line, index: number): ReactNode;
+  onNear(older: boolean, newer: boolean): void;
+  onFollow(isFollowing: boolean): void;
+  /** With the first line that is in view. */
+  onKey(event: KeyboardEvent, top: number): void;
+  /** In place of no lines. */
+  children: ReactNode;
+}
+
+/** Draws only the lines in view, and keeps them in place while others come and go at the ends. */
+export function LogLines({
+  lines,
+  opening,
+  current,
+  isFollowing,
+  endsNow,
+  wraps,
+  isBusy,
+  row,
+  onNear,
+  ...props
+}: Props) {
+  const box = useRef<HTMLDivElement>(null);
+  const scrolled = useRef({ top: 0, height: 0, byReader: false, opening });
+  const list = useVirtualizer({
+    count: lines.length,
+    getScrollElement: () => box.current,
+    getItemKey: useCallback((index: number) => lines[index]?.id ?? index, [lines]),
+    estimateSize: () => ROW_PX,
+    anchorTo: "end",
+    overscan: 20,
+    paddingStart: 6,
+    paddingEnd: 6,
+  });
+  const items = list.getVirtualItems();
+  const older = !lines.length || (list.range?.startIndex ?? Infinity) < AHEAD_LINES;
+  const newer = !lines.length || isFollowing || (list.range?.endIndex ?? -Infinity) >= lines.length - AHEAD_LINES;
+  useEffect(() => onNear(older, newer), [onNear, older, newer]);
+
+  const reveal = useEffectEvent((id: string | undefined, number: number | undefined) => {
+    const isNew = scrolled.current.opening !== number;
+    const index = lines.findIndex((line) => line.id === id);
+    const isNear = list.range && list.range.startIndex - 1 <= index && index <= list.range.endIndex + 1;
+    scrolled.current.opening = number;
+    if (index >= 0) {
+      scrolled.current.byReader = false;
+      list.scrollToIndex(index, { align: isNear && !isNew ? "auto" : "center" });
+    } else if (isNew && props.opensAtEnd) list.scrollToEnd();
+    else if (isNew && !isFollowing) list.scrollToOffset(0);
+  });
+  useLayoutEffect(() => reveal(current, opening), [current, opening]);
+  useLayoutEffect(() => {
+    if (isFollowing && lines.length) list.scrollToEnd();
+  }, [list, isFollowing, lines]);
+
+  function onScroll({ currentTarget: { scrollTop, scrollHeight, clientHeight } }: UIEvent) {
+    const isAtEnd = scrollTop + clientHeight >= scrollHeight - AT_END_PX;
+    const { top, height, byReader } = scrolled.current;
+    Object.assign(scrolled.current, { top: scrollTop, height: scrollHeight });
+    // A linked line near the end must stay, and content that shrinks moves the position up too.
+    if (isAtEnd && endsNow && byReader && scrollTop > top) props.onFollow(true);
+    else if (!isAtEnd && scrollTop < top && scrollHeight >= height) props.onFollow(false);
+  }
+
+  function byReader() {
+    scrolled.current.byReader = true;
+  }
+
+  return (
+    <div
+      ref={box}
+      className={styles.box}
+      role="log"
+      aria-label="Log lines"
+      aria-live="off"
+      aria-busy={isBusy}
+      data-wraps={wraps}
+      // biome-ignore lint/a11y/noNoninteractiveTabindex: the keyboard scrolls only what has the focus
+      tabIndex={0}
+      onScroll={onScroll}
+      onWheel={byReader}
+      onPointerDown={byReader}
+      onKeyDown={(event) => {
+        byReader();
+        props.onKey(event, list.range?.startIndex ?? 0);
+      }}
+    >
+      {lines.length ? (
+        <div className={styles.whole} style={{ height: list.getTotalSize() }}>
+          <div className={styles.drawn} style={{ top: items[0]?.start }}>
+            {items.map(({ key, index }) => {
+              const line = lines[index];
+              return (
+                <div key={key} ref={list.measureElement} data-index={index}>
+                  {line && row(line, index)}
+                </div>
+              );
+            })}
+          </div>
+        </div>
+      ) : (
+        props.children
+      )}
+    </div>
+  );
+}

@@ -1,0 +1,48 @@
+import { memo } from "react";
+import { Link } from "react-router";
+import { dateAndTime } from "@/model/format";
+import type { Line } from "./excerpt";
+import styles from "./logs.module.css";
+import { type Span, spansOf } from "./spans";
+
+const CLOCK = new Intl.DateTimeFormat(undefined, { timeStyle: "medium", hourCycle: "h23" });
+
+interface Props {
+  line: Line;
+  /** Where its time leads. */
+  address: string;
+  text: string;
+  matchCase: boolean;
+  isCurrent: boolean;
+}
+
+export const LogRow = memo(function LogRow({ line, address, text, matchCase, isCurrent }: Props) {
+  let offset = 0;
+  return (
+    <div className={styles.line} aria-current={isCurrent || undefined}>
+      {/* Not for the Tab key, which would never get out of the log; J and K choose a line. */}
+      <Link to={address} tabIndex={-1} title={`${dateAndTime(line.at)}: link to this line, with those around it`}>
+        {CLOCK.format(new Date(line.at))}
+      </Link>{" "}
+      <span className={styles.rank}>[{line.rank}]</span>{" "}
+      <span className={styles.text}>
+        {spansOf(line.line, { text, matchCase }).map((span) => {
+          offset += span.text.length;
+          return <Piece key={offset} span={span} />;
+        })}
+      </span>
+    </div>
+  );
+});
+
+function Piece({ span }: { span: Span }) {
+  if (span.isMatch) return <mark>{span.text}</mark>;
+  const style = {
+    color: span.colour && `var(--${span.colour})`,
+    background: span.background && `color-mix(in srgb, var(--${span.background}) 10%, var(--card))`,
+    fontWeight: span.bold ? 700 : undefined,
+    fontStyle: span.italic ? "italic" : undefined,
+    textDecoration: span.underline ? "underline" : undefined,
+  };
+  return <span style={style}>{span.text}</span>;
+}

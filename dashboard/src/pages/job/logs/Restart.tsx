@@ -1,0 +1,25 @@
+import { Link } from "react-router";
+import { api } from "@/api/client";
+import { to } from "@/model/addresses";
+import { type Job, ofJob } from "../job";
+import styles from "./logs.module.css";
+
+/** Stands before the first line of a generation, and says why there is a new one where that is known. */
+export function Restart({ job, generation }: { job: Job; generation: number }) {
+  const { data } = api.useQuery("get", "/api/jobs/{job_id}/incidents", ofJob(job), { staleTime: 2000 });
+  const incident = data?.incidents.find((one) => one.next_generation === generation);
+  const planned = job.current_generation?.number === generation ? job.current_generation.reason : "";
+  return (
+    <p className={styles.mark} data-tone={incident ? "warn" : "idle"}>
+      <b>Generation {generation}</b>
+      {incident ? (
+        <>
+          {" after a failure: "}
+          <Link to={to.job(job.job_id, { incident: incident.number })}>{incident.reason}</Link>
+        </>
+      ) : (
+        planned && ` · ${planned.replace(/^generation \d+: /, "")}`
+      )}
+    </p>
+  );
+}
