@@ -73,6 +73,8 @@ _GROUPS = {
         "specdoc:spec": "Show the fields of a job specification with defaults and ranges.",
         "pausing:pause": "Save a job's state and free its slots.",
         "pausing:resume": "Resume a paused job.",
+        "queue:queue": "List the jobs that wait, in order.",
+        "queue:priority": "Change a job's priority.",
         "jobs:stop": "Stop an active job after a final checkpoint.",
         "jobs:cancel": "Cancel an active job immediately.",
         "jobs:rm": "Delete a finished job.",

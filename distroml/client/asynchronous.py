@@ -27,6 +27,7 @@ from distroml.client.calls.jobs import JobCalls
 from distroml.client.calls.logs import LogCalls
 from distroml.client.calls.pausing import PausingCalls
 from distroml.client.calls.projects import ProjectCalls
+from distroml.client.calls.queue import QueueCalls
 from distroml.client.calls.records import RecordCalls
 from distroml.client.calls.run_tables import RunTableCalls
 from distroml.client.calls.sign_in import SignInCalls
@@ -55,6 +56,7 @@ class AsyncClient(
     LogCalls,
     PausingCalls,
     ProjectCalls,
+    QueueCalls,
     RecordCalls,
     RunTableCalls,
     ArchiveCalls,

@@ -25,6 +25,7 @@ from distroml.client.calls.jobs import BlockingJobCalls
 from distroml.client.calls.logs import BlockingLogCalls
 from distroml.client.calls.pausing import BlockingPausingCalls
 from distroml.client.calls.projects import BlockingProjectCalls
+from distroml.client.calls.queue import BlockingQueueCalls
 from distroml.client.calls.records import BlockingRecordCalls
 from distroml.client.calls.run_tables import BlockingRunTableCalls
 from distroml.client.calls.sign_in import BlockingSignInCalls
@@ -57,6 +58,7 @@ class Client(
     BlockingLogCalls,
     BlockingPausingCalls,
     BlockingProjectCalls,
+    BlockingQueueCalls,
     BlockingRecordCalls,
     BlockingRunTableCalls,
     BlockingArchiveCalls,

@@ -1191,6 +1191,60 @@ class PurgeView(TypedDict):
     dry_run: bool
 
 
+WaitKind = Literal["behind", "dependency", "far_behind", "held", "nodes", "quota", "slots", "starting", "storage", "too_large"]
+
+
+class BlockerView(TypedDict):
+    job_id: str
+    name: str
+    project: str
+    status: JobStatus
+    slots: int
+
+
+class QueueWaitView(TypedDict):
+    kind: WaitKind
+    reason: str
+    blocked_by: list[BlockerView]
+    blocked_by_more: int
+    blocked_by_others: bool
+
+
+class QueuedJobView(TypedDict):
+    job_id: str
+    name: str
+    project: str
+    status: JobStatus
+    priority: int
+    position: int | None
+    project_position: int | None
+    workers: int
+    min_workers: int
+    gpus: bool
+    created_at: str
+    wait: QueueWaitView
+    blocks: int
+
+
+class ShareView(TypedDict):
+    project: str
+    weight: float
+    slots: int
+    fair_slots: float
+    quota_slots: int | None
+    gpus: int
+    fair_gpus: float | None
+    running_jobs: int
+    waiting_jobs: int
+
+
+class QueueView(TypedDict):
+    jobs: list[QueuedJobView]
+    total: int
+    slots: int
+    shares: list[ShareView]
+
+
 class QueuedPing(TypedDict):
     delivery_id: str
 

@@ -39,6 +39,7 @@ from distroml.model.trees import Entry, Tree
 from distroml.runtime.checkpoint.format.manifest import Manifest
 from distroml.runtime.checkpoint.inspection import FileCheck, Survey
 from distroml.runtime.coordinator.monitoring.load_history import LoadHistory
+from distroml.runtime.coordinator.scheduling.scheduler import Schedule
 from distroml.runtime.datasets.previews.documents import Preview, Wanted
 from distroml.runtime.history.log_pages import LogPage, LogRequest
 from distroml.runtime.history.newest import Newest
@@ -337,6 +338,10 @@ class Services(Protocol):
 
     def waiting(self) -> Mapping[str, str]:
         """For each job that is waiting to start or resume, the reason."""
+        ...
+
+    def schedule(self) -> Schedule:
+        """What the scheduler makes of the first jobs of the queue; it may be a moment older than ``state``."""
         ...
 
     async def propose(self, command: AnyCommand, timeout_s: float) -> Outcome:

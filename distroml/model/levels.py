@@ -106,6 +106,7 @@ COMMANDS: Final[dict[str, int]] = {
     "SettleGpuError": 11,
     "RegisterGpus": 11,
     "SetGpuState": 11,
+    "SetPriority": 13,
     "SaveView": 13,
     "RemoveView": 13,
     "RemoveNode": 13,

@@ -44,6 +44,7 @@ from distroml.spec.strategies import MeshShape as MeshShape
 from distroml.spec.strategies import with_plain_compression
 from distroml.spec.tracking import Tracking
 
+MAX_PRIORITY = 1000
 MAX_OPTIONS = 32
 
 Name = Annotated[
@@ -415,8 +416,8 @@ class JobSpec(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only
     priority: Annotated[
         int,
         Meta(
-            ge=-1000,
-            le=1000,
+            ge=-MAX_PRIORITY,
+            le=MAX_PRIORITY,
             description="within a project, jobs with a higher priority start first; then the order of submission counts",
         ),
         Scope.BOTH,

@@ -48,6 +48,7 @@ from tests.consensus.handlers.test_backups import BACKUP_COMMANDS
 from tests.consensus.handlers.test_folders import commit_folder
 from tests.consensus.handlers.test_gpus import GPU_COMMANDS
 from tests.consensus.handlers.test_housekeeping import HOUSEKEEPING_COMMANDS
+from tests.consensus.handlers.test_priority import PRIORITY_COMMANDS
 from tests.consensus.handlers.test_projects import PROJECT_COMMANDS
 from tests.consensus.handlers.test_saved_views import SAVED_VIEW_COMMANDS
 from tests.consensus.handlers.test_tracking import TRACKING_COMMANDS
@@ -892,6 +893,7 @@ COMMANDS = st.one_of(
     PROJECT_COMMANDS,
     SAVED_VIEW_COMMANDS,
     HOUSEKEEPING_COMMANDS,
+    PRIORITY_COMMANDS,
     WEBHOOK_COMMANDS,
     TRACKING_COMMANDS,
     DATASET_COMMANDS,

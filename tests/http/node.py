@@ -47,10 +47,12 @@ from distroml.model.commands import (
 from distroml.model.reports import NodeReport, WorkerFact, WorkerPhase
 from distroml.node.services.job_files import JobFiles
 from distroml.runtime.coordinator.monitoring.load_history import LoadHistory
+from distroml.runtime.coordinator.scheduling.scheduler import Schedule
 from distroml.runtime.history.log_pages import LogPage, LogRequest
 from distroml.runtime.history.newest import Newest
 from distroml.spec import JobSpec
 from tests.http.inspection import Inspection
+from tests.http.scheduling import schedule_in
 from tests.http.stored_logs import StoredLogs
 
 WAIT_S = 20.0
@@ -232,6 +234,9 @@ class MemoryNode:
 
     def waiting(self) -> Mapping[str, str]:
         return self.waits_for
+
+    def schedule(self) -> Schedule:
+        return schedule_in(self.state())
 
     def state(self) -> ClusterState:
         return self.replica.state

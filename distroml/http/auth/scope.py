@@ -19,6 +19,8 @@ from distroml.model import Job
 from distroml.model.accounts import ALL_PROJECTS, Caller
 from distroml.model.commands import AnyCommand, Outcome, Requested, Write
 from distroml.model.reports import NodeReport
+from distroml.runtime.coordinator.scheduling.pending_reason import Obstacle
+from distroml.runtime.coordinator.scheduling.scheduler import Schedule
 
 _V = TypeVar("_V")
 
@@ -78,6 +80,27 @@ class ScopedServices:
 
     def waiting(self) -> Mapping[str, str]:
         return _Filtered(self._node.waiting(), lambda job_id, _: self.job(job_id) is not None)
+
+    def schedule(self) -> Schedule:
+        plan, roles = self._node.schedule(), self._caller.roles
+        if ALL_PROJECTS in roles:
+            return plan
+        others = (one for name, one in plan.tenants.items() if name not in roles)
+        their_nodes = {rank.node for one in others for gang in one.gangs for rank in gang}
+
+        def own_part(obstacle: Obstacle) -> Obstacle:
+            if obstacle.ahead and self.job(obstacle.ahead) is None:
+                return Obstacle(obstacle.kind, hidden=True)
+            return replace(obstacle, hidden=not their_nodes.isdisjoint(obstacle.nodes))
+
+        return Schedule(
+            placements={},
+            waiting={key: one for key, one in plan.waiting.items() if self.job(key)},
+            obstacles={key: own_part(one) for key, one in plan.obstacles.items() if self.job(key)},
+            left=plan.left,
+            shares={name: one for name, one in plan.shares.items() if name in roles},
+            gpu_shares={name: one for name, one in plan.gpu_shares.items() if name in roles},
+        )
 
     async def propose(self, command: AnyCommand, timeout_s: float) -> Outcome:
         """As the node's, in the caller's name and with idempotency keys that are the caller's own."""

@@ -32,6 +32,7 @@ from distroml.http.routes import (
     ops,
     pausing,
     projects,
+    queue,
     run_search,
     saved_views,
     session,
@@ -48,6 +49,7 @@ from distroml.http.routes import (
 ROUTES: tuple[Route, ...] = (
     *jobs.ROUTES,
     *pausing.ROUTES,
+    *queue.ROUTES,
     *job_records.ROUTES,
     *job_changes.ROUTES,
     *logs.ROUTES,

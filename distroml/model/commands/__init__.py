@@ -54,6 +54,7 @@ from distroml.model.commands.jobs import (
     SubmitJob,
 )
 from distroml.model.commands.pausing import PausingCommand
+from distroml.model.commands.priority import SetPriority
 from distroml.model.commands.projects import ProjectCommand
 from distroml.model.commands.saved_views import SavedViewCommand
 from distroml.model.commands.tracking import RecordTracking
@@ -116,6 +117,7 @@ AnyCommand = (
     | ProjectCommand
     | SavedViewCommand
     | PausingCommand
+    | SetPriority
     | WebhookCommand
     | HousekeepingCommand
     | WorkerGroupCommand

@@ -31,6 +31,7 @@ from distroml.node.services.job_files import JobFiles
 from distroml.node.services.parts import Parts
 from distroml.runtime.coordinator.monitoring.load_history import LoadHistory
 from distroml.runtime.coordinator.monitoring.observations import ObservedNode
+from distroml.runtime.coordinator.scheduling.scheduler import Schedule
 from distroml.runtime.history.records import StreamKey
 from distroml.runtime.storage.blobs.uploads import Uploads
 
@@ -122,6 +123,9 @@ class NodeServices:
 
     def waiting(self) -> Mapping[str, str]:
         return self._parts.coordinator.waiting()
+
+    def schedule(self) -> Schedule:
+        return self._parts.coordinator.schedule()
 
     async def propose(self, command: AnyCommand, timeout_s: float) -> Outcome:
         return await self._parts.proposer.propose(command, timeout_s)

@@ -53,8 +53,10 @@ from distroml.runtime.coordinator.monitoring.log_clock import LogClock, is_measu
 from distroml.runtime.coordinator.monitoring.observations import Observations
 from distroml.runtime.coordinator.monitoring.run_clocks import RunClocks
 from distroml.runtime.coordinator.monitoring.steady import is_steady
-from distroml.runtime.coordinator.reconciler import reconcile, waiting_reasons
+from distroml.runtime.coordinator.reconciler import reconcile, schedule_of
+from distroml.runtime.coordinator.scheduling.pending_reason import FAR_BEHIND
 from distroml.runtime.coordinator.scheduling.queue_window import PresentPart, only_queues
+from distroml.runtime.coordinator.scheduling.scheduler import Schedule
 from distroml.runtime.storage.stores.opening import Stores
 
 TURN_S = 0.1
@@ -81,8 +83,6 @@ GONE_S = 60.0
 """A node that is lost and was not heard for so long will report anew before it gets work."""
 WAITING_AGE_S = 0.25
 """How long the reasons shown for waiting jobs are cached; longer if they are slow to compute."""
-FAR_BEHIND = "hundreds of jobs are ahead of it"
-"""The reason shown for jobs beyond the ``queue_window``."""
 
 _log = logging.getLogger(__name__)
 
@@ -178,9 +178,9 @@ class Coordinator:
         """As of the last turn."""
         self._facts: Facts | None = None
         self._watched: Facts | None = None
-        self._reasons: dict[str, str] = {}
-        self._reasons_of = (replica.state, replica.state)
-        """The state that ``_reasons`` were found for, and the part of it that they cover."""
+        self._schedule = Schedule(placements={}, waiting={})
+        self._schedule_of = (replica.state, replica.state)
+        """The state that ``_schedule`` was found for, and the part of it that this covers."""
         self._waiting_until_s = float("-inf")
         self._under_way: set[str] = set()
         self._left_alone: dict[str, float] = {}
@@ -233,23 +233,35 @@ class Coordinator:
         """Why QUEUED and RECOVERING jobs are waiting, as this node sees it; works on any node."""
         return _Waiting(self._replica.state, self._waits_for)
 
+    def schedule(self) -> Schedule:
+        """What the scheduler makes of the queue, as this node sees it; works on any node."""
+        state = self._replica.state
+        # Whoever has just changed the queue wants to see that.
+        early_s = 0.0 if state is self._schedule_of[0] else WAITING_AGE_S
+        if time.monotonic() >= self._waiting_until_s - early_s:
+            self._find_schedule(state)
+        return self._schedule
+
     def _waits_for(self, job_id: str) -> str | None:
         state = self._replica.state
         if self._present.leaves_out(state, job_id):
             return FAR_BEHIND
         if time.monotonic() >= self._waiting_until_s:
-            now = Now(self._clock.now(), time.monotonic())
-            before = self._facts or self._watched or Facts(nodes={})
-            seen = self._present.of(state, self._applied_by_all(state))
-            self._watched = self._look(seen, before, now)
-            self._reasons = waiting_reasons(seen, self._watched, now, self._settings.reconciler)
-            self._reasons_of = (state, seen)
-            took_s = time.monotonic() - now.monotonic_s
-            self._waiting_until_s = now.monotonic_s + WAITING_AGE_S + PAUSE_PER_TURN * took_s
-        whole, seen = self._reasons_of
+            self._find_schedule(state)
+        whole, seen = self._schedule_of
         was_left_out = job_id not in seen.jobs and job_id in whole.jobs
         is_behind = was_left_out and whole.jobs[job_id].status in WAITING
-        return FAR_BEHIND if is_behind else self._reasons.get(job_id)
+        return FAR_BEHIND if is_behind else self._schedule.waiting.get(job_id)
+
+    def _find_schedule(self, state: ClusterState) -> None:
+        now = Now(self._clock.now(), time.monotonic())
+        before = self._facts or self._watched or Facts(nodes={})
+        seen = self._present.of(state, self._applied_by_all(state))
+        self._watched = self._look(seen, before, now)
+        self._schedule = schedule_of(seen, self._watched, now, self._settings.reconciler)
+        self._schedule_of = (state, seen)
+        took_s = time.monotonic() - now.monotonic_s
+        self._waiting_until_s = now.monotonic_s + WAITING_AGE_S + PAUSE_PER_TURN * took_s
 
     async def _run(self) -> None:
         last_s = time.monotonic()

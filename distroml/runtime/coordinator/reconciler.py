@@ -94,7 +94,8 @@ from distroml.runtime.coordinator.monitoring.facts import (
 from distroml.runtime.coordinator.monitoring.gpu_errors import settlement
 from distroml.runtime.coordinator.scheduling.fair_share import tenants_of
 from distroml.runtime.coordinator.scheduling.node_survey import survey
-from distroml.runtime.coordinator.scheduling.scheduler import Schedule, schedule
+from distroml.runtime.coordinator.scheduling.pending_reason import Obstacle, WaitKind
+from distroml.runtime.coordinator.scheduling.scheduler import Schedule, line_order, schedule
 
 __all__ = [
     "Decision",
@@ -103,7 +104,7 @@ __all__ = [
     "ReconcilerSettings",
     "WriteManifest",
     "reconcile",
-    "waiting_reasons",
+    "schedule_of",
 ]
 
 _DEFAULTS = ReconcilerSettings()
@@ -153,11 +154,11 @@ def _retire(state: ClusterState, job: Job) -> list[Decision]:
     return [Decision(action=command, reason=f"checkpoints of steps {steps} are retired: {policy}")]
 
 
-def waiting_reasons(
+def schedule_of(
     state: ClusterState, facts: Facts, now: Now, settings: ReconcilerSettings = _DEFAULTS
-) -> dict[str, str]:
-    """Why each QUEUED or RECOVERING job does not start in this turn, by job id in queue order."""
-    return _turn(state, facts, now, settings).schedule.waiting
+) -> Schedule:
+    """Which QUEUED and RECOVERING jobs start in this turn, and why the others do not."""
+    return _turn(state, facts, now, settings).schedule
 
 
 def _turn(state: ClusterState, facts: Facts, now: Now, settings: ReconcilerSettings) -> Turn:
@@ -179,7 +180,12 @@ def _turn(state: ClusterState, facts: Facts, now: Now, settings: ReconcilerSetti
     if seen.unheard:
         missing = ", ".join(seen.unheard)
         reason = f"waiting for the first report of node{'s'[: len(seen.unheard) != 1]} {missing}"
-        plan = Schedule(placements={}, waiting={r.job_id: reason for r in requests})
+        job_ids = [request.job_id for request in sorted(requests, key=line_order)]
+        plan = Schedule(
+            placements={},
+            waiting=dict.fromkeys(job_ids, reason),
+            obstacles=dict.fromkeys(job_ids, Obstacle(WaitKind.NODES)),
+        )
     else:
         plan = schedule(
             requests,

@@ -24,6 +24,8 @@ deleteJob                  401      404  403    202   202  202
 stopJob                    401      404  403    202   202  202
 pauseJob                   401      404  403    202   202  202
 resumeJob                  401      404  403    202   202  202
+setPriority                401      404  403    200   200  200
+getQueue                   401      200  200    200   200  200
 labelJob                   401      404  403    200   200  200
 purgeJobs                  401      200  403    200   200  200
 listSummaries              401      200  200    200   200  200
@@ -197,6 +199,7 @@ SAMPLES = {
     "submitJob": Sample(_VISION),
     "legacySubmitJob": Sample({"world_size": 1, **_VISION}),
     "startExec": Sample({"command": ["ls"]}),
+    "setPriority": Sample({"priority": 1}),
     "labelJob": Sample({"tags": {"a": "b"}}),
     "purgeJobs": Sample({"status": "CANCELLED"}),
     "legacyPurgeJobs": Sample({"status": "CANCELLED"}),

@@ -31,7 +31,7 @@ from distroml.runtime.coordinator.reconciler import (
     Decision,
     WriteManifest,
     reconcile,
-    waiting_reasons,
+    schedule_of,
 )
 from tests.builders import Log, checkpoint, fail, form, members, node, submit
 
@@ -258,7 +258,7 @@ def why_waiting(scene: Scene) -> dict[str, str]:
     """What each waiting job waits for."""
     assert scene.facts is not None
     now = Now(scene.wall_s, scene.monotonic_s)
-    return waiting_reasons(scene.log.state, scene.facts, now, scene.settings)
+    return schedule_of(scene.log.state, scene.facts, now, scene.settings).waiting
 
 
 def recovering(scene: Scene, **fields: Any) -> Scene:

@@ -6,7 +6,10 @@ Pure; used by ``scheduler``. The text is for people, and stays short even with h
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from enum import StrEnum
 from typing import TYPE_CHECKING, Final
+
+from msgspec import Struct
 
 if TYPE_CHECKING:
     from distroml.runtime.coordinator.scheduling.placement import Host
@@ -14,6 +17,41 @@ if TYPE_CHECKING:
 MAX_NAMED: Final = 4
 """Nodes that are named; more are counted."""
 TO_SPREAD: Final = "to allow several nodes, submit it with --set resources.one_node=false and without --standalone, --nnodes 1 or --nodes 1"
+FAR_BEHIND: Final = "hundreds of jobs are ahead of it"
+"""The reason shown for jobs beyond the ``queue_window``."""
+
+
+class WaitKind(StrEnum):
+    """What a job waits for.
+
+    starting: nothing. slots: running jobs hold them. behind: another waiting job goes first. quota: its project's running
+    jobs use that up. held: its slots are kept while it recovers. nodes: some have not reported yet. far_behind: the
+    scheduler does not look at it yet. Other jobs pass those that are too_large for the cluster or the quota, whose project
+    has no storage left, or that have a dependency on another job.
+    """
+
+    STARTING = "starting"
+    SLOTS = "slots"
+    BEHIND = "behind"
+    QUOTA = "quota"
+    HELD = "held"
+    NODES = "nodes"
+    FAR_BEHIND = "far_behind"
+    TOO_LARGE = "too_large"
+    STORAGE = "storage"
+    DEPENDENCY = "dependency"
+
+
+class Obstacle(Struct, frozen=True, gc=False):
+    """The reason as data."""
+
+    kind: WaitKind
+    ahead: str = ""
+    """The job that goes first."""
+    nodes: frozenset[str] = frozenset()
+    """Where it waits for slots."""
+    hidden: bool = False
+    """Set for a reader who may not know a job that is in its way."""
 
 
 def offer(hosts: Iterable[Host]) -> str:

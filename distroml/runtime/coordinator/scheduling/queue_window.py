@@ -60,7 +60,7 @@ def contenders(state: ClusterState) -> ClusterState:
     ]
     ahead: Counter[object] = Counter()
     behind = set()
-    for job in sorted(new, key=_queue_order):
+    for job in sorted(new, key=queue_order):
         alike = _kind_of(job)
         ahead[alike] += 1
         if ahead[alike] > slots + 1:
@@ -110,7 +110,7 @@ class PresentPart:
         if holds and events:
             job = state.jobs[events[0].job_id or ""]
             end = self._ends.get(self._kinds.of(job))
-            holds = end is not None and _queue_order(job) > end and not _concerns_others(job)
+            holds = end is not None and queue_order(job) > end and not _concerns_others(job)
         self._state = state if holds else None
 
     def leaves_out(self, state: ClusterState, job_id: str) -> bool:
@@ -186,7 +186,7 @@ def _cut_queue(
     ]
     if len(queued) <= window:
         return state, {}
-    queued.sort(key=_queue_order)
+    queued.sort(key=queue_order)
     numbers, slots = kinds.of_all(queued), [node.slots for node in state.nodes.values()]
     one_of_each = dict(zip(numbers, queued, strict=True))
     lines = {kind: _line_of(job, state, slots) for kind, job in one_of_each.items()}
@@ -206,7 +206,7 @@ def _cut_queue(
                 last, room = job, room - 1
             else:
                 behind.append(job)
-        ends |= {kind: _queue_order(last) for kind, count in seen.items() if count >= least}
+        ends |= {kind: queue_order(last) for kind, count in seen.items() if count >= least}
     hidden = _of_no_concern(behind)
     jobs = {key: job for key, job in state.jobs.items() if key not in hidden}
     return replace(state, jobs=jobs), ends
@@ -223,5 +223,6 @@ def _concerns_others(job: Job) -> bool:
     return job.initial is not None or job.preempted is not None
 
 
-def _queue_order(job: Job) -> _Order:
+def queue_order(job: Job) -> _Order:
+    """Sorts the QUEUED jobs of a project."""
     return (-job.spec.priority, job.submit_index, job.job_id)

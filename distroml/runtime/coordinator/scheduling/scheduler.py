@@ -37,6 +37,8 @@ from distroml.runtime.coordinator.scheduling.connectivity import distance, reach
 from distroml.runtime.coordinator.scheduling.fair_share import Tenant, fair_gpu_shares, fair_shares
 from distroml.runtime.coordinator.scheduling.pending_reason import (
     TO_SPREAD,
+    Obstacle,
+    WaitKind,
     absent,
     need,
     no_node_holds,
@@ -55,6 +57,7 @@ from distroml.runtime.coordinator.scheduling.placement import (
 
 FOREIGN: Final = "a job of another project"
 """All that a project ever learns about the others."""
+_TOO_LARGE: Final = Obstacle(WaitKind.TOO_LARGE)
 _TurnOrder = tuple[bool, bool, float, float, float, int, str]
 
 
@@ -72,6 +75,8 @@ class Schedule(Struct, frozen=True, kw_only=True):
 
     placements: dict[str, Placement]
     waiting: dict[str, str]
+    obstacles: dict[str, Obstacle] = {}
+    """Of both kinds of jobs, in the order of their turns."""
     left: dict[str, Host] = {}
     """What is free after that, for running jobs to grow into."""
     blocked: frozenset[str] = frozenset()
@@ -109,7 +114,7 @@ def schedule(
     the line. ``unfit`` gives the reason for each node that offers none.
     """
     lines: defaultdict[str, deque[Request]] = defaultdict(deque)
-    queue = sorted(requests, key=_line_order)
+    queue = sorted(requests, key=line_order)
     if len(tenants or ()) > 1:
         # A run that recovers counts against its project's share. Behind a higher job it would lose its slots to other
         # projects and still count, so that neither of the two might ever start.
@@ -136,7 +141,8 @@ def schedule(
     return serving.finish()
 
 
-def _line_order(request: Request) -> tuple[int, bool, int, str]:
+def line_order(request: Request) -> tuple[int, bool, int, str]:
+    """Sorts the jobs of a project."""
     return (-request.priority, not request.recovering, request.submit_index, request.job_id)
 
 
@@ -172,9 +178,12 @@ class _Pass:
         self._unserved = {one.job_id for line in possible.values() for one in line}
         self._starting: list[tuple[Request, Placement]] = []
         self._waiting: dict[str, str] = {}
+        self._obstacles: dict[str, Obstacle] = {}
         self._heads: dict[str, Head] = {}
         self._ranks: dict[str, Counter[str]] = {}
         self._blocked: frozenset[str] = frozenset()
+        self._blockers: dict[str, frozenset[str]] = {}
+        """The jobs that have blocked nodes, with these."""
         self._blocked_lines: defaultdict[str, frozenset[str]] = defaultdict(frozenset)
         """By project: the nodes that its waiting jobs keep from those behind them."""
         self._keeping: list[tuple[Request, frozenset[str]]] = []
@@ -204,6 +213,7 @@ class _Pass:
     def serve(self, request: Request) -> None:
         """Place the next job, or note why it waits."""
         self._unserved.discard(request.job_id)
+        self._obstacles[request.job_id] = _TOO_LARGE  # unless something else turns out
         reason = (
             self._skipped(request)
             or self._in_line(request)
@@ -236,6 +246,7 @@ class _Pass:
         return Schedule(
             placements=placements,
             waiting=self._waiting,
+            obstacles=self._obstacles,
             left=self._left,
             blocked=self._blocked,
             claiming=tuple(self._claiming),
@@ -259,6 +270,7 @@ class _Pass:
     def _skipped(self, request: Request) -> str:
         tenant = self.tenants[request.project]
         if tenant.full and not request.recovering:
+            self._obstacles[request.job_id] = Obstacle(WaitKind.STORAGE)
             return f"project '{request.project}' stores all that its quota allows; remove checkpoints, free those of removed jobs ('distroml checkpoint leftovers'), or have the quota raised"
         if limit := exceeded(tenant.quota, request.usage(request.least)):
             return (
@@ -281,6 +293,8 @@ class _Pass:
             tenant = self._after_head(request)
             if not exceeded(tenant.quota, request.usage(request.least), tenant.used):
                 return ""
+        if self._fits(request):
+            self._obstacles[request.job_id] = Obstacle(WaitKind.BEHIND, head.request.job_id)
         return self._short_of_slots(request, f"ahead of it: {head.request.job_id}")
 
     def _over_quota(self, request: Request) -> str:
@@ -291,6 +305,7 @@ class _Pass:
         if too_large := self._too_large(request):
             return too_large
         self._hold_up(request, by_quota=True)
+        self._obstacles[request.job_id] = Obstacle(WaitKind.QUOTA)
         return f"project '{request.project}' has a quota of {limit}, and its other jobs leave too little of that"
 
     def _place(self, request: Request) -> str:
@@ -325,6 +340,7 @@ class _Pass:
         all_new = len(placed.joining) == len(placed.members)
         moves = request.one_node and bool(request.survivors) and all_new
         held = request.held or (request.held_if_short if is_short or moves else "")
+        self._obstacles[request.job_id] = Obstacle(WaitKind.HELD if held else WaitKind.STARTING)
         if not held:
             self._starting.append((request, placed))
         return held
@@ -354,9 +370,13 @@ class _Pass:
         head = self._heads.get(request.project)
         if head and not head.by_quota and capacity.nodes & self._blocked_lines[request.project]:
             self._blocked_lines[request.project] |= capacity.nodes
+            self._obstacles[request.job_id] = Obstacle(WaitKind.BEHIND, head.request.job_id)
             return self._short_of_slots(request, f"ahead of it: {head.request.job_id}")
         if self._hold_up(request).behind:
+            ahead = next(key for key, nodes in self._blockers.items() if nodes & capacity.nodes)
+            self._obstacles[request.job_id] = Obstacle(WaitKind.BEHIND, ahead)
             return self._short_of_slots(request, f"ahead of it: {FOREIGN}")
+        self._obstacles[request.job_id] = Obstacle(WaitKind.SLOTS, nodes=capacity.nodes)
         hosts = self._allowed(request)
         if request.one_node:
             free = sum(max(0, one.free) for one in hosts if not one.closed)
@@ -407,6 +427,7 @@ class _Pass:
             free = frozenset(host.node for host in first if host.free > 0 and not host.closed)
             self._keeping += [(request, free)] if free else []
             self._blocked |= nodes
+            self._blockers[request.job_id] = nodes
         return head
 
     def _claim(self, request: Request) -> None:

@@ -7,6 +7,7 @@ import {
   useEffect,
   useEffectEvent,
   useLayoutEffect,
+  useMemo,
   useRef,
 } from "react";
 import type { Line } from "./excerpt";
@@ -53,7 +54,8 @@ export function LogLines({
   ...props
 }: Props) {
   const box = useRef<HTMLDivElement>(null);
-  const scrolled = useRef({ top: 0, height: 0, byReader: false, opening });
+  const scrolled = useRef({ top: 0, height: 0, byReader: false });
+  const revealed = useRef({ id: current, opening, isUnderWay: false });
   const list = useVirtualizer({
     count: lines.length,
     getScrollElement: () => box.current,
@@ -69,18 +71,23 @@ export function LogLines({
   const newer = !lines.length || isFollowing || (list.range?.endIndex ?? -Infinity) >= lines.length - AHEAD_LINES;
   useEffect(() => onNear(older, newer), [onNear, older, newer]);
 
-  const reveal = useEffectEvent((id: string | undefined, number: number | undefined) => {
-    const isNew = scrolled.current.opening !== number;
-    const index = lines.findIndex((line) => line.id === id);
+  const index = useMemo(() => lines.findIndex((line) => line.id === current), [lines, current]);
+  const reveal = useEffectEvent((id: string | undefined, index: number, opening: number | undefined) => {
+    const last = revealed.current;
+    const isNew = last.opening !== opening;
+    // The list aims at an index for some frames, so it has to be told when older lines come meanwhile.
+    if (!isNew && last.id === id && !last.isUnderWay) return;
     const isNear = list.range && list.range.startIndex - 1 <= index && index <= list.range.endIndex + 1;
-    scrolled.current.opening = number;
+    const now = { id, opening, isUnderWay: index >= 0 };
+    revealed.current = now;
     if (index >= 0) {
       scrolled.current.byReader = false;
-      list.scrollToIndex(index, { align: isNear && !isNew ? "auto" : "center" });
+      const align = isNear && !isNew && last.id !== id ? "auto" : "center";
+      list.scrollToIndex(index, { align, onSettled: () => Object.assign(now, { isUnderWay: false }) });
     } else if (isNew && props.opensAtEnd) list.scrollToEnd();
     else if (isNew && !isFollowing) list.scrollToOffset(0);
   });
-  useLayoutEffect(() => reveal(current, opening), [current, opening]);
+  useLayoutEffect(() => reveal(current, index, opening), [current, index, opening]);
   useLayoutEffect(() => {
     if (isFollowing && lines.length) list.scrollToEnd();
   }, [list, isFollowing, lines]);

@@ -54,7 +54,7 @@ export default function LogsTab({ job }: TabProps) {
   }
 
   const chosen = lines.findIndex((line) => line.id === view.place.line);
-  const current = lines[chosen]?.id ?? (isAtEnd(view) ? undefined : log.target);
+  const current = lines[chosen]?.id ?? (isAtEnd(view) ? undefined : (log.target ?? view.place.line));
 
   function goTo(end: "start" | "end") {
     change({ ...NOWHERE, start: end === "start" ? 1 : null }, { replace: true });

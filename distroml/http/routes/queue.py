@@ -1,0 +1,88 @@
+"""The jobs that wait, and changing a job's priority."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Annotated
+
+from aiohttp import web
+from msgspec import Meta, Struct
+
+from distroml.errors import NotBuilt, NotFound
+from distroml.http.handling.table import (
+    Access,
+    Call,
+    ResponseSpec,
+    Route,
+    job_of,
+    json_response,
+    project_of,
+)
+from distroml.http.handling.writes import body_as, proposed, write_fields
+from distroml.http.routes.jobs import job_response
+from distroml.http.server.limits import Query, Read
+from distroml.http.views.jobs import JobView
+from distroml.http.views.queue import QueueView, queue_view
+from distroml.model.accounts import Role
+from distroml.model.commands.priority import SetPriority
+from distroml.spec import MAX_PRIORITY
+
+
+class QueueQuery(Read, frozen=True, kw_only=True):
+    """Parameters of the queue."""
+
+    project: Annotated[str, Meta(min_length=1, description="only its jobs")] | None = None
+    offset: Annotated[int, Meta(ge=0, le=1_000_000)] = 0
+    limit: Annotated[int, Meta(ge=1, le=1000)] = 100
+
+
+class PriorityRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    priority: Annotated[
+        int,
+        Meta(ge=-MAX_PRIORITY, le=MAX_PRIORITY, description="within a project, higher goes first"),
+    ]
+
+
+async def get_queue(call: Call, query: QueueQuery) -> web.StreamResponse:
+    """QUEUED and RECOVERING jobs in the scheduler's order, and the shares of projects."""
+    project = query.project and project_of(call, Role.READ, query.project)
+    plan, state = call.services.schedule(), call.services.state()
+    view = await asyncio.to_thread(queue_view, state, plan, project, query.offset, query.limit)
+    return json_response(view)
+
+
+async def set_priority(call: Call, query: Query) -> web.StreamResponse:
+    """Give a job that has not ended another priority. For one that runs, it counts in preemption."""
+    wish = await body_as(call, PriorityRequest)
+    command = SetPriority(**write_fields(call, wish), job_id=call.job_id, priority=wish.priority)
+    outcome = await proposed(call, command)
+    return await job_response(call, job_of(call), outcome=outcome)
+
+
+ROUTES = (
+    Route(
+        method="GET",
+        path="/api/queue",
+        name="getQueue",
+        summary="The jobs that wait, in order, with what holds each up; and the shares of projects",
+        tag="jobs",
+        access=Access.READ,
+        handler=get_queue,
+        query=QueueQuery,
+        responses=(ResponseSpec(200, "A page of the queue", QueueView),),
+        errors=(NotFound,),
+    ),
+    Route(
+        method="POST",
+        path="/api/jobs/{job_id}/priority",
+        name="setPriority",
+        summary="Change a job's priority",
+        tag="jobs",
+        access=Access.SUBMIT,
+        handler=set_priority,
+        body=PriorityRequest,
+        write=True,
+        responses=(ResponseSpec(200, "The job", JobView),),
+        errors=(NotBuilt,),
+    ),
+)
