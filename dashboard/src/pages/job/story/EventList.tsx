@@ -70,10 +70,8 @@ function ChangeItem({ at, tone, title, reason }: Change) {
   return (
     <li className={styles.event} data-tone={tone}>
       <span className={styles.dot} />
-      <span>
-        {title}
-        {reason && <small>{withoutGeneration(reason)}</small>}
-      </span>
+      <span>{title}</span>
+      {reason && <small>{withoutGeneration(reason)}</small>}
       <Time at={at} />
     </li>
   );
@@ -103,10 +101,8 @@ function IncidentItem({ job, timeline, failure, incident, isChosen, isOpen }: It
             <span className="unseen">Incident </span>
             {failure.number}
           </span>
-          <span>
-            <b>{withoutGeneration(failure.reason)}</b>
-            <small>{outcomeOf(job, failure, incident)}</small>
-          </span>
+          <b>{withoutGeneration(failure.reason)}</b>
+          <small>{outcomeOf(job, failure, incident)}</small>
           <Time at={failure.observed_at} />
         </summary>
         <div className={`stack tight ${styles.details}`}>

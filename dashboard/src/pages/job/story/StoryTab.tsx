@@ -1,5 +1,7 @@
+import { useEffect, useRef } from "react";
 import { Card } from "@/ui/Card";
 import { Loaded } from "@/ui/Loaded";
+import { useAddress } from "@/ui/useAddress";
 import { LeadChart } from "../charts/LeadChart";
 import type { TabProps } from "../job";
 import { EventList } from "./EventList";
@@ -14,6 +16,12 @@ export default function StoryTab({ job }: TabProps) {
   const [timeline, incidents] = [useTimeline(job), useIncidents(job)];
   const known = incidents.data ?? [];
   const fatal = fatalOf(job, known);
+  const top = useRef<HTMLElement>(null);
+  const [query] = useAddress();
+  const isFatalChosen = fatal !== undefined && query.get("incident") === String(fatal.number);
+  useEffect(() => {
+    if (isFatalChosen) top.current?.scrollIntoView({ block: "nearest" });
+  }, [isFatalChosen]);
   const past = {
     data: timeline.data && incidents.data && timeline.data,
     error: timeline.error ?? incidents.error,
@@ -21,7 +29,12 @@ export default function StoryTab({ job }: TabProps) {
   return (
     <div className="stack">
       {job.status === "FAILED" && (
-        <section className={`${styles.failed} stack tight pad`} aria-label="Why it failed">
+        <section
+          ref={top}
+          data-chosen={isFatalChosen || undefined}
+          className={`${styles.failed} stack tight pad`}
+          aria-label="Why it failed"
+        >
           <h2>Why it failed</h2>
           <p>{job.reason}</p>
           {fatal && (

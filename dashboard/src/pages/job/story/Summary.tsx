@@ -20,6 +20,9 @@ interface Props extends TabProps {
 /** A script need not say how many steps it has. */
 const isEndless = (job: Job) => Boolean(job.spec.script) && !job.total_steps;
 
+/** So that no run with failures has 100 %. */
+const roundedDown = (share: number) => Math.floor(1000 * share) / 1000;
+
 export function Summary({ job, timeline }: Props) {
   const waitsForData = dataWait(job.workers);
   const stragglers = stragglersOf(job);
@@ -29,9 +32,22 @@ export function Summary({ job, timeline }: Props) {
       <div className={styles.summary}>
         <Figures job={job} timeline={timeline} />
         {!isEndless(job) && <Progress value={progress} label="Progress" tone={toneOf(job.status)} />}
-        {job.status !== "FAILED" && (
-          <div aria-live="polite">{isWaiting(job) ? <Notice>{job.reason}</Notice> : <p>{job.reason}</p>}</div>
-        )}
+        <div className="row soft small">
+          <div className={styles.reason} aria-live="polite">
+            {isWaiting(job) ? <Notice>{job.reason}</Notice> : job.status !== "FAILED" && <p>{job.reason}</p>}
+          </div>
+          <span className="grow" />
+          <Tags tags={job.tags} />
+          <p>
+            {joined(
+              `project ${job.project}`,
+              job.group && `group ${job.group}`,
+              job.submitted_by && `by ${job.submitted_by}`,
+              job.layout && strategyOf(job.layout),
+            )}
+          </p>
+          <p className="mono">{joined(job.job_id, job.run_id)}</p>
+        </div>
         {waitsForData && <Notice>{waitsForData}</Notice>}
         {job.not_finite_step != null && (
           <Notice tone="bad">The loss was NaN or infinite at step {count(job.not_finite_step)}.</Notice>
@@ -44,19 +60,6 @@ export function Summary({ job, timeline }: Props) {
         )}
         {job.spec.script && <pre className={styles.command}>{job.spec.script}</pre>}
         {job.notes && <p className={styles.notes}>{job.notes}</p>}
-        <div className="row soft small">
-          <span>
-            {joined(
-              `project ${job.project}`,
-              job.group && `group ${job.group}`,
-              job.submitted_by && `by ${job.submitted_by}`,
-              job.layout && strategyOf(job.layout),
-            )}
-          </span>
-          <Tags tags={job.tags} />
-          <span className="grow" />
-          <span className="mono">{joined(job.job_id, job.run_id)}</span>
-        </div>
       </div>
     </Panel>
   );
@@ -70,7 +73,7 @@ function Figures({ job, timeline }: Props) {
   return (
     <Facts>
       <Fact name="Goodput" detail={lostS ? `${duration(lostS)} lost to failures` : "share of useful training"}>
-        {percent(timeline?.goodput)}
+        {percent(timeline?.goodput && roundedDown(timeline.goodput))}
       </Fact>
       <Fact name="Step" detail={!script && `epoch ${count(job.epoch)}`}>
         {count(job.step)}

@@ -52,8 +52,9 @@ function changeOf(period: Period, before: Period | undefined, timeline: Timeline
   if (period.part === "starting")
     return { tone: "go", title: `${period.generation === 1 ? "Started" : "Continued"} with ${ranks}` };
   if (!before) return undefined;
-  if (period.part === "queued")
-    return { tone: "warn", title: before.part === "paused" ? "Resumed" : "Back in the queue" };
+  if (period.part === "queued" && before.part === "paused")
+    return { tone: "go", title: capital(period.reason), reason: "" };
+  if (period.part === "queued") return { tone: "warn", title: "Back in the queue" };
   if (period.part !== "training" || before.generation === period.generation || !generation || !earlier)
     return undefined;
   if (generation.world_size !== earlier.world_size)

@@ -36,7 +36,8 @@ export function Plot({ timeline, lanes, bars, span, onZoom }: Props) {
   const [axis, width] = useWidth();
   const [drag, setDrag] = useState<Span | null>(null);
   const msPerPx = (span.to - span.from) / width;
-  const visible = bars.flatMap((bar, key) => (overlaps(span, bar) ? { ...bar, key, style: stretchOf(span, bar) } : []));
+  // The ranks of a generation do everything together, so one bar spans all of their lanes.
+  const heightOf = ({ ranks }: Bar) => inPercent(lanes.filter(({ first }) => first < ranks).length / lanes.length);
   const dragged = drag && { from: Math.min(drag.from, drag.to), to: Math.max(drag.from, drag.to) };
 
   const timeAt = (event: PointerEvent) =>
@@ -56,35 +57,46 @@ export function Plot({ timeline, lanes, bars, span, onZoom }: Props) {
   };
 
   return (
-    <div className={styles.plot} data-dense={lanes.length > 8 || undefined}>
+    <div className={styles.plot}>
       <span />
       <Marks timeline={timeline} span={span} msPerPx={msPerPx} onZoom={onZoom} />
-      {lanes.map((lane) => (
-        <div key={lane.first} className={styles.lane}>
-          {lane.first === lane.last ? (
-            <span>rank {lane.first}</span>
+      <div className={styles.names}>
+        {lanes.map(({ first, last }) =>
+          first === last ? (
+            <span key={first}>rank {first}</span>
           ) : (
             <button
+              key={first}
               type="button"
               title="Show only these ranks"
-              onClick={() => change({ ranks: `${lane.first}-${lane.last}` })}
+              onClick={() => change({ ranks: `${first}-${last}` })}
             >
               <span className="unseen">Ranks </span>
-              {lane.first}–{lane.last}
+              {first}–{last}
             </button>
-          )}
-          <div className={styles.track} role="img" aria-label={describe(lane)} {...selects}>
-            {visible.map(
-              ({ key, kind, ranks, inferred, title, style }) =>
-                lane.first < ranks && (
-                  <i key={key} data-kind={kind} data-inferred={inferred || undefined} title={title} style={style} />
-                ),
-            )}
+          ),
+        )}
+      </div>
+      <div className={styles.field} {...selects}>
+        {bars.map(
+          (bar) =>
+            overlaps(span, bar) && (
+              <i
+                key={bar.key}
+                data-kind={bar.kind}
+                data-inferred={bar.inferred || undefined}
+                title={bar.title}
+                style={{ ...stretchOf(span, bar), height: heightOf(bar) }}
+              />
+            ),
+        )}
+        {lanes.map((lane) => (
+          <div key={lane.first} className={styles.track} role="img" aria-label={describe(lane)}>
             <LaneMarks lane={lane} span={span} msPerPx={msPerPx} />
-            {dragged && <span className={styles.selection} style={stretchOf(span, dragged)} />}
           </div>
-        </div>
-      ))}
+        ))}
+        {dragged && <span className={styles.selection} style={stretchOf(span, dragged)} />}
+      </div>
       <span />
       <div ref={axis} className={styles.axis} aria-hidden>
         {ticksOf(span, Math.max(3, width / TICK_PX)).map(

@@ -10,6 +10,7 @@ export interface Ranks {
   last: number;
 }
 export interface Bar extends Span {
+  key: number;
   kind: Kind;
   /** How many ranks it is about. */
   ranks: number;
@@ -28,8 +29,8 @@ export interface Lane extends Ranks {
 
 export const NAMES: Record<Kind, string> = {
   training: "training",
-  failing: "failure not yet detected",
-  waiting: "waiting after a failure",
+  failing: "undetected failure",
+  waiting: "waiting",
   recovering: "recovering",
   starting: "starting",
   paused: "paused",
@@ -92,7 +93,7 @@ function labelOf(nodes: readonly string[]): string {
 export function barsOf(timeline: Timeline, restarts: readonly Incident[]): Bar[] {
   const sizes = new Map(timeline.generations.map(({ number, world_size }) => [number, world_size]));
   const endedAt = new Map(timeline.generations.map(({ ended_at, world_size }) => [ended_at, world_size]));
-  function bar(kind: Kind, span: Span, ranks = ALL, reason = "", inferred = false): Bar {
+  function bar(kind: Kind, span: Span, ranks = ALL, reason = "", inferred = false) {
     const lasted = span.to < ALL && duration((span.to - span.from) / 1000);
     const title = joined(
       capital(NAMES[kind]),
@@ -113,7 +114,9 @@ export function barsOf(timeline: Timeline, restarts: readonly Incident[]): Bar[]
     ...timeline.failures.map(({ observed_at, decided_at, reason }) =>
       bar("failing", spanOf(observed_at, decided_at), endedAt.get(decided_at), reason),
     ),
-  ].filter(({ from, to }) => from <= to);
+  ]
+    .filter(({ from, to }) => from <= to)
+    .map((one, key) => ({ ...one, key }));
 }
 
 /** The ranks that an address such as `64-127` asks for, of `size` in all. */
