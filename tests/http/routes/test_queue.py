@@ -108,4 +108,4 @@ async def test_a_change_is_audited_and_needs_its_level(api: Api) -> None:
     api.node.replica.state = replace(api.node.state(), level=12)
     reply = await api.call("POST", path, json={"priority": 4}, headers=admin)
     assert reply.status == 422
-    assert "level 13" in reply.json["detail"]
+    assert "being upgraded" in reply.json["detail"]
