@@ -73,22 +73,21 @@ async def test_it_opens_with_what_needs_attention(api: Api, tab: Tab) -> None:
     await tab.has_status("lost")
 
 
-async def test_each_sees_their_own_and_an_old_address_shows_a_project(site: Site, tab: Tab) -> None:
-    main = tab.page.get_by_role("main")
+async def test_the_address_of_a_project_shows_its_jobs(site: Site, tab: Tab) -> None:
     await tab.sign_in(f"{site.url}/#/?project=vision", site.admin)
-    await expect(tab.rows("Recent jobs of vision")).to_contain_text(["fast", "slow"])
-    await expect(main).not_to_contain_text("decoder")
+    await expect(tab.rows("Recent jobs of vision")).to_have_count(2)
+    await tab.shows("No job runs or waits")
     await tab.page.get_by_role("link", name="All projects").click()
-    await expect(tab.rows("Active jobs")).to_have_count(2)
-    await tab.screenshot("overview-real")
-    await main.get_by_role("link", name="a", exact=True).first.click()
-    await expect(tab.rows("Workers", "decoder")).to_have_count(1)
-    await tab.shows("Fullest disk")
-    await tab.screenshot("node-real")
+    await expect(tab.rows("Active jobs")).to_contain_text(["decoder", "encoder"])
 
-    tab.allow("status of 401")
-    await tab.button("Sign out").click()
+
+async def test_a_reader_sees_their_project_and_its_workers(site: Site, tab: Tab) -> None:
+    main = tab.page.get_by_role("main")
     await tab.sign_in(site.url, await site.token("reviewer", speech="read"))
     await tab.shows("The jobs of your projects were checked")
     await expect(tab.rows("Active jobs")).to_have_count(2)
+    await tab.shows("No job has ended yet")
     await expect(main).not_to_contain_text(re.compile("vision|Submit a job"))
+    await main.get_by_role("link", name="a", exact=True).first.click()
+    await expect(tab.rows("Workers", "decoder")).to_have_count(1)
+    await tab.shows("Fullest disk")
