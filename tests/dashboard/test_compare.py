@@ -62,7 +62,7 @@ async def test_empty_comparisons_say_what_to_do(api: Api, tab: Tab) -> None:
     await tab.shows("None of these runs has reported a metric")
     await tab.shows("These runs have the same parameters")
     await expect(tab.rows("Runs")).to_contain_text(["demo one", "demo two"])
-    await tab.button("Parameter plots").click()
+    await tab.button("Plots").click()
     await tab.shows("the same parameters, and no metrics")
 
 
@@ -86,7 +86,7 @@ async def test_runs_with_odd_values_and_long_names_are_compared(api: Api, tab: T
     assert [row["metrics.loss"] for row in rows] == ["NaN", "1", ""]
     assert rows[0]["params.note"].startswith("'=<img")
 
-    await tab.button("Parameter plots").click()
+    await tab.button("Plots").click()
     await expect(chart(tab, "loss over")).to_have_accessible_name(
         re.compile("loss NaN.*loss 1.*loss none")
     )
@@ -108,23 +108,29 @@ async def test_a_sweep_of_32_runs(api: Api, tab: Tab, tmp_path: Path) -> None:
 
     await tab.button("Highlight sweep-20").press("Enter")
     await tab.field("Show sweep-0").press("Space")
-    await tab.button("All curves").click()
+    await tab.button("Curves").click()
     await expect(chart(tab, "accuracy from step 1 to 600: sweep-1 first")).to_be_visible()
     await tab.screenshot("compare-curves")
 
-    await tab.button("Last and best").click()
+
+async def test_the_results_of_a_sweep_over_its_parameters(
+    api: Api, tab: Tab, tmp_path: Path
+) -> None:
+    ids = ",".join(sweep(api, tmp_path / "history"))
+    await tab.page.goto(f"{api.base}/#/compare?runs={ids}&hide=sweep-0&highlight=sweep-20")
+    await tab.button("Values").click()
     await expect(tab.rows("Last and best values", "accuracy")).to_contain_text("highest")
     await tab.screenshot("compare-values")
     assert len(await downloaded(tab, "Export")) == 31 * 3
 
-    await tab.button("Parameter plots").click()
+    await tab.button("Plots").click()
     await tab.field("Horizontal axis").select_option("params.lr")
     await tab.button("Remove axis batch").click()
     await tab.field("Add an axis").select_option("metrics.accuracy")
     await tab.button("Best value").click()
     await tab.page.mouse.move(0, 0)  # or it may come to lie on another run's line
     await tab.page.reload()
-    await tab.shows("sweep-20: lr (log) 0.001, optimizer adamw, warmup none, lowest loss 0.")
+    await tab.shows("sweep-20: lr 0.001, optimizer adamw, warmup none, lowest loss 0.")
     await expect(chart(tab, "lowest loss over lr (log)").locator("circle")).to_have_count(31 + 1)
     await tab.screenshot("compare-plots")
 

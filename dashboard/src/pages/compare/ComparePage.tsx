@@ -28,9 +28,9 @@ import { Values } from "./Values";
 const TITLE = "Compare runs";
 const PARTS = [
   ["summary", "Summary"],
-  ["curves", "All curves"],
-  ["values", "Last and best"],
-  ["plots", "Parameter plots"],
+  ["curves", "Curves"],
+  ["values", "Values"],
+  ["plots", "Plots"],
 ] as const;
 
 export default function ComparePage() {

@@ -53,7 +53,7 @@ export function Values({ comparison, runs }: { comparison: Comparison; runs: rea
               rows={metrics.map((metric) => ({ metric, best: bestAmong(metric, runs) }))}
               nameOf={({ metric }) => metric.name}
               cell={({ metric, best }, run) => (
-                <Cell metric={metric} run={run} isBest={best.includes(run) && best.length < runs.length} />
+                <Cell metric={metric} run={run} isBest={best.length === 1 && runs.length > 1 && best[0] === run} />
               )}
             />
           ) : (
