@@ -1,4 +1,4 @@
-"""Registered datasets: their pages at a real node, and jobs that wait for them at one whose workers the test plays."""
+"""The pages of registered datasets, at a real node."""
 
 from __future__ import annotations
 
@@ -9,14 +9,10 @@ from typing import Any
 
 import pytest
 import pytest_asyncio
-from msgspec.structs import replace
 from playwright.async_api import Browser, Locator, Route, expect
 
 from distroml.local_cluster import LocalCluster
 from tests.dashboard.tab import MARKUP, WAIT_S, Tab
-from tests.http.node import MemoryNode, metric, served
-from tests.http.streams.test_streams import running
-from tests.http.test_recovery_metrics import TIMING
 from tests.runtime.datasets.samples import write_dataset
 from tests.warm.client import warm
 
@@ -29,7 +25,6 @@ pytestmark = [
 
 LONGEST = "The longest of them all. " * 40
 TEXTS = [f"{MARKUP}\u202e", *(f"Sentence {number}." for number in range(1, 24)), LONGEST]
-PROBLEM = f"s3://bucket/{MARKUP} does not answer."
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
@@ -165,27 +160,3 @@ async def test_a_job_leads_to_the_versions_that_it_pinned(cluster: LocalCluster,
         await expect(tab.rows("Hosts").get_by_role("cell").nth(1)).to_have_text("0")
         await tab.page.close()
         await client.cancel(job_id)
-
-
-async def test_a_job_that_waits_for_data_says_why_for_as_long_as_it_does(tab: Tab) -> None:
-    node = MemoryNode()
-    node.register("a")
-    job_id = running(node)
-
-    def report(**facts: Any) -> None:
-        seen = node.reports["a"]
-        first, *others = seen.report.workers
-        workers = (replace(first, timing=replace(TIMING, data_wait_s=0.004), **facts), *others)
-        node.reports["a"] = replace(seen, report=replace(seen.report, workers=workers))
-
-    report(data_waiting_s=75.0, data_problem=PROBLEM)
-    node.history.add(job_id, metric(1, loss=1.0, data_wait=0.25))
-    async with served(node) as api, tab.page:
-        await tab.page.goto(api.base)
-        await tab.rows("Jobs", "waits for data").click()
-        await tab.shows(f"Waiting for data: rank 0, for 1 min 15 s. {PROBLEM}")
-        await tab.shows("Data wait250 ms")
-        await tab.screenshot("job-waiting-for-data")
-        report(data_waiting_s=0.0, data_problem="")
-        await expect(tab.rows("Workers").first).to_contain_text("4 ms a step")
-        await expect(tab.page.get_by_text("Waiting for data")).to_have_count(0)

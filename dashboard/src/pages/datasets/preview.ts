@@ -21,4 +21,6 @@ export const isThumbnail = (url: string | null | undefined): url is string =>
 
 /** With a mark in place of control characters, and of those that change the order in which others are shown. */
 export const visible = (text: string) =>
-  text.replaceAll("\r\n", "\n").replace(/[^\P{Cc}\t\n]|[\u202a-\u202e\u2066-\u2069]/gu, "\ufffd");
+  text
+    .replaceAll("\r\n", "\n")
+    .replace(/[^\P{Cc}\t\n]|[\u061c\u200e\u200f\u2028-\u202e\u2066-\u206f\ufff9-\ufffb]/gu, "\ufffd");
