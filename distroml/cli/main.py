@@ -85,6 +85,7 @@ _GROUPS = {
         "jobs:job": "Show a job, its workers and its result.",
         "summaries:summary": "Show steps, rate, time left and loss of jobs.",
         "watch:watch": "Watch a job until it finishes.",
+        "dashboard:dashboard": "Open the dashboard, or a demo of it that needs no cluster.",
         "logs:logs": "Print the output of a job's workers.",
         "incidents:incidents": "List a job's failures and recoveries.",
         "stacks:stacks": "Show the Python stack traces of a job's ranks.",

@@ -102,6 +102,11 @@ class AsyncClient(
         """The nodes that may be asked."""
         return self._transport.urls
 
+    @property
+    def preferred_url(self) -> str:
+        """The one of ``urls`` that the next request tries first: the last that has responded."""
+        return self._transport.preferred_url
+
     async def close(self) -> None:
         """Close all connections."""
         await self._transport.close()

@@ -102,6 +102,11 @@ class Client(
         """The nodes that may be asked."""
         return self._client.urls
 
+    @property
+    def preferred_url(self) -> str:
+        """The one of ``urls`` that the next request tries first: the last that has responded."""
+        return self._client.preferred_url
+
     def close(self) -> None:
         """End what is under way and close all connections."""
         if self._loop.is_closed():

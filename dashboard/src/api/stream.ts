@@ -5,7 +5,7 @@ import { useEffect, useEffectEvent, useState } from "react";
 const RETRY_MS = 1000;
 const RETRY_MAX_MS = 15_000;
 
-export type StreamState = "connecting" | "live" | "reconnecting" | "ended";
+export type StreamState = "connecting" | "live" | "reconnecting" | "ended" | "recorded";
 type Message = { type: string; cursor?: string | null };
 
 export interface StreamOptions<M extends Message> {
@@ -16,6 +16,13 @@ export interface StreamOptions<M extends Message> {
   onMessage(message: M): void;
 }
 
+let isSilent = false;
+
+/** For the demo: no stream connects. */
+export function silenceStreams() {
+  isSilent = true;
+}
+
 /** Hands over the messages of `path`, which may have a query, until it is null or the stream ends. */
 export function useStream<M extends Message>(path: string | null, options: StreamOptions<M>): StreamState {
   const [state, setState] = useState<StreamState>("connecting");
@@ -24,11 +31,11 @@ export function useStream<M extends Message>(path: string | null, options: Strea
   const cursor = options.cursor ?? "now";
 
   useEffect(() => {
-    if (path === null) return;
+    if (path === null || isSilent) return;
     setState("connecting");
     return follow<M>(path, types.split(","), cursor, onMessage, setState);
   }, [path, types, cursor]);
-  return path === null ? "ended" : state;
+  return path === null ? "ended" : isSilent ? "recorded" : state;
 }
 
 /** Returns the function that stops it. */

@@ -8,6 +8,12 @@ const TIMEOUT_MS = 20_000;
 const TOO_MANY_REQUESTS = 429;
 
 let readsWaitUntil = 0;
+let respond = askNode;
+
+/** For the demo, which answers from a recording. */
+export function replaceNode(standIn: (request: Request) => Promise<Response>) {
+  respond = standIn;
+}
 
 /** Returns a successful response, and throws `ApiError` otherwise. A 401 is also the window's event `unauthorized`. */
 export async function send(request: Request): Promise<Response> {
@@ -28,7 +34,7 @@ export async function send(request: Request): Promise<Response> {
   throw await errorOf(response);
 }
 
-async function respond(request: Request): Promise<Response> {
+async function askNode(request: Request): Promise<Response> {
   const timeout = new AbortController();
   const timer = setTimeout(() => timeout.abort(), TIMEOUT_MS);
   try {

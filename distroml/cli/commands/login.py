@@ -6,13 +6,13 @@ import asyncio
 import getpass
 import os
 import sys
-import threading
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 from cyclopts import Parameter
 from msgspec.structs import replace
 
+from distroml.cli.browser import open_in_browser
 from distroml.cli.context import Context, Ctx, print_json
 from distroml.client.login import oidc as identity
 from distroml.client.login.credentials_file import CredentialsFile, Login
@@ -151,15 +151,7 @@ def _show(url: str, code: str) -> None:
         note(f"Open {url} in a browser and confirm the code {code}. Waiting ...")
         return
     note(f"Open {url} in a browser on this machine. Waiting ...")
-    # Elsewhere a browser for text would take over the terminal.
-    if sys.platform in ("darwin", "win32") or any(
-        map(os.environ.get, ("BROWSER", "DISPLAY", "WAYLAND_DISPLAY"))
-    ):
-        import webbrowser  # most commands have no need of it
-
-        threading.Thread(
-            target=webbrowser.open, args=(url,), daemon=True
-        ).start()  # it may wait for the browser's end
+    open_in_browser(url)
 
 
 def _read_token(options: types.SignInView) -> bytes:

@@ -88,6 +88,11 @@ class Transport:
         self._without_websocket: set[str] = set()
         """Nodes behind a proxy that does not forward WebSockets."""
 
+    @property
+    def preferred_url(self) -> str:
+        """The node that the next request tries first."""
+        return self.urls[self._preferred]
+
     async def close(self) -> None:
         """Close all connections."""
         session, self._session = self._session, None

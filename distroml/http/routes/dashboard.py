@@ -9,33 +9,15 @@ import asyncio
 import gzip
 import hashlib
 from functools import cache
-from importlib import resources
 from pathlib import PurePath
 
 from aiohttp import hdrs, web
 from msgspec import Struct
 
+from distroml.common.dashboard_files import CONTENT_TYPES, PAGE, POLICY, built_files
 from distroml.errors import NotFound
 from distroml.http.handling.table import Access, Call, ResponseSpec, Route
 from distroml.http.server.limits import Query
-
-PAGE = "index.html"
-POLICY = (
-    "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; connect-src 'self'; "
-    "base-uri 'none'; form-action 'none'; frame-ancestors 'none'; "
-    "require-trusted-types-for 'script'; trusted-types 'none'"
-)
-"""Nothing inline, nothing from elsewhere, and no string ever becomes markup.
-
-'self' does not let in what a job has written: that is served as bytes, with ``nosniff``. ``data:`` is for the thumbnails of
-samples; an image from there can neither run nor fetch anything.
-"""
-_TYPES = {
-    ".html": "text/html",
-    ".js": "text/javascript",
-    ".css": "text/css",
-    ".svg": "image/svg+xml",
-}
 
 
 class _File(Struct, frozen=True):
@@ -85,12 +67,12 @@ def _accepts_gzip(accepted: str) -> bool:
 @cache
 def _files() -> dict[str, _File]:
     """All are read at once: they belong to one version, and no name from a request reaches the disk."""
-    found, built = {}, resources.files("distroml.http") / "dashboard"
-    for entry in (built / PAGE, *(built / "static").iterdir()):
-        if content_type := _TYPES.get(PurePath(entry.name).suffix):
-            body = entry.read_bytes()
-            etag = hashlib.sha256(body).hexdigest()[:32]
-            found[entry.name] = _File(body, gzip.compress(body, mtime=0), content_type, etag)
+    found = {}
+    for name, body in built_files().items():
+        path, etag = PurePath(name), hashlib.sha256(body).hexdigest()[:32]
+        found[path.name] = _File(
+            body, gzip.compress(body, mtime=0), CONTENT_TYPES[path.suffix], etag
+        )
     return found
 
 

@@ -26,6 +26,7 @@ const CONNECTION: Record<StreamState, string> = {
   live: "live",
   reconnecting: "reconnecting",
   ended: "run is over",
+  recorded: "recorded",
 };
 
 export default function JobPage() {

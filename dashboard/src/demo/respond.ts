@@ -1,0 +1,47 @@
+// Stands in for a node.
+
+import { ApiError } from "@/api/errors";
+import { audit } from "./answers/audit";
+import { files } from "./answers/files";
+import { groups } from "./answers/groups";
+import { logPage, logText } from "./answers/logs";
+import { listOf, search } from "./answers/runs";
+import { samples } from "./answers/samples";
+import { compare, metrics } from "./answers/series";
+import { notRecorded, type Recording } from "./recording";
+
+const FORBIDDEN = 403;
+const REFUSAL = "This is a recording, so nothing in it can be changed or run. On your own cluster it works.";
+
+/** Reads with too many possible queries to record each. An answer gets the part of the path in brackets. */
+const COMPUTED: [RegExp, (recording: Recording, query: URLSearchParams, name: string) => unknown][] = [
+  [/^\/api\/experiments$/, search],
+  [/^\/api\/experiments\/groups$/, groups],
+  [/^\/api\/jobs$/, listOf("/api/jobs", "jobs")],
+  [/^\/api\/jobs\/summaries$/, listOf("/api/jobs/summaries", "summaries")],
+  [/^\/api\/jobs\/([^/]+)\/metrics$/, metrics],
+  [/^\/api\/jobs\/([^/]+)\/logs\/lines$/, logPage],
+  [/^\/api\/jobs\/([^/]+)\/logs\/download$/, logText],
+  [/^\/api\/jobs\/([^/]+)\/files$/, files],
+  [/^\/api\/audit$/, audit],
+  [/^\/api\/datasets\/([^/]+)\/samples$/, samples],
+];
+
+/** Throws `ApiError` for a change, and for what the recording cannot answer. */
+export async function respond(recording: Recording, request: Request): Promise<Response> {
+  const { pathname, searchParams } = new URL(request.url);
+  if (request.method === "POST" && pathname === "/api/experiments/compare") {
+    return Response.json(compare(recording, await request.json()));
+  }
+  if (request.method !== "GET") throw new ApiError(REFUSAL, FORBIDDEN);
+  for (const [pattern, compute] of COMPUTED) {
+    const found = pattern.exec(pathname);
+    if (found) return responseOf(compute(recording, searchParams, found[1] ?? ""));
+  }
+  const answer = recording.find(request.url);
+  if (!answer) throw notRecorded();
+  return responseOf(answer.text ?? answer.json, answer.status);
+}
+
+const responseOf = (body: unknown, status = 200) =>
+  typeof body === "string" ? new Response(body, { status }) : Response.json(body, { status });

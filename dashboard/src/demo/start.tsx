@@ -1,0 +1,38 @@
+// Demo mode: the same pages, with a recording in place of a cluster. Only a page that names a recording loads this.
+
+import type { ReactNode } from "react";
+import { ApiError } from "@/api/errors";
+import { silenceStreams } from "@/api/stream";
+import { replaceNode } from "@/api/transport";
+import { stopClock } from "@/model/clock";
+import { Problem } from "@/ui/Notice";
+import { Banner } from "./Banner";
+import { Downloads } from "./Downloads";
+import { NOT_RECORDED, Recording, type RecordingFile } from "./recording";
+import { respond } from "./respond";
+
+/** Returns what to show, with `app` in it. */
+export async function startDemo(url: string, app: ReactNode): Promise<ReactNode> {
+  const file: RecordingFile | null = await fetch(url)
+    .then((response) => (response.ok ? response.json() : null))
+    .catch(() => null);
+  if (!file) return <Problem error={`The demo cannot load ${url}. It belongs beside this page, on a web server.`} />;
+
+  const recording = new Recording(file.responses);
+  stopClock(Date.parse(file.recorded_at));
+  silenceStreams();
+  replaceNode((request) =>
+    respond(recording, request).catch((error) => {
+      // The test of the recording looks for this line, and the browser's list of requests has none.
+      if (error instanceof ApiError && error.status === NOT_RECORDED) console.info(`Not recorded: ${request.url}`);
+      throw error;
+    }),
+  );
+  return (
+    <>
+      <Banner recording={file} />
+      {app}
+      <Downloads />
+    </>
+  );
+}
