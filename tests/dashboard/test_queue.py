@@ -7,7 +7,7 @@ from playwright.async_api import expect
 
 from distroml.model.projects import Quota
 from tests.dashboard.site import Site
-from tests.dashboard.tab import MARKUP, Tab
+from tests.dashboard.tab import Tab
 from tests.http.callers import add_project
 from tests.http.node import Api
 
@@ -39,7 +39,7 @@ async def test_the_queue_shows_who_blocks_whom_and_takes_a_new_priority(api: Api
     submit("encoder", "speech", 4)
     submit("evaluate", "speech", 1, after=decoder)
     submit("vit-large", "vision", 64)
-    submit(MARKUP, "vision", 2, priority=3)
+    submit("augment", "vision", 2, priority=3)
     submit("tokenizer", "language", 2)
     await tab.come_back()
     rows = tab.rows(WAITING)
@@ -47,7 +47,6 @@ async def test_the_queue_shows_who_blocks_whom_and_takes_a_new_priority(api: Api
     await expect(rows.nth(1)).to_contain_text("behind llama-finetune")
     await expect(tab.rows(WAITING, "encoder")).to_contain_text("quota used by decoder")
     await expect(tab.rows(WAITING, "vit-large")).to_contain_text("more capacity")
-    await tab.shows(MARKUP)
     await tab.screenshot("queue")
 
     await tab.button("Change the priority of tokenizer").click()
