@@ -116,7 +116,7 @@ async def test_columns_are_chosen_sorted_by_and_grouped(api: Api, tab: Tab) -> N
     node = api.node
     sweep(node, 72)
     for name in ("llama-finetune", "x" * 63):
-        node.submit(f"job-{len(name)}", name=name, tags={"baseline": ""})
+        node.submit(f"job-{len(name)}", name=name, tags={"baseline": ""}, resources={"workers": 2})
         add(node, replace(node.job(f"job-{len(name)}"), submit_index=10**7 - len(name)))
     node.run("job-14", total_steps=120_000)
     node.report("job-14", step=48_210)
@@ -279,7 +279,8 @@ async def test_labels_are_text_and_runs_are_chosen_by_keyboard(site: Site, tab: 
 
 async def test_a_view_is_saved_for_the_project(site: Site, tab: Tab) -> None:
     token = await site.token("trainer", vision="submit")
-    await tab.sign_in(f"{site.url}/#/runs?by=params.lr&filter=loss%3C0.3", token)
+    async with tab.page.expect_websocket(lambda socket: "/api/jobs/stream" in socket.url) as opened:
+        await tab.sign_in(f"{site.url}/#/runs?by=params.lr&filter=loss%3C0.3", token)
     await expect(tab.rows("Groups of runs")).to_contain_text(["0.1"])
     await tab.button("Views").click()
     await tab.field("Save the present view as").fill(MARKUP)
@@ -288,7 +289,9 @@ async def test_a_view_is_saved_for_the_project(site: Site, tab: Tab) -> None:
     await expect(link).to_have_attribute("aria-current", "true")
     await tab.page.goto(f"{site.url}/#/runs")
     await expect(names(tab)).to_have_text(["fast", "slow"])
-    await site.call("PATCH", f"/api/jobs/{site.jobs['fast']}", {"tags": ["best"]})
+    fast = site.jobs["fast"]
+    async with (await opened.value).expect_event("framereceived", lambda frame: fast in frame):
+        await site.call("PATCH", f"/api/jobs/{fast}", {"tags": ["best"]})
     await expect(tab.rows("Runs", "fast")).to_contain_text("best")
     await link.click()
     await expect(tab.field("Filter")).to_have_value("loss<0.3")

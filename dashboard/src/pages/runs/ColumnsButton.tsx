@@ -12,6 +12,8 @@ const MAX_COLUMNS = 64;
 /** Of each kind. Typing finds the others. */
 const MAX_LISTED = 100;
 
+const differs = ({ values }: { values: string[] }) => values.length !== 1;
+
 interface Props {
   names: { data: Names | undefined; error: unknown; isStale: boolean; refetch(): unknown };
 }
@@ -48,9 +50,10 @@ function ColumnsDialog({ names: { data: names, error }, onClose }: Props & { onC
 
   const kinds: [string, { field: string; name: string; runs?: number }[]][] = [
     ["Metrics", names?.metrics ?? []],
-    ["Parameters", names?.params ?? []],
+    ["Parameters that differ", names?.params.filter(differs) ?? []],
     ["Tags", names?.tags ?? []],
     ["Run", BUILT_IN.map(({ field, heading }) => ({ field, name: heading }))],
+    ["Other parameters", names?.params.filter((one) => !differs(one)) ?? []],
   ];
   return (
     <Dialog title="Columns" onClose={onClose}>

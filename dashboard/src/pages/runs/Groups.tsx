@@ -116,9 +116,9 @@ function Aggregate({ of, column }: { of: Schema["Aggregate"] | null | undefined;
     <div title={joined(`Mean of ${plural(of.runs, "run")}`, spread)}>
       <span className="unseen">mean </span>
       {show(of.mean)}
-      {of.min !== of.max && <small className={styles.range}>{` ${show(of.min)} to ${show(of.max)}`}</small>}
+      {of.min !== of.max && <small className={styles.spread}>{` ${show(of.min)} to ${show(of.max)}`}</small>}
       {of.not_finite > 0 && (
-        <small className={styles.range}>
+        <small className={styles.flaw}>
           <span className="danger">{` ${count(of.not_finite)} not finite`}</span>
         </small>
       )}

@@ -97,6 +97,7 @@ export default function RunsPage() {
               {(found) => (
                 <>
                   <GroupTable groups={found.groups} isCurrent={!isPlaceholderData} />
+                  <p className={table.foot}>A group shows the mean of its runs, and sorts by it.</p>
                   <Pager total={found.total} noun="group" isCurrent={!isPlaceholderData} />
                 </>
               )}

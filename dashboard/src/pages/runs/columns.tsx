@@ -3,10 +3,9 @@
 import type { ReactNode } from "react";
 import { Link } from "react-router";
 import { to } from "@/model/addresses";
-import { count, duration, figure, joined } from "@/model/format";
+import { ago, count, dateAndTime, duration, figure, joined } from "@/model/format";
 import { isWaiting, standing, toneOf, waitsForData } from "@/model/statuses";
 import { Progress, Status, Tags } from "@/ui/Status";
-import { Time } from "@/ui/Time";
 import styles from "./cells.module.css";
 import { lossOf, namedBy, type Run, type Value, valueIn } from "./fields";
 import { LABELS } from "./view";
@@ -83,10 +82,12 @@ function metricCell(value: Value | undefined): ReactNode {
 }
 
 function timeCell(at: string | null): ReactNode {
+  if (at === null) return NONE;
+  // One unit is enough here, and keeps the column narrow.
   return (
-    <span className="soft">
-      <Time at={at} relative />
-    </span>
+    <time className="soft" dateTime={at} title={dateAndTime(at)}>
+      {ago(at).replace(/^(\d+ \w+) \d+ \w+/, "$1")}
+    </time>
   );
 }
 
@@ -107,7 +108,9 @@ function Name({ run }: { run: Run }) {
 }
 
 function Standing({ run }: { run: Run }) {
-  const note = joined((isWaiting(run) || run.status === "FAILED") && run.reason, waitsForData(run) && "waits for data");
+  // "waiting to be scheduled; needs 4 slots": the pill says the first part.
+  const reason = run.status === "QUEUED" ? run.reason.replace(/^[^;]*; /, "") : run.reason;
+  const note = joined((isWaiting(run) || run.status === "FAILED") && reason, waitsForData(run) && "waits for data");
   return (
     <div title={run.reason}>
       <Status status={standing(run)} />
