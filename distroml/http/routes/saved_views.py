@@ -74,7 +74,7 @@ async def list_views(call: Call, query: ViewsQuery) -> web.StreamResponse:
 async def save_view(call: Call, query: Query) -> web.StreamResponse:
     """Keep a view for all members of a project. It replaces one of the same name, if that is yours or you are an admin."""
     wish = await body_as(call, SaveViewRequest)
-    asker = _asker(call, wish.project)
+    asker = _asker(call, wish.project, wish.name)
     command = SaveView(**write_fields(call, wish), **asker, name=wish.name, query=wish.query)
     outcome = await proposed(call, command)
     view = call.services.state().saved_views.get(command.project, {}).get(wish.name)
@@ -88,14 +88,22 @@ async def save_view(call: Call, query: Query) -> web.StreamResponse:
 async def remove_view(call: Call, query: RemovalQuery) -> web.StreamResponse:
     """Remove a view of yours or, as an admin of its project, anybody's."""
     await limits.read_nothing(call.request, call.settings)
-    command = RemoveView(**write_fields(call), **_asker(call, query.project), name=query.name)
+    asker = _asker(call, query.project, query.name)
+    command = RemoveView(**write_fields(call), **asker, name=query.name)
     return web.Response(status=204, headers=replayed(await proposed(call, command)))
 
 
-def _asker(call: Call, named: str | None) -> dict[str, Any]:
+def _asker(call: Call, named: str | None, name: str) -> dict[str, Any]:
+    """Who asks. What the log would refuse for their role does not enter it."""
     caller, project = call.caller, project_of(call, Role.SUBMIT, named)
     owner = caller.name if caller.subject else ""
-    return {"project": project, "owner": owner, "is_admin": caller.may(Role.ADMIN, project)}
+    is_admin = caller.may(Role.ADMIN, project)
+    view = call.services.state().saved_views.get(project, {}).get(name)
+    if view is not None and view.owner != owner and not is_admin:
+        raise PermissionDenied(
+            f"The view '{name}' is somebody else's; only they or an administrator of the project may change it."
+        )
+    return {"project": project, "owner": owner, "is_admin": is_admin}
 
 
 def _shown(project: str, name: str, view: SavedView) -> SavedRunsView:
