@@ -43,7 +43,7 @@ async def test_the_queue_shows_who_blocks_whom_and_takes_a_new_priority(api: Api
     submit("tokenizer", "language", 2)
     await tab.come_back()
     rows = tab.rows(WAITING)
-    await expect(rows.first).to_contain_text("held by resnet-152 (vision, 10 slots), decoder")
+    await expect(rows.first).to_contain_text("held by resnet-152 (vision · 10 slots), decoder")
     await expect(rows.nth(1)).to_contain_text("behind llama-finetune")
     await expect(tab.rows(WAITING, "encoder")).to_contain_text("quota used by decoder")
     await expect(tab.rows(WAITING, "vit-large")).to_contain_text("more capacity")

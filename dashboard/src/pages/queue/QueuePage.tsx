@@ -24,7 +24,8 @@ export default function QueuePage() {
     "get",
     "/api/queue",
     { params: { query: { project, offset, limit: PAGE_JOBS } } },
-    { ...every(), placeholderData: keepPreviousData },
+    // Ages move on even if the queue stays the same.
+    { ...every(), placeholderData: keepPreviousData, notifyOnChangeProps: "all" },
   );
   const projects = new Set([...(query.data?.shares ?? []).map((one) => one.project), ...(project ? [project] : [])]);
   const choice = (projects.size > 1 || project) && (
