@@ -29,7 +29,7 @@ async def test_a_wrong_token_is_explained_and_a_right_one_leads_to_the_linked_pa
     await expect(tab.alert).to_have_text((await (await refusal.value).json())["detail"])
     await tab.screenshot("sign-in")
     await tab.enter_token(f" {site.admin} ")
-    await tab.has_status("completed")
+    await expect(tab.page).to_have_title("slow · completed · DistroML")
 
 
 async def test_the_browser_keeps_a_session_and_not_the_token(site: Site, tab: Tab) -> None:
@@ -57,7 +57,7 @@ async def test_the_browser_keeps_a_session_and_not_the_token(site: Site, tab: Ta
 async def test_a_revoked_token_ends_the_page_that_it_follows(site: Site, tab: Tab) -> None:
     made = await site.call("POST", "/api/tokens", {"name": "guest", "roles": {"speech": "read"}})
     await tab.sign_in(site.page_of("decoder"), made["token"])
-    await tab.has_status("running")
+    await expect(tab.page.get_by_role("status").filter(has_text="live")).to_be_visible()
     tab.allow("status of 401", "WebSocket connection")
     await site.call("DELETE", f"/api/tokens/{made['token_id']}")
     await tab.shows("Your session has ended")
