@@ -43,6 +43,7 @@ BENCHMARKS = {
     "checkpoint": "saving, the stall for it, and restoring, beside dd, memcpy, DCP, torch.save and safetensors",
     "data": "registered datasets: samples per processor second, first batch, bytes from the bucket, beside litdata, Hugging Face and others",
     "http": "GET requests per processor second, without and with tokens, beside a bare aiohttp route",
+    "dashboard": "each view in Chromium with 20,000 jobs, 500 nodes, 1,000 metrics and a million log lines, beside a page without data",
     "scale": "how costs grow with steps, jobs and ranks, beside an earlier version",
     "elections": "leader changes that nobody needed while a job trains on all slots",
     "compare": "COMMIT: the headline figures of this checkout beside those of a commit; names what got worse",
@@ -142,6 +143,7 @@ def _module(name: str) -> ModuleType:
     # A file http.py would hide the standard library's from the scripts that are run from this folder.
     elsewhere = {
         "compare": "compare.command",
+        "dashboard": "dashboard.parts",
         "data": "data.parts",
         "frameworks": "frameworks.parts",
         "http": "http_reads",

@@ -1,41 +1,25 @@
 from __future__ import annotations
 
 import os
-import shutil
 from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
 import pytest_asyncio
-from playwright.async_api import Browser, async_playwright, expect
+from playwright.async_api import Browser, expect
 
+from bench.dashboard.browser import MISSING, chromium, chromium_path
 from tests.dashboard.site import site as site
 from tests.dashboard.tab import WAIT_S, WIDE, Tab
 from tests.http.node import Api, MemoryNode, served
 
-FLAGS = (
-    "--disable-background-networking",
-    "--disable-component-update",
-    "--disable-gpu",
-    "--disable-quic",
-    "--disable-sync",
-    "--no-first-run",
-    "--no-proxy-server",
-    "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
-)
-"""It talks to the nodes of the test, and to nobody else."""
-
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def browser() -> AsyncIterator[Browser]:
-    path = shutil.which("chromium") or shutil.which("chromium-browser")
-    if path is None:
-        pytest.skip("needs Chromium on PATH (Debian: chromium)")
+    if (path := chromium_path()) is None:
+        pytest.skip(MISSING)
     expect.set_options(timeout=WAIT_S * 1000)
-    async with (
-        async_playwright() as playwright,
-        await playwright.chromium.launch(executable_path=path, args=FLAGS) as browser,
-    ):
+    async with chromium(path) as browser:
         yield browser
 
 
