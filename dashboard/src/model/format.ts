@@ -53,9 +53,13 @@ export const plural = (n: number, noun: string) => `${count(n)} ${noun}${n === 1
 /** The parts that are not empty, in one line. */
 export const joined = (...parts: (string | number | false | null | undefined)[]) => parts.filter(Boolean).join(" · ");
 
+/** In one unit, so that a column of them stays narrow and calm. */
 export function ago(time: Instant): string {
   const seconds = (now() - new Date(time).getTime()) / 1000;
-  return seconds < 10 ? "just now" : `${duration(seconds)} ago`;
+  if (seconds < 10) return "just now";
+  if (seconds < 120) return `${Math.floor(seconds)} s ago`;
+  if (seconds < 7200) return `${Math.floor(seconds / 60)} min ago`;
+  return seconds < 172_800 ? `${Math.floor(seconds / 3600)} h ago` : `${Math.floor(seconds / 86_400)} days ago`;
 }
 
 export const timeOfDay = (time: Instant) => TIME.format(new Date(time));
