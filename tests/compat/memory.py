@@ -53,6 +53,17 @@ async def of_team(client: AsyncClient) -> dict[str, Any]:
     }
 
 
+async def of_level_13(client: AsyncClient, jobs: Mapping[str, str]) -> dict[str, Any]:
+    """The timelines of jobs that have ended, and the team's saved views and changed priorities."""
+    return {
+        "timelines": {name: await client.timeline(job_id) for name, job_id in jobs.items()},
+        "views": await client.views(TEAM),
+        "priorities": [
+            job["spec"]["priority"] for job in (await client.jobs(project=TEAM))["jobs"]
+        ],
+    }
+
+
 async def of_datasets(client: AsyncClient, folder: Path) -> dict[str, Any]:
     """Each dataset's version, and the batches that its stored index gives of its files, wherever those lie now."""
     found = {}

@@ -24,7 +24,16 @@ from msgspec import Struct
 
 from distroml.client import AsyncClient
 from distroml.local_cluster import LocalCluster
-from tests.compat.memory import DATA, DERIVED, TEAM, of_datasets, of_derived, of_team, remembered
+from tests.compat.memory import (
+    DATA,
+    DERIVED,
+    TEAM,
+    of_datasets,
+    of_derived,
+    of_level_13,
+    of_team,
+    remembered,
+)
 from tests.compat.versions import NotInClone, package_at, unpack
 from tests.integration.jobs import until_checkpoint, until_status, until_step
 from tests.runtime.datasets.samples import FORMATS, write_dataset
@@ -60,6 +69,8 @@ class Known(Struct, frozen=True):
     """As of ``memory.of_datasets``; empty for versions without them."""
     derived: dict[str, Any] = {}
     """As of ``memory.of_derived``, likewise."""
+    level_13: dict[str, Any] = {}
+    """As of ``memory.of_level_13``, likewise."""
 
 
 def archives() -> list[Path]:
@@ -186,7 +197,9 @@ async def _found_team(client: AsyncClient) -> None:
     spec = small_job("paused", steps=1_000_000, every=100_000) | {"project": TEAM}
     job_id = (await client.submit(spec))["job_id"]
     await client.label(job_id, tags={"data": "v2"}, notes="kept")
+    await client.set_priority(job_id, 3)
     await client.pause(job_id)
+    await client.save_view("best", "sort=loss", project=TEAM)
     worker = await client.register_worker("outside", "w0", rank=0, world_size=1, project=TEAM)
     await client.report_checkpoint(worker, 7, path="step-7", sha256="ab" * 32, size_bytes=1)
     await client.leave_worker_group(worker)
@@ -252,7 +265,7 @@ async def make(commit: str, target: Path) -> None:
             before = await _agreed(cluster, ended)
             await _make_snapshots(cluster, client)
             team, datasets = await of_team(client), await of_datasets(client, folder)
-            derived = await of_derived(client, folder)
+            derived, level_13 = await of_derived(client, folder), await of_level_13(client, ended)
             unfinished = await _begin(cluster, client)
             for node in cluster.nodes.values():
                 node.power_off()
@@ -263,7 +276,7 @@ async def make(commit: str, target: Path) -> None:
                     node.start()
                 await cluster.wait_ready()
                 results = await results_of(client, unfinished)
-                known = Known(ended, before, unfinished, results, team, datasets, derived)
+                known = Known(ended, before, unfinished, results, team, datasets, derived, level_13)
                 _add(tar, KNOWN, known)
         fresh.replace(target)
 

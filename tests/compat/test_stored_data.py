@@ -16,7 +16,15 @@ from distroml.model.datasets.dataset import Parsing
 from distroml.runtime.datasets.indexing.build import build_index
 from distroml.runtime.datasets.stores.local import LocalStore
 from tests.compat import dying_node
-from tests.compat.memory import DATA, forgotten, of_datasets, of_derived, of_team, remembered
+from tests.compat.memory import (
+    DATA,
+    forgotten,
+    of_datasets,
+    of_derived,
+    of_level_13,
+    of_team,
+    remembered,
+)
 from tests.compat.references import state_digests
 from tests.compat.store import SLOTS, Known, archives, commit_of, open_archive
 from tests.consensus.live import until
@@ -108,6 +116,8 @@ async def _check_memory(client: AsyncClient, known: Known, folder: Path) -> None
     if known.datasets:
         assert forgotten(known.datasets, await of_datasets(client, folder)) == []
         assert await of_derived(client, folder) == known.derived
+    if known.level_13:
+        assert forgotten(known.level_13, await of_level_13(client, known.ended)) == []
     stored, found = _stored(known), await remembered(client, known.ended)
     assert forgotten(stored, found) == []
     for name, one in stored.items():  # people compare these as a whole
