@@ -9,19 +9,18 @@ import asyncio
 import gzip
 import json
 import logging
-import shutil
 import tempfile
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
 import aiohttp
-from playwright.async_api import Request, async_playwright, expect
+from playwright.async_api import Request, expect
 
+from bench.dashboard.browser import MISSING, chromium, chromium_path
 from distroml.cli.demo_dashboard.files import RECORDING
 from distroml.demo.leftovers import Mark
 from distroml.local_cluster import LocalCluster
-from tests.dashboard.conftest import FLAGS
 from tests.dashboard.recorder import data, privacy, scenario
 from tests.dashboard.recorder.snapshot import SCHEMA, Snapshot
 from tests.dashboard.recorder.tour import tour
@@ -71,11 +70,9 @@ async def _asked_by_pages(cluster: LocalCluster, jobs: dict[str, str], folder: P
             asked.add(request.url.removeprefix(url))
 
     expect.set_options(timeout=WAIT_S * 1000)
-    path = shutil.which("chromium") or shutil.which("chromium-browser")
-    async with (
-        async_playwright() as playwright,
-        await playwright.chromium.launch(executable_path=path, args=FLAGS) as browser,
-    ):
+    path = chromium_path()
+    assert path, MISSING
+    async with chromium(path) as browser:
         page = await browser.new_page(viewport=WIDE, reduced_motion="reduce")
         await Tab(page, folder).sign_in(url, cluster.token)
         page.on("request", note)
