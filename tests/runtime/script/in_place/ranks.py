@@ -23,7 +23,9 @@ from distroml.runtime.script.survivors.relay import Relay
 from distroml.spec import convert_spec
 from tests.warm.client import ROOT
 
-TIMEOUT_S = 300.0
+KILLS = int(os.environ.get("KILLS", "3"))
+TIMEOUT_S = 270.0 + 10 * KILLS
+"""Of one generation. A run with more kills is longer, and the calm one is a single generation."""
 LOOK_S = 0.005
 MAX_GENERATIONS = 8
 """Beside those that kills cause."""

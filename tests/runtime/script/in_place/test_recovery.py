@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from functools import cache
@@ -14,7 +13,7 @@ import pytest
 
 from distroml.runtime.script.log import NOT_IN_PLACE
 from tests.runtime.script.in_place.features import UNCOVERED
-from tests.runtime.script.in_place.ranks import RESTART, Forkserver, Ranks
+from tests.runtime.script.in_place.ranks import KILLS, RESTART, Forkserver, Ranks
 from tests.standin import Host
 from tests.warm.client import ROOT
 
@@ -139,7 +138,7 @@ def test_all_members_of_a_subgroup_are_lost(start: Start, calm: Calm) -> None:
 
 
 def test_kills_at_random_moments(start: Start, calm: Calm) -> None:
-    kills = int(os.environ.get("KILLS", "4"))
+    kills = max(4, KILLS)
     sizes = {"STEPS": str(12 * kills), "WIDTH": "64"}
     job = start(3, "groups", "no_sync", "unused", **sizes)
     found = results(job, kills=kills, seed=1, within_s=0.02)

@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 import functools
-import os
 import tempfile
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from tests.runtime.script.in_place.frameworks.outcomes import files_in
-from tests.runtime.script.in_place.ranks import Forkserver, Ranks
-
-KILLS = int(os.environ.get("KILLS", "3"))
+from tests.runtime.script.in_place.ranks import KILLS, Forkserver, Ranks
 
 
 class Outcome(NamedTuple):
@@ -49,7 +46,7 @@ class Script:
 
     def survives_random_kills(self) -> None:
         """The script takes the number of its epochs after ``long``."""
-        arguments = "long", str(5 + 4 * KILLS)
+        arguments = "long", str(14 + KILLS)
         outcome = self.run(*arguments, kills=KILLS)
         assert outcome.restarts == 0, outcome.log
         assert outcome.started > 2 + KILLS // 2, outcome.log

@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-import os
 import shutil
 from typing import Any, NamedTuple
 
 import pytest
 
 from tests.runtime.script.in_place.frameworks.trainer.conftest import Runner
+from tests.runtime.script.in_place.ranks import KILLS
 
-KILLS = int(os.environ.get("KILLS", "3"))
 BEST = {"load_best_model_at_end": True, "metric_for_best_model": "loss"}
 PLATEAU = {"lr_scheduler_type": "reduce_lr_on_plateau", "lr_scheduler_kwargs": {"patience": 1, "threshold": 0.9}, "warmup_steps": 0}  # fmt: skip
 SHORT = {"num_train_epochs": 2}
@@ -74,7 +73,7 @@ def test_a_run_that_resumed_from_a_checkpoint_recovers_too(
 
 @pytest.mark.slow
 def test_three_ranks_are_killed_at_random_moments(run: Runner) -> None:
-    options = BEST | {"features": ["sft", "lora"], "max_steps": 8 * KILLS}
+    options = BEST | {"features": ["sft", "lora"], "max_steps": 18 + 2 * KILLS}
     disturbed = run(options, ranks=3, kills=KILLS, seed=1)
     assert disturbed.restarts == 0, disturbed.log
     assert disturbed.files == run(options, ranks=3).files
