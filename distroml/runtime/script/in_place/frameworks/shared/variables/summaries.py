@@ -7,7 +7,7 @@ import inspect
 import itertools
 import operator
 from collections import Counter, OrderedDict, defaultdict, deque
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from enum import Enum
 from pathlib import PurePath
@@ -30,14 +30,17 @@ SAMPLES = 4
 """Those of a container that has more, such as a dataset."""
 MAX_HASHED_BYTES = 1 << 16
 MAX_DEPTH = 16
-
-by_class = functools.lru_cache(maxsize=4096)
-"""For what is asked of each object in a walk. It is bounded, since a script may make classes in each step."""
+MAX_CACHED_CLASSES = 4096
 
 SCALARS = frozenset((type(None), bool, int, float, complex, str, bytes, torch.dtype, torch.device))
 _MAPPINGS = frozenset((dict, defaultdict, OrderedDict, Counter))
 _COLLECTIONS = frozenset((list, tuple, set, frozenset, deque, torch.Size))
 _TENSORS, _NUMPYS = (Tensor, torch.nn.Parameter), (np.ndarray, np.generic)
+
+
+def by_class(test: Callable[[type], bool]) -> Callable[[type], bool]:
+    """Caches what is asked of each object in a walk; within a limit, since a script may make classes in each step."""
+    return functools.lru_cache(MAX_CACHED_CLASSES)(test)
 
 
 def is_array(value: object) -> bool:
