@@ -99,8 +99,8 @@ async def views(bench: Bench[Scale]) -> list[Row]:
     scale, (port,) = bench.scale, free_ports(1)
     if (path := chromium_path()) is None:
         raise Broken(MISSING)
-    flags = ("--name", "a", "--slots", "0", "--http", f"127.0.0.1:{port}")
-    flags += ("--data-dir", str(bench.directory / "a"), "--node-timeout-ms", "30000")
+    flags = ["--name", "a", "--slots", "0", "--http", f"127.0.0.1:{port}"]
+    flags += ["--data-dir", str(bench.directory / "a"), "--node-timeout-ms", "30000"]
     visits: dict[View, list[Visit]] = {view: [] for view in (EMPTY, *VIEWS)}
     async with playing("dashboard.node_process", flags, bench.directory / "node.log") as node:
         sizes = {name: getattr(scale, name) for name in ("jobs", "nodes", "metrics", "lines")}

@@ -248,5 +248,5 @@ SAMPLES = {
     "removeNode": Sample(path={"name": "a"}),
     "drainNode": Sample(path={"name": "a"}),
     "drainGpu": Sample(path={"name": "a", "gpu": "0"}),
-    "getDashboardFile": Sample(path={"name": "main.js"}),
+    "getDashboardFile": Sample(path={"name": "index.html"}),
 }
