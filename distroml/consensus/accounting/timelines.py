@@ -21,6 +21,8 @@ MAX_RANGES: Final = 2048
 """Of moved ranks, in all periods. The newest period stays whatever it has."""
 MAX_COMMITS: Final = 64
 MAX_REASON_CHARS: Final = 240
+MAX_ENDED_REASONS: Final = 48
+"""Thousands of ended jobs are kept, so their older periods lose the text."""
 WITH_RANKS: Final = (TimePart.STARTING, TimePart.TRAINING, TimePart.RECOVERING)
 
 
@@ -54,6 +56,8 @@ def recorded(level: int, before: Job, job: Job) -> Job:
     if job.checkpoints is not before.checkpoints and _has_committed(before, job):
         commits = (*timeline.commits, (job.changed_at, job.committed_step))
         timeline = replace(timeline, commits=commits[-MAX_COMMITS:])
+    if job.terminal and len(timeline.periods) > MAX_ENDED_REASONS:
+        timeline = _of_ended(timeline)
     return job if timeline is known else replace(job, timeline=timeline)
 
 
@@ -111,6 +115,11 @@ def _bounded(timeline: Timeline) -> Timeline:
         ranges -= len(periods[first].before)
         first += 1
     return replace(timeline, periods=periods[first:], dropped=timeline.dropped + first)
+
+
+def _of_ended(timeline: Timeline) -> Timeline:
+    older = (replace(one, reason="") for one in timeline.periods[:-MAX_ENDED_REASONS])
+    return replace(timeline, periods=(*older, *timeline.periods[-MAX_ENDED_REASONS:]))
 
 
 def _short(reason: str) -> str:

@@ -68,7 +68,9 @@ class Run:
     __slots__ = ("job", "metrics", "step")
 
     def __init__(self, job: Job, metrics: Mapping[str, float], step: int | None = None) -> None:
-        self.job, self.metrics, self.step = job, metrics, step
+        self.job: Job = job
+        self.metrics: Mapping[str, float] = metrics
+        self.step: int | None = step
 
     def get(self, field: Field) -> Value | None:
         """The value of a field; None if the run has no such field."""

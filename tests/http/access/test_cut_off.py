@@ -19,6 +19,7 @@ ALWAYS = {
     "/metrics",
     "/api/whoami",
     "/api/cluster",
+    "/api/cluster/nodes/{name}/history",
     *(
         f"/api/cluster/{noun}"
         for noun in ("nodes", "leader", "resources", "digest", "voters", "diagnosis")
