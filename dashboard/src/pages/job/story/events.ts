@@ -53,7 +53,7 @@ function changeOf(period: Period, before: Period | undefined, timeline: Timeline
     return { tone: "go", title: `${period.generation === 1 ? "Started" : "Continued"} with ${ranks}` };
   if (!before) return undefined;
   if (period.part === "queued" && before.part === "paused")
-    return { tone: "go", title: capital(period.reason), reason: "" };
+    return { tone: "go", title: capital(period.reason || "resumed"), reason: "" };
   if (period.part === "queued") return { tone: "warn", title: "Back in the queue" };
   if (period.part !== "training" || before.generation === period.generation || !generation || !earlier)
     return undefined;
