@@ -32,6 +32,7 @@ def test_it_has_no_path_address_or_token_of_the_machine_that_made_it() -> None:
         "/opt/distroml",
         "/srv/distroml",
         "/usr/lib",
+        "/__w/pytorch",  # where torch was built, as the errors of Gloo have it
     }
     assert set(re.findall(r"\b(\d+\.\d+\.\d+\.\d+):\d", text)) == {"127.0.0.1"}
     assert not re.search(rf"{PREFIX}\w{{30}}", text)
