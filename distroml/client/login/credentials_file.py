@@ -71,6 +71,11 @@ class Login(Struct, frozen=True, kw_only=True, omit_defaults=True):
     def __repr__(self) -> str:
         return f"Login({','.join(self.urls)})"
 
+    @property
+    def is_due(self) -> bool:
+        """Whether its token should be renewed before the next request."""
+        return self.renewal is not None and self.renewal.due_at <= time.time()
+
     def overlaps(self, urls: Sequence[str]) -> bool:
         """Whether one of ``urls`` is a node of this cluster."""
         return not set(urls).isdisjoint(self.urls)

@@ -93,11 +93,6 @@ def missing_roles_hint(token: str, provider: Mapping[str, Any]) -> str:
     return why_no_roles(msgspec.json.decode(_payload(token)), path) if path else ""
 
 
-def is_due(login: Login) -> bool:
-    """Whether its token should be renewed before the next request."""
-    return login.renewal is not None and login.renewal.due_at <= time.time()
-
-
 async def renewed(login: Login) -> Login:
     """``login`` with a new token, or with the old one for as long as that is valid and no new one can be had."""
     renewal = login.renewal

@@ -9,7 +9,6 @@ from pathlib import Path
 import msgspec
 from msgspec import Struct
 
-from distroml.client.login import oidc
 from distroml.client.login.credentials_file import CredentialsFile, Login, Token, login_for
 from distroml.client.transport.failover import DEFAULT_URL, parse_urls
 from distroml.common.text.decoding import recoded
@@ -58,15 +57,17 @@ class SavedToken(Struct, frozen=True):
 
     async def current(self) -> str | None:
         login = login_for(self.file.read(), self.urls)
-        if login and oidc.is_due(login):
+        if login and login.is_due:
             login = await self._renew()
         return login.token if login else None
 
     async def _renew(self) -> Login | None:
         """Under the file's lock: many providers end the sign-in if a refresh token is used twice."""
+        from distroml.client.login import oidc  # few commands need it, and all would load it
+
         async with self.file.editing() as logins:
             login = login_for(logins, self.urls)
-            if login and oidc.is_due(login):
+            if login and login.is_due:
                 logins[logins.index(login)] = await oidc.renewed(login)
             return login_for(logins, self.urls)
 

@@ -82,7 +82,7 @@ async def test_it_polls_at_the_providers_pace_for_the_token_that_nodes_want(
     login = await sign_in(provider, audience)
     assert waits == [1, 1, 6, 6]
     assert jwt.decode(login.token or "", options={"verify_signature": False})["aud"] == audience
-    assert not oidc.is_due(login)
+    assert not login.is_due
 
 
 @pytest.mark.parametrize(
