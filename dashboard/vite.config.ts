@@ -4,7 +4,7 @@ import { defineConfig } from "vite";
 const node = process.env.DISTROML_URL?.split(",")[0] ?? "http://127.0.0.1:8101";
 
 export default defineConfig({
-  plugins: [react()],
+  plugins: [react({ jsxImportSource: "@/ui/jsx" })],
   // Relative addresses let the demo's copy of these files lie in any folder of any web server.
   base: "./",
   resolve: { tsconfigPaths: true },

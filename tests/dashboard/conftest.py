@@ -1,8 +1,6 @@
 from __future__ import annotations
 
-import os
 from collections.abc import AsyncIterator
-from pathlib import Path
 
 import pytest
 import pytest_asyncio
@@ -24,12 +22,12 @@ async def browser() -> AsyncIterator[Browser]:
 
 
 @pytest_asyncio.fixture(loop_scope="module")
-async def tab(browser: Browser, tmp_path: Path) -> AsyncIterator[Tab]:
+async def tab(browser: Browser) -> AsyncIterator[Tab]:
     """Has no cookies yet. An error in its console fails the test."""
     async with await browser.new_context(
         viewport=WIDE, reduced_motion="reduce", locale="en-US"
     ) as context:
-        tab = Tab(await context.new_page(), Path(os.environ.get("SCREENSHOTS") or tmp_path))
+        tab = Tab(await context.new_page())
         yield tab
         assert not tab.errors
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from pathlib import Path
 from typing import Literal
@@ -28,10 +29,9 @@ _DRAWN = "new Promise((done) => requestAnimationFrame(() => requestAnimationFram
 class Tab:
     """Finds things as people do: by role and label."""
 
-    def __init__(self, page: Page, screenshots: Path) -> None:
+    def __init__(self, page: Page) -> None:
         self.page = page
         self.errors: list[str] = []
-        self._screenshots = screenshots
         self._expected = list(_OF_THE_HOST)
         page.set_default_timeout(WAIT_S * 1000)
         page.on("console", self._on_console)
@@ -86,7 +86,7 @@ class Tab:
         await self.page.evaluate("dispatchEvent(new Event('visibilitychange'))")
 
     async def screenshot(self, name: str) -> None:
-        """Pictures for people to look at. The page must fit into each window, and axe must find nothing in it."""
+        """The page must fit into each window, and axe must find nothing in it. Pictures go to the folder ``SCREENSHOTS``."""
         await expect(self.page.locator("[aria-busy=true]")).to_have_count(0)
         if not await self.page.evaluate("'axe' in window"):
             await self.page.evaluate(_AXE.read_text())
@@ -95,8 +95,9 @@ class Tab:
             await self.page.set_viewport_size(size)
             await self.page.emulate_media(color_scheme=scheme)
             await self.page.evaluate(f"scrollTo(0, 0); {_DRAWN}")
-            await self.page.screenshot(
-                path=self._screenshots / f"{name}{suffix}.png", full_page=full_page
-            )
+            if folder := os.environ.get("SCREENSHOTS"):
+                path = Path(folder, f"{name}{suffix}.png")
+                await self.page.screenshot(path=path, full_page=full_page)
             assert await self.page.evaluate("document.documentElement.scrollWidth") <= size["width"]
-            assert await self.page.evaluate(_VIOLATIONS) == []
+            violations = await self.page.evaluate(_VIOLATIONS)
+            assert not violations, violations

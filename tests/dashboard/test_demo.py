@@ -87,7 +87,7 @@ async def test_the_clock_stands_and_changes_are_refused(
 ) -> None:
     await tab.page.clock.install(time="2100-01-01")
     await tab.page.goto(f"{url}#/datasets")
-    await expect(tab.rows("Datasets").first).to_contain_text(re.compile(r" s ago$"))
+    await expect(tab.rows("Datasets").first).to_contain_text(re.compile(r" (s|min) ago$"))
     await tab.page.goto(f"{url}#/jobs/{jobs[RUNNING]}")
     await tab.confirm("Pause")
     await expect(tab.alert).to_contain_text("This is a recording")

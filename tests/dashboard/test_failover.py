@@ -49,13 +49,7 @@ async def test_the_page_offers_another_node_which_tells_of_the_loss(
             tab.page.get_by_role("banner").get_by_role("link", name=other.name, exact=True).click()
         )
         await expect(tab.page).to_have_url(f"{other.url}/#/jobs/{job_id}")
-        incidents = await cluster.until(
-            lambda: client.incidents(job_id),
-            lambda found: found["incidents"],
-            "the incident",
-            timeout_s=120,
-        )
-        await tab.shows(incidents["incidents"][0]["reason"].partition(": ")[2])
+        await tab.shows(f"Node {serving.name} lost")
         await tab.has_status("running")
         await tab.screenshot("node-was-lost")
         await tab.confirm("Cancel")

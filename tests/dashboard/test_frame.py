@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 from playwright.async_api import Route, expect
 
+from distroml.model.commands import CancelJob
 from tests.dashboard.tab import Tab
 from tests.http.node import Api
 from tests.http.streams.test_streams import running
@@ -73,3 +74,11 @@ async def test_a_page_whose_script_is_gone_offers_to_reload(api: Api, tab: Tab) 
     await tab.page.unroute_all()
     await tab.button("Reload").click()
     await expect(tab.page.get_by_role("heading", level=1)).to_have_text("Queue")
+
+
+async def test_characters_that_steer_text_are_marked(api: Api, tab: Tab) -> None:
+    job_id = api.node.submit()
+    api.node.apply(CancelJob(job_id=job_id, reason="see \u202egpj.exe"))
+    await tab.page.goto(f"{api.base}/#/jobs/{job_id}")
+    await tab.shows("see \ufffdgpj.exe")
+    assert "\u202e" not in await tab.page.locator("body").inner_text()

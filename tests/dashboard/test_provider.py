@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import html
-import os
 import ssl
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
-from pathlib import Path
 
 import aiohttp
 import pytest
@@ -75,7 +73,7 @@ async def setup(browser: Browser, tmp_path_factory: pytest.TempPathFactory) -> A
 
 
 @pytest_asyncio.fixture(loop_scope="module")
-async def tab(browser: Browser, setup: Setup, tmp_path: Path) -> AsyncIterator[Tab]:
+async def tab(browser: Browser, setup: Setup) -> AsyncIterator[Tab]:
     """As the usual one, but it takes the balancer's certificate and finds the provider's page."""
 
     async def login_page(route: Route) -> None:
@@ -85,7 +83,7 @@ async def tab(browser: Browser, setup: Setup, tmp_path: Path) -> AsyncIterator[T
 
     async with await browser.new_context(viewport=WIDE, ignore_https_errors=True) as context:
         await context.route(f"{LOGIN_PAGE}?*", login_page)
-        tab = Tab(await context.new_page(), Path(os.environ.get("SCREENSHOTS") or tmp_path))
+        tab = Tab(await context.new_page())
         yield tab
         assert not tab.errors
 

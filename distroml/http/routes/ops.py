@@ -86,7 +86,9 @@ async def get_metrics(call: Call, query: Query) -> web.StreamResponse:
 
 async def get_openapi(call: Call, query: Query) -> web.StreamResponse:
     """The description of this API."""
-    return web.Response(body=call.shared.openapi, content_type="application/json")
+    response = web.Response(body=call.shared.openapi, content_type="application/json")
+    response.enable_compression()  # the dashboard makes its form from it
+    return response
 
 
 async def get_problem(call: Call, query: Query) -> web.StreamResponse:

@@ -266,7 +266,8 @@ def _failures(job: Job, periods: Sequence[Period], lost_s: float) -> list[Failur
             views[mark.number] = FailureView(
                 number=mark.number,
                 kind=mark.kind,
-                reason=period.reason or f"a failure of the kind {mark.kind}; its reason is no longer kept",
+                reason=period.reason
+                or f"a failure of the kind {mark.kind}; its reason is no longer kept",
                 rank=mark.rank,
                 node=mark.node,
                 observed_at=timestamp(mark.observed_at),

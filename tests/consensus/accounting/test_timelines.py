@@ -149,8 +149,10 @@ def test_it_stays_small_and_right_whatever_fails(ranks: int, failures: int, shuf
         log.ok(fail("job-1", number, reason="why " * 1000))
     view = shown(log)
     assert view.dropped_periods + len(view.periods) == 1 + 3 * failures
-    assert view.dropped_periods and len(view.periods) <= timelines.MAX_PERIODS
-    assert failures in places(view) and places(view).items() <= truth.items()
+    assert view.dropped_periods
+    assert len(view.periods) <= timelines.MAX_PERIODS
+    assert failures in places(view)
+    assert places(view).items() <= truth.items()
     assert len(msgspec.msgpack.encode(log.job().timeline)) < 50_000
     assert decode_state(encode_state(log.state)) == log.state
 

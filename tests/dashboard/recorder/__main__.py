@@ -44,7 +44,7 @@ async def record(folder: Path, mark: Mark) -> dict[str, Any]:
             played = scenario.Scenario(cluster, admin, client, folder)
             await played.play()
         _log.info("Opening all pages.")
-        asked = await _asked_by_pages(cluster, played.jobs, folder)
+        asked = await _asked_by_pages(cluster, played.jobs)
         _log.info("Asking the API.")
         headers = {"Authorization": f"Bearer {cluster.token}"}
         async with aiohttp.ClientSession(cluster.urls[0], headers=headers) as session:
@@ -62,7 +62,7 @@ async def record(folder: Path, mark: Mark) -> dict[str, Any]:
     }
 
 
-async def _asked_by_pages(cluster: LocalCluster, jobs: dict[str, str], folder: Path) -> set[str]:
+async def _asked_by_pages(cluster: LocalCluster, jobs: dict[str, str]) -> set[str]:
     asked, url = set(), cluster.urls[0]
 
     def note(request: Request) -> None:
@@ -74,7 +74,7 @@ async def _asked_by_pages(cluster: LocalCluster, jobs: dict[str, str], folder: P
     assert path, MISSING
     async with chromium(path) as browser:
         page = await browser.new_page(viewport=WIDE, reduced_motion="reduce")
-        await Tab(page, folder).sign_in(url, cluster.token)
+        await Tab(page).sign_in(url, cluster.token)
         page.on("request", note)
         await page.reload()
         async for address in tour(page, f"{url}/", jobs, scenario.RUNNING):

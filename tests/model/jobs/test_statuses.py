@@ -17,7 +17,9 @@ SHOWN = {*JobStatus, STOPPED}
 
 def _in_dashboard(name: str) -> list[str]:
     """The words in capitals of a constant of the dashboard."""
-    found = re.search(rf"\bconst {name}: [^=]+ = ([\[{{].*?[\]}}]);$", DASHBOARD, re.MULTILINE | re.DOTALL)
+    found = re.search(
+        rf"\bconst {name}: [^=]+ = ([\[{{].*?[\]}}]);$", DASHBOARD, re.MULTILINE | re.DOTALL
+    )
     assert found, f"the dashboard has no constant {name}"
     return re.findall(r"\b[A-Z]{4,}\b", found.group(1))
 

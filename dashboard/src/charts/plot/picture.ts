@@ -4,7 +4,7 @@ import { type Axis, type Format, isNumber, type Line, type Mark, type Range, ran
 import { linearScale, logScale, type Scale, tickLabels } from "../scale";
 
 /** Around the plotting area, in pixels. The left margin depends on the labels. */
-export const MARGINS = { top: 10, right: 18, bottom: 26 };
+export const MARGINS = { top: 10, right: 28, bottom: 26 };
 const PIXELS_PER_TICK = 34;
 const LABEL = { least: 46, perCharacter: 7, gap: 12 };
 

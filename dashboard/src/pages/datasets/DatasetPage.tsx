@@ -12,7 +12,6 @@ import { useAddress } from "@/ui/useAddress";
 import type { Dataset } from "./dataset";
 import { Note } from "./Note";
 import { Placement } from "./Placement";
-import { visible } from "./preview";
 import { Samples } from "./Samples";
 
 const MAX_CLASSES = 100;
@@ -86,7 +85,7 @@ function Fields({ dataset: { fields, classes } }: { dataset: Dataset }) {
         <Table
           label="Fields"
           columns={[
-            { heading: "Name", kind: "text", cell: (field) => <code>{visible(field.name)}</code> },
+            { heading: "Name", kind: "text", cell: (field) => <code>{field.name}</code> },
             { heading: "Type", kind: "text", cell: (field) => <code>{field.type}</code> },
           ]}
           rows={fields}
@@ -98,7 +97,7 @@ function Fields({ dataset: { fields, classes } }: { dataset: Dataset }) {
       {classes.length > 0 && (
         <p className="pad small soft">
           {count(classes.length)} {classes.length === 1 ? "class" : "classes"}:{" "}
-          {visible(classes.slice(0, MAX_CLASSES).join(", "))}
+          {classes.slice(0, MAX_CLASSES).join(", ")}
           {classes.length > MAX_CLASSES && ", …"}
         </p>
       )}
@@ -113,9 +112,9 @@ function LeftOut({ dataset: { findings, skipped } }: { dataset: Dataset }) {
       <Table
         label="Left out"
         columns={[
-          { heading: "File", kind: "text", cell: (finding) => <code>{visible(finding.file)}</code> },
+          { heading: "File", kind: "text", cell: (finding) => <code>{finding.file}</code> },
           { heading: "Line", kind: "number", cell: (finding) => count(finding.line || null) },
-          { heading: "Why", kind: "text", cell: (finding) => visible(finding.reason) },
+          { heading: "Why", kind: "text", cell: (finding) => finding.reason },
         ]}
         rows={findings}
         keyOf={(_, index) => index}

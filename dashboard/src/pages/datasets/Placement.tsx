@@ -11,7 +11,6 @@ import { Table } from "@/ui/Table";
 import { useAddress } from "@/ui/useAddress";
 import { type Dataset, ofDataset } from "./dataset";
 import styles from "./datasets.module.css";
-import { visible } from "./preview";
 
 const PATH = "/api/datasets/{name}/placement";
 const PLACEMENT_MS = 10_000;
@@ -77,7 +76,7 @@ function HostFiles({ dataset, job, host }: { dataset: Dataset; job: string | und
               <Table
                 label={`Files of ${host}`}
                 columns={[
-                  { heading: `File on ${host}`, kind: "text", cell: (file) => <code>{visible(file.name)}</code> },
+                  { heading: `File on ${host}`, kind: "text", cell: (file) => <code>{file.name}</code> },
                   { heading: "Samples", kind: "number", cell: (file) => count(file.samples) },
                   { heading: "Size", kind: "number", cell: (file) => bytes(file.size_bytes) },
                 ]}

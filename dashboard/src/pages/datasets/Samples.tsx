@@ -10,7 +10,7 @@ import { useAddress } from "@/ui/useAddress";
 import { type Dataset, ofDataset } from "./dataset";
 import styles from "./datasets.module.css";
 import { Note } from "./Note";
-import { isThumbnail, visible, WHICH, type Which, wantedIn } from "./preview";
+import { isThumbnail, WHICH, type Which, wantedIn } from "./preview";
 
 const SAMPLES = 10;
 
@@ -81,11 +81,11 @@ export function Samples({ dataset }: { dataset: Dataset }) {
 function Sample({ sample: { id, file, number, size_bytes: size, values } }: { sample: Schema["PreviewSample"] }) {
   return (
     <article className="pad stack tight" aria-label={`Sample ${id}`}>
-      <Note>{joined(`id ${count(id)}`, `number ${count(number)} in ${visible(file)}`, bytes(size))}</Note>
+      <Note>{joined(`id ${count(id)}`, `number ${count(number)} in ${file}`, bytes(size))}</Note>
       <dl>
         {Object.entries(values).map(([name, value]) => (
           <Fragment key={name}>
-            <dt className="mono soft">{visible(name)}</dt>
+            <dt className="mono soft">{name}</dt>
             <dd>
               <Value name={name} value={value} />
             </dd>
@@ -108,7 +108,7 @@ function Value({ name, value }: { name: string; value: Schema["PreviewValue"] })
   return (
     <>
       <pre data-kind={value.kind} dir="auto">
-        {visible(value.text)}
+        {value.text}
       </pre>
       {value.truncated && <Note>cut off here</Note>}
     </>

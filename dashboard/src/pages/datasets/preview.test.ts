@@ -1,5 +1,5 @@
 import { expect, test } from "vitest";
-import { isThumbnail, visible, wantedIn } from "./preview";
+import { isThumbnail, wantedIn } from "./preview";
 
 test.each([
   ["", { which: "first", at: 0 }],
@@ -14,8 +14,4 @@ test.each([
 test("only pixels count as a thumbnail", () => {
   expect(isThumbnail("data:image/png;base64,AA+/==")).toBe(true);
   for (const url of [null, "/api/jobs", "data:image/svg+xml;base64,AAAA"]) expect(isThumbnail(url)).toBe(false);
-});
-
-test("what would hide or reorder text is marked", () => {
-  expect(visible("a\tb\r\nc\u202e\0\x1b שלום")).toBe("a\tb\nc\ufffd\ufffd\ufffd שלום");
 });

@@ -18,9 +18,3 @@ export function wantedIn(query: URLSearchParams): { which: Which; at?: number; s
 /** Pixels only: no address that would be fetched, and no SVG. */
 export const isThumbnail = (url: string | null | undefined): url is string =>
   /^data:image\/(png|jpeg|webp);base64,[\w+/]+=*$/.test(url ?? "");
-
-/** With a mark in place of control characters, and of those that change the order in which others are shown. */
-export const visible = (text: string) =>
-  text
-    .replaceAll("\r\n", "\n")
-    .replace(/[^\P{Cc}\t\n]|[\u061c\u200e\u200f\u2028-\u202e\u2066-\u206f\ufff9-\ufffb]/gu, "\ufffd");

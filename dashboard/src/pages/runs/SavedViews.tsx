@@ -140,12 +140,12 @@ function ViewItem({ saved, onOpen }: { saved: Saved; onOpen(): void }) {
   const { project, name, owner } = saved;
   return (
     <li className="row">
-      <span className="grow">
+      <div className="grow">
         <Link to={addressOf(saved)} onClick={onOpen}>
           {name}
-        </Link>{" "}
-        <span className="small soft">{joined(project, owner)}</span>
-      </span>
+        </Link>
+        <div className="small soft">{joined(project, owner)}</div>
+      </div>
       {may(caller, owner === caller.name ? "submit" : "admin", project) && (
         <Action
           label="Remove"

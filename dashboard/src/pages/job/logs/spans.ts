@@ -1,6 +1,7 @@
 // A line that was written for a terminal, as pieces of text with their look.
 
 import Anser from "anser";
+import { visible } from "@/model/text";
 
 export type Hue = "red" | "yellow" | "green" | "cyan" | "blue" | "magenta" | "gray";
 
@@ -26,8 +27,6 @@ const SEQUENCE = new RegExp(
   "g",
 );
 const STYLE = /^.\[[0-9;]*m$/;
-/** Controls, and what changes the order in which other characters are shown. */
-const STEERS = /(?!\t)[\p{Cc}\p{Bidi_Control}\u2028\u2029\u206a-\u206f\ufff9-\ufffb]/gu;
 const HUES: readonly Hue[] = ["red", "yellow", "green", "cyan", "blue", "magenta"];
 const LEAST_CHROMA = 40;
 
@@ -36,7 +35,7 @@ export function spansOf(line: string, search?: Search): Span[] {
   const styled = lastState.replace(SEQUENCE, (found) => (STYLE.test(found) ? found : ""));
   const spans = Anser.ansiToJson(styled, { remove_empty: true }).map(
     ({ content, fg, bg, decorations }): Span => ({
-      text: content.replace(STEERS, "\ufffd"),
+      text: visible(content),
       colour: decorations.includes("dim") && !fg ? "gray" : hueOf(fg),
       background: hueOf(bg),
       bold: decorations.includes("bold"),

@@ -2,6 +2,7 @@
 
 import { capital, duration, plural } from "@/model/format";
 import { isDone, standing, type Tone, toneOf } from "@/model/statuses";
+import { visible } from "@/model/text";
 import type { Job } from "../job";
 import type { Failure, Incident, Period, Timeline } from "./past";
 
@@ -74,8 +75,6 @@ export const withoutGeneration = (reason: string) => capital(reason.replace(/^ge
 export function outputOf({ traceback, last_lines }: Incident["cause"]): string[] {
   const lines = traceback ? traceback.trimEnd().split("\n") : (last_lines ?? []);
   return lines.map((line) =>
-    (line.trimEnd().split("\r").at(-1) ?? "")
-      .replace(/\p{Cc}\[[\d;?]*[A-Za-z]/gu, "")
-      .replace(/(?!\t)[\p{Cc}\p{Bidi_Control}]/gu, "\ufffd"),
+    visible((line.trimEnd().split("\r").at(-1) ?? "").replace(/\p{Cc}\[[\d;?]*[A-Za-z]/gu, "")),
   );
 }
