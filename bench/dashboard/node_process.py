@@ -200,6 +200,7 @@ class Orders:
                     at=time.time(),
                     slots=SLOTS,
                     workers=workers,
+                    applied_index=self._node.replica.state.index,
                     cpu_percent=self._chance.uniform(60, 100) if workers else 1.0,
                     worker_protocol=WORKER_PROTOCOL,
                     level=levels.NEWEST,
