@@ -1,0 +1,1 @@
+import{w as e}from"./index-D084lQeY.js";function t({children:t}){return e(`div`,{className:`small soft`,children:t})}export{t};

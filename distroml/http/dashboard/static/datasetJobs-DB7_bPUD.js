@@ -1,0 +1,1 @@
+var e=e=>e.spec.script?.startsWith(`python -P -m distroml.runtime.dataset_jobs`)??!1;export{e as t};
