@@ -1,4 +1,4 @@
-import { Suspense, useEffect, useRef } from "react";
+import { useEffect, useRef } from "react";
 import { useLocation } from "react-router";
 import { CallerContext } from "@/session/caller";
 import { SignIn } from "@/session/SignIn";
@@ -36,9 +36,7 @@ export function App() {
       </header>
       <main ref={main} tabIndex={-1} className={styles.main}>
         <CrashBoundary resetKey={pathname}>
-          <Suspense>
-            {caller ? <Pages /> : session.data ? <SignIn session={session.data} /> : <Problem error={session.error} />}
-          </Suspense>
+          {caller ? <Pages /> : session.data ? <SignIn session={session.data} /> : <Problem error={session.error} />}
         </CrashBoundary>
       </main>
     </CallerContext>

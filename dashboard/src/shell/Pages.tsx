@@ -1,21 +1,21 @@
 // Which page an address shows. Each is loaded when it is first needed.
 
-import { lazy } from "react";
 import { Link, Route, Routes } from "react-router";
+import { onDemand } from "@/ui/onDemand";
 import { Page } from "@/ui/Page";
 
-const Overview = lazy(() => import("@/pages/overview/OverviewPage"));
-const Runs = lazy(() => import("@/pages/runs/RunsPage"));
-const Job = lazy(() => import("@/pages/job/JobPage"));
-const Compare = lazy(() => import("@/pages/compare/ComparePage"));
-const Submit = lazy(() => import("@/pages/submit/SubmitPage"));
-const Queue = lazy(() => import("@/pages/queue/QueuePage"));
-const Nodes = lazy(() => import("@/pages/nodes/NodesPage"));
-const Node = lazy(() => import("@/pages/nodes/NodePage"));
-const Datasets = lazy(() => import("@/pages/datasets/DatasetsPage"));
-const Dataset = lazy(() => import("@/pages/datasets/DatasetPage"));
-const Projects = lazy(() => import("@/pages/projects/ProjectsPage"));
-const Admin = lazy(() => import("@/pages/admin/AdminPage"));
+const Overview = onDemand(() => import("@/pages/overview/OverviewPage"));
+const Runs = onDemand(() => import("@/pages/runs/RunsPage"));
+const Job = onDemand(() => import("@/pages/job/JobPage"));
+const Compare = onDemand(() => import("@/pages/compare/ComparePage"));
+const Submit = onDemand(() => import("@/pages/submit/SubmitPage"));
+const Queue = onDemand(() => import("@/pages/queue/QueuePage"));
+const Nodes = onDemand(() => import("@/pages/nodes/NodesPage"));
+const Node = onDemand(() => import("@/pages/nodes/NodePage"));
+const Datasets = onDemand(() => import("@/pages/datasets/DatasetsPage"));
+const Dataset = onDemand(() => import("@/pages/datasets/DatasetPage"));
+const Projects = onDemand(() => import("@/pages/projects/ProjectsPage"));
+const Admin = onDemand(() => import("@/pages/admin/AdminPage"));
 
 export function Pages() {
   return (

@@ -1,8 +1,8 @@
-import { lazy, Suspense } from "react";
 import { Route, Routes, useParams } from "react-router";
 import type { StreamState } from "@/api/stream";
 import { standing } from "@/model/statuses";
 import { Loaded } from "@/ui/Loaded";
+import { onDemand } from "@/ui/onDemand";
 import { Page } from "@/ui/Page";
 import { Status } from "@/ui/Status";
 import { Tabs } from "@/ui/Tabs";
@@ -12,13 +12,13 @@ import styles from "./job.module.css";
 import { useLiveJob } from "./useLiveJob";
 
 const TABS = [
-  ["", "Story", lazy(() => import("./story/StoryTab"))],
-  ["/charts", "Charts", lazy(() => import("./charts/ChartsTab"))],
-  ["/logs", "Logs", lazy(() => import("./logs/LogsTab"))],
-  ["/workers", "Workers", lazy(() => import("./workers/WorkersTab"))],
-  ["/checkpoints", "Checkpoints", lazy(() => import("./checkpoints/CheckpointsTab"))],
-  ["/files", "Files", lazy(() => import("./files/FilesTab"))],
-  ["/details", "Details", lazy(() => import("./details/DetailsTab"))],
+  ["", "Story", onDemand(() => import("./story/StoryTab"))],
+  ["/charts", "Charts", onDemand(() => import("./charts/ChartsTab"))],
+  ["/logs", "Logs", onDemand(() => import("./logs/LogsTab"))],
+  ["/workers", "Workers", onDemand(() => import("./workers/WorkersTab"))],
+  ["/checkpoints", "Checkpoints", onDemand(() => import("./checkpoints/CheckpointsTab"))],
+  ["/files", "Files", onDemand(() => import("./files/FilesTab"))],
+  ["/details", "Details", onDemand(() => import("./details/DetailsTab"))],
 ] as const;
 
 const CONNECTION: Record<StreamState, string> = {
@@ -51,13 +51,11 @@ function JobView({ job, stream }: { job: Job; stream: StreamState }) {
   return (
     <Page title={job.name} state={standing(job).toLowerCase()} badge={badge} actions={<JobActions job={job} />}>
       <Tabs label="Parts of the job" tabs={TABS.map(([path, name]) => [`/jobs/${job.job_id}${path}`, name])} />
-      <Suspense>
-        <Routes>
-          {TABS.map(([path, , Tab]) => (
-            <Route key={path} path={path} element={<Tab job={job} />} />
-          ))}
-        </Routes>
-      </Suspense>
+      <Routes>
+        {TABS.map(([path, , Tab]) => (
+          <Route key={path} path={path} element={<Tab job={job} />} />
+        ))}
+      </Routes>
     </Page>
   );
 }

@@ -1,1 +1,0 @@
-import{D as e,T as t,w as n}from"./index-D084lQeY.js";function r({children:t}){return n(`dl`,{className:e.facts,children:t})}function i({name:e,detail:r,children:i}){return t(`div`,{children:[n(`dt`,{children:e}),t(`dd`,{children:[i,r&&n(`small`,{children:r})]})]})}export{r as n,i as t};

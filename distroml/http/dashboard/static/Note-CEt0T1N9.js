@@ -1,1 +1,0 @@
-import{w as e}from"./index-D084lQeY.js";function t({children:t}){return e(`div`,{className:`small soft`,children:t})}export{t};

@@ -1,1 +1,0 @@
-import{n,o as t,w as e}from"./index-D084lQeY.js";function r({at:r,relative:i=!1}){return r==null?`–`:e(`time`,{className:`nowrap`,dateTime:new Date(r).toISOString(),title:i?t(r):n(r),children:i?n(r):t(r)})}export{r as t};

@@ -1,1 +1,0 @@
-import{lt as e,ot as t,tt as n}from"./index-D084lQeY.js";var r=e(t(),1);function i(){let[e,t]=n();return[e,r.useCallback((e,{replace:n=!1}={})=>{let r=new URLSearchParams(/\?(.*)/.exec(location.hash)?.[1]);for(let[t,n]of Object.entries(e))n===null||n===``?r.delete(t):r.set(t,String(n));t(r,{replace:n})},[t])]}export{i as t};
