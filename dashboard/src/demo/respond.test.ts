@@ -24,8 +24,8 @@ const DOCUMENTS = {
   "/api/experiments?limit=1000": { runs: RUNS },
   "/api/experiments/compare?run=b": alone(1, 0.25),
   "/api/experiments/compare?run=a": alone(2, 0.5),
-  "/api/jobs/a/metrics?max_points=10000": { names: [], series: [] },
-  "/api/jobs/b/metrics?max_points=10000": { names: ["loss"], series: [LOSS] },
+  "/api/jobs/a/metrics?max_points=10000&times=true": { names: [], series: [] },
+  "/api/jobs/b/metrics?max_points=10000&times=true": { names: ["loss"], series: [LOSS] },
   "/api/jobs/b/logs/lines?direction=forward&limit=5000": { lines: LINES },
   "/api/datasets/wiki@3/placement?project=digits&host=a": { host: "a" },
 };

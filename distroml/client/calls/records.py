@@ -26,11 +26,12 @@ class RecordCalls(Calls):
         to_step: int | None = None,
         max_points: int | None = None,
         rank: int | None = None,
+        times: bool = False,
     ) -> types.MetricsView:
         """Series of a job's metrics, thinned to ``max_points``; with ``rank``, as that one has reported them."""
         params = {
             "name": name, "from_step": from_step, "to_step": to_step, "max_points": max_points,
-            "rank": rank,
+            "rank": rank, "times": "true" if times else None,
         }  # fmt: skip
         return await self._call("GET", job_path(job_id, "metrics"), params=params)
 

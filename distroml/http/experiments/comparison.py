@@ -104,7 +104,7 @@ def run_metric(
         best=best,
         best_step=best_step,
         not_finite=not_finite({"final": final}),
-        curve=series_view(name, curve),
+        curve=series_view(name, curve, times=True),
     )
 
 

@@ -38,6 +38,9 @@ class MetricsQuery(Read, frozen=True, kw_only=True):
     max_points: Annotated[int, Meta(ge=1, le=10_000, description="per metric; thinned above")] = (
         1000
     )
+    times: Annotated[
+        bool, Meta(description="each series also has times, and means if it was thinned")
+    ] = False
 
 
 class RankMetricsQuery(MetricsQuery, frozen=True, kw_only=True):
@@ -95,7 +98,7 @@ async def metrics_response(
     max_points = min(query.max_points, MAX_POINTS // max(1, len(wanted)))
     for name, rank in wanted:
         one = await readers[rank](name, query.from_step, query.to_step, max_points)
-        series.append(series_view(name, one, rank))
+        series.append(series_view(name, one, rank, times=query.times))
         await asyncio.sleep(0)
     latest = views.with_result(job, known.values)
     return json_response(

@@ -56,7 +56,7 @@ def check_steps(from_step: int, to_step: int | None) -> None:
         )
 
 
-def series_view(name: str, series: Series, rank: int | None = None) -> SeriesView:
+def series_view(name: str, series: Series, rank: int | None = None, *, times: bool) -> SeriesView:
     """A series of history as a document."""
     at_step = dict(zip(map(str, series.steps), series.values, strict=True))
     return SeriesView(
@@ -64,8 +64,8 @@ def series_view(name: str, series: Series, rank: int | None = None) -> SeriesVie
         rank=rank,
         steps=list(series.steps),
         values=list(series.values),
-        times=[at and round(at, 3) for at in series.times],
-        means=list(series.means),
+        times=[at and round(at, 3) for at in series.times] if times else [],
+        means=list(series.means) if times else [],
         not_finite=not_finite(at_step),
         total=series.total,
         whole_from_step=series.whole_from_step,

@@ -68,7 +68,7 @@ class Snapshot:
 
     async def _keep_job(self, job: str, urls: list[str]) -> None:
         path = f"/api/jobs/{job}"
-        for series in (await self._keep(f"{path}/metrics?max_points=10000"))["series"]:
+        for series in (await self._keep(f"{path}/metrics?max_points=10000&times=true"))["series"]:
             assert len(series["steps"]) == series["total"], f"{job} has too many steps"
             series["values"] = [one and float(f"{one:.{DIGITS}g}") for one in series["values"]]
         log = await self._keep(f"{path}/logs/lines?direction=forward&limit=5000")

@@ -35,7 +35,7 @@ async def _history(node: MemoryNode, tmp_path: Path) -> AsyncIterator[None]:
 
 
 async def read(api: Api, query: str) -> Any:
-    return (await api.get(f"/api/jobs/{JOB}/metrics?{query}")).json
+    return (await api.get(f"/api/jobs/{JOB}/metrics?times=true&{query}")).json
 
 
 async def test_each_point_has_its_time(api: Api) -> None:
@@ -43,6 +43,11 @@ async def test_each_point_has_its_time(api: Api) -> None:
     assert series == {
         "name": "loss", "steps": [1, 2], "values": [1, 1], "times": [1.123, 2.123], "total": 2,
     }  # fmt: skip
+
+
+async def test_a_series_is_no_larger_unless_times_are_asked_for(api: Api) -> None:
+    [series] = (await api.get(f"/api/jobs/{JOB}/metrics?name=loss&max_points=8")).json["series"]
+    assert series.keys() == {"name", "steps", "values", "total"}
 
 
 async def test_a_thinned_series_has_its_spike_and_the_means_of_all_values(api: Api) -> None:

@@ -26,6 +26,7 @@ async function read({ job_id, rank }: Origin, name: string[], steps: Range | nul
     from_step: steps?.[0],
     to_step: steps?.[1],
     max_points: PAGE_POINTS,
+    times: true,
   };
   return (await dataOf(http.GET("/api/jobs/{job_id}/metrics", { params: { path: { job_id }, query } }))).series;
 }

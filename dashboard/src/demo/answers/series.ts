@@ -11,7 +11,7 @@ type Run = Schema["RunView"];
 const MAX_COMPARED = 32;
 
 const wholeOf = (recording: Recording, jobId: string) =>
-  recording.read<Schema["MetricsView"]>(`/api/jobs/${jobId}/metrics?max_points=10000`);
+  recording.read<Schema["MetricsView"]>(`/api/jobs/${jobId}/metrics?max_points=10000&times=true`);
 
 function rangeOf(all: readonly Series[], name: string, from?: number | null, to?: number | null): Series {
   const series = all.find((one) => one.name === name) ?? { name, steps: [], values: [], total: 0 };
@@ -22,7 +22,7 @@ function rangeOf(all: readonly Series[], name: string, from?: number | null, to?
 }
 
 export function metrics(recording: Recording, query: URLSearchParams, jobId: string): Schema["MetricsView"] {
-  allowOnly(query, "name", "from_step", "to_step", "max_points");
+  allowOnly(query, "name", "from_step", "to_step", "max_points", "times");
   const whole = wholeOf(recording, jobId);
   const names = query.has("name") ? query.getAll("name") : whole.names;
   const [from, to] = [numberIn(query, "from_step"), numberIn(query, "to_step")];

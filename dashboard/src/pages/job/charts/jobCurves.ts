@@ -30,7 +30,14 @@ export function useJobSource(job: Job, ranks: readonly number[]): Source {
   const read = useMemo(
     () =>
       batched(async (name, { steps, points }) => {
-        const query = { name, rank: [...ranks], from_step: steps?.[0], to_step: steps?.[1], max_points: points };
+        const query = {
+          name,
+          rank: [...ranks],
+          from_step: steps?.[0],
+          to_step: steps?.[1],
+          max_points: points,
+          times: true,
+        };
         const { series } = await dataOf(
           http.GET("/api/jobs/{job_id}/metrics", { params: { path: { job_id }, query } }),
         );

@@ -1,1 +1,0 @@
-import{T as e}from"./index-6FBAc6Z0.js";function t({children:t}){return e(`div`,{className:`small soft`,children:t})}export{t};
