@@ -47,7 +47,7 @@ async def test_each_point_has_its_time(api: Api) -> None:
 
 async def test_a_series_is_no_larger_unless_times_are_asked_for(api: Api) -> None:
     [series] = (await api.get(f"/api/jobs/{JOB}/metrics?name=loss&max_points=8")).json["series"]
-    assert series.keys() == {"name", "steps", "values", "total"}
+    assert series.keys() == {"name", "steps", "values", "not_finite", "total"}
 
 
 async def test_a_thinned_series_has_its_spike_and_the_means_of_all_values(api: Api) -> None:
