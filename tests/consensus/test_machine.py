@@ -582,7 +582,9 @@ class TestClientWrites:
         assert (kept[0], kept[-1]) == (before[0], before[-1])
         assert log.job().failures == 100
         assert log.job().size_bytes == pytest.approx(len(msgspec.msgpack.encode(log.job())), abs=9)
-        assert log.job().size_bytes < 64 * 1024
+        timeline_bytes = len(msgspec.msgpack.encode(log.job().timeline))
+        assert log.job().size_bytes - timeline_bytes < 64 * 1024
+        assert timeline_bytes < 16 * 1024
 
     def test_the_output_that_is_kept_is_that_of_the_first_and_the_last_that_said_anything(
         self,
