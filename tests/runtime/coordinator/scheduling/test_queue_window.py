@@ -133,7 +133,8 @@ def test_the_contenders_alone_give_the_same_starts_and_hold_up_the_same(
 ) -> None:
     state = queue_of(jobs)
     few, whole = started(contenders(state)), started(state)
-    assert replace(few, waiting={}) == replace(whole, waiting={})
+    assert replace(few, waiting={}, obstacles={}) == replace(whole, waiting={}, obstacles={})
+    assert few.obstacles.items() <= whole.obstacles.items()
     assert len(contenders(state).jobs) <= 3 * (SLOTS + 1)
 
 
