@@ -15,14 +15,17 @@ export function replaceNode(standIn: (request: Request) => Promise<Response>) {
   respond = standIn;
 }
 
+/** `randomUUID` would need HTTPS. */
+export const newIdempotencyKey = () => crypto.getRandomValues(new Uint32Array(4)).join("-");
+
 /** Returns a successful response, and throws `ApiError` otherwise. A 401 is also the window's event `unauthorized`. */
 export async function send(request: Request): Promise<Response> {
   if (request.method === "GET") {
     const waitMs = readsWaitUntil - performance.now();
     if (waitMs > 0) await new Promise((resolve) => setTimeout(resolve, waitMs));
   } else if (!request.headers.has("Idempotency-Key")) {
-    // One effect, even if the browser or a proxy sends it again. randomUUID would need HTTPS.
-    request.headers.set("Idempotency-Key", crypto.getRandomValues(new Uint32Array(4)).join("-"));
+    // One effect, even if the browser or a proxy sends it again.
+    request.headers.set("Idempotency-Key", newIdempotencyKey());
   }
   const response = await respond(request);
   setClock(response.headers.get("Date"));

@@ -10,7 +10,6 @@ const NONE = "–";
 const WHOLE = new Intl.NumberFormat("en-US", { maximumFractionDigits: 0 });
 const TENTHS = new Intl.NumberFormat("en-US", { maximumFractionDigits: 1 });
 const SIGNIFICANT = new Intl.NumberFormat("en-US", { maximumSignificantDigits: 4 });
-const TIME = new Intl.DateTimeFormat(undefined, { timeStyle: "medium" });
 const DATE_AND_TIME = new Intl.DateTimeFormat(undefined, { dateStyle: "medium", timeStyle: "medium" });
 
 export const count = (n: Maybe) => (n == null ? NONE : WHOLE.format(n));
@@ -61,7 +60,5 @@ export function ago(time: Instant): string {
   if (seconds < 7200) return `${Math.floor(seconds / 60)} min ago`;
   return seconds < 172_800 ? `${Math.floor(seconds / 3600)} h ago` : `${Math.floor(seconds / 86_400)} days ago`;
 }
-
-export const timeOfDay = (time: Instant) => TIME.format(new Date(time));
 
 export const dateAndTime = (time: Instant) => DATE_AND_TIME.format(new Date(time));

@@ -42,3 +42,9 @@ export const standing = (job: HasStatus & { outcome?: string | null }): string =
 /** Whether a worker stands still for a registered dataset. */
 export const waitsForData = (worker: { data_waiting_s?: number | null }) =>
   (worker.data_waiting_s ?? 0) >= LEAST_DATA_WAIT_S;
+
+/** Whether nobody has asked it to end. */
+export const goesOn = (job: HasStatus & { stop_requested: boolean }) => !isDone(job) && !job.stop_requested;
+
+/** A reason without the generation that it begins with. */
+export const bareReason = (reason: string) => reason.replace(/^generation \d+: /, "");

@@ -8,9 +8,6 @@ export interface TabProps {
   job: Job;
 }
 
-/** The parameters of a request about one job. */
-export const ofJob = ({ job_id }: { job_id: string }) => ({ params: { path: { job_id } } });
-
 type Resources = Pick<Schema["ResourceMessage"], "workers" | "step" | "total_steps" | "epoch" | "eta_s" | "reason">;
 
 /** The job with what its stream has said of its workers. A job that has ended has none. */

@@ -4,11 +4,12 @@ import type { QueryKey } from "@tanstack/react-query";
 import { useEffect, useMemo, useState } from "react";
 import { api, type Schema } from "@/api/client";
 import { isFinal } from "@/api/errors";
+import { ofJob } from "@/api/jobs";
 import { every, POLL_MS, queryClient } from "@/api/queries";
 import { useStream } from "@/api/stream";
 import { isDone } from "@/model/statuses";
 import { deadline } from "./deadline";
-import { hasMovedOn, type Job, ofJob, withResources } from "./job";
+import { hasMovedOn, type Job, withResources } from "./job";
 
 type Message = Schema["StateMessage" | "CheckpointMessage" | "ResourceMessage" | "EndMessage"];
 

@@ -3,6 +3,7 @@
 import type { Schema } from "@/api/client";
 import { capital, duration } from "@/model/format";
 import type { Tone } from "@/model/statuses";
+import { inNaturalOrder } from "@/model/text";
 
 export type Node = Schema["NodeView"];
 export type Gpu = Schema["GpuView"];
@@ -33,7 +34,6 @@ export const MEASURES = [
 const SILENT_S = 15;
 /** From here on `distroml doctor` warns of a disk. */
 export const NEARLY_FULL = 0.9;
-const NAMES = new Intl.Collator("en", { numeric: true });
 
 export const isGone = (node: Node) => node.status === "LOST" || node.status === "LEFT";
 
@@ -102,7 +102,7 @@ export function hostsOf(nodes: readonly Node[], listed: Schema["GpuList"] | unde
   const drivers = new Map(listed?.nodes.map((driver) => [driver.name, driver]));
   return nodes
     .map((node) => ({ node, gpus: gpus.get(node.name) ?? [], driver: drivers.get(node.name) }))
-    .sort((a, b) => NAMES.compare(a.node.name, b.node.name));
+    .sort((a, b) => inNaturalOrder(a.node.name, b.node.name));
 }
 
 /** Whether each word is somewhere in its name, status, role, version, labels, remarks, GPUs or their jobs. */

@@ -1,6 +1,6 @@
 import { Link } from "react-router";
 import { to } from "@/model/addresses";
-import { may, useCaller } from "@/session/caller";
+import { maySomewhere, useCaller } from "@/session/caller";
 import { Page } from "@/ui/Page";
 import { Attention } from "./Attention";
 import { Figures } from "./Figures";
@@ -9,7 +9,7 @@ import styles from "./overview.module.css";
 
 export default function OverviewPage() {
   const caller = useCaller();
-  const maySubmit = Object.keys(caller.roles).some((project) => may(caller, "submit", project));
+  const maySubmit = maySomewhere(caller, "submit");
   return (
     <Page
       title="Overview"

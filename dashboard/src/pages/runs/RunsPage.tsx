@@ -5,7 +5,7 @@ import { ApiError, isFinal } from "@/api/errors";
 import { useChanges } from "@/api/useChanges";
 import { to } from "@/model/addresses";
 import { plural } from "@/model/format";
-import { useCaller } from "@/session/caller";
+import { maySomewhere, useCaller } from "@/session/caller";
 import { Empty } from "@/ui/Card";
 import { Loaded } from "@/ui/Loaded";
 import { Page } from "@/ui/Page";
@@ -57,7 +57,7 @@ export default function RunsPage() {
   );
   const filterError = error instanceof ApiError && error.field === "filter" ? error : null;
   const total = isFinal(error) ? undefined : view.by ? groups.data?.runs : runs.data?.total;
-  const maySubmit = Object.values(caller.roles).some((role) => role !== "read");
+  const maySubmit = maySomewhere(caller, "submit");
 
   return (
     <Page

@@ -6,6 +6,7 @@ import { api, http, type Schema } from "@/api/client";
 import { to } from "@/model/addresses";
 import { joined } from "@/model/format";
 import { may, useCaller } from "@/session/caller";
+import { useProjects } from "@/session/useProjects";
 import { Action, Dialog } from "@/ui/Dialog";
 import { Field, Form, textOf } from "@/ui/Form";
 import { Loaded } from "@/ui/Loaded";
@@ -67,7 +68,7 @@ function ViewsDialog({ onClose }: { onClose(): void }) {
   const caller = useCaller();
   const { view, address, show } = useView();
   const saved = useSavedViews();
-  const known = api.useQuery("get", "/api/projects").data?.projects.map(({ name }) => name) ?? [];
+  const known = useProjects("read");
   const projects = (view.project ? [view.project] : known).filter((name) => may(caller, "submit", name));
   const [picked, setPicked] = useState<string>();
   const [name, setName] = useState("");

@@ -1,14 +1,13 @@
 // The controls that choose among runs.
 
-import { useEffect, useEffectEvent, useState } from "react";
-import { api } from "@/api/client";
 import { useCaller } from "@/session/caller";
+import { useProjects } from "@/session/useProjects";
 import { Choice } from "@/ui/Tabs";
+import { useTyping } from "@/ui/useTyping";
 import { FilterInput, type FilterProps } from "./FilterInput";
 import styles from "./runs.module.css";
 import { useView } from "./useView";
 
-const TYPING_MS = 250;
 const STATUSES: readonly (readonly [string, string])[] = [
   ["", "All"],
   ["active", "Active"],
@@ -27,25 +26,15 @@ export function Filters(filter: Omit<FilterProps, "value" | "onChange">) {
 }
 
 function SearchInput({ value, onChange }: { value: string; onChange(value: string): void }) {
-  /** What was typed and is not in the address yet. */
-  const [draft, setDraft] = useState<string | null>(null);
-  const apply = useEffectEvent((text: string) => {
-    onChange(text);
-    setDraft(null);
-  });
-  useEffect(() => {
-    if (draft === null) return;
-    const timer = setTimeout(apply, TYPING_MS, draft);
-    return () => clearTimeout(timer);
-  }, [draft]);
+  const { typed, setTyped } = useTyping(onChange);
   return (
     <input
       type="search"
       aria-label="Search"
       placeholder="Search names, ids, tags, notes"
       maxLength={200}
-      value={draft ?? value}
-      onChange={({ target }) => setDraft(target.value)}
+      value={typed ?? value}
+      onChange={({ target }) => setTyped(target.value)}
     />
   );
 }
@@ -53,7 +42,7 @@ function SearchInput({ value, onChange }: { value: string; onChange(value: strin
 export function Scope() {
   const { accounts } = useCaller();
   const { view, show } = useView();
-  const known = api.useQuery("get", "/api/projects").data?.projects.map(({ name }) => name) ?? [];
+  const known = useProjects("read");
   const projects = [...new Set([...known, view.project])].filter(Boolean);
   const isListed = STATUSES.some(([status]) => status === view.status);
   return (

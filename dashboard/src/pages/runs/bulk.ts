@@ -2,7 +2,9 @@
 
 import { http } from "@/api/client";
 import { isFinal, messageOf } from "@/api/errors";
-import { isDone } from "@/model/statuses";
+import { deleteJob, ofJob } from "@/api/jobs";
+import { goesOn, isDone } from "@/model/statuses";
+import { textOf } from "@/ui/Form";
 import type { Run } from "./fields";
 
 const AT_ONCE = 4;
@@ -23,24 +25,16 @@ export interface Failure {
   message: string;
 }
 
-const of = ({ job_id }: Run) => ({ path: { job_id } });
-const goesOn = (run: Run) => !isDone(run) && !run.stop_requested;
-
 export const TAG: BulkAction = {
   verb: "Tag",
   past: "Tagged",
   effect: "Their other tags stay.",
   applies: () => true,
   request(run, values) {
-    const text = (name: string) => String(values.get(name) ?? "").trim();
-    const tags = Object.fromEntries([[text("name"), values.has("remove") ? null : text("value")]]);
-    return http.PATCH("/api/jobs/{job_id}", { params: of(run), body: { tags } });
+    const tags = Object.fromEntries([[textOf(values, "name"), values.has("remove") ? null : textOf(values, "value")]]);
+    return http.PATCH("/api/jobs/{job_id}", { ...ofJob(run), body: { tags } });
   },
 };
-
-// Without `only`, cancelling would remove a job that has ended meanwhile.
-const deletion = (only: "cancel" | "remove") => (run: Run) =>
-  http.DELETE("/api/jobs/{job_id}", { params: { ...of(run), query: { only } } });
 
 export const ACTIONS: readonly BulkAction[] = [
   TAG,
@@ -49,21 +43,21 @@ export const ACTIONS: readonly BulkAction[] = [
     past: "Paused",
     effect: "Each saves its state, and frees its slots until you resume it.",
     applies: (run) => goesOn(run) && !run.pause_requested,
-    request: (run) => http.POST("/api/jobs/{job_id}/pause", { params: of(run) }),
+    request: (run) => http.POST("/api/jobs/{job_id}/pause", ofJob(run)),
   },
   {
     verb: "Resume",
     past: "Resumed",
     effect: "Each resumes from what it has saved, as soon as there are slots for it.",
     applies: (run) => goesOn(run) && run.pause_requested,
-    request: (run) => http.POST("/api/jobs/{job_id}/resume", { params: of(run) }),
+    request: (run) => http.POST("/api/jobs/{job_id}/resume", ofJob(run)),
   },
   {
     verb: "Stop",
     past: "Stopped",
     effect: "Each saves its state, and then ends for good.",
     applies: goesOn,
-    request: (run) => http.POST("/api/jobs/{job_id}/stop", { params: of(run) }),
+    request: (run) => http.POST("/api/jobs/{job_id}/stop", ofJob(run)),
   },
   {
     verb: "Cancel",
@@ -71,7 +65,7 @@ export const ACTIONS: readonly BulkAction[] = [
     effect: "Each ends now, without a final checkpoint.",
     danger: true,
     applies: (run) => !isDone(run),
-    request: deletion("cancel"),
+    request: (run) => deleteJob(run, "cancel"),
   },
   {
     verb: "Remove",
@@ -79,7 +73,7 @@ export const ACTIONS: readonly BulkAction[] = [
     effect: "Their records, metrics and logs are deleted for good. Checkpoints and files stay.",
     danger: true,
     applies: isDone,
-    request: deletion("remove"),
+    request: (run) => deleteJob(run, "remove"),
   },
 ];
 

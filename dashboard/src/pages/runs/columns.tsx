@@ -3,9 +3,10 @@
 import type { ReactNode } from "react";
 import { Link } from "react-router";
 import { to } from "@/model/addresses";
-import { ago, count, dateAndTime, duration, figure, joined } from "@/model/format";
+import { count, duration, figure, joined } from "@/model/format";
 import { isWaiting, standing, toneOf, waitsForData } from "@/model/statuses";
 import { Progress, Status, Tags } from "@/ui/Status";
+import { Time } from "@/ui/Time";
 import styles from "./cells.module.css";
 import { lossOf, namedBy, type Run, type Value, valueIn } from "./fields";
 import { LABELS } from "./view";
@@ -82,12 +83,12 @@ function metricCell(value: Value | undefined): ReactNode {
 }
 
 function timeCell(at: string | null): ReactNode {
-  if (at === null) return NONE;
-  // One unit is enough here, and keeps the column narrow.
-  return (
-    <time className="soft" dateTime={at} title={dateAndTime(at)}>
-      {ago(at).replace(/^(\d+ \w+) \d+ \w+/, "$1")}
-    </time>
+  return at === null ? (
+    NONE
+  ) : (
+    <span className="soft">
+      <Time at={at} relative />
+    </span>
   );
 }
 

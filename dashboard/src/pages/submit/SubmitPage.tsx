@@ -1,7 +1,7 @@
 import { Link } from "react-router";
 import { to } from "@/model/addresses";
 import { worksOnDataset } from "@/model/datasetJobs";
-import { may, useCaller } from "@/session/caller";
+import { maySomewhere, useCaller } from "@/session/caller";
 import { Loaded } from "@/ui/Loaded";
 import { Notice } from "@/ui/Notice";
 import { Page } from "@/ui/Page";
@@ -23,7 +23,7 @@ export default function SubmitPage() {
   const origin = clone || job;
   return (
     <Page title={clone ? "Clone a job" : job ? "Continue a job" : "Submit a job"}>
-      {Object.keys(caller.roles).some((project) => may(caller, "submit", project)) ? (
+      {maySomewhere(caller, "submit") ? (
         <Loaded key={String(query)} query={fields}>
           {(all) =>
             origin ? (

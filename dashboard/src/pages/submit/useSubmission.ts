@@ -3,6 +3,7 @@ import { useRef } from "react";
 import { useNavigate } from "react-router";
 import { dataOf, http } from "@/api/client";
 import { ApiError, isFinal } from "@/api/errors";
+import { newIdempotencyKey } from "@/api/transport";
 import { to } from "@/model/addresses";
 import { forgetDraft } from "./useDraft";
 
@@ -17,7 +18,7 @@ export function useSubmission() {
     mutationFn(text: string) {
       // Without a response the job may exist. The same key then returns it, and makes no second one.
       if (attempt.current?.text !== text) {
-        attempt.current = { text, key: crypto.getRandomValues(new Uint32Array(4)).join("-") };
+        attempt.current = { text, key: newIdempotencyKey() };
       }
       const params = { header: { "Idempotency-Key": attempt.current.key } };
       return dataOf(http.POST("/api/jobs", { params, body: {}, bodySerializer: () => text }));

@@ -1,5 +1,5 @@
 import { api } from "@/api/client";
-import { may, useCaller } from "@/session/caller";
+import { useProjects } from "@/session/useProjects";
 import type { Editing } from "./fields/editing";
 import { kindOf } from "./spec/draft";
 import type { JsonObject } from "./spec/json";
@@ -7,14 +7,13 @@ import type { SpecField } from "./spec/schema";
 
 /** The projects that the caller may submit to, and the datasets of the chosen one. The form works without them. */
 export function useSuggestions(fields: readonly SpecField[], spec: JsonObject): Editing["suggestions"] {
-  const caller = useCaller();
-  const projects = api.useQuery("get", "/api/projects").data?.projects ?? [];
+  const projects = useProjects("submit");
   const datasets = api.useQuery("get", "/api/datasets").data?.datasets ?? [];
   const project = spec.get("project");
   const builtIn = kindOf(spec) === "scripts" ? [] : (fields.find(({ id }) => id === "dataset")?.examples ?? []);
   const registered = datasets.filter((one) => !project || one.project === project).map((one) => one.reference);
   return {
-    project: projects.map((one) => one.name).filter((name) => may(caller, "submit", name)),
+    project: projects,
     dataset: [...new Set([...builtIn, ...registered])],
   };
 }

@@ -1,6 +1,7 @@
 // Which metrics a search finds, and under which headings they stand.
 
 import { chooseMetric } from "@/model/metrics";
+import { inNaturalOrder } from "@/model/text";
 
 export interface Group {
   /** With its separator; empty for the metrics that have none. */
@@ -10,7 +11,6 @@ export interface Group {
 
 /** `train_loss` and `train_time` are no group yet, but `class_0` to `class_99` are. */
 const LEAST_WITH_UNDERSCORE = 6;
-const NATURAL = new Intl.Collator("en", { numeric: true });
 
 /** Names that contain all words, in any case; `|` separates alternatives. */
 export function matching(names: readonly string[], search: string): string[] {
@@ -28,7 +28,7 @@ const prefixOf = (name: string) => (/^[^/]+\//.exec(name) ?? /^[^._]+[._]/.exec(
 export function groupsOf(names: readonly string[]): Group[] {
   const sizes = new Map<string, number>();
   for (const prefix of names.map(prefixOf)) sizes.set(prefix, (sizes.get(prefix) ?? 0) + 1);
-  const sorted = names.toSorted(NATURAL.compare);
+  const sorted = names.toSorted(inNaturalOrder);
   const lead = chooseMetric(sorted);
   const groups = new Map<string, string[]>();
   for (const name of sorted.sort((a, b) => Number(b === lead) - Number(a === lead))) {
@@ -38,5 +38,5 @@ export function groupsOf(names: readonly string[]): Group[] {
     if (!groups.get(prefix)?.push(name)) groups.set(prefix, [name]);
   }
   const [first, ...others] = [...groups].map(([prefix, names]) => ({ prefix, names }));
-  return first ? [first, ...others.sort((a, b) => NATURAL.compare(a.prefix, b.prefix))] : [];
+  return first ? [first, ...others.sort((a, b) => inNaturalOrder(a.prefix, b.prefix))] : [];
 }

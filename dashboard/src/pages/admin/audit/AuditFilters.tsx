@@ -1,11 +1,10 @@
-import { useEffect, useEffectEvent, useId, useState } from "react";
+import { useId } from "react";
+import { useProjects } from "@/session/useProjects";
 import { Field } from "@/ui/Form";
 import { useAddress } from "@/ui/useAddress";
+import { useTyping } from "@/ui/useTyping";
 import styles from "../admin.module.css";
-import { useProjects } from "../useProjects";
 import type { AuditRecord } from "./records";
-
-const TYPING_MS = 300;
 
 /** `records` are those in view; their values are offered while one types. */
 export function AuditFilters({ records }: { records: readonly AuditRecord[] }) {
@@ -55,17 +54,8 @@ export function AuditFilters({ records }: { records: readonly AuditRecord[] }) {
 function TextFilter(props: { name: string; label: string; placeholder: string; offers: readonly string[] }) {
   const { name, label, placeholder, offers } = props;
   const [address, change] = useAddress();
-  const [typed, setTyped] = useState<string | null>(null);
+  const { typed, setTyped } = useTyping((text) => change({ [name]: text, cursor: null }, { replace: true }));
   const list = useId();
-  const apply = useEffectEvent(() => {
-    change({ [name]: typed, cursor: null }, { replace: true });
-    setTyped(null);
-  });
-  useEffect(() => {
-    if (typed === null) return;
-    const timer = setTimeout(apply, TYPING_MS);
-    return () => clearTimeout(timer);
-  }, [typed]);
   return (
     <Field label={label}>
       {(control) => (

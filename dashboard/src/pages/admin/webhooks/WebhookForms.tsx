@@ -3,10 +3,10 @@ import { dataOf, http, type Schema } from "@/api/client";
 import { ApiError } from "@/api/errors";
 import { may, useCaller } from "@/session/caller";
 import { Secret } from "@/session/Secret";
+import { useProjects } from "@/session/useProjects";
 import { Action } from "@/ui/Dialog";
 import { Field, textOf } from "@/ui/Form";
 import styles from "../admin.module.css";
-import { useProjects } from "../useProjects";
 
 const EVENTS: readonly Schema["Occasion"][] = ["job.completed", "job.failed", "job.cancelled", "job.recovered"];
 

@@ -5,6 +5,7 @@ import { every, refreshAll } from "@/api/queries";
 import { to } from "@/model/addresses";
 import { count } from "@/model/format";
 import { may, useCaller } from "@/session/caller";
+import { useProjects } from "@/session/useProjects";
 import { Card, Empty } from "@/ui/Card";
 import { Action } from "@/ui/Dialog";
 import { Loaded } from "@/ui/Loaded";
@@ -12,7 +13,6 @@ import { Notice, Problem } from "@/ui/Notice";
 import { Table } from "@/ui/Table";
 import { useAddress } from "@/ui/useAddress";
 import styles from "../admin.module.css";
-import { useProjects } from "../useProjects";
 import { NewWebhook, SigningSecret } from "./WebhookForms";
 
 type Webhook = Schema["WebhookView"];

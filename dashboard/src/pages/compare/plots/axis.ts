@@ -3,6 +3,7 @@
 import { isNumber, rangeOf } from "@/charts/line";
 import { linearScale, logScale, tickLabels } from "@/charts/scale";
 import { figure } from "@/model/format";
+import { inNaturalOrder } from "@/model/text";
 import type { Value } from "../runs";
 
 export interface ValueAxis {
@@ -16,7 +17,6 @@ const TICKS = 5;
 /** The share of an axis for each of "none", NaN and the infinities. */
 const SLOT = 0.09;
 const LEAST_LOG_RATIO = 16;
-const NATURAL = new Intl.Collator("en", { numeric: true });
 
 /** Parameters are never rounded. */
 export const wordFor = (value: Value) =>
@@ -32,7 +32,7 @@ function suitsLog(distinct: readonly number[]): boolean {
 
 function categories(distinct: readonly Value[]): ValueAxis {
   const sorted = distinct.toSorted(
-    (a, b) => Number(b === null) - Number(a === null) || NATURAL.compare(wordFor(a), wordFor(b)),
+    (a, b) => Number(b === null) - Number(a === null) || inNaturalOrder(wordFor(a), wordFor(b)),
   );
   const places = new Map(sorted.map((value, i) => [value, (i + 0.5) / sorted.length]));
   return {

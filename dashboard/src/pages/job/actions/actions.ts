@@ -1,8 +1,9 @@
 // What can be done with a job as it stands, and what each action does to it.
 
 import { http } from "@/api/client";
-import { isDone, type JobStatus } from "@/model/statuses";
-import { type Job, ofJob } from "../job";
+import { deleteJob, ofJob } from "@/api/jobs";
+import { goesOn, isDone, type JobStatus } from "@/model/statuses";
+import type { Job } from "../job";
 
 export interface JobAction {
   /** The text of its button. */
@@ -19,8 +20,6 @@ const CAN_SAVE: JobStatus[] = ["STARTING", "RUNNING", "CHECKPOINTING", "RECOVERI
 
 const named = (verb: string) => ({ label: verb, title: `${verb} this job?`, confirm: `${verb} job` });
 
-const goesOn = (job: Job) => !isDone(job) && !job.stop_requested;
-
 function howItSaves(job: Job): string {
   if (!job.workers.length) return "It has no workers now, and keeps what it has saved.";
   if (job.spec.script) return "Its script is asked to end, and has some time to save.";
@@ -29,16 +28,12 @@ function howItSaves(job: Job): string {
     : "It saves a checkpoint at the next step.";
 }
 
-/** Without `only`, cancelling would remove a job that has ended meanwhile. */
-const deletion = ({ job_id }: Job, only: "cancel" | "remove") =>
-  http.DELETE("/api/jobs/{job_id}", { params: { path: { job_id }, query: { only } } });
-
 export const REMOVE: JobAction = {
   ...named("Remove"),
   danger: true,
   applies: isDone,
   effect: () => "Its record, metrics, logs, checkpoints and files are deleted. This cannot be undone.",
-  run: (job) => deletion(job, "remove"),
+  run: (job) => deleteJob(job, "remove"),
 };
 
 export const ACTIONS: readonly JobAction[] = [
@@ -74,7 +69,7 @@ export const ACTIONS: readonly JobAction[] = [
     danger: true,
     applies: (job) => !isDone(job),
     effect: () => "It ends now, without a final checkpoint.",
-    run: (job) => deletion(job, "cancel"),
+    run: (job) => deleteJob(job, "cancel"),
   },
   REMOVE,
 ];

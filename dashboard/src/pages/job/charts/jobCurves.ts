@@ -2,13 +2,14 @@
 
 import { useMemo } from "react";
 import { api, dataOf, http } from "@/api/client";
+import { ofJob } from "@/api/jobs";
 import { POLL_MS } from "@/api/queries";
 import { curveOf } from "@/charts/metrics/model/curve";
 import { batched, type Source } from "@/charts/metrics/model/source";
 import type { Moment } from "@/charts/metrics/setting";
 import { mayReport, onBeat } from "@/charts/metrics/useCurves";
 import { count } from "@/model/format";
-import { type Job, ofJob } from "../job";
+import type { Job } from "../job";
 
 const refreshMs = (job: Job) => () => mayReport(job) && POLL_MS;
 

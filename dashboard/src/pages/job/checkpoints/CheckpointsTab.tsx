@@ -1,6 +1,7 @@
 import { useState } from "react";
 import { Link } from "react-router";
 import { api, http } from "@/api/client";
+import { ofJob } from "@/api/jobs";
 import { every } from "@/api/queries";
 import { to } from "@/model/addresses";
 import { bytes, count, figure, joined, plural } from "@/model/format";
@@ -14,7 +15,7 @@ import { Notice } from "@/ui/Notice";
 import { Pill } from "@/ui/Status";
 import { type Column, Table } from "@/ui/Table";
 import { Time } from "@/ui/Time";
-import { type Job, ofJob, type TabProps } from "../job";
+import type { Job, TabProps } from "../job";
 import styles from "./checkpoints.module.css";
 import { DownloadDialog } from "./DownloadDialog";
 import { type Checkpoint, isSound, reasonsToKeep } from "./retention";

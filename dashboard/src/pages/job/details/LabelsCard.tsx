@@ -1,6 +1,7 @@
 import { useState } from "react";
 import { Link } from "react-router";
 import { http } from "@/api/client";
+import { ofJob } from "@/api/jobs";
 import { to } from "@/model/addresses";
 import { MapInput } from "@/pages/submit/fields/MapInput";
 import { may, useCaller } from "@/session/caller";
@@ -8,7 +9,7 @@ import { Card } from "@/ui/Card";
 import { Dialog } from "@/ui/Dialog";
 import { Field, Form } from "@/ui/Form";
 import { Tags } from "@/ui/Status";
-import { ofJob, type TabProps } from "../job";
+import type { TabProps } from "../job";
 import styles from "./details.module.css";
 import { type Labels, labelChange } from "./labelChange";
 import { Row, Rows } from "./Rows";

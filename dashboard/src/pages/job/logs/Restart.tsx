@@ -1,7 +1,9 @@
 import { Link } from "react-router";
 import { api } from "@/api/client";
+import { ofJob } from "@/api/jobs";
 import { to } from "@/model/addresses";
-import { type Job, ofJob } from "../job";
+import { bareReason } from "@/model/statuses";
+import type { Job } from "../job";
 import styles from "./logs.module.css";
 
 /** Stands before the first line of a generation, and says why there is a new one where that is known. */
@@ -18,7 +20,7 @@ export function Restart({ job, generation }: { job: Job; generation: number }) {
           <Link to={to.job(job.job_id, { incident: incident.number })}>{incident.reason}</Link>
         </>
       ) : (
-        planned && ` · ${planned.replace(/^generation \d+: /, "")}`
+        planned && ` · ${bareReason(planned)}`
       )}
     </p>
   );

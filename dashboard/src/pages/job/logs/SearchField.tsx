@@ -1,9 +1,8 @@
-import { type Ref, useEffect, useEffectEvent, useState } from "react";
+import type { Ref } from "react";
+import { useTyping } from "@/ui/useTyping";
 import type { Direction } from "./excerpt";
 import styles from "./logs.module.css";
 import { MAX_SEARCH_CHARACTERS } from "./view";
-
-const TYPING_MS = 300;
 
 interface Props {
   ref: Ref<HTMLInputElement>;
@@ -14,18 +13,7 @@ interface Props {
 
 /** Searches when typing pauses. Enter goes from match to match. */
 export function SearchField({ ref, text, onSearch, onStep }: Props) {
-  const [typed, setTyped] = useState<string | null>(null);
-  function commit(value: string) {
-    setTyped(null);
-    if (value !== text) onSearch(value);
-  }
-  const onPause = useEffectEvent(commit);
-  useEffect(() => {
-    if (typed === null) return;
-    const timer = setTimeout(() => onPause(typed), TYPING_MS);
-    return () => clearTimeout(timer);
-  }, [typed]);
-
+  const { typed, setTyped, flush } = useTyping((value) => value !== text && onSearch(value));
   return (
     <input
       ref={ref}
@@ -39,7 +27,7 @@ export function SearchField({ ref, text, onSearch, onStep }: Props) {
       onChange={(event) => setTyped(event.target.value)}
       onKeyDown={(event) => {
         if (event.key !== "Enter" || event.nativeEvent.isComposing) return;
-        if (typed !== null) commit(typed);
+        if (typed !== null) flush();
         else onStep(event.shiftKey ? "forward" : "backward");
       }}
     />

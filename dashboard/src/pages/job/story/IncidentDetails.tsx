@@ -2,6 +2,7 @@ import type { ReactNode } from "react";
 import { Link } from "react-router";
 import { to } from "@/model/addresses";
 import { count, duration, joined, plural } from "@/model/format";
+import { bareReason } from "@/model/statuses";
 import { Time } from "@/ui/Time";
 import { useAddress } from "@/ui/useAddress";
 import type { TabProps } from "../job";
@@ -39,9 +40,7 @@ export function IncidentDetails({ job, incident, failure, continuation, isFatal 
   const isErrorNews = cause.error && !reason.includes(cause.error) && !output.at(-1)?.includes(cause.error);
   return (
     <>
-      {isFatal && !job.reason.includes(incident.reason.replace(/^generation \d+: /, "")) && (
-        <p>{withoutGeneration(incident.reason)}</p>
-      )}
+      {isFatal && !job.reason.includes(bareReason(incident.reason)) && <p>{withoutGeneration(incident.reason)}</p>}
       {isErrorNews && <p className="mono">{cause.error}</p>}
       {output.length > 0 && <Output lines={output} most={LAST_LINES[isFatal ? "fatal" : "other"]} />}
       {cause.stacks && <StackList stacks={cause.stacks} />}

@@ -1,7 +1,7 @@
 // The past of a job as a list that names each thing once.
 
 import { capital, duration, plural } from "@/model/format";
-import { isDone, standing, type Tone, toneOf } from "@/model/statuses";
+import { bareReason, isDone, standing, type Tone, toneOf } from "@/model/statuses";
 import { visible } from "@/model/text";
 import type { Job } from "../job";
 import type { Failure, Incident, Period, Timeline } from "./past";
@@ -69,7 +69,7 @@ function lasted({ began_at, ended_at }: Period): string {
 }
 
 /** The list says elsewhere which generation it was. */
-export const withoutGeneration = (reason: string) => capital(reason.replace(/^generation \d+: /, ""));
+export const withoutGeneration = (reason: string) => capital(bareReason(reason));
 
 /** What the process said last, without colours and with progress bars as they were left. */
 export function outputOf({ traceback, last_lines }: Incident["cause"]): string[] {

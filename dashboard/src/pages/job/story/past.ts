@@ -2,9 +2,10 @@
 
 import { keepPreviousData, useQuery } from "@tanstack/react-query";
 import { dataOf, http, type Schema } from "@/api/client";
+import { ofJob } from "@/api/jobs";
 import { every } from "@/api/queries";
 import { isDone } from "@/model/statuses";
-import { type Job, ofJob } from "../job";
+import type { Job } from "../job";
 
 export type Timeline = Schema["TimelineView"];
 export type Period = Schema["PeriodView"];

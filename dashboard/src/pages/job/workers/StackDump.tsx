@@ -1,9 +1,10 @@
 import { useMutation } from "@tanstack/react-query";
 import { dataOf, http } from "@/api/client";
+import { ofJob } from "@/api/jobs";
 import { Card, Empty } from "@/ui/Card";
 import { Problem } from "@/ui/Notice";
 import { Time } from "@/ui/Time";
-import { ofJob, type TabProps } from "../job";
+import type { TabProps } from "../job";
 import { StackList } from "./StackList";
 
 /** Only on request, since it interrupts every rank for a moment. */

@@ -1,6 +1,6 @@
 import { useNavigate } from "react-router";
 import { http } from "@/api/client";
-import { ALL_PROJECTS, may, useCaller } from "@/session/caller";
+import { isClusterAdmin, useCaller } from "@/session/caller";
 import { Action } from "@/ui/Dialog";
 import { Field, textOf } from "@/ui/Form";
 import { dashboardOf, isGone, isHeard, type Node } from "../nodes";
@@ -8,7 +8,7 @@ import { dashboardOf, isGone, isHeard, type Node } from "../nodes";
 const MAX_DEADLINE_MINUTES = 24 * 60;
 
 export function Actions({ node }: { node: Node }) {
-  const isAdmin = may(useCaller(), "admin", ALL_PROJECTS);
+  const isAdmin = isClusterAdmin(useCaller());
   const url = dashboardOf(node);
   return (
     <>

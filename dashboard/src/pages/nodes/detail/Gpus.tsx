@@ -2,7 +2,7 @@ import { Link } from "react-router";
 import { http } from "@/api/client";
 import { to } from "@/model/addresses";
 import { bytes, joined, plural } from "@/model/format";
-import { ALL_PROJECTS, may, useCaller } from "@/session/caller";
+import { isClusterAdmin, useCaller } from "@/session/caller";
 import { Card } from "@/ui/Card";
 import { Action } from "@/ui/Dialog";
 import { Field, textOf } from "@/ui/Form";
@@ -15,7 +15,7 @@ import styles from "../nodes.module.css";
 const MAX_REASON_CHARACTERS = 200;
 
 export function Gpus({ detail: { node, gpus, driver } }: OfNode) {
-  const isAdmin = may(useCaller(), "admin", ALL_PROJECTS);
+  const isAdmin = isClusterAdmin(useCaller());
   const versions = joined(
     driver?.driver_version && `driver ${driver.driver_version}`,
     driver?.cuda_version && `CUDA ${driver.cuda_version}`,

@@ -1,4 +1,5 @@
-import { type PointerEvent, useLayoutEffect, useRef, useState } from "react";
+import { type PointerEvent, useState } from "react";
+import { useWidth } from "@/charts/useWidth";
 import { count, dateAndTime, plural } from "@/model/format";
 import { useAddress } from "@/ui/useAddress";
 import type { Timeline } from "../past";
@@ -6,6 +7,7 @@ import { around, clustered, type Span, shareOf, ticksOf } from "./axis";
 import styles from "./lanes.module.css";
 import type { Bar, Lane } from "./model";
 
+const UNMEASURED_PX = 1000;
 const PIN_PX = 30;
 const DIAMOND_PX = 10;
 const TICK_PX = 95;
@@ -33,7 +35,8 @@ function stretchOf(span: Span, { from, to }: Span) {
 
 export function Plot({ timeline, lanes, bars, span, onZoom }: Props) {
   const [, change] = useAddress();
-  const [axis, width] = useWidth();
+  const [axis, measured] = useWidth();
+  const width = measured || UNMEASURED_PX;
   const [drag, setDrag] = useState<Span | null>(null);
   const msPerPx = (span.to - span.from) / width;
   // The ranks of a generation do everything together, so one bar spans all of their lanes.
@@ -183,15 +186,4 @@ function describe({ first, last, stays, failures }: Lane): string {
     ? `${stays.length > nodes.length ? "lately " : ""}on ${nodes.join(", then ")}`
     : "no known node";
   return `${who}: ${where}; ${plural(failures.length, "failure")}`;
-}
-
-function useWidth() {
-  const element = useRef<HTMLDivElement>(null);
-  const [width, setWidth] = useState(1000);
-  useLayoutEffect(() => {
-    const observer = new ResizeObserver(([entry]) => setWidth(entry?.contentRect.width || 1000));
-    if (element.current) observer.observe(element.current);
-    return () => observer.disconnect();
-  }, []);
-  return [element, width] as const;
 }

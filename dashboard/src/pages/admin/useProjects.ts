@@ -1,9 +1,0 @@
-import { api } from "@/api/client";
-import { may, type Role, useCaller } from "@/session/caller";
-
-/** The names of the projects in which the caller has that role. */
-export function useProjects(role: Role): string[] {
-  const caller = useCaller();
-  const projects = api.useQuery("get", "/api/projects").data?.projects ?? [];
-  return projects.map(({ name }) => name).filter((name) => may(caller, role, name));
-}

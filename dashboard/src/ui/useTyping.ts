@@ -1,0 +1,19 @@
+import { useEffect, useEffectEvent, useState } from "react";
+
+const PAUSE_MS = 300;
+
+/** Holds back what is typed into a field until typing pauses, or until `flush`. `typed` is null while nothing is held. */
+export function useTyping(apply: (text: string) => void) {
+  const [typed, setTyped] = useState<string | null>(null);
+  function flush() {
+    if (typed !== null) apply(typed);
+    setTyped(null);
+  }
+  const onPause = useEffectEvent(flush);
+  useEffect(() => {
+    if (typed === null) return;
+    const timer = setTimeout(onPause, PAUSE_MS);
+    return () => clearTimeout(timer);
+  }, [typed]);
+  return { typed, setTyped, flush };
+}

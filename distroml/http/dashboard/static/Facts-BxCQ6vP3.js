@@ -1,1 +1,0 @@
-import{E as e,O as t,T as n}from"./index-CfZQTBqi.js";function r({children:e}){return n(`dl`,{className:t.facts,children:e})}function i({name:t,detail:r,children:i}){return e(`div`,{children:[n(`dt`,{children:t}),e(`dd`,{children:[i,r&&n(`small`,{children:r})]})]})}export{r as n,i as t};

@@ -1,1 +1,0 @@
-import{nt as e,st as t,ut as n}from"./index-CfZQTBqi.js";var r=n(t(),1);function i(){let[t,n]=e();return[t,r.useCallback((e,{replace:t=!1}={})=>{let r=new URLSearchParams(/\?(.*)/.exec(location.hash)?.[1]);for(let[t,n]of Object.entries(e))n===null||n===``?r.delete(t):r.set(t,String(n));n(r,{replace:t})},[n])]}export{i as t};
