@@ -61,7 +61,7 @@ def test_a_change_of_the_source_keeps_the_layers_of_libraries_and_takes_no_keys(
     (package / "added.py").touch()
     private = ("node.key", "admin-token", "privkey.pem")
     for name in private:
-        (package / "http" / "static" / name).touch()  # a wheel has all files of this folder
+        (package / "http" / "dashboard" / name).touch()  # a wheel has all files of this folder
 
     build(podman, checkout, "changed")
 
