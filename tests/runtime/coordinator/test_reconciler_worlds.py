@@ -224,6 +224,15 @@ def _shared_world() -> World:
 
 @settings(max_examples=15, deadline=None)
 @given(st.lists(st.tuples(_pauses | _submits, st.integers(0, 8), _faults), max_size=10))
+@example(  # a job starts on the node where a shrinking one renumbers its last rank
+    [
+        (("pause", 0), 0, ("run", 1)),
+        (("submit", 3, 0, 2, 0), 0, ("run", 1)),
+        (("pause", 1), 0, ("drain", "a")),
+        (("pause", 1), 0, ("run", 4)),
+        (("submit", 1, 0, 0, 0), 0, ("drain", "b")),
+    ]
+)
 def test_jobs_that_are_paused_and_preempted_among_faults_end_rightly(
     story: list[tuple[tuple[object, ...], int, tuple[object, ...]]],
 ) -> None:

@@ -8,7 +8,7 @@ each piece.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence, Set
 
 from msgspec.structs import replace
 
@@ -100,19 +100,47 @@ def changes(turn: Turn) -> dict[str, Placement]:
         )
     )
     found: dict[str, Placement] = {}
+    claimed = {one.node for start in turn.schedule.placements.values() for one in start.members}
     for job in jobs:
         tenant = tenants[job.project]
         if not _may_change(turn, job):
             continue
         placement = _moved(turn, job, slots) or _grown(turn, job, slots, tenant)
-        if placement is not None and job.generation is not None:
-            for rank in placement.joining:
-                slots.take(placement.members[rank], placement.gpus[rank] if placement.gpus else "")
-            more = max(0, len(placement.members) - len(job.generation.members))
-            tenants[job.project] = tenant.using(of_workers(more, gpus=takes_gpus(job.spec)))
-            found[job.job_id] = placement
+        if placement is None or job.generation is None:
+            continue
+        twice = _counted_twice(job.generation.members, placement)
+        if _must_wait(placement, twice, slots.hosts, claimed):
+            continue
+        for rank in placement.joining:
+            slots.take(placement.members[rank], placement.gpus[rank] if placement.gpus else "")
+        for member in twice:
+            slots.take(member, "")
+        claimed.update(_nodes(placement.members))
+        more = max(0, len(placement.members) - len(job.generation.members))
+        tenants[job.project] = tenant.using(of_workers(more, gpus=takes_gpus(job.spec)))
+        found[job.job_id] = placement
     with_spares = [job for job in jobs if job.spec.resources.spares and job.job_id not in found]
     return found | _spare_changes(turn, with_spares, slots, tenants)
+
+
+def _counted_twice(before: Sequence[Member], placement: Placement) -> list[Member]:
+    """Ranks that stay under a new number: ``ClusterState.slots_used`` counts both until the change is made."""
+    places = {(one.node, one.rank) for one in before}
+    staying = (one for one in placement.members if one.rank not in placement.joining)
+    return [one for one in staying if (one.node, one.rank) not in places]
+
+
+def _must_wait(
+    placement: Placement, twice: Sequence[Member], hosts: Mapping[str, Host], claimed: Set[str]
+) -> bool:
+    """Whether the state could refuse this change, or another job's generation on a ``claimed`` node, for lack of slots."""
+    needed = Counter(_nodes([*twice, *(placement.members[rank] for rank in placement.joining)]))
+    shared = claimed & set(_nodes(twice))
+    return any(
+        host.free < (needed[node] if node in shared else 0)
+        for node in set(_nodes(placement.members))
+        if (host := hosts.get(node))
+    )
 
 
 def _spare_changes(
