@@ -64,6 +64,8 @@ def logs(
         raise InvalidRequest(
             "--follow does not go with --grep, --since or --output; leave one out."
         )
+    if match_case and not grep:
+        note("--match-case has no effect without --grep.")
     back = None if since is None else timedelta(seconds=parse_duration(since, "--since"))
     wanted = _Wanted(
         rank=rank,

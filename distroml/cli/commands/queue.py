@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 from distroml.cli.context import Ctx, JobReference, print_json, print_table
 from distroml.cli.lookup import Use, find_job
+from distroml.cli.selectors import Project, chosen_project
 from distroml.cli.terminal import note
 from distroml.client import AsyncClient
 
@@ -13,13 +14,13 @@ if TYPE_CHECKING:
     from distroml.client import types
 
 
-def queue(*, limit: int = 50, ctx: Ctx) -> int:
+def queue(*, project: Project = None, limit: int = 50, ctx: Ctx) -> int:
     """List the jobs that wait, in the order in which they get their turn now.
 
     Args:
         limit: at most this many.
     """
-    page = ctx.run(lambda client: client.queue(limit=limit))
+    page = ctx.run(lambda client: client.queue(project=chosen_project(project), limit=limit))
     if ctx.json:
         print_json(page)
         return 0

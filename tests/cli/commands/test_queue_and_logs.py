@@ -6,7 +6,11 @@ import asyncio
 import time
 from pathlib import Path
 
+import pytest
+
 from distroml.http.services import LogLine
+from distroml.model.commands.projects import CreateProject
+from distroml.model.projects import Project
 from tests.cli.conftest import Cli
 from tests.http.node import MemoryNode, served
 
@@ -26,6 +30,21 @@ async def test_a_negative_priority_sends_a_job_to_the_end(cli: Cli) -> None:
     ]
 
 
+async def test_the_queue_is_that_of_the_chosen_project(
+    cli: Cli, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node = MemoryNode()
+    node.apply(CreateProject(project=Project(name="vision")))
+    node.register("a", slots=1)
+    for project in ("default", "vision"):
+        node.submit(f"job-{project}", project=project, resources={"workers": 1})
+    monkeypatch.setenv("DISTROML_PROJECT", "vision")
+    async with served(node) as api:
+        for options, listed in (((), "job-vision"), (("--project", "default"), "job-default")):
+            done = await asyncio.to_thread(cli, "queue", *options, "--url", api.base)
+            assert [row.split()[1] for row in done.out.splitlines()[1:]] == [listed]
+
+
 async def test_logs_are_searched_and_saved(cli: Cli, tmp_path: Path) -> None:
     node, now = MemoryNode(), time.time()
     job_id = node.submit()
@@ -40,4 +59,6 @@ async def test_logs_are_searched_and_saved(cli: Cli, tmp_path: Path) -> None:
         assert await logs("--grep", "error", "--match-case") == "[0] old error\n"
         assert await logs("--since", "1h", "--rank", "0") == "fine\nnew Error\n"
         await logs("-o", tmp_path / "log")
+        alone = await asyncio.to_thread(cli, "logs", job_id, "--match-case", "--url", api.base)
+    assert "no effect without --grep" in alone.err
     assert (tmp_path / "log").read_text().endswith("[0] new Error\n")
