@@ -11,7 +11,7 @@ from msgspec import Meta
 from distroml.http.handling.table import Access, Call, ResponseSpec, Route
 from distroml.http.server.limits import Read
 from distroml.http.streams.changes import ChangesMessage
-from distroml.http.streams.sending import send
+from distroml.http.streams.sending import AS_WEBSOCKET, send
 
 
 class ChangesQuery(Read, frozen=True, kw_only=True):
@@ -37,7 +37,7 @@ ROUTES = (
         handler=stream_changes,
         query=ChangesQuery,
         responses=(
-            ResponseSpec(101, "WebSocket: one JSON message per text frame"),
+            AS_WEBSOCKET,
             ResponseSpec(200, "Server-Sent Events", ChangesMessage, "text/event-stream"),
         ),
         gated=False,

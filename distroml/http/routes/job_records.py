@@ -14,7 +14,7 @@ from msgspec import Meta, Struct
 from distroml.http.handling.table import Access, Call, ResponseSpec, Route, job_of, json_response
 from distroml.http.server.limits import Read
 from distroml.http.services import LatestMetrics, ReadSeries
-from distroml.http.streams.sending import StreamQuery, events, stream
+from distroml.http.streams.sending import AS_EVENTS, AS_WEBSOCKET, StreamQuery, events, stream
 from distroml.http.views import jobs as views
 from distroml.http.views.incidents import IncidentList, incident_view
 from distroml.http.views.series import SeriesView, check_steps, series_view
@@ -121,9 +121,6 @@ async def get_incidents(call: Call, query: Read) -> web.StreamResponse:
     return json_response(IncidentList(job.job_id, shown))
 
 
-_SWITCH = ResponseSpec(101, "WebSocket: one JSON message per text frame")
-_SSE = ResponseSpec(200, "Server-Sent Events", content_type="text/event-stream")
-
 ROUTES = (
     Route(
         method="GET",
@@ -156,7 +153,7 @@ ROUTES = (
         access=Access.READ,
         handler=stream,
         query=StreamQuery,
-        responses=(_SWITCH, _SSE),
+        responses=(AS_WEBSOCKET, AS_EVENTS),
         gated=False,
         head=False,
     ),
@@ -169,7 +166,7 @@ ROUTES = (
         access=Access.READ,
         handler=events,
         query=StreamQuery,
-        responses=(_SSE,),
+        responses=(AS_EVENTS,),
         gated=False,
         head=False,
     ),

@@ -15,7 +15,7 @@ from distroml.errors import InvalidRequest
 from distroml.http.handling.attachments import attachment, send
 from distroml.http.handling.table import Access, Call, ResponseSpec, Route, job_of, json_response
 from distroml.http.server.limits import BYTES_TYPE, Read
-from distroml.http.streams.sending import LogStreamQuery, log_stream
+from distroml.http.streams.sending import AS_EVENTS, AS_WEBSOCKET, LogStreamQuery, log_stream
 from distroml.http.views import jobs as views
 from distroml.runtime.history.cursors import MAX_TOKEN_CHARACTERS
 from distroml.runtime.history.log_pages import Line, LogPage, LogRequest
@@ -212,9 +212,6 @@ def _as_text(lines: list[Line], generation: int | None) -> bytes:
     return "".join(parts).encode()
 
 
-_SWITCH = ResponseSpec(101, "WebSocket: one JSON message per text frame")
-_SSE = ResponseSpec(200, "Server-Sent Events", content_type="text/event-stream")
-
 ROUTES = (
     Route(
         method="GET",
@@ -263,7 +260,7 @@ ROUTES = (
         access=Access.READ,
         handler=log_stream,
         query=LogStreamQuery,
-        responses=(_SWITCH, _SSE),
+        responses=(AS_WEBSOCKET, AS_EVENTS),
         gated=False,
         head=False,
     ),

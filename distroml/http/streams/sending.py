@@ -18,9 +18,12 @@ from msgspec import Meta
 
 from distroml.common.tasks import cancel_all
 from distroml.errors import InvalidRequest, Unavailable
-from distroml.http.handling.table import Call, job_of
+from distroml.http.handling.table import Call, ResponseSpec, job_of
 from distroml.http.server.limits import Read
 from distroml.http.streams.messages import HEARTBEAT, Message, MessageType, Reader, Wanted
+
+AS_WEBSOCKET = ResponseSpec(101, "WebSocket: one JSON message per text frame")
+AS_EVENTS = ResponseSpec(200, "Server-Sent Events", content_type="text/event-stream")
 
 MAX_CLIENT_MESSAGE_BYTES = 4096
 MAX_CLIENT_MESSAGES = 1000
