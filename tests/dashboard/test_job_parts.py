@@ -121,7 +121,9 @@ async def test_cancelling_does_not_remove_a_job_that_has_ended_meanwhile(
 
     await tab.button("Back").click()
     tab.allow("status of 404")  # what the page was still asking about the job
-    await tab.confirm("Remove")
+    await tab.button("Remove").click()
+    await tab.shows("Checkpoints and files stay")
+    await tab.button("Remove job").click()
     await expect(tab.page).to_have_url(re.compile("#/runs"))
     assert not api.node.state().jobs
 

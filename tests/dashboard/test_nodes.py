@@ -74,9 +74,11 @@ async def test_a_node_shows_its_gpus_and_one_is_drained(api: Api, tab: Tab) -> N
     await expect(tab.rows("GPUs", "GPU 1")).to_contain_text("demo rank 097 %512 MiB of 1.0 GiB")
     await tab.button("Drain GPU 1").click()
     await tab.field("Reason").fill(MARKUP)
+    await tab.screenshot("gpu-drain")
     await tab.button("Drain GPU").click()
     await expect(tab.rows("GPUs", "GPU 1")).to_contain_text(f"drained by request: {MARKUP}")
     await tab.button("Undrain GPU 0").click()
+    await tab.screenshot("gpu-undrain")
     await tab.button("Undrain GPU").click()
     await expect(tab.rows("GPUs", "GPU 0")).to_contain_text("healthy")
 
@@ -129,11 +131,13 @@ async def test_a_node_is_inspected_drained_and_undrained(api: Api, tab: Tab) -> 
     deadline = api.node.state().nodes["gpu-1"].drain_deadline
     assert deadline == pytest.approx(api.node.reports["gpu-1"].report.at + 120, abs=1)
     await tab.button("Undrain").click()
+    await tab.screenshot("node-undrain")
     await tab.button("Undrain node").click()
     await tab.has_status("alive")
 
     await tab.page.goto(f"{api.base}/#/nodes/b")
     await tab.button("Make leader").click()
+    await tab.screenshot("node-make-leader")
     await tab.button("Transfer leadership").click()
     await expect(tab.button("Make leader")).to_have_count(0)
     assert api.node.raft().leader == "b"
@@ -151,6 +155,7 @@ async def test_a_lost_learner_is_removed_and_a_lost_voter_is_not(api: Api, tab: 
     await tab.screenshot("node-lost")
     tab.allow("status of 404")
     await tab.button("Remove").click()
+    await tab.screenshot("node-remove")
     await tab.button("Remove node").click()
     await expect(tab.rows("Nodes")).to_have_count(3)
     await tab.page.goto(f"{api.base}/#/nodes/gpu-1")

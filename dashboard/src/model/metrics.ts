@@ -8,8 +8,16 @@ export function metricsOf(document: { metrics: Record<string, number | null>; no
   return new Map(entries.map(([name, value]) => [name, value ?? Number(document.not_finite?.[name] ?? Number.NaN)]));
 }
 
-/** The metric to show first: the wanted one if there is such a one, else a loss, else any. */
+/** The metric that stands for the loss, as the node chooses it for lists: `loss`, else one such as `train/loss`. */
+export function lossName(names: readonly string[]): string | undefined {
+  if (names.includes("loss")) return "loss";
+  const isOfTraining = (name: string) => Number(/train/i.test(name));
+  return names
+    .filter((name) => /loss/i.test(name))
+    .sort((a, b) => isOfTraining(b) - isOfTraining(a) || a.length - b.length || (a < b ? -1 : 1))[0];
+}
+
+/** The metric to show first: the wanted one if there is such a one, else the loss, else any. */
 export function chooseMetric(names: readonly string[], wanted?: string | null): string | undefined {
-  if (wanted && names.includes(wanted)) return wanted;
-  return names.find((name) => name === "loss") ?? names.find((name) => name.includes("loss")) ?? names[0];
+  return wanted && names.includes(wanted) ? wanted : (lossName(names) ?? names[0]);
 }

@@ -32,7 +32,7 @@ export const REMOVE: JobAction = {
   ...named("Remove"),
   danger: true,
   applies: isDone,
-  effect: () => "Its record, metrics, logs, checkpoints and files are deleted. This cannot be undone.",
+  effect: () => "Its record, metrics and logs are deleted for good. Checkpoints and files stay.",
   run: (job) => deleteJob(job, "remove"),
 };
 

@@ -1,7 +1,7 @@
 import { Link } from "react-router";
 import { now } from "@/model/clock";
 import { bytes, count, dateAndTime, duration, figure, joined, percent, plural } from "@/model/format";
-import { metricsOf } from "@/model/metrics";
+import { lossName, metricsOf } from "@/model/metrics";
 import { isDone, isWaiting, toneOf } from "@/model/statuses";
 import { Panel } from "@/ui/Card";
 import { Fact, Facts } from "@/ui/Facts";
@@ -67,6 +67,7 @@ export function Summary({ job, timeline }: Props) {
 
 function Figures({ job, timeline }: Props) {
   const metrics = metricsOf(job);
+  const lossMetric = lossName([...metrics.keys()]) ?? "loss";
   const { script } = job.spec;
   const lostS = timeline?.losses.reduce((sum, loss) => sum + loss.seconds, 0);
   const saved = job.checkpoints.newest_step;
@@ -79,8 +80,14 @@ function Figures({ job, timeline }: Props) {
         {count(job.step)}
         {job.total_steps ? <span className={styles.total}> of {count(job.total_steps)}</span> : null}
       </Fact>
-      <Fact name="Loss" detail={metrics.has("accuracy") && `accuracy ${figure(metrics.get("accuracy"))}`}>
-        {figure(metrics.get("loss"))}
+      <Fact
+        name="Loss"
+        detail={joined(
+          lossMetric !== "loss" && lossMetric,
+          metrics.has("accuracy") && `accuracy ${figure(metrics.get("accuracy"))}`,
+        )}
+      >
+        {figure(metrics.get(lossMetric))}
       </Fact>
       <TimeFact job={job} timeline={timeline} />
       <Fact name="Incidents" detail={joined(plural(job.restarts, "restart"), `generation ${job.generation}`)}>

@@ -1,1 +1,0 @@
-function e(e){let t=Object.entries(e.metrics);return new Map(t.map(([t,n])=>[t,n??Number(e.not_finite?.[t]??NaN)]))}function t(e,t){return t&&e.includes(t)?t:e.find(e=>e===`loss`)??e.find(e=>e.includes(`loss`))??e[0]}export{e as n,t};
