@@ -231,12 +231,12 @@ class Collector:
         if not found:
             return
         await self._confirm_now()
-        left = DELETIONS_PER_ROUND
+        left, begun = DELETIONS_PER_ROUND, begun_with(self._state())
         for job_id, listing in found.items():
             known = self._state().jobs.get(job_id)
             if known is None:
                 continue
-            deleted = await self._clean(known, listing, left)
+            deleted = await self._clean(known, listing, needed(known, begun), left)
             if deleted is None or deleted >= left:
                 break
             left -= deleted
@@ -306,11 +306,12 @@ class Collector:
             self._failed(job, error)
             return None
 
-    async def _clean(self, job: Job, found: dict[str, int], most: int) -> int | None:
+    async def _clean(
+        self, job: Job, found: dict[str, int], held: frozenset[str], most: int
+    ) -> int | None:
         """Delete the garbage in ``found``, up to the limit. Returns the number deleted, or None if
         the store failed."""
         job_id, now_s = job.job_id, self._monotonic()
-        held = needed(job, begun_with(self._state()))
         seen = self._seen_since_s.get(job_id, {})
         seen = {name: seen.get(name, now_s) for name in found if name not in held}
         self._seen_since_s[job_id] = seen
