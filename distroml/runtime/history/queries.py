@@ -11,13 +11,15 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from itertools import groupby
+from itertools import chain, groupby
+from operator import itemgetter
 
 from msgspec import Struct
 
 from distroml.errors import InvalidRequest
+from distroml.runtime.control.messages import MetricRecord
 from distroml.runtime.history.cursors import Position, parse_token
 from distroml.runtime.history.following import Entry, Follower
 from distroml.runtime.history.records import (
@@ -39,7 +41,7 @@ INDEX_POINTS = 4_000_000
 THINNED_POINTS = 16_384
 """Points that are left of a metric when its index is thinned: more than any response has."""
 RECORDS_PER_TURN = 500
-"""Outline records decoded before yielding to the event loop."""
+"""Records that are indexed before other tasks get their turn."""
 COLUMN_POINTS = 30
 """Overhead of a column, in points: an empty one takes about 700 bytes."""
 MAX_NAMES = 1024
@@ -241,8 +243,11 @@ class HistoryQueries:
             records = self._store.read(key, reached, PORTION_BYTES)
             if not records and self._store.first_seq(key) <= reached:
                 return  # it cannot be read now; the store has logged why
-            for raw in records:
-                _add(index, key, raw)
+            while len(records) < RECORDS_PER_TURN and (
+                more := self._store.read(key, reached + len(records), PORTION_BYTES)
+            ):
+                records = [*records, *more]
+            _add(index, key, list(_decoded(records)))
             index.reached[key] = reached + len(records)
             await asyncio.sleep(0)
 
@@ -251,11 +256,13 @@ class HistoryQueries:
         first_seq = self._store.first_seq(key)
         before = self._store.before_first(key)
         whole = self._store.read(key, first_seq, PORTION_BYTES)
-        for number, raw in enumerate(before, 1):
-            _add(index, key, raw)
-            if number % RECORDS_PER_TURN == 0:
-                await asyncio.sleep(0)
-        whole_from = next(_steps(whole), None) or max(_steps(before), default=-1) + 1
+        last_step = -1
+        for first in range(0, len(before), RECORDS_PER_TURN):
+            records = list(_decoded(before[first : first + RECORDS_PER_TURN]))
+            _add(index, key, records)
+            last_step = max([last_step, *(one.step for one in records)])
+            await asyncio.sleep(0)
+        whole_from = next((one.step for one in _decoded(whole)), None) or last_step + 1
         index.whole_from[key] = whole_from
         for columns in index.columns.values():
             if key in columns:
@@ -379,39 +386,52 @@ class HistoryQueries:
         return LogPage(lines, follower.cursor())
 
 
-def _add(index: _RankIndex, key: StreamKey, raw: bytes) -> None:
-    try:
-        record = decode_metric(raw)
-    except UndecodableRecord:
-        return
-    for name, value in record.values.items():
-        columns = index.columns.get(name)
-        if columns is None:
-            if len(index.columns) >= MAX_NAMES:
-                index.complete = False
-                continue
-            columns = index.columns[name] = {}
-        column = columns.get(key)
-        if column is None:
-            column = Column(key.generation, whole_from=index.whole_from.get(key, 0))
-            columns[key] = column
-            index.points += COLUMN_POINTS
-        index.points += column.add(record.step, value, record.at)
-
-
-def _steps(raws: Iterable[bytes]) -> Iterator[int]:
-    """The steps of the records that can be decoded."""
+def _decoded(raws: Iterable[bytes]) -> Iterator[MetricRecord]:
+    """The records that can be decoded."""
     for raw in raws:
         try:
-            yield decode_metric(raw).step
+            yield decode_metric(raw)
         except UndecodableRecord:
             continue
+
+
+def _add(index: _RankIndex, key: StreamKey, records: Sequence[MetricRecord]) -> None:
+    for names, rows in _tables(records):
+        steps, ats = [one.step for one in rows], [one.at for one in rows]
+        by_name = zip(*[one.values.values() for one in rows], strict=True)
+        for name, values in zip(names, by_name, strict=True):
+            columns = index.columns.get(name)
+            if columns is None:
+                if len(index.columns) >= MAX_NAMES:
+                    index.complete = False
+                    continue
+                columns = index.columns[name] = {}
+            column = columns.get(key)
+            if column is None:
+                column = Column(key.generation, whole_from=index.whole_from.get(key, 0))
+                columns[key] = column
+                index.points += COLUMN_POINTS
+            index.points += column.extend(steps, values, ats)
+
+
+def _tables(
+    records: Sequence[MetricRecord],
+) -> Iterable[tuple[tuple[str, ...], list[MetricRecord]]]:
+    """Records with the same names together, so that a column takes many values at once. Each name keeps its order."""
+    names = [tuple(one.values) for one in records]
+    tables: dict[tuple[str, ...], list[MetricRecord]] = {}
+    for named, record in zip(names, records, strict=True):
+        tables.setdefault(named, []).append(record)
+    if sum(map(len, tables)) == len(set(chain.from_iterable(tables))):
+        return tables.items()
+    in_a_row = groupby(zip(names, records, strict=True), key=itemgetter(0))
+    return ((named, [record for _, record in rows]) for named, rows in in_a_row)
 
 
 def _columns_of(key: StreamKey, raw: bytes) -> Iterable[tuple[str, Column]]:
     """One-point columns of a single record."""
     alone = _RankIndex()
-    _add(alone, key, raw)
+    _add(alone, key, list(_decoded([raw])))
     return [(name, columns[key]) for name, columns in alone.columns.items()]
 
 

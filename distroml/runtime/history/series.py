@@ -11,7 +11,7 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from itertools import accumulate, pairwise
-from operator import itemgetter, sub
+from operator import itemgetter, lt, sub
 
 from msgspec import Struct
 
@@ -52,6 +52,18 @@ class Column:
         if self.stands_for is not None:
             self.stands_for.append(1)
         return True
+
+    def extend(self, steps: list[int], values: Sequence[float], ats: list[float]) -> int:
+        """``add`` for many values. Returns the number of points added."""
+        is_next = len(steps) > 1 and not (self.steps and steps[0] <= self.steps[-1])
+        if not (is_next and all(map(lt, steps, steps[1:]))):
+            return sum(map(self.add, steps, values, ats))
+        self.steps.fromlist(steps)
+        self.values.fromlist(list(values))
+        self.ats.fromlist(ats)
+        if self.stands_for is not None:
+            self.stands_for.fromlist([1] * len(steps))
+        return len(steps)
 
     def thin(self, max_points: int) -> int:
         """Downsample the points that are not thinned yet, keeping the curve's shape (``thin``).

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import random
 from pathlib import Path
 from typing import Any
 
@@ -91,6 +92,30 @@ async def test_a_small_index_gives_the_same_answers(store: HistoryStore) -> None
         train(store, 1, range(1, 50), rank=rank)
     for rank in (0, 1, 2, 0):
         assert len(await points_of(queries, JOB, "loss", rank=rank)) == 49
+
+
+@pytest.mark.parametrize("seed", range(20))
+async def test_each_name_keeps_its_own_order_however_records_mix_them(
+    store: HistoryStore, seed: int
+) -> None:
+    chance, queries, stream = random.Random(seed), HistoryQueries(store), key(0, 1, "metrics")
+    kinds = chance.sample(["ab", "c", "de", "ba", "ac"], 3)
+    expected: dict[str, dict[int, float]] = {name: {} for name in "abcde"}
+    step = 50
+    for _ in range(3):
+        records = []
+        for _ in range(chance.randrange(1, 400)):
+            step += chance.choice((1, 1, 1, 0, -1)) if seed % 2 else 1
+            values = {name: chance.random() for name in chance.choice(kinds)}
+            records.append(metric(step, **values))
+            for name, value in values.items():
+                if step >= max(expected[name], default=0):
+                    expected[name][step] = value
+        store.append(stream, store.next_seq(stream), records)
+        store.flush()
+        for name, points in expected.items():
+            found = await points_of(queries, JOB, name, max_points=2000)
+            assert [(one.step, one.value) for one in found] == list(points.items())
 
 
 async def test_the_index_is_bounded_where_each_step_has_names_of_its_own(
