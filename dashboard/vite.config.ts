@@ -14,6 +14,11 @@ export default defineConfig({
     emptyOutDir: true,
     assetsDir: "static",
     assetsInlineLimit: 0,
+    // A browser fetches six files at a time, so dozens of tiny ones would delay a page more than their bytes do.
+    cssCodeSplit: false,
+    rolldownOptions: {
+      output: { codeSplitting: { groups: [{ name: "common", test: /dashboard\/src\/(api|model|session|ui)\// }] } },
+    },
     modulePreload: { polyfill: false },
     reportCompressedSize: false,
     license: { fileName: "LICENSES.md" },

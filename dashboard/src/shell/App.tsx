@@ -7,7 +7,7 @@ import { Problem } from "@/ui/Notice";
 import { CrashBoundary } from "./CrashBoundary";
 import { Header } from "./Header";
 import { Outage } from "./Outage";
-import { Pages } from "./Pages";
+import { Pages, preloadPage } from "./Pages";
 import styles from "./shell.module.css";
 
 export function App() {
@@ -18,6 +18,7 @@ export function App() {
   const subject = pathname.split("/", 3).join("/"); // the tabs of a job keep focus and position
   const shown = useRef(subject);
 
+  useEffect(() => preloadPage(pathname), [pathname]); // while the session is checked
   useEffect(() => {
     if (shown.current === subject) return;
     shown.current = subject;

@@ -1,37 +1,32 @@
 // Which page an address shows. Each is loaded when it is first needed.
 
-import { Link, Route, Routes } from "react-router";
+import { Link, matchPath, Route, Routes } from "react-router";
 import { onDemand } from "@/ui/onDemand";
 import { Page } from "@/ui/Page";
 
-const Overview = onDemand(() => import("@/pages/overview/OverviewPage"));
-const Runs = onDemand(() => import("@/pages/runs/RunsPage"));
-const Job = onDemand(() => import("@/pages/job/JobPage"));
-const Compare = onDemand(() => import("@/pages/compare/ComparePage"));
-const Submit = onDemand(() => import("@/pages/submit/SubmitPage"));
-const Queue = onDemand(() => import("@/pages/queue/QueuePage"));
-const Nodes = onDemand(() => import("@/pages/nodes/NodesPage"));
-const Node = onDemand(() => import("@/pages/nodes/NodePage"));
-const Datasets = onDemand(() => import("@/pages/datasets/DatasetsPage"));
-const Dataset = onDemand(() => import("@/pages/datasets/DatasetPage"));
-const Projects = onDemand(() => import("@/pages/projects/ProjectsPage"));
-const Admin = onDemand(() => import("@/pages/admin/AdminPage"));
+const PAGES = [
+  ["/", onDemand(() => import("@/pages/overview/OverviewPage"))],
+  ["/runs", onDemand(() => import("@/pages/runs/RunsPage"))],
+  ["/jobs/:jobId/*", onDemand(() => import("@/pages/job/JobPage"))],
+  ["/compare", onDemand(() => import("@/pages/compare/ComparePage"))],
+  ["/submit", onDemand(() => import("@/pages/submit/SubmitPage"))],
+  ["/queue", onDemand(() => import("@/pages/queue/QueuePage"))],
+  ["/nodes", onDemand(() => import("@/pages/nodes/NodesPage"))],
+  ["/nodes/:name", onDemand(() => import("@/pages/nodes/NodePage"))],
+  ["/datasets", onDemand(() => import("@/pages/datasets/DatasetsPage"))],
+  ["/datasets/:reference", onDemand(() => import("@/pages/datasets/DatasetPage"))],
+  ["/projects", onDemand(() => import("@/pages/projects/ProjectsPage"))],
+  ["/admin/*", onDemand(() => import("@/pages/admin/AdminPage"))],
+] as const;
+
+export const preloadPage = (pathname: string) => PAGES.find(([path]) => matchPath(path, pathname))?.[1].preload();
 
 export function Pages() {
   return (
     <Routes>
-      <Route index element={<Overview />} />
-      <Route path="runs" element={<Runs />} />
-      <Route path="jobs/:jobId/*" element={<Job />} />
-      <Route path="compare" element={<Compare />} />
-      <Route path="submit" element={<Submit />} />
-      <Route path="queue" element={<Queue />} />
-      <Route path="nodes" element={<Nodes />} />
-      <Route path="nodes/:name" element={<Node />} />
-      <Route path="datasets" element={<Datasets />} />
-      <Route path="datasets/:reference" element={<Dataset />} />
-      <Route path="projects" element={<Projects />} />
-      <Route path="admin/*" element={<Admin />} />
+      {PAGES.map(([path, Shown]) => (
+        <Route key={path} path={path} element={<Shown />} />
+      ))}
       <Route path="*" element={<NoSuchPage />} />
     </Routes>
   );

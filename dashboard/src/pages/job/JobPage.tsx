@@ -1,3 +1,4 @@
+import { useEffect } from "react";
 import { Route, Routes, useParams } from "react-router";
 import type { StreamState } from "@/api/stream";
 import { standing } from "@/model/statuses";
@@ -30,7 +31,8 @@ const CONNECTION: Record<StreamState, string> = {
 };
 
 export default function JobPage() {
-  const { jobId = "" } = useParams();
+  const { jobId = "", "*": tab } = useParams();
+  useEffect(() => TABS.find(([path]) => path.slice(1) === tab)?.[2].preload(), [tab]); // while the job is read
   return <LiveJob key={jobId} jobId={jobId} />;
 }
 

@@ -1,1 +1,0 @@
-import{E as e,T as t,k as n}from"./index-DlIhwa4w.js";function r({children:e}){return t(`dl`,{className:n.facts,children:e})}function i({name:n,detail:r,children:i}){return e(`div`,{children:[t(`dt`,{children:n}),e(`dd`,{children:[i,r&&t(`small`,{children:r})]})]})}export{r as n,i as t};

@@ -1,1 +1,0 @@
-import{T as e}from"./index-DlIhwa4w.js";function t({children:t}){return e(`div`,{className:`small soft`,children:t})}export{t};

@@ -1,1 +1,0 @@
-import{T as e,r,s as n}from"./index-DlIhwa4w.js";function t({at:t,relative:i=!1}){return t==null?`–`:e(`time`,{className:`nowrap`,dateTime:new Date(t).toISOString(),title:i?n(t):r(t),children:i?r(t):n(t)})}export{t};

@@ -1,1 +1,0 @@
-var e=e=>e.spec.script?.startsWith(`python -P -m distroml.runtime.dataset_jobs`)??!1;export{e as t};

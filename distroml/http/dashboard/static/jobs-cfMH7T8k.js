@@ -1,1 +1,0 @@
-import{M as e}from"./index-DlIhwa4w.js";var t=({job_id:e})=>({params:{path:{job_id:e}}}),n=({job_id:t},n)=>e.DELETE(`/api/jobs/{job_id}`,{params:{path:{job_id:t},query:{only:n}}});export{t as n,n as t};

@@ -1,1 +1,0 @@
-function e(e){let t=Object.entries(e.metrics);return new Map(t.map(([t,n])=>[t,n??Number(e.not_finite?.[t]??NaN)]))}function t(e){if(e.includes(`loss`))return`loss`;let t=e=>Number(/train/i.test(e));return e.filter(e=>/loss/i.test(e)).sort((e,n)=>t(n)-t(e)||e.length-n.length||(e<n?-1:1))[0]}function n(e,n){return n&&e.includes(n)?n:t(e)??e[0]}export{t as n,e as r,n as t};

@@ -1,2 +1,0 @@
-var e=/^(\s*[=+\-@＝＋－＠]|[\t\r\n])/;function t(t){return typeof t==`string`?`"${(e.test(t)?`'${t}`:t).replaceAll(`"`,`""`)}"`:t==null?``:String(t)}function n(e,t){let n=Object.assign(document.createElement(`a`),{href:URL.createObjectURL(t),download:e});n.click(),URL.revokeObjectURL(n.href)}var r=(e,r)=>n(e,new Blob([(e=>`﻿${e.map(e=>`${e.map(t).join(`,`)}\r
-`).join(``)}`)(r)],{type:`text/csv`}));export{n,r as t};

@@ -1,1 +1,0 @@
-import{dt as e,it as t,lt as n}from"./index-DlIhwa4w.js";var r=e(n(),1);function i(){let[e,n]=t();return[e,r.useCallback((e,{replace:t=!1}={})=>{let r=new URLSearchParams(/\?(.*)/.exec(location.hash)?.[1]);for(let[t,n]of Object.entries(e))n===null||n===``?r.delete(t):r.set(t,String(n));n(r,{replace:t})},[n])]}export{i as t};

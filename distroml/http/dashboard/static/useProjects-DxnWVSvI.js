@@ -1,1 +1,0 @@
-import{A as e,B as t,H as n}from"./index-DlIhwa4w.js";function r(r){let i=n();return(e.useQuery(`get`,`/api/projects`).data?.projects??[]).map(({name:e})=>e).filter(e=>t(i,r,e))}export{r as t};

@@ -1,1 +1,0 @@
-import{dt as e,lt as t}from"./index-DlIhwa4w.js";var n=e(t(),1),r=300;function i(e){let[t,i]=n.useState(null);function a(){t!==null&&e(t),i(null)}let o=n.useEffectEvent(a);return n.useEffect(()=>{if(t===null)return;let e=setTimeout(o,r);return()=>clearTimeout(e)},[t]),{typed:t,setTyped:i,flush:a}}export{i as t};
