@@ -55,3 +55,16 @@ test("ranks in words", () => {
   expect(ranksInWords([7, 0, 1, 2, 4, 5])).toBe("ranks 0–2, 4, 5, 7");
   expect(ranksInWords(Array.from({ length: 512 }, (_, n) => 2 * n))).toBe("512 ranks");
 });
+
+test("a rank that idles holds nobody up, although it works longer than the fastest", () => {
+  const found = stragglersOf(job([0.039, 0.032, 0.027, 0.146], [0.033, 0.034, 0.018, 0.02]));
+  expect(found?.ranks).toEqual([3]);
+  expect(found?.sentence).toContain("computing takes 146 ms a step there, and 32 ms elsewhere");
+  expect(stragglersOf(job([0.1, 0.1, 0.3, 0.48, 0.5]))?.ranks).toEqual([3, 4]);
+});
+
+test("a slow rank is named where no rank waits for another", () => {
+  const one = job([0.1, 0.1, 0.5]);
+  const workers = one.workers.map((worker) => ({ ...worker, timing: { ...worker.timing, idle_s: 0 } }) as Worker);
+  expect(stragglersOf({ ...one, workers })).toMatchObject({ ranks: [2], isSevere: false });
+});

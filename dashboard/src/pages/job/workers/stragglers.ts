@@ -20,10 +20,13 @@ const LEAST_RATIO = 1.3;
 const LEAST_SHARE = 0.1;
 /** and more than a scheduler's jitter. */
 const LEAST_EXCESS_S = 0.002;
+/** It idles least: on a scale from the least idle rank to the faster ranks, at most so far up. */
+const MOST_IDLE_SHARE = 0.25;
 const SEVERE_IDLE_SHARE = 0.33;
 const MOST_NAMED_NODES = 3;
 
 export const ownWork = ({ timing }: Timed) => timing.data_s + timing.compute_s;
+const idleOf = ({ timing }: Timed) => timing.idle_s;
 
 /** The means of a rank that does not train are those of an earlier time. */
 export const timedOf = (workers: readonly Worker[]) =>
@@ -39,8 +42,12 @@ export function stragglersOf(job: Pick<Job, "workers" | "world_size" | "layout">
   const usual = quantile(timed, ownWork, 0.25);
   const stepS = quantile(timed, ({ timing }) => timing.step_s);
   const limit = Math.max(LEAST_RATIO * usual, usual + LEAST_SHARE * stepS, usual + LEAST_EXCESS_S);
-  const slow = timed.filter((worker) => ownWork(worker) >= limit);
-  const others = timed.filter((worker) => ownWork(worker) < limit);
+  // A rank that waits for a still slower one holds nobody up.
+  const faster = timed.filter((worker) => ownWork(worker) < limit);
+  const leastIdle = quantile(timed, idleOf, 0);
+  const mostIdle = leastIdle + Math.max(MOST_IDLE_SHARE * (quantile(faster, idleOf) - leastIdle), LEAST_EXCESS_S);
+  const isSlow = (worker: Timed) => ownWork(worker) >= limit && idleOf(worker) <= mostIdle;
+  const [slow, others] = [timed.filter(isSlow), timed.filter((worker) => !isSlow(worker))];
   if (!slow.length) return null;
 
   const compared = (part: "data_s" | "compute_s") =>
@@ -48,7 +55,7 @@ export function stragglersOf(job: Pick<Job, "workers" | "world_size" | "layout">
   const [data, compute] = [compared("data_s"), compared("compute_s")];
   const isData = data[0] - data[1] > compute[0] - compute[1];
   const [theirs, ofOthers] = isData ? data : compute;
-  const idle = stepS > 0 ? quantile(others, ({ timing }) => timing.idle_s) / stepS : 0;
+  const idle = stepS > 0 ? quantile(others, idleOf) / stepS : 0;
   const ranks = slow.map(({ rank }) => rank);
   const excuse = excuseOf(job);
   const sentence = [
