@@ -81,9 +81,9 @@ function State({ gpu, isDown }: { gpu: Gpu; isDown: boolean }) {
 function User({ gpu }: { gpu: Gpu }) {
   if (!gpu.job_id) return <span className="soft">{gpu.in_use ? "in use by another project" : "–"}</span>;
   return (
-    <>
+    <p>
       <Link to={to.job(gpu.job_id)}>{gpu.job_name}</Link> <span className="soft nowrap">rank {gpu.rank}</span>
-    </>
+    </p>
   );
 }
 
