@@ -29,6 +29,8 @@ pytestmark = [
 
 LOGIN_PAGE = "https://sso.example/login"
 """The test plays it inside the browser. It is another site, so the way back brings no SameSite=Strict cookie."""
+PREFIX = "/ml/dash"
+"""The balancer also serves the nodes under this path."""
 BUTTON = "Sign in with your organisation"
 
 
@@ -48,7 +50,7 @@ async def setup(browser: Browser, tmp_path_factory: pytest.TempPathFactory) -> A
     tls.load_cert_chain(made.certificate, made.private_key)
 
     async def forward(request: web.BaseRequest) -> web.Response:
-        url = cluster.urls[request.path.endswith("/begin")] + request.raw_path
+        url = cluster.urls[request.path.endswith("/begin")] + request.raw_path.removeprefix(PREFIX)
         headers = {name: value for name, value in request.headers.items() if name != "Host"}
         async with http.request(
             request.method, url, headers=headers, data=await request.read(), allow_redirects=False
@@ -105,6 +107,17 @@ async def test_it_returns_to_the_address_that_was_opened(setup: Setup, tab: Tab)
     [cookie] = await tab.page.context.cookies()
     assert (cookie["sameSite"], cookie["secure"], cookie["httpOnly"]) == ("Strict", True, True)
     assert await tab.page.evaluate("sessionStorage.length") == 0
+
+
+async def test_it_stays_under_the_path_of_a_proxy(setup: Setup, tab: Tab) -> None:
+    asked: list[str] = []
+    tab.page.on("request", lambda request: asked.append(request.url))
+    await tab.page.goto(address := f"{setup.url}{PREFIX}/#/projects")
+    await through_provider(tab)
+    await tab.shows("researcher")
+    await expect(tab.page).to_have_url(address)
+    ours = [one.removeprefix(setup.url) for one in asked if one.startswith(f"{setup.url}/")]
+    assert [one for one in ours if not one.startswith(f"{PREFIX}/")] == []
 
 
 async def test_refusals_and_a_missing_role_are_explained(

@@ -38,7 +38,7 @@ http {{
   scgi_temp_path {folder}/scgi;
   server {{
     listen 127.0.0.1:{port};
-    location / {{ proxy_pass {node}; }}
+    {location}
   }}
 }}
 """
@@ -53,13 +53,14 @@ async def proxy(api: Api, tmp_path: Path) -> AsyncIterator[str]:
 
 
 @contextlib.asynccontextmanager
-async def proxied(node_url: str, folder: Path) -> AsyncIterator[str]:
-    """The URL at which nginx passes on to a node, with all its defaults."""
+async def proxied(node_url: str, folder: Path, location: str = "") -> AsyncIterator[str]:
+    """The URL at which nginx passes on to a node, with all its defaults unless a ``location`` block is given."""
+    location = location or f"location / {{ proxy_pass {node_url}; }}"
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
         port = free.getsockname()[1]
     file = folder / "nginx.conf"
-    file.write_text(CONFIGURATION.format(folder=folder, port=port, node=node_url))
+    file.write_text(CONFIGURATION.format(folder=folder, port=port, location=location))
     assert NGINX is not None
     nginx = await asyncio.create_subprocess_exec(
         NGINX, "-p", str(folder), "-e", str(folder / "error.log"), "-c", str(file)

@@ -2,13 +2,14 @@
 
 import createFetchClient from "openapi-fetch";
 import createQueryClient from "openapi-react-query";
+import { onNode } from "./location";
 import type { components, paths } from "./schema";
 import { send } from "./transport";
 
 export type Schema = components["schemas"];
 
 /** For requests outside of hooks: `await http.POST("/api/jobs/{job_id}/pause", { params })`. */
-export const http = createFetchClient<paths>({ baseUrl: location.origin, fetch: send });
+export const http = createFetchClient<paths>({ baseUrl: onNode(""), fetch: send });
 
 /** For components: `api.useQuery("get", "/api/projects", {}, every(5000))`. */
 export const api = createQueryClient(http);

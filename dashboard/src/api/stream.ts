@@ -1,6 +1,7 @@
 // Following a stream of the API, through lost connections and through proxies that pass no WebSockets.
 
 import { useEffect, useEffectEvent, useState } from "react";
+import { onNode } from "./location";
 
 const RETRY_MS = 1000;
 const RETRY_MAX_MS = 15_000;
@@ -81,7 +82,7 @@ function follow<M extends Message>(
   }
 
   function connect() {
-    const url = new URL(path, location.origin);
+    const url = new URL(onNode(path));
     url.searchParams.set("types", types.join());
     url.searchParams.set("cursor", cursor);
     let hasOpened = false;

@@ -1,4 +1,5 @@
 import { useEffect, useState } from "react";
+import { onNode } from "@/api/location";
 import { send } from "@/api/transport";
 import { Dialog } from "@/ui/Dialog";
 import { Problem } from "@/ui/Notice";
@@ -9,8 +10,8 @@ export function Downloads() {
   const [error, setError] = useState<unknown>(null);
   useEffect(() => {
     function intercept(event: MouseEvent) {
-      const link = event.target instanceof Element ? event.target.closest("a[href^='/']") : null;
-      if (!(link instanceof HTMLAnchorElement) || event.button > 1) return;
+      const link = event.target instanceof Element ? event.target.closest("a") : null;
+      if (!(link instanceof HTMLAnchorElement) || !link.href.startsWith(onNode("/api/")) || event.button > 1) return;
       event.preventDefault();
       download(link).catch(setError);
     }

@@ -27,9 +27,11 @@ const COMPUTED: [RegExp, (recording: Recording, query: URLSearchParams, name: st
   [/^\/api\/datasets\/([^/]+)\/samples$/, samples],
 ];
 
-/** Throws `ApiError` for a change, and for what the recording cannot answer. */
-export async function respond(recording: Recording, request: Request): Promise<Response> {
-  const { pathname, searchParams } = new URL(request.url);
+/** Throws `ApiError` for a change, and for what the recording cannot answer. `prefix` is the demo's folder. */
+export async function respond(recording: Recording, request: Request, prefix = ""): Promise<Response> {
+  const url = new URL(request.url);
+  url.pathname = url.pathname.slice(prefix.length);
+  const { pathname, searchParams } = url;
   if (request.method === "POST" && pathname === "/api/experiments/compare") {
     return Response.json(compare(recording, await request.json()));
   }
@@ -38,7 +40,7 @@ export async function respond(recording: Recording, request: Request): Promise<R
     const found = pattern.exec(pathname);
     if (found) return responseOf(compute(recording, searchParams, found[1] ?? ""));
   }
-  const answer = recording.find(request.url);
+  const answer = recording.find(url.href);
   if (!answer) throw notRecorded();
   return responseOf(answer.text ?? answer.json, answer.status);
 }

@@ -2,6 +2,7 @@
 
 import type { ReactNode } from "react";
 import { ApiError } from "@/api/errors";
+import { prefix } from "@/api/location";
 import { silenceStreams } from "@/api/stream";
 import { replaceNode } from "@/api/transport";
 import { stopClock } from "@/model/clock";
@@ -22,7 +23,7 @@ export async function startDemo(url: string, app: ReactNode): Promise<ReactNode>
   stopClock(Date.parse(file.recorded_at));
   silenceStreams();
   replaceNode((request) =>
-    respond(recording, request).catch((error) => {
+    respond(recording, request, prefix()).catch((error) => {
       // The test of the recording looks for this line, and the browser's list of requests has none.
       if (error instanceof ApiError && error.status === NOT_RECORDED) console.info(`Not recorded: ${request.url}`);
       throw error;

@@ -1,14 +1,18 @@
 // The way to the organisation's identity provider and back. The node talks to the provider; no token reaches this page.
 
 import { dataOf, http } from "@/api/client";
+import { prefix } from "@/api/location";
 
 /** Where the node's callback sends the browser, with the provider's response as the query. */
 const RETURNED = "#/sign-in?";
 /** The address that was open. It stays in this tab, so neither the node nor the provider can choose another. */
 const ADDRESS_KEY = "address before the sign-in";
 
+/** The node cannot see under which path a proxy serves it, and the provider has to send the browser back there. */
+const place = () => ({ query: { prefix: prefix() || undefined } });
+
 export async function goToProvider() {
-  const { url } = await dataOf(http.POST("/api/sign-in/begin"));
+  const { url } = await dataOf(http.POST("/api/sign-in/begin", { params: place() }));
   inStorage((storage) => storage.setItem(ADDRESS_KEY, location.hash));
   location.assign(url);
 }
@@ -34,7 +38,7 @@ async function finish() {
   inStorage((storage) => storage.removeItem(ADDRESS_KEY));
   location.replace(address?.startsWith("#/") ? address : "#/"); // which also takes the code out of the history
   try {
-    await http.POST("/api/sign-in/finish", { body: { state, code, error, error_description } });
+    await http.POST("/api/sign-in/finish", { params: place(), body: { state, code, error, error_description } });
     return {};
   } catch (refusal) {
     return { refusal };

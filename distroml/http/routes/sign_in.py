@@ -54,6 +54,19 @@ class ProviderPage(Struct, frozen=True, kw_only=True):
     url: str
 
 
+class Place(Query, frozen=True, kw_only=True):
+    """Where the browser has the dashboard."""
+
+    prefix: Annotated[
+        str,
+        Meta(
+            max_length=1024,
+            pattern=r"^(/[A-Za-z0-9._~%!$&'()*+,;=:@-]+)*$(?!\n)",
+            description="the path under which a proxy serves the node, such as /ml/dash",
+        ),
+    ] = ""
+
+
 class ProviderResponse(Query, frozen=True, kw_only=True, forbid_unknown_fields=False):
     """What a browser brings back from the identity provider. Providers add parameters of their own, which are ignored."""
 
@@ -78,11 +91,11 @@ async def get_sign_in(call: Call, query: Read) -> web.StreamResponse:
     return json_response(SignInView(accounts=call.services.authenticator.required, oidc=provider))
 
 
-async def begin(call: Call, query: Query) -> web.StreamResponse:
+async def begin(call: Call, query: Place) -> web.StreamResponse:
     """The provider's page, and a cookie that ties the sign-in to this browser for 15 minutes."""
     await limits.read_nothing(call.request, call.settings)
     attempt = Attempt.new()
-    url = await _provider(call).page_for(attempt, _redirect_uri(call))
+    url = await _provider(call).page_for(attempt, _redirect_uri(call, query))
     response = json_response(ProviderPage(url=url))
     set_cookie(call, response, _cookie_of(attempt.state), attempt.secret, ATTEMPT_S)
     return response
@@ -92,13 +105,14 @@ async def callback(call: Call, query: ProviderResponse) -> web.StreamResponse:
     """The redirect URI to register with the provider. It changes nothing, and leads only to the dashboard."""
     given = {name: value for name, value in asdict(query).items() if value}
     headers = {
-        hdrs.LOCATION: f"/#/sign-in?{urlencode(given, errors='replace')}",
+        # Relative, so that it stays under the path of a proxy.
+        hdrs.LOCATION: f"../../#/sign-in?{urlencode(given, errors='replace')}",
         hdrs.CACHE_CONTROL: "no-store",
     }
     return web.Response(status=303, headers=headers)
 
 
-async def finish(call: Call, query: Query) -> web.StreamResponse:
+async def finish(call: Call, query: Place) -> web.StreamResponse:
     """Exchange the provider's code for a session, at any node. A user without a role gets none."""
     given, provider = await body_as(call, ProviderResponse), _provider(call)
     cookie = _cookie_of(given.state)
@@ -110,7 +124,7 @@ async def finish(call: Call, query: Query) -> web.StreamResponse:
         )
     if given.error or not given.code:
         raise ProviderRefused(given.error or "no code", given.error_description)
-    caller = await provider.caller_of(attempt, _redirect_uri(call), given.code)
+    caller = await provider.caller_of(attempt, _redirect_uri(call, query), given.code)
     response = await open_session(call, caller, provider.session_s)
     set_cookie(call, response, cookie, "", 0)
     return response
@@ -126,10 +140,11 @@ def _provider(call: Call) -> BrowserSignIn:
     return provider
 
 
-def _redirect_uri(call: Call) -> str:
+def _redirect_uri(call: Call, place: Place) -> str:
     """Behind a proxy, only the page's origin shows which address the browser uses. Admission has checked it."""
     request = call.request
-    return request.headers.get(hdrs.ORIGIN, f"{request.scheme}://{request.host}") + CALLBACK
+    origin = request.headers.get(hdrs.ORIGIN, f"{request.scheme}://{request.host}")
+    return origin + place.prefix + CALLBACK
 
 
 def _cookie_of(state: str) -> str:
@@ -157,6 +172,7 @@ ROUTES = (
         tag="accounts",
         access=Access.PUBLIC,
         handler=begin,
+        query=Place,
         responses=(
             ResponseSpec(200, "The provider's page", ProviderPage, headers=("Set-Cookie",)),
         ),
@@ -181,6 +197,7 @@ ROUTES = (
         tag="accounts",
         access=Access.PUBLIC,
         handler=finish,
+        query=Place,
         body=ProviderResponse,
         proposes=True,
         responses=(ResponseSpec(200, "The caller", CallerView, headers=("Set-Cookie",)),),

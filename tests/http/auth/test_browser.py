@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import AsyncIterator
 from typing import Any
+from urllib.parse import urljoin
 
 import pytest
 from yarl import URL
@@ -64,7 +65,21 @@ async def test_another_node_finishes_it_behind_a_proxy_that_ends_tls(
 async def test_the_callback_leads_only_to_the_dashboard(api: Api) -> None:
     query = {"code": "a&b", "state": "//elsewhere.example\r\n", "session_state": "x"}
     reply = await api.get("/api/sign-in/callback", params=query, allow_redirects=False)
-    assert reply.headers["Location"] == "/#/sign-in?state=%2F%2Felsewhere.example%0D%0A&code=a%26b"
+    page = "#/sign-in?state=%2F%2Felsewhere.example%0D%0A&code=a%26b"
+    for root in ("https://ml.example/", "https://ml.example/ml/dash/"):
+        assert urljoin(f"{root}api/sign-in/callback", reply.headers["Location"]) == root + page
+
+
+async def test_a_prefix_changes_only_the_path_of_the_redirect_uri(
+    api: Api, provider: Provider
+) -> None:
+    trust(api.node, provider)
+    begun = await api.call("POST", "/api/sign-in/begin", params={"prefix": "/ml/v1.2"})
+    redirect_uri = URL(begun.json["url"]).query["redirect_uri"]
+    assert redirect_uri == f"{api.base}/ml/v1.2/api/sign-in/callback"
+    for wrong in ("ml", ".example", "@a.example", "//a.example", "/ml/", "/ml?", "/ml#", "/ml\n"):
+        reply = await api.call("POST", "/api/sign-in/begin", params={"prefix": wrong})
+        assert (reply.status, reply.json["field"]) == (400, "prefix"), wrong
 
 
 async def test_a_response_counts_only_in_the_browser_that_began(

@@ -1,5 +1,6 @@
 import { useState } from "react";
 import { api } from "@/api/client";
+import { onNode } from "@/api/location";
 import { bytes, count, joined, plural } from "@/model/format";
 import { Dialog } from "@/ui/Dialog";
 import { Loaded } from "@/ui/Loaded";
@@ -49,7 +50,11 @@ export function DownloadDialog({ job, step, onClose }: { job: Job; step: number;
           Close
         </button>
         {detail.isSuccess && (
-          <a className="button primary" download href={`/api/jobs/${job.job_id}/checkpoints/${step}/export?${query}`}>
+          <a
+            className="button primary"
+            download
+            href={onNode(`/api/jobs/${job.job_id}/checkpoints/${step}/export?${query}`)}
+          >
             Download safetensors
           </a>
         )}

@@ -3,6 +3,7 @@ import { Fragment, useState } from "react";
 import { Link } from "react-router";
 import { api, type Schema } from "@/api/client";
 import { isFinal } from "@/api/errors";
+import { onNode } from "@/api/location";
 import { every } from "@/api/queries";
 import { to } from "@/model/addresses";
 import { worksOnDataset } from "@/model/datasetJobs";
@@ -168,7 +169,7 @@ function columnsOf(job: Job, folder: string): Column<File>[] {
       );
     }
     return (
-      <a download href={`/api/jobs/${job.job_id}/files/${path.split("/").map(encodeURIComponent).join("/")}`}>
+      <a download href={onNode(`/api/jobs/${job.job_id}/files/${path.split("/").map(encodeURIComponent).join("/")}`)}>
         {name}
       </a>
     );

@@ -2,6 +2,7 @@
 
 import { dataOf, http } from "@/api/client";
 import { ApiError } from "@/api/errors";
+import { onNode } from "@/api/location";
 import type { paths } from "@/api/schema";
 import { begin, type Direction, type Excerpt, extend, type Line, PAGE_LINES } from "./excerpt";
 
@@ -69,5 +70,5 @@ export async function findMatch(
 
 export function downloadAddress(jobId: string, filter: Filter): string {
   const given = Object.entries(filter).flatMap(([name, value]) => (value === undefined ? [] : [[name, `${value}`]]));
-  return `/api/jobs/${jobId}/logs/download${given.length ? `?${new URLSearchParams(given)}` : ""}`;
+  return onNode(`/api/jobs/${jobId}/logs/download${given.length ? `?${new URLSearchParams(given)}` : ""}`);
 }
