@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from playwright.async_api import Locator, expect
 
 from distroml.model import JobStatus
+from tests.dashboard.curves import downloaded
 from tests.dashboard.site import Site
 from tests.dashboard.tab import MARKUP, NARROW, Tab
 from tests.http.node import Api, MemoryNode, metric
@@ -218,6 +219,24 @@ async def test_the_export_has_every_matching_run_and_no_formula(api: Api, tab: T
         assert (last["params.lr"], last["tags.data"]) == ("0.01", "v2")
         odd = (first.get("metrics.__proto__"), last.get("metrics.__proto__"))
         assert odd == (("1.5", "") if has_all else (None, None))
+
+
+async def test_large_whole_numbers_keep_all_their_digits(api: Api, tab: Tab) -> None:
+    seeds = ["1234567890123456789", "1234567890123456788", "-123456789012345677"]
+    jobs = [ended(f"r{seed}", {"loss": 1.0}, script=f"./train --seed={seed}") for seed in seeds]
+    add(api.node, *jobs)
+    await tab.page.goto(f"{api.base}/#/runs?columns=params.seed")
+    for seed in seeds:
+        await expect(tab.page.get_by_role("cell", name=seed, exact=True)).to_be_visible()
+    await tab.button("Export").click()
+    assert {row["params.seed"] for row in await downloaded(tab, "Download CSV")} == set(seeds)
+    await tab.field("Group by").select_option("params.seed")
+    await tab.button(f"{seeds[1]} 1 run").click()
+    await expect(names(tab, "Groups of runs")).to_have_text([f"r{seeds[1]}"])
+
+    await tab.page.goto(f"{api.base}/#/compare?runs={','.join(job.job_id for job in jobs)}")
+    assert [row["params.seed"] for row in await downloaded(tab, "Export runs")] == seeds
+    await expect(tab.rows("Parameters that differ")).to_contain_text("".join(seeds))
 
 
 async def test_a_job_that_waits_for_data_says_so(api: Api, tab: Tab) -> None:

@@ -2,6 +2,7 @@
 
 import createFetchClient from "openapi-fetch";
 import createQueryClient from "openapi-react-query";
+import { exactParameters } from "./largeIntegers";
 import { onNode } from "./location";
 import type { components, paths } from "./schema";
 import { send } from "./transport";
@@ -10,6 +11,7 @@ export type Schema = components["schemas"];
 
 /** For requests outside of hooks: `await http.POST("/api/jobs/{job_id}/pause", { params })`. */
 export const http = createFetchClient<paths>({ baseUrl: onNode(""), fetch: send });
+http.use(exactParameters);
 
 /** For components: `api.useQuery("get", "/api/projects", {}, every(5000))`. */
 export const api = createQueryClient(http);

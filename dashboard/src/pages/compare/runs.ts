@@ -1,5 +1,5 @@
 import type { Schema } from "@/api/client";
-import type { Cell } from "@/model/csv";
+import { type Cell, parameterCell } from "@/model/csv";
 import { metricsOf } from "@/model/metrics";
 import { standing } from "@/model/statuses";
 
@@ -49,7 +49,11 @@ export function tableOf(runs: readonly Run[], metrics: readonly string[]): Cell[
   const rows = runs.map((run) => {
     const [given, values] = [new Map(Object.entries(run.params)), metricsOf(run)];
     const facts = [run.job_id, run.name, run.project, standing(run), run.step, run.duration_s];
-    return [...facts, ...params.map((name) => given.get(name)), ...metrics.map((name) => values.get(name))];
+    return [
+      ...facts,
+      ...params.map((name) => parameterCell(given.get(name))),
+      ...metrics.map((name) => values.get(name)),
+    ];
   });
   return [
     [...heading, ...params.map((name) => `params.${name}`), ...metrics.map((name) => `metrics.${name}`)],

@@ -1,6 +1,6 @@
 // Runs as rows of a CSV file, with exact numbers.
 
-import type { Cell } from "@/model/csv";
+import { type Cell, parameterCell } from "@/model/csv";
 import { standing } from "@/model/statuses";
 import { KINDS, type Kind, lossOf, namedBy, type Run, valueIn } from "./fields";
 
@@ -55,6 +55,7 @@ export function rowsOf(runs: readonly Run[], names: readonly Named[]): Cell[][] 
   const readers = Object.values(OF_RUNS);
   const named = (run: Run, { kind, name }: Named) => {
     const value = valueIn(run, kind, name);
+    if (kind === "params") return parameterCell(value);
     return kind === "tags" && value === "" ? true : value;
   };
   return [

@@ -1,1 +1,0 @@
-import{lt as e}from"./common-AlY97nPE.js";function t({children:t}){return e(`div`,{className:`small soft`,children:t})}export{t};
