@@ -61,7 +61,7 @@ class Place(Query, frozen=True, kw_only=True):
         str,
         Meta(
             max_length=1024,
-            pattern=r"^(/[A-Za-z0-9._~%!$&'()*+,;=:@-]+)*$(?!\n)",
+            pattern=r"^(/[A-Za-z0-9._~%!$&'()*+,;=:@-]+)*\Z",
             description="the path under which a proxy serves the node, such as /ml/dash",
         ),
     ] = ""
