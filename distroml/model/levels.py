@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from distroml.model.datasets.task_jobs import Preparation
 
 FIRST: Final = 1
-NEWEST: Final = 13
+NEWEST: Final = 14
 """The highest level that this version knows."""
 
 INTRODUCED: Final[dict[int, str]] = {
@@ -51,6 +51,7 @@ INTRODUCED: Final[dict[int, str]] = {
     11: "deterministic kernels, and GPUs that are assigned by identity, also to scripts, and taken out of use when they are broken or drained",
     12: "scripts that recover in place, and the frameworks huggingface, jax and tensorflow",
     13: "the timeline of a job, changes of priority, saved views, the usage of projects over time, and removing nodes",
+    14: "placement by topology, pools of hosts that grow and shrink, and history on a fixed number of nodes",
 }
 
 COMMANDS: Final[dict[str, int]] = {
