@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import signal
+import sys
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
@@ -11,6 +14,7 @@ from distroml.client import AsyncClient
 from distroml.local_cluster import LocalCluster
 from tests.integration.conftest import StartCluster
 from tests.integration.jobs import SLOW_NODES, until_status
+from tests.node.notices.stand_in import SPOT, Metadata, serving
 from tests.operations.procedures import Procedure
 
 pytestmark = [pytest.mark.slow, pytest.mark.integration]
@@ -109,3 +113,28 @@ async def test_by_file_and_by_signal(start_cluster: StartCluster, tmp_path: Path
             await cluster.wait_ready("a")
             assert await script.says("2 found ") == ["1 None"]
             script.ends_save(2)
+
+
+async def test_from_a_cloud(start_cluster: StartCluster, tmp_path: Path) -> None:
+    file, metadata = tmp_path / "notice", Metadata("aws")
+    cluster_of = start_cluster(nodes=1, slots=1, arguments=[f"--notice-file={file}", *SLOW_NODES])
+    async with cluster_of as cluster, cluster.client() as client:
+        script = Script(cluster, client, tmp_path)
+        await script.submit(workers=1)
+        await script.says("0 found ")
+        with serving(metadata) as url:
+            local = {"http://169.254.169.254": url, "/run/distroml/notice": file}
+            with Procedure("operations/spot.md", "From a cloud", cluster, local) as page:
+                arguments = page.take("python -m").split()[1:]
+            copier = await asyncio.create_subprocess_exec(sys.executable, *arguments)
+            try:
+                at = datetime.now(UTC) + timedelta(seconds=120)
+                metadata.answers[SPOT] = {"action": "terminate", "time": f"{at:%FT%TZ}"}
+                assert 30 < (await script.is_told(0))[0] <= 108
+                script.ends_save(0)
+                del metadata.answers[SPOT]
+                assert await script.says("1 found ") == ["0 None"]
+                script.ends_save(1)
+            finally:
+                copier.kill()
+                await copier.wait()

@@ -58,8 +58,9 @@ def _times_in(document: Any, vm_name: str) -> list[object]:
         ]
     if "noticeTime" in document or not document:  # AWS only recommends a move
         return []
-    # GCP's upcoming-maintenance, or AWS's instance-action
-    return [document["windowStartTime" if "windowStartTime" in document else "time"]]
+    # GCP's upcoming-maintenance in either spelling, or AWS's instance-action
+    names = [one for one in ("windowStartTime", "window_start_time") if one in document]
+    return [document[names[0] if names else "time"]]
 
 
 def _plain(text: str, written_at: float) -> float | None:

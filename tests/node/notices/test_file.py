@@ -39,6 +39,7 @@ def azure(*events: tuple[str, str, str]) -> str:
         ('"TERMINATE_ON_HOST_MAINTENANCE"', 60),
         ("MIGRATE_ON_HOST_MAINTENANCE", None),
         ('{"windowStartTime": "2030-01-31T01:22:00.000-07:00"}', 120),
+        ('{"window_start_time": "2030-01-31T08:22:00+00:00"}', 120),
         (azure(("Preempt", "VM_1", "Thu, 31 Jan 2030 08:22:00 GMT")), 120),
         (azure(("Reboot", "vm_1", "Thu, 31 Jan 2030 08:35:00 GMT"), ("Preempt", "vm_1", "")), 30),
         (azure(("Preempt", "vm_2", ""), ("Freeze", "vm_1", "")), None),

@@ -1,0 +1,167 @@
+"""Asks a cloud's metadata service about this host's end, and keeps the notice file up to date.
+
+It runs as a program of its own, so a node never queries a cloud.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import http.client
+import logging
+import time
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Final
+from urllib.parse import urlsplit
+
+from msgspec import Struct
+
+from distroml.common.files import replacing
+from distroml.errors import ConfigError
+from distroml.node.notices.file import MAX_BYTES, OVERDUE_S
+from distroml.node.notices.formats import deadline_in
+
+TIMEOUT_S: Final = 2.0
+TOKEN_S: Final = 21_600
+
+_log = logging.getLogger("distroml.notices")
+
+
+class Cloud(Struct, frozen=True):
+    """How to ask one cloud."""
+
+    paths: Mapping[str, tuple[int, ...]]
+    """Each with the statuses that mean "no notice"."""
+    headers: Mapping[str, str] = {}
+    has_sessions: bool = False
+    first_timeout_s: float = TIMEOUT_S
+
+
+CLOUDS: Final = {
+    "aws": Cloud(
+        {
+            "/latest/meta-data/spot/instance-action": (404,),
+            "/latest/meta-data/events/maintenance/scheduled": (404,),
+        },
+        has_sessions=True,
+    ),
+    "gcp": Cloud(
+        {
+            "/computeMetadata/v1/instance/preempted": (),
+            "/computeMetadata/v1/instance/maintenance-event": (),
+            "/computeMetadata/v1/instance/upcoming-maintenance?alt=json": (404, 503),
+        },
+        {"Metadata-Flavor": "Google"},
+    ),
+    # The first request turns the events on, which takes up to two minutes.
+    "azure": Cloud(
+        {"/metadata/scheduledevents?api-version=2020-07-01": ()},
+        {"Metadata": "true"},
+        first_timeout_s=130.0,
+    ),
+}
+
+
+class Service:
+    """A metadata service. ``http.client`` uses no proxy and follows no redirect."""
+
+    def __init__(self, cloud: Cloud, url: str) -> None:
+        self.cloud, self._address = cloud, _address_of(url)
+        self._headers = dict(cloud.headers)
+        self._timeout_s = cloud.first_timeout_s
+
+    def ask(self, path: str) -> str:
+        """The text at ``path``; empty without a notice. Raises OSError or ValueError if that is unknown."""
+        if self.cloud.has_sessions and not self._headers:
+            self._begin_session()
+        status, text = self._request("GET", path, self._headers)
+        if self.cloud.has_sessions and status == 401:
+            self._begin_session()
+            status, text = self._request("GET", path, self._headers)
+        if status in self.cloud.paths[path]:
+            return ""
+        if status != 200:
+            raise ValueError(f"HTTP {status}")
+        return text
+
+    def _begin_session(self) -> None:
+        asked = {"X-aws-ec2-metadata-token-ttl-seconds": str(TOKEN_S)}
+        status, token = self._request("PUT", "/latest/api/token", asked)
+        if status != 200 or not token.isprintable():
+            raise ValueError(f"HTTP {status} and no session token")
+        self._headers = {"X-aws-ec2-metadata-token": token}
+
+    def _request(self, method: str, path: str, headers: Mapping[str, str]) -> tuple[int, str]:
+        connection = http.client.HTTPConnection(*self._address, timeout=self._timeout_s)
+        with contextlib.closing(connection):
+            try:
+                connection.request(method, path, headers=headers)
+                response = connection.getresponse()
+                content = response.read(MAX_BYTES + 1)
+            except http.client.HTTPException as error:
+                raise ValueError(repr(error)) from None
+        self._timeout_s = TIMEOUT_S
+        if len(content) > MAX_BYTES:
+            raise ValueError(f"more than {MAX_BYTES} bytes")
+        if response.length:  # or an empty half of a response would withdraw a notice
+            raise ValueError("an incomplete response")
+        return response.status, content.decode()
+
+
+class Copier:
+    """Copies the earliest of a cloud's notices into a file. A failed request withdraws none.
+
+    Args:
+        vm_name: see ``deadline_in``.
+    """
+
+    def __init__(self, service: Service, file: Path, vm_name: str = "") -> None:
+        self._service, self._file, self._vm_name = service, file, vm_name
+        self._notices: dict[str, tuple[float | None, str]] = {}
+        """The deadline and text of each path that has ever answered."""
+        self._problems: dict[str, str] = {}
+
+    def turn(self) -> None:
+        """Ask once. Raises OSError if the file cannot be written."""
+        for path in self._service.cloud.paths:
+            self._ask(path)
+            self._publish()  # at once: the next request may have to time out
+
+    def _ask(self, path: str) -> None:
+        try:
+            text = self._service.ask(path)
+            if path not in self._notices or self._notices[path][1] != text:
+                self._notices[path] = deadline_in(text, time.time(), self._vm_name), text
+        except (OSError, ValueError) as error:
+            if self._problems.get(path) != str(error):
+                _log.warning("notices at %s are missed until it responds: %s", path, error)
+            self._problems[path] = str(error)
+        else:
+            if self._problems.pop(path, None) is not None:
+                _log.info("%s responds again", path)
+
+    def _publish(self) -> None:
+        since = time.time() - OVERDUE_S
+        pending = [(at, text) for at, text in self._notices.values() if at and at > since]
+        if pending:
+            self._write(min(pending)[1])
+        elif len(self._notices) == len(self._service.cloud.paths):
+            # Not before all have answered: the file may be from before a restart.
+            self._write("")
+
+    def _write(self, text: str) -> None:
+        """Only a change, because seconds count from the file's time."""
+        with contextlib.suppress(FileNotFoundError):
+            if self._file.read_bytes() == text.encode():
+                return
+        with replacing(self._file, self._file.with_name(f".{self._file.name}.new")) as draft:
+            draft.write_bytes(text.encode())
+        _log.info("notice: %s", " ".join(text.split())[:500] or "none")
+
+
+def _address_of(url: str) -> tuple[str, int]:
+    with contextlib.suppress(ValueError):
+        parts = urlsplit(url)
+        if parts.scheme == "http" and parts.hostname and not parts.path.strip("/"):
+            return parts.hostname, parts.port or 80
+    raise ConfigError(f"--metadata {url!r} must be http://ADDRESS, without a path.")
