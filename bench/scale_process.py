@@ -9,6 +9,8 @@ from __future__ import annotations
 import asyncio
 import inspect
 import json
+import os
+import struct
 import sys
 import tempfile
 import time
@@ -143,7 +145,11 @@ def keys(ranks: int) -> list[float]:
         log.apply(c.RegisterNode(name=name, incarnation=1, http="http://a", slots=SLOTS))
     members = tuple(Member(rank, rank % SLOTS, names[rank // SLOTS], 1) for rank in range(ranks))
     job_id = log.running(0, members)
-    state = {"state": lambda: log.state}
+    timers: list[Callable[[], None]] = []
+    state: dict[str, Any] = {
+        "state": lambda: log.state,
+        "later": lambda _, call: timers.append(call),
+    }
     known = inspect.signature(ReportRelay).parameters
     relay = ReportRelay(
         links=sent,
@@ -155,18 +161,22 @@ def keys(ranks: int) -> list[float]:
     for name in names:
         _tell(relay, _report(name, 1))
     sent.bytes = 0
-    value = bytes(8 * ranks + 150)  # Gloo's
+    numbers = struct.pack(f"<{ranks}q", *range(ranks))
+    values = [os.urandom(32).ljust(150, b"\0") + numbers for _ in members]  # as Gloo's
     for local_rank in range(SLOTS):
         for name in dict.fromkeys(member.node for member in members):
             own = [member for member in members if member.node == name][: local_rank + 1]
             met = [
                 replace(
                     _fact(job_id, member.rank, WorkerPhase.CONNECTING),
-                    rendezvous={f"g1/{member.rank}": value},
+                    rendezvous={f"g1/{member.rank}": values[member.rank]},
                 )
                 for member in own
             ]
-            _tell(relay, _report(name, 2 + local_rank, *met))
+            report = _report(name, log.state.index, *met)
+            _tell(relay, replace(report, sequence=2 + local_rank))
+        while timers:
+            timers.pop()()
     return [sent.bytes / 1e6]
 
 

@@ -57,6 +57,7 @@ from distroml.runtime.agent.barrier_relay import BarrierRelay
 from distroml.runtime.agent.history_sink import HistoryWriter
 from distroml.runtime.agent.port_probes import PortProbes
 from distroml.runtime.agent.processes.worker_output import HistorySink
+from distroml.runtime.agent.report_schedule import Recipients, regular_interval_s
 from distroml.runtime.agent.reporter import Reporter, ReporterSources
 from distroml.runtime.agent.supervisor import Supervisor
 from distroml.runtime.checkpoint.replicas.service import Copies
@@ -64,6 +65,7 @@ from distroml.runtime.coordinator.checkpoints.collector import Collector
 from distroml.runtime.coordinator.loop import Coordinator, CoordinatorSettings
 from distroml.runtime.coordinator.monitoring.log_clock import LogClock
 from distroml.runtime.coordinator.monitoring.observations import Observations
+from distroml.runtime.coordinator.monitoring.report_frames import Keys, content_of
 from distroml.runtime.coordinator.monitoring.report_relay import ReportRelay
 from distroml.runtime.coordinator.monitoring.worker_versions import must_reserve
 from distroml.runtime.coordinator.scheduling.queue_window import only_queues
@@ -283,15 +285,19 @@ class Composition:
             lambda: self.replica.state,
             projects=tuple(isolation.sandboxes.settings.users) if isolation.sandboxes else None,
         )
+        recipients = Recipients()
         self.reporter = Reporter(
             node=config.name,
             incarnation=incarnation,
             slots=config.slots,
-            peers=self.links.peers.keys,
+            recipients=lambda report: recipients.of(
+                report, self.links.peers, self.voters, self.replica.state, time.monotonic()
+            ),
             links=self.links,
             sources=ReporterSources(
                 workers=self.supervisor.facts,
                 applied_index=lambda: self.replica.state.index,
+                level=lambda: self.replica.state.level,
                 ready=self._warm,
                 unfit=lambda: self.supervisor.unfit,
                 condition=self.self_check.now,
@@ -308,7 +314,11 @@ class Composition:
                 ),
             ),
             took=self._take_own_report,
-            interval_s=settings.report_interval_ms / 1000,
+            interval_s=lambda: regular_interval_s(
+                settings.report_interval_ms / 1000,
+                len(self.replica.state.nodes),
+                settings.node_timeout_ms / 1000,
+            ),
         )
         self.coordinator = Coordinator(
             node=config.name,
@@ -501,7 +511,14 @@ class Composition:
             self.barriers.on_link(peer)
         self.coordinator.kick()
 
-    def _take_report(self, peer: str, body: bytes) -> None:
+    def _take_report(self, peer: str, frame: bytes) -> None:
+        body = content_of(frame)
+        if isinstance(body, Keys) and peer in self.voters:
+            self.supervisor.share_keys(body.run_id, body.generation, body.keys)
+            return
+        if not isinstance(body, bytes):
+            self.observations.refused += 1
+            return
         received = self.observations.receive(peer, body)
         for report in received.reports:
             self.agreement.take(report)

@@ -34,6 +34,7 @@ from distroml.consensus.transport.frames import (
 from distroml.errors import UNDECODABLE
 from distroml.model.reports import NodeReport
 from distroml.runtime.checkpoint.replicas import wire
+from distroml.runtime.coordinator.monitoring import report_frames
 from distroml.runtime.coordinator.monitoring.observations import Observations
 from distroml.runtime.history.replication import sync
 from distroml.runtime.storage.peers import messages as peer_messages
@@ -304,6 +305,17 @@ def _reports() -> list[bytes]:
     ]
 
 
+def report_frame(data: bytes) -> None:
+    content = report_frames.content_of(data)
+    if isinstance(content, report_frames.Keys):
+        assert report_frames.content_of(report_frames.frame_of(content)) == content
+
+
+def _report_frames() -> list[bytes]:
+    keys = [report_frames.Keys("run", 1, {"g1/0": bytes(size)}) for size in (0, 100, 20_000)]
+    return [*map(report_frames.frame_of, keys), report_frames.compressed(b"report" * 3000)]
+
+
 def history_message(data: bytes) -> None:
     message = caught(sync.decode, data, UNDECODABLE)
     if message is not None:
@@ -360,6 +372,7 @@ TARGETS: Final = (
     Target("link_message", link_message, lambda: encoded(LinkMessage, 8)),
     Target("raft_message", raft_message, _raft_messages, 4),
     Target("node_report", node_report, _reports, 4),
+    Target("report_frame", report_frame, _report_frames, 1),
     Target("history_message", history_message, lambda: encoded(sync.Message, 6)),
     Target("copies_message", copies_message, _copies_messages, 2),
 )

@@ -75,6 +75,8 @@ class Append(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, t
     entries: list[Entry]
     held: dict[str, Number] | None = None
     """Now and then: how much of the committed log each voter has held (`rollbacks`)."""
+    pause_ms: Number = 0
+    """To one of many learners: how much later than a voter's its next heartbeat may come (`learner_rounds`)."""
 
 
 class AppendReply(msgspec.Struct, frozen=True, array_like=True, tag=6):

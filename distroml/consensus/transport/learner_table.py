@@ -11,7 +11,8 @@ from typing import Final
 
 from distroml.consensus.transport.frames import Address, Hello
 
-MAX_LEARNERS: Final = 512
+MAX_LEARNERS: Final = 2048
+"""Twice the nodes that the state holds: those that are gone keep their places here for a while."""
 FORGET_S: Final = 600.0
 """A learner that has not been connected for this long is removed; it may come back as if it were new."""
 

@@ -71,6 +71,7 @@ class PortProbes:
         self._places = asyncio.Semaphore(MAX_TRIES_AT_ONCE)
         self._tries: set[asyncio.Task[None]] = set()
         self._told: dict[str, str] = {}
+        self._was_settled = False
         self.host = ""
         """The address at which ranks of this node are to listen; empty: as the settings say."""
         self.task: asyncio.Task[None] | None = None
@@ -161,9 +162,11 @@ class PortProbes:
             )
         for name in self._told.keys() - apart.keys():
             _log.info("ranks here and on node %s can connect now", name)
-        if apart.keys() != self._told.keys():
+        # Not after each probe: a host that joins a thousand others would cause two thousand reports.
+        is_settled = self._table.is_settled(self.host, self._monotonic())
+        if apart.keys() != self._told.keys() or is_settled != self._was_settled:
             self._changed()
-        self._told = apart
+        self._told, self._was_settled = apart, is_settled
 
     # --- both ends of a try ------------------------------------------------------------------------------------
 
@@ -180,7 +183,6 @@ class PortProbes:
                     writer.write(WELCOME)
                     await writer.drain()
                     self._due.set()
-                    self._changed()
         writer.close()
 
     async def _try(self, other: Other) -> None:
@@ -196,7 +198,6 @@ class PortProbes:
         finally:
             other.why, other.trying = failed, False
         self._due.set()
-        self._changed()
 
     async def _probe(self, listener: str, word: str) -> str:
         """Probe one listener. Returns why it failed, or empty on success."""

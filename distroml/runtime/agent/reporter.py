@@ -22,6 +22,7 @@ from distroml.model.nodes.inventory import Inventory
 from distroml.model.reports import Condition, NodeReport, Reach, WorkerFact
 from distroml.runtime.control.host_clock import host_time
 from distroml.runtime.control.protocol import WORKER_PROTOCOL
+from distroml.runtime.coordinator.monitoring import report_frames
 from distroml.runtime.coordinator.monitoring.worker_versions import for_others
 
 GATHER_S = 0.001
@@ -50,6 +51,8 @@ class ReporterSources(Struct, frozen=True, kw_only=True):
     gpus: Callable[[], GpuReadings | None] = lambda: None
     must_reserve: Callable[[], bool] = lambda: False
     """Whether leaders of the first version are to leave this node's slots alone."""
+    level: Callable[[], int] = lambda: levels.FIRST
+    """The cluster's."""
     unfit: Callable[[], str] = lambda: ""
     torch_warning: Callable[[], str] = lambda: ""
     notice_s: Callable[[], float | None] = lambda: None
@@ -62,7 +65,9 @@ class Reporter:
     """Builds and sends ``NodeReport``s.
 
     Args:
+        recipients: the peers that are to get a report.
         took: called with each report of this node before it is sent, as if it had been received.
+        interval_s: between two reports without news.
     """
 
     def __init__(
@@ -71,16 +76,16 @@ class Reporter:
         node: str,
         incarnation: int,
         slots: int,
-        peers: Callable[[], Iterable[str]],
+        recipients: Callable[[NodeReport], Iterable[str]],
         links: _Links,
         sources: ReporterSources,
         took: Callable[[NodeReport], None],
-        interval_s: float,
+        interval_s: Callable[[], float],
     ) -> None:
         self._node = node
         self._incarnation = incarnation
         self._slots = slots
-        self._peers = peers
+        self._recipients = recipients
         self._links = links
         self._sources = sources
         self._took = took
@@ -111,18 +116,20 @@ class Reporter:
         self._kicked.set()
 
     def send_now(self) -> None:
-        """Build a report and send it to all peers that are connected."""
+        """Build a report and send it to its recipients."""
         report = self._build()
         self._took(report)
         body = _encoded(for_others(report, upgrading=self._sources.must_reserve()))
-        for peer in tuple(self._peers()):
+        if self._sources.level() >= report_frames.LEVEL:
+            body = report_frames.compressed(body)
+        for peer in self._recipients(report):
             self._links.send(peer, Channel.REPORT, body)
 
     async def _run(self) -> None:
         loop = asyncio.get_running_loop()
         due_s = loop.time()
         while True:
-            await wait_and_clear(self._kicked, self._interval_s)
+            await wait_and_clear(self._kicked, self._interval_s())
             if self._has_news:
                 await asyncio.sleep(max(GATHER_S, due_s - loop.time()))
                 self._kicked.clear()

@@ -43,13 +43,13 @@ from distroml.runtime.agent.processes.starts import Starts
 from distroml.runtime.agent.processes.worker_facts import ProtocolViolation
 from distroml.runtime.agent.processes.worker_output import HistorySink, WorkerOutput
 from distroml.runtime.agent.processes.worker_server import WorkerLink, WorkerServer
-from distroml.runtime.agent.rendezvous_keys import KeyExchange, have_joined
 from distroml.runtime.checkpoint.replicas.for_workers import ALONE, ForWorkers
 from distroml.runtime.control import messages as control
 from distroml.runtime.control.barrier import MAX_OPEN, Barrier, NotTaken, RunGeneration
 from distroml.runtime.control.forkserver_messages import Running
 from distroml.runtime.control.messages import FromWorker, Join
 from distroml.runtime.control.protocol import forkserver_name
+from distroml.runtime.control.rendezvous_keys import KeyExchange, have_joined
 from distroml.runtime.control.sockets import socket_path
 from distroml.runtime.workspace.isolation.sandboxes import Sandboxes
 from distroml.runtime.workspace.workdir.service import FolderService
@@ -289,7 +289,7 @@ class Supervisor:
         """Pass on rendezvous keys that other nodes' ranks published."""
         for fact in report.workers:
             if fact.rendezvous:
-                self._share_keys(fact.run_id, fact.generation, fact.rendezvous)
+                self.share_keys(fact.run_id, fact.generation, fact.rendezvous)
 
     def tell_ranks(
         self,
@@ -433,7 +433,7 @@ class Supervisor:
                     fact = msgspec.structs.replace(local.fact, generation=generation, rank=rank)
                     self._output.ship_metrics(fact, metrics)
             case control.Rendezvous(key=key, value=value) if told:
-                self._share_keys(worker[0], local.fact.generation, {key: value})
+                self.share_keys(worker[0], local.fact.generation, {key: value})
             case control.Arrive(generation=generation, name=name, value=value):
                 if generation == local.fact.generation:
                     self._on_arrival(local.fact, name, value)
@@ -452,7 +452,8 @@ class Supervisor:
         except NotTaken:
             raise ProtocolViolation(f"it waits at more than {MAX_OPEN} barriers") from None
 
-    def _share_keys(self, run_id: str, generation: int, keys: dict[str, bytes]) -> None:
+    def share_keys(self, run_id: str, generation: int, keys: dict[str, bytes]) -> None:
+        """Hand rendezvous keys to the ranks of their generation."""
         if new := self._keys.learn(run_id, generation, keys):
             for (run, _), local in self._workers.items():
                 if (run, local.told) == (run_id, generation):

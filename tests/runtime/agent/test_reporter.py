@@ -45,13 +45,13 @@ class World:
             node="a",
             incarnation=4,
             slots=2,
-            peers=lambda: ("b", "c"),
+            recipients=lambda report: ("b", "c"),
             links=self.links,
             sources=ReporterSources(
                 workers=lambda: self.facts, applied_index=lambda: 17, ready=lambda: True
             ),
             took=self.took.append,
-            interval_s=interval_s,
+            interval_s=lambda: interval_s,
         )
         self.reporter.start()
         return self.reporter

@@ -31,6 +31,8 @@ class Elections(Rollbacks):
     """The candidate's and the voter's side; mixed into `hardening.HardenedRaft`."""
 
     heard_leader_at: float
+    leader_pause_s: float
+    """How much later than usual the leader has said that its next message may come."""
     pre_vote_term: int | None
     """The term for which a round of pre-votes is under way."""
     pre_vote_rounds: int
@@ -130,7 +132,8 @@ class Elections(Rollbacks):
         return f"a new cluster starts once all of its voters have met{whom}"
 
     def seek_election(self) -> None:
-        if self.peers and self.now - self.heard_leader_at > self.settings.election_max_s:
+        patience_s = self.settings.election_max_s + self.leader_pause_s
+        if self.peers and self.now - self.heard_leader_at > patience_s:
             self.leader_node = (
                 None  # not sooner: the leader may just be late, and no election has begun
             )

@@ -23,6 +23,7 @@ class Following(Rollbacks):
     """Mixed into `hardening.HardenedRaft`."""
 
     heard_leader_at: float
+    leader_pause_s: float
     pre_vote_term: int | None
     incoming: IncomingSnapshot
     compact_from: int
@@ -58,6 +59,7 @@ class Following(Rollbacks):
         if not nothing_new:
             return None
         self._follow(node, message.term)
+        self.leader_pause_s = message.pause_ms / 1000
         return AppendReply(message.term, True, message.prev_index + 1, self.unproven)
 
     def on_append(self, node: Any, message: Append) -> None:
@@ -70,6 +72,7 @@ class Following(Rollbacks):
         if message.held:
             self.check_held(node, message.held.get(self.name, 0))
         self._follow(node, message.term)
+        self.leader_pause_s = message.pause_ms / 1000
         self.check_agreement(node, message)
         log, anchor, special = self.log, self.log.anchor_index, self.log.special
         entries = message.entries

@@ -59,6 +59,7 @@ from distroml.consensus.raft.library.elections import Elections
 from distroml.consensus.raft.library.fields import LEADER
 from distroml.consensus.raft.library.follower import Following
 from distroml.consensus.raft.library.leader import Progress, Replication
+from distroml.consensus.raft.library.learner_rounds import LearnerRounds
 from distroml.consensus.raft.library.reconfiguration import Reconfiguration
 from distroml.consensus.raft.log import LogImage
 from distroml.consensus.raft.membership import FOUNDERS, Voter
@@ -134,6 +135,8 @@ class HardenedRaft(Elections, Following, Reconfiguration, syncobj.SyncObj):  # t
         self.progress: dict[Any, Progress] = {}
         self.send_needed = False
         self.appends: dict[tuple[int, int], Append] = {}
+        self.rounds, self.enqueued_commit = LearnerRounds(), 0
+        self.leader_pause_s = 0.0
         self.apply_failures = 0
         self.snapshot_failures = 0
         self.snapshot_error = ""
@@ -228,7 +231,7 @@ class HardenedRaft(Elections, Following, Reconfiguration, syncobj.SyncObj):  # t
         if up:
             node = self.learners[name] = self.add_node(name)
             self.connected.add(node)
-            self.send_needed = True
+            self.send_soon(node)
 
     def turn(self) -> None:
         self._onTick(0.0)
@@ -257,15 +260,8 @@ class HardenedRaft(Elections, Following, Reconfiguration, syncobj.SyncObj):  # t
             return
         for command in submissions:
             self.log.append(REGULAR + command, self.log.last_index + 1, self.term)
-        if submissions or self.send_needed or self._commit_unsent():
+        if submissions or self.send_needed or self.commit_unsent():
             self._SyncObj__sendAppendEntries()
-
-    def _commit_unsent(self) -> bool:
-        commit, connected = self.commit_index, self.connected
-        for node, progress in self.progress.items():
-            if progress.sent_commit < commit and not progress.probing and node in connected:
-                return True
-        return False
 
     def _SyncObj__onBecomeLeader(self) -> None:  # noqa: N802
         self.reset_progress()
@@ -360,7 +356,7 @@ class HardenedRaft(Elections, Following, Reconfiguration, syncobj.SyncObj):  # t
         if self.log.payload_bytes >= self.settings.compaction_bytes:
             return self.applied_index
         trailing = self.applied_index - self.settings.trailing_entries
-        under_way = self.needed_after_transfers()
+        under_way = self.needed_after()
         return trailing if under_way is None else min(trailing, under_way)
 
     _HANDLERS: ClassVar[dict[type, Callable[..., None]]] = {

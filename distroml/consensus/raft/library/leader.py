@@ -12,14 +12,27 @@ from typing import Any
 from msgspec.structs import replace
 
 from distroml.consensus.raft.library.fields import LEADER
+from distroml.consensus.raft.library.learner_rounds import (
+    FEW_LEARNERS,
+    LearnerRounds,
+    heartbeat_pause_s,
+)
 from distroml.consensus.raft.log import FIRST_INDEX
-from distroml.consensus.raft.messages import Append, AppendReply, SnapshotReply
+from distroml.consensus.raft.messages import (
+    Append,
+    AppendReply,
+    Message,
+    SnapshotChunk,
+    SnapshotReply,
+)
 from distroml.consensus.raft.rollbacks import HELD_PAUSE_S, Rollbacks
 from distroml.consensus.raft.snapshot import OutgoingSnapshot
 from distroml.consensus.raft.voter_proofs import PROOF_PAUSE_S, nonces_in, proof
 
 _MESSAGES_PER_ROUND = 8
 """Append messages to one follower in one turn, at most."""
+_FOLLOWING_S = 10.0
+"""A learner that has not replied for longer keeps no entries in the log."""
 
 
 class Progress:
@@ -73,9 +86,35 @@ class Replication(Rollbacks):
     """When this leader last checked whether the table of `rollbacks` has changed."""
     held_is_new: bool
     """The appends of this round carry it."""
+    rounds: LearnerRounds
+    enqueued_commit: int
+    """The commit index for which all learners were last put into `rounds`."""
 
     def reset_progress(self) -> None:
         self.progress = {node: Progress() for node in self.followers_in_order()}
+
+    @property
+    def has_many_learners(self) -> bool:
+        return len(self.learners) > FEW_LEARNERS
+
+    @property
+    def learner_pause_s(self) -> float:
+        """How much longer than a voter a learner may go without a message."""
+        return heartbeat_pause_s(len(self.learners)) if self.has_many_learners else 0.0
+
+    def send_soon(self, node: Any) -> None:
+        self.send_needed = True
+        if self.has_many_learners and node.id in self.learners:
+            self.rounds.enqueue((node.id,))
+
+    def commit_unsent(self) -> bool:
+        commit, connected = self.commit_index, self.connected
+        if self.has_many_learners:
+            return self.enqueued_commit < commit
+        for node, progress in self.progress.items():
+            if progress.sent_commit < commit and not progress.probing and node in connected:
+                return True
+        return False
 
     def lost_contact(self, node: Any) -> None:
         """Whatever was in flight to `node` may be gone; find out anew where its log ends.
@@ -98,9 +137,42 @@ class Replication(Rollbacks):
         self.appends.clear()
         self.held_is_new = due and self.now >= self.held_at + HELD_PAUSE_S and self._renew_held()
         is_changing = self.membership.index > self.commit_index  # see `reconfiguration`
-        for node in self.others if is_changing else self.followers_in_order():
+        in_rounds = self.has_many_learners
+        for node in self.others if is_changing or in_rounds else self.followers_in_order():
             if node in self.connected:
                 self._send_to(node, due)
+        if in_rounds and self.enqueued_commit != self.commit_index:
+            self.enqueued_commit = self.commit_index
+            self.rounds.enqueue(self.learners)
+        if in_rounds and not is_changing:
+            self._send_round(due)
+
+    def _send_round(self, due: bool) -> None:
+        rounds, learners = self.rounds, self.learners
+        self.appends.clear()  # those of the voters say nothing of a pause
+        rounds.begin_turn(self.now, len(learners))
+        sizes: dict[int, int] = {}
+        while (name := rounds.next()) is not None:
+            if name in learners:
+                before = len(self.outbox)
+                self._send_to(learners[name], due=False)
+                for _, message in self.outbox[before:]:
+                    if id(message) not in sizes:
+                        sizes[id(message)] = _payload_bytes(message)
+                    rounds.spend(sizes[id(message)])
+        for name in rounds.due_heartbeats(learners, self.settings.heartbeat_s) if due else ():
+            self._send_heartbeat(learners[name])
+        self.send_needed |= rounds.wants_turn
+
+    def _send_heartbeat(self, node: Any) -> None:
+        """Without entries, which only the budget pays for. It also repeats whatever may have been lost."""
+        progress = self.progress[node]
+        if self.next_index[node] > self.log.anchor_index:
+            self._send_append(node, progress, limit_entries=0)
+        elif progress.transfer is not None:
+            self.emit(node, progress.transfer.keepalive(self.term))
+        if self.next_index[node] <= self.log.last_index:
+            self.rounds.enqueue((node.id,))
 
     def _renew_held(self) -> bool:
         self.held_at = self.now
@@ -126,8 +198,8 @@ class Replication(Rollbacks):
                 break
             self.next_index[node] = self._send_append(node, progress)
             sent += 1
-        if self.next_index[node] <= self.log.last_index:
-            self.send_needed = sent == _MESSAGES_PER_ROUND
+        if self.next_index[node] <= self.log.last_index and sent == _MESSAGES_PER_ROUND:
+            self.send_soon(node)
         if sent == 0 and (due or progress.sent_commit < self.commit_index):
             self._send_append(node, progress, limit_entries=0)
 
@@ -141,6 +213,8 @@ class Replication(Rollbacks):
             previous_term = self.log.term_at(first - 1)
             assert previous_term is not None, "next_index is above the anchor"
             append = Append(self.term, first - 1, previous_term, self.commit_index, entries)
+            if self.has_many_learners and node.id in self.learners:
+                append = replace(append, pause_ms=round(1000 * self.learner_pause_s))
             self.appends[first, limit] = append
         progress.sent_commit = self.commit_index
         if (self.held_is_new or progress.probing) and node in self.peers and self.log.held:
@@ -166,16 +240,22 @@ class Replication(Rollbacks):
         if due and not sent:
             self.emit(node, transfer.keepalive(self.term))
 
-    def needed_after_transfers(self) -> int | None:
-        """The lowest index of any snapshot being sent: its receiver needs the entries after it.
+    def needed_after(self) -> int | None:
+        """The lowest index of any snapshot being sent, or of a learner that waits for its round: the entries after it are needed.
 
         Without this a leader that compacts faster than a snapshot arrives would start the transfer
-        anew with each snapshot, for ever.
+        anew with each snapshot, for ever; and a burst of entries would cost each of many learners a snapshot.
         """
         if self.role != LEADER:
             return None
         transfers = [p.transfer for p in self.progress.values() if p.transfer is not None]
-        return min((t.snapshot.index for t in transfers if t.progressing(self.now)), default=None)
+        needed = [one.snapshot.index for one in transfers if one.progressing(self.now)]
+        for node in self.learners.values() if self.has_many_learners else ():
+            match = self.progress[node].match
+            follows = self.now - self.last_response_at.get(node, 0.0) < _FOLLOWING_S
+            if follows and match >= self.log.anchor_index:
+                needed.append(match)
+        return min(needed, default=None)
 
     def hears_nothing_new(self, node: Any, reply: AppendReply) -> bool:
         """Record that `node` is alive, and return whether its acknowledgement carries
@@ -206,8 +286,9 @@ class Replication(Rollbacks):
         if term != self.term or self.role != LEADER:
             return False
         self._note_directory(node, reply.unproven)
-        if not self.progress[node].unproven:
-            self.last_response_at[node] = self.now  # only these count toward the leader's quorum
+        # An unproven voter does not count toward the leader's quorum.
+        if not self.progress[node].unproven or node not in self.peers:
+            self.last_response_at[node] = self.now
         return True
 
     def _note_directory(self, node: Any, nonce: int) -> None:
@@ -244,7 +325,7 @@ class Replication(Rollbacks):
             hinted = min(reply.next_index, self.next_index[node])
             self.next_index[node] = max(hinted, progress.match + 1, FIRST_INDEX + 1)
             progress.probing, progress.probe_in_flight = True, False
-            self.send_needed = True
+            self.send_soon(node)
             return
         if reply.next_index > self.log.last_index + 1:
             return  # hazard S7: ignore replies about entries beyond our log
@@ -253,7 +334,7 @@ class Replication(Rollbacks):
         self.match_index[node] = 0 if progress.unproven else progress.match
         self.next_index[node] = max(self.next_index[node], progress.match + 1)
         if progress.probing or self.next_index[node] <= self.log.last_index:
-            self.send_needed = True
+            self.send_soon(node)
         progress.probing = False
         if self.next_index[node] > self.log.anchor_index:
             progress.transfer = None
@@ -265,4 +346,10 @@ class Replication(Rollbacks):
         transfer = self.progress[node].transfer
         if transfer is not None and reply.sha256 == transfer.snapshot.sha256:
             transfer.acknowledged(reply.next_offset, self.now)
-            self.send_needed = True
+            self.send_soon(node)
+
+
+def _payload_bytes(message: Message) -> int:
+    if isinstance(message, Append):
+        return sum(len(command) for command, _, _ in message.entries)
+    return len(message.data) if isinstance(message, SnapshotChunk) else 0

@@ -133,12 +133,14 @@ class Reconfiguration(Replication):
         return None
 
     def _works(self, node: Any) -> bool:
-        progress = self.progress[node]
+        progress, patience_s = self.progress[node], self.settings.election_min_s
+        if node.id in self.learners:
+            patience_s += self.learner_pause_s
         return (
             node in self.connected
             and not progress.unproven
             and progress.match > 0
-            and self.now - self.last_response_at.get(node, 0.0) < self.settings.election_min_s
+            and self.now - self.last_response_at.get(node, 0.0) < patience_s
         )
 
     def _has_caught_up(self, node: Any) -> bool:

@@ -18,13 +18,13 @@ from distroml.runtime.agent.assignment import Process
 from distroml.runtime.agent.log_tail import LogTail
 from distroml.runtime.agent.processes import worker_facts
 from distroml.runtime.agent.processes.worker_server import WorkerLink
-from distroml.runtime.agent.rendezvous_keys import in_parts
 from distroml.runtime.control import messages as control
 from distroml.runtime.control.host_clock import host_time
 from distroml.runtime.control.messages import (
     FromWorker,
     Join,
 )
+from distroml.runtime.control.rendezvous_keys import in_parts
 
 SAME_DEADLINE_S = 0.5
 """Deadlines that differ by less are one: reports take their time."""

@@ -14,7 +14,6 @@ from distroml.model.reports import (
     WorkerOutcome,
     WorkerPhase,
 )
-from distroml.runtime.agent.rendezvous_keys import generation_of
 from distroml.runtime.control import messages as control
 from distroml.runtime.control.host_clock import host_time
 from distroml.runtime.control.messages import (
@@ -23,6 +22,7 @@ from distroml.runtime.control.messages import (
     FromWorker,
     Join,
 )
+from distroml.runtime.control.rendezvous_keys import generation_of
 
 MAX_SHARDS = 64
 """Durable shards that a fact carries, the newest ones; the coordinator needs those of a few steps at most."""

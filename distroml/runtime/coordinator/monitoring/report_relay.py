@@ -1,14 +1,17 @@
 """What the leader passes on between learners, who have no links with each other.
 
-A rank on one learner needs the rendezvous keys of ranks on another, at once: a report with new keys
-is passed on to the learners that have ranks of the same generation, without the keys that were
-passed on before. So is one with a notice, whose deadline holds for them too. Views of the cluster need the rest, now and then: a learner that reports is
-answered with the newest reports of all in one frame, its own among them, every ``PASS_ON_S``, and
-less often if there are many. The frame is made once for all that ask within ``DIGEST_AGE_S``.
+A rank on one learner needs the rendezvous keys of ranks on another, at once (``key_relay``). Below level 14 a report with new
+keys is passed on to the learners that have ranks of the same generation, without the keys that were passed on before. So is
+one with a notice, whose deadline holds for them too.
+
+Views of the cluster need the rest, now and then: a learner that reports is answered with the newest reports of all in one
+frame, its own among them, every ``PASS_ON_S``, and less often if there are many. The frame is made once for all that ask within
+a part of that time.
 """
 
 from __future__ import annotations
 
+import asyncio
 import struct
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final, Protocol
@@ -19,12 +22,15 @@ from msgspec.structs import replace
 from distroml.consensus.state import ClusterState
 from distroml.consensus.transport.frames import Channel
 from distroml.model.reports import NodeReport, WorkerFact
+from distroml.runtime.coordinator.monitoring import report_frames
+from distroml.runtime.coordinator.monitoring.key_relay import KeyRelay
 
 PASS_ON_S: Final = 2.0
-PASS_ON_MOST_S: Final = 10.0
+PASS_ON_MOST_S: Final = 8.0
+"""Views take a node for silent after 10 s."""
 PASS_ON_BYTES_PER_S: Final = 8 * 1024 * 1024
 """Total bandwidth for relaying reports to learners, unless ``PASS_ON_MOST_S`` requires more."""
-DIGEST_AGE_S: Final = 0.25
+DIGESTS_PER_PAUSE: Final = 8
 MAX_DIGEST_BYTES: Final = 1024 * 1024
 """Reports in one frame; a larger one goes alone."""
 
@@ -33,6 +39,10 @@ _ARRAY_32: Final = struct.Struct(">BI")
 
 class _Links(Protocol):
     def send(self, peer: str, channel: Channel, body: bytes) -> bool: ...
+
+
+def _later(delay_s: float, call: Callable[[], None]) -> None:
+    asyncio.get_running_loop().call_later(delay_s, call)
 
 
 class ReportRelay:
@@ -47,12 +57,22 @@ class ReportRelay:
         leads: Callable[[], bool],
         state: Callable[[], ClusterState],
         monotonic: Callable[[], float],
+        later: Callable[[float, Callable[[], None]], object] = _later,
     ) -> None:
         self._links, self._learners, self._state = links, learners, state
         self._leads, self._monotonic = leads, monotonic
         self._newest: dict[str, bytes] = {}
+        self._applied: dict[str, int] = {}
         self._bytes = 0
         """Total size of the newest reports."""
+        self._compression = 1.0
+        """The share of that which the last digests had."""
+        self._key_relay = KeyRelay(
+            send=lambda learner, frame: links.send(learner, Channel.REPORT, frame),
+            state=state,
+            applied_index=self._applied.get,
+            later=later,
+        )
         self._keys: dict[str, frozenset[tuple[str, int, str]]] = {}
         """By learner, its current workers' keys that were already relayed. A large report carries
         only some at a time."""
@@ -64,20 +84,30 @@ class ReportRelay:
         """When they were made."""
 
     def take(self, report: NodeReport, body: bytes) -> None:
-        """A report that a learner sent, as it came."""
+        """A report that a learner sent, and its encoding."""
         if not self._leads():
-            self._forget(tuple(self._newest))
+            if self._newest:
+                self._forget(tuple(self._newest))
+                self._key_relay.forget()
             return
         if not self._learners(report.node):
             return
+        now_s = self._monotonic()
+        self._applied[report.node] = report.applied_index
+        changed: dict[int, WorkerFact] = {}
+        if self._state().level < report_frames.LEVEL:
+            changed = self._with_new_keys(report)
+        else:
+            self._key_relay.take(report, now_s)
+            if any(fact.rendezvous for fact in report.workers):
+                report = replace(report, workers=tuple(map(_without_keys, report.workers)))
+                body = msgspec.msgpack.encode(report)
         self._bytes += len(body) - len(self._newest.get(report.node, b""))
         self._newest[report.node] = body
-        changed = self._with_new_keys(report)
         if report.notice_s is not None:
             changed = dict(enumerate(report.workers)) | changed
         if changed:
             self._pass_on(report, changed)
-        now_s = self._monotonic()
         if now_s - self._told_s.get(report.node, float("-inf")) >= self._pause_s():
             self._forget_gone(now_s)
             self._told_s[report.node] = now_s
@@ -86,8 +116,12 @@ class ReportRelay:
                     self._links.send(report.node, Channel.REPORT, digest)
 
     def _newest_digests(self, now_s: float) -> tuple[bytes, ...]:
-        if now_s - self._digests_s >= DIGEST_AGE_S:
-            self._digests, self._digests_s = tuple(_digests(self._newest.values())), now_s
+        if now_s - self._digests_s >= self._pause_s() / DIGESTS_PER_PAUSE:
+            digests = _digests(self._newest.values())
+            if self._state().level >= report_frames.LEVEL:
+                digests = map(report_frames.compressed, digests)
+            self._digests, self._digests_s = tuple(digests), now_s
+            self._compression = min(1.0, sum(map(len, self._digests)) / self._bytes)
         return self._digests
 
     def _with_new_keys(self, report: NodeReport) -> dict[int, WorkerFact]:
@@ -129,15 +163,14 @@ class ReportRelay:
         if not concerned:
             return
         workers = tuple(
-            changed.get(place) or (replace(fact, rendezvous={}) if fact.rendezvous else fact)
-            for place, fact in enumerate(report.workers)
+            changed.get(place) or _without_keys(fact) for place, fact in enumerate(report.workers)
         )
         body = msgspec.msgpack.encode(replace(report, workers=workers))
         for learner in concerned:
             self._links.send(learner, Channel.REPORT, body)
 
     def _pause_s(self) -> float:
-        wanted_s = self._bytes * len(self._newest) / PASS_ON_BYTES_PER_S
+        wanted_s = self._compression * self._bytes * len(self._newest) / PASS_ON_BYTES_PER_S
         return min(max(PASS_ON_S, wanted_s), PASS_ON_MOST_S)
 
     def _forget_gone(self, now_s: float) -> None:
@@ -145,13 +178,19 @@ class ReportRelay:
         if now_s - self._checked_s >= PASS_ON_S:
             self._checked_s = now_s
             self._forget([name for name in self._newest if not self._learners(name)])
+            self._key_relay.forget(now_s)
 
     def _forget(self, names: Iterable[str]) -> None:
-        self._digests_s = float("-inf")
         for name in names:
+            self._digests_s = float("-inf")
             self._bytes -= len(self._newest.pop(name))
+            del self._applied[name]
             self._keys.pop(name, None)
             self._told_s.pop(name, None)
+
+
+def _without_keys(fact: WorkerFact) -> WorkerFact:
+    return replace(fact, rendezvous={}) if fact.rendezvous else fact
 
 
 def _nodes_of_generation(state: ClusterState, fact: WorkerFact) -> frozenset[str] | None:

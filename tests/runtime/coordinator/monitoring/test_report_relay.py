@@ -1,4 +1,7 @@
-"""What the leader passes on between learners: keys at once, the rest now and then, nothing of others."""
+"""What the leader passes on between learners: keys at once, the rest now and then, nothing of others.
+
+At level 13, where keys travel in reports.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +41,7 @@ class Scene:
         self.learners = {"x", "y", "z"}
         self.leads = True
         self.now_s = 0.0
-        self.log = Log()
+        self.log = Log(level=13)
         self.relay = ReportRelay(
             links=self,
             learners=self.learners.__contains__,
