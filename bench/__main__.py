@@ -45,6 +45,7 @@ BENCHMARKS = {
     "http": "GET requests per processor second, without and with tokens, beside a bare aiohttp route",
     "dashboard": "each view in Chromium with 20,000 jobs, 500 nodes, 1,000 metrics and a million log lines, beside a page without data",
     "scale": "how costs grow with steps, jobs and ranks, beside an earlier version",
+    "hosts": "up to 1,000 simulated hosts and 64 real nodes: the leader at rest, a job of 1,024 ranks, history, restarts",
     "elections": "leader changes that nobody needed while a job trains on all slots",
     "compare": "COMMIT: the headline figures of this checkout beside those of a commit; names what got worse",
 }
@@ -146,6 +147,7 @@ def _module(name: str) -> ModuleType:
         "dashboard": "dashboard.parts",
         "data": "data.parts",
         "frameworks": "frameworks.parts",
+        "hosts": "hosts.parts",
         "http": "http_reads",
         "memory": "memory.parts",
         "strategies": "strategies.parts",

@@ -1,0 +1,259 @@
+"""Simulated learners of ``bench hosts``, many in one process.
+
+Each has the product's links with every voter, acknowledges the log, reports on the product's schedule, and has its ranks train once
+it was sent the keys of all the others. To leave the processor to the voters they share one replica, and decode equal frames once.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import gc
+import random
+import secrets
+import time
+from collections import defaultdict
+
+import msgspec
+from msgspec.structs import replace
+
+from bench.hosts import ranks
+from bench.players import take_orders
+from bench.processes import Broken, until
+from distroml import __version__
+from distroml.common.host import open_files
+from distroml.consensus.raft import messages
+from distroml.consensus.replica import Replica
+from distroml.consensus.transport.frames import Address, Channel
+from distroml.consensus.transport.peers import PeerLinks
+from distroml.model import ASSIGNED, Event, Job, levels
+from distroml.model.commands import Entry, Outcome
+from distroml.model.nodes.inventory import EXTRAS, Inventory
+from distroml.model.reports import Condition, DiskFact, NodeReport, Reach, WorkerFact, WorkerPhase
+from distroml.node.config.settings import NodeSettings
+from distroml.runtime.agent.report_schedule import regular_interval_s
+from distroml.runtime.control.protocol import WORKER_PROTOCOL
+from distroml.runtime.coordinator.monitoring.report_frames import Keys, compressed, content_of
+
+PACE_S = 0.01
+PUBLISH_WITHIN_S = 0.2
+"""The ranks of a host publish their keys at random moments within this time, each with a report of its own."""
+CONNECT_AT_ONCE = 25
+CONNECT_TIMEOUT_S = 60.0
+_DEFAULTS = NodeSettings()
+_GIB = 2**30
+
+_message_in = functools.lru_cache(maxsize=16)(messages.decode)
+
+
+@functools.lru_cache(maxsize=256)
+def _keys_in(frame: bytes) -> tuple[tuple[str, int], tuple[str, ...]] | None:
+    content = content_of(frame)
+    if not isinstance(content, Keys):
+        return None
+    return (content.run_id, content.generation), tuple(content.keys)
+
+
+class SharedLog:
+    """The replica of all agents of the process, as far as the first of them was sent the log."""
+
+    def __init__(self) -> None:
+        self.replica = Replica()
+        self.replica.listen(self._applied)
+        self.formed: defaultdict[str, list[tuple[int, Job]]] = defaultdict(list)
+        """By node: new generations with ranks there, each with its log index."""
+        self._entries: dict[int, bytes] = {}
+        self._applied_index = 1
+        self._generations: dict[str, int] = {}
+
+    def take(self, append: messages.Append, commit_index: int) -> None:
+        if append.prev_index + len(append.entries) > self._applied_index:
+            self._entries.update((index, command) for command, index, _ in append.entries)
+        due = range(self._applied_index + 1, commit_index + 1)
+        commands = [(index, self._entries.pop(index)) for index in due]
+        regular = [(index, one[1:]) for index, one in commands if one[:1] == messages.REGULAR]
+        self.replica.announce(regular)
+        for index, command in regular:
+            self.replica.apply(index, command)
+        self._applied_index = max(self._applied_index, commit_index)
+
+    def _applied(self, entry: Entry | None, outcome: Outcome, events: tuple[Event, ...]) -> None:
+        state = self.replica.state
+        for job in filter(None, (state.jobs.get(event.job_id or "") for event in events)):
+            is_new = job.generation_number > self._generations.get(job.job_id, 0)
+            if job.generation and job.status in ASSIGNED and is_new:
+                self._generations[job.job_id] = job.generation_number
+                for node in {member.node for member in job.generation.members}:
+                    self.formed[node].append((state.index, job))
+
+
+class Agent:
+    """One simulated learner."""
+
+    def __init__(
+        self, name: str, port: int, voters: dict[str, Address], slots: int, log: SharedLog
+    ) -> None:
+        self.name, self._log = name, log
+        here = Address("127.0.0.1", port)
+        self.links = PeerLinks(
+            name=name,
+            incarnation=1,
+            cluster_id=_DEFAULTS.cluster_id,
+            listen=here,
+            peers=voters,
+            advertise=here,
+        )
+        self.links.subscribe(Channel.RAFT, self._follow)
+        self.links.subscribe(Channel.REPORT, self._take_keys)
+        self.workers: dict[tuple[str, int], WorkerFact] = {}
+        self._report = _first_report(name, port, slots)
+        self._last_index, self._applied_index = 1, 0
+        self._keys: defaultdict[tuple[str, int], set[str]] = defaultdict(set)
+        self._meeting: dict[tuple[str, int], Job] = {}
+
+    def report(self) -> None:
+        self.workers = {place: ranks.stepped(fact) for place, fact in self.workers.items()}
+        self._report = replace(
+            self._report,
+            sequence=self._report.sequence + 1,
+            at=time.time(),
+            applied_index=self._applied_index,
+            cpu_percent=round(100 * random.random(), 1),
+            memory_bytes=random.randrange(_GIB, 2 * _GIB, 4096),
+            workers=tuple(self.workers.values()),
+        )
+        frame = compressed(msgspec.msgpack.encode(self._report))
+        for voter in self.links.peers:
+            self.links.send(voter, Channel.REPORT, frame)
+
+    def _follow(self, peer: str, body: bytes) -> None:
+        append = _message_in(body)
+        if not isinstance(append, messages.Append):
+            raise Broken(f"{self.name} was sent a snapshot, which simulated agents cannot read")
+        accepted = append.prev_index <= self._last_index
+        if accepted:
+            verified = append.prev_index + len(append.entries)
+            self._last_index = max(self._last_index, verified)
+            self._applied_index = max(self._applied_index, min(append.commit_index, verified))
+            self._log.take(append, self._applied_index)
+        next_index = 1 + (verified if accepted else self._last_index)
+        reply = messages.AppendReply(append.term, accepted, next_index)
+        self.links.send(peer, Channel.RAFT, messages.encode(reply))
+        formed = self._log.formed.get(self.name)
+        while formed and formed[0][0] <= self._applied_index:
+            self._join(formed.pop(0)[1])
+
+    def _join(self, job: Job) -> None:
+        assert job.generation is not None
+        self._meeting[job.run_id, job.generation_number] = job
+        for member in job.generation.members:
+            if member.node == self.name:
+                delay_s = random.uniform(0, PUBLISH_WITHIN_S)
+                asyncio.get_running_loop().call_later(delay_s, self._publish, job, member.rank)
+
+    def _publish(self, job: Job, rank: int) -> None:
+        place = (job.run_id, rank)
+        self.workers[place] = fact = ranks.connecting(job, rank, self.workers.get(place))
+        self.report()
+        self._learn((job.run_id, job.generation_number), tuple(fact.rendezvous))
+
+    def _take_keys(self, peer: str, frame: bytes) -> None:
+        if self._meeting or self.workers or self.name in self._log.formed:
+            found = _keys_in(frame)
+            if found is not None:
+                self._learn(*found)
+
+    def _learn(self, generation: tuple[str, int], keys: tuple[str, ...]) -> None:
+        known, job = self._keys[generation], self._meeting.get(generation)
+        known.update(keys)
+        if job and job.generation and len(known) == len(job.generation.members):
+            del self._meeting[generation]
+            for place, fact in self.workers.items():
+                if (fact.run_id, fact.generation) == generation:
+                    self.workers[place] = ranks.training(fact)
+            self.report()
+
+
+def _first_report(name: str, port: int, slots: int) -> NodeReport:
+    disks = tuple(
+        DiskFact(
+            use=use, size_bytes=900 * _GIB, free_bytes=random.randrange(500 * _GIB, 800 * _GIB)
+        )
+        for use in ("data", "store")
+    )
+    return NodeReport(
+        node=name,
+        incarnation=1,
+        sequence=0,
+        at=0.0,
+        slots=slots,
+        memory_limit_bytes=512 * _GIB,
+        cpus=96.0,
+        version=__version__,
+        worker_protocol=WORKER_PROTOCOL,
+        level=levels.NEWEST,
+        reach=Reach(doors=(f"127.0.0.1:{port}",), word=secrets.token_hex(16), host="127.0.0.1"),
+        condition=Condition(disks=disks),
+        inventory=Inventory(secrets={}, packages=dict.fromkeys(EXTRAS, True), gpus=0),
+    )
+
+
+class Orders:
+    """What the benchmark may ask of the agents."""
+
+    def __init__(self) -> None:
+        self._log = SharedLog()
+        self._agents: list[Agent] = []
+
+    async def connect(self, voters: dict[str, str], ports: dict[str, int], slots: int) -> None:
+        addresses = {name: Address.parse(at) for name, at in voters.items()}
+        for number, (name, port) in enumerate(ports.items(), 1):
+            agent = Agent(name, port, addresses, slots, self._log)
+            await agent.links.start()
+            self._agents.append(agent)
+            if number % CONNECT_AT_ONCE == 0 or number == len(ports):
+                await until(self._are_linked, "agents to connect", CONNECT_TIMEOUT_S)
+
+    async def lose(self, name: str) -> None:
+        """A host dies: its connections close, and the collectives of all ranks break."""
+        for agent in list(self._agents):
+            if agent.name == name:
+                self._agents.remove(agent)
+                await agent.links.close()
+            elif any(fact.phase is WorkerPhase.TRAINING for fact in agent.workers.values()):
+                agent.workers = {place: ranks.parked(one) for place, one in agent.workers.items()}
+                agent.report()
+
+    async def report_always(self) -> None:
+        """Each agent once per interval, evenly spread."""
+        due, turn, last_s = 0.0, 0, time.monotonic()
+        while True:
+            await asyncio.sleep(PACE_S)
+            interval_s = regular_interval_s(
+                _DEFAULTS.report_interval_ms / 1000,
+                len(self._log.replica.state.nodes),
+                _DEFAULTS.node_timeout_ms / 1000,
+            )
+            now_s = time.monotonic()
+            due += min((now_s - last_s) / interval_s, 1.0) * len(self._agents)
+            last_s = now_s
+            while due >= 1 and self._agents:
+                due, turn = due - 1, (turn + 1) % len(self._agents)
+                self._agents[turn].report()
+
+    def _are_linked(self) -> bool:
+        newest = (agent.links for agent in self._agents[-CONNECT_AT_ONCE:])
+        return all(links.connected(voter) for links in newest for voter in links.peers)
+
+
+async def _main() -> None:
+    orders = Orders()
+    reporting = asyncio.create_task(orders.report_always())
+    await take_orders({"connect": orders.connect, "lose": orders.lose})
+    reporting.cancel()
+
+
+if __name__ == "__main__":
+    open_files.raise_limit()
+    gc.disable()
+    asyncio.run(_main())

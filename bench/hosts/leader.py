@@ -1,0 +1,137 @@
+"""What simulated hosts and their jobs cost the leader."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import msgspec
+
+from bench.hosts.scale import Scale
+from bench.hosts.simulated import SLOTS, Simulated, Spent, simulated
+from bench.http_load import closed_loop, post
+from bench.parts import Bench
+from bench.table import Aim, Row, alone, compare, median, percentile
+from distroml.consensus.state import MAX_JOBS
+
+WAITING = {"name": "waits", "node_selector": "pool=none"}
+"""A job that no host matches."""
+CLIENTS = 16
+SETTLE_S = 6.0
+"""After its start a job gets the coordinator's attention in each turn for 5 s."""
+
+
+async def rest(bench: Bench[Scale]) -> list[Row]:
+    """Idle hosts, and a full queue of jobs that wait for others."""
+    scale, rows = bench.scale, []
+    for hosts in scale.hosts:
+        bench.say(f"rest: {hosts:,} hosts")
+        place = bench.directory / str(hosts)
+        place.mkdir()
+        async with simulated(place, voters=scale.voters, hosts=hosts) as cluster:
+            await cluster.ask("submit", spec=WAITING, count=scale.queued_jobs)
+            await cluster.ask("until_settled")
+            spent = await cluster.spent_on(asyncio.sleep(scale.window_s))
+        what = f"at rest, {hosts:,} hosts, {scale.queued_jobs:,} queued jobs"
+        rows += [
+            alone(f"{what}: leader", [spent.cpu_s / spent.wall_s], unit="cores", aim=Aim("ours", "<", 0.5)),
+            alone(f"{what}: through the leader", [_mb(spent) / spent.wall_s], unit="MB/s"),
+            alone(f"{what}: elections", [spent.term], unit="", aim=Aim("ours", "<", 1)),
+        ]  # fmt: skip
+    return rows
+
+
+async def large(bench: Bench[Scale]) -> list[Row]:
+    """One large job forms, loses a host, and forms again. All that the leader does meanwhile counts."""
+    scale, hosts = bench.scale, bench.scale.hosts[-1]
+    bench.say(f"large: {scale.ranks:,} ranks among {hosts:,} hosts")
+    async with simulated(bench.directory, voters=scale.voters, hosts=hosts) as cluster:
+        job_ids: list[str] = []
+
+        async def form() -> None:
+            job_ids.extend(await _run(cluster, ranks=scale.ranks, jobs=1))
+
+        async def recover(node: str) -> None:
+            await cluster.lose(node)
+            await cluster.ask("until_running", job_ids=job_ids, generation=2)
+
+        forming = await cluster.spent_on(form())
+        await asyncio.sleep(scale.window_s / 5)
+        victim = await cluster.ask("node_of", job_id=job_ids[0], rank=scale.ranks // 2)
+        recovering = await cluster.spent_on(recover(victim))
+    rows = []
+    for verb, spent, most_s in (("forms", forming, 3), ("recovers", recovering, 1)):
+        what, took = f"a job of {scale.ranks:,} ranks {verb}", f"within {spent.wall_s:.1f} s"
+        rows += [
+            alone(f"{what}: leader's CPU time", [spent.cpu_s], aim=Aim("ours", "<=", most_s), note=took),
+            alone(f"{what}: through the leader", [_mb(spent)], unit="MB", aim=Aim("ours", "<", 50)),
+        ]  # fmt: skip
+    return rows
+
+
+async def turn(bench: Bench[Scale]) -> list[Row]:
+    """Each host is full with one job that trains."""
+    scale, jobs = bench.scale, bench.scale.running_jobs
+    bench.say(f"turn: {jobs:,} running jobs")
+    async with simulated(bench.directory, voters=scale.voters, hosts=jobs) as cluster:
+        await _run(cluster, ranks=SLOTS, jobs=jobs)
+        await asyncio.sleep(SETTLE_S)
+        spent = await cluster.spent_on(asyncio.sleep(scale.window_s))
+    what, turns_ms = (
+        f"{jobs:,} running jobs of {SLOTS} ranks",
+        [1000 * one for one in spent.turns_s],
+    )
+    note = f"the longest took {percentile(turns_ms, 1.0):.0f} ms"
+    return [
+        alone(f"{what}: CPU time of a turn", turns_ms, unit="ms", aim=Aim("ours", "<=", 20), note=note),
+        alone(f"{what}: leader", [spent.cpu_s / spent.wall_s], unit="cores"),
+        alone(f"{what}: through the leader", [_mb(spent) / spent.wall_s], unit="MB/s"),
+    ]  # fmt: skip
+
+
+async def submits(bench: Bench[Scale]) -> list[Row]:
+    """Over HTTP, to one voter: when it is new, and after very many jobs have ended."""
+    scale = bench.scale
+    bench.say(f"submits: before and after {scale.finished_jobs:,} finished jobs")
+    async with simulated(bench.directory, voters=1, hosts=0) as cluster:
+        new = await _submit_rate(cluster, scale.submits)
+        for first in range(scale.submits, scale.finished_jobs, MAX_JOBS // 2):
+            count = min(MAX_JOBS // 2, scale.finished_jobs - first)
+            await cluster.ask("submit", spec=WAITING, count=count)
+            await cluster.ask("cancel_queued")
+        used = [await _submit_rate(cluster, scale.submits) for _ in range(3)]
+    return [
+        compare(
+            f"submits per CPU second after {scale.finished_jobs:,} finished jobs",
+            "1/s",
+            "higher",
+            ours=[median(used)],
+            peer_name="the same node when empty",
+            peer=[new],
+            aim=Aim("ratio", ">=", 0.5),
+            note=f"a cluster keeps the newest {MAX_JOBS:,}",
+        )
+    ]
+
+
+async def _submit_rate(cluster: Simulated, count: int) -> float:
+    request = post("/api/jobs", msgspec.json.encode(WAITING))
+    endpoints = [("127.0.0.1", port) for port in cluster.http_ports.values()]
+    spent = await cluster.spent_on(closed_loop(endpoints, lambda: request, CLIENTS, 120, count))
+    await cluster.ask("cancel_queued")
+    return spent.entries / spent.cpu_s
+
+
+async def _run(cluster: Simulated, *, ranks: int, jobs: int) -> list[str]:
+    spec: dict[str, Any] = {
+        "resources": {"workers": ranks},
+        "hyperparameters": {"batch_size": ranks},
+        "checkpointing": {"enabled": False},
+    }
+    job_ids: list[str] = await cluster.ask("submit", spec=spec, count=jobs)
+    await cluster.ask("until_running", job_ids=job_ids, generation=1)
+    return job_ids
+
+
+def _mb(spent: Spent) -> float:
+    return spent.size_bytes / 1e6

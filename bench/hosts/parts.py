@@ -1,0 +1,25 @@
+"""The parts of ``bench hosts``."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from bench.hosts import leader, real_nodes
+from bench.hosts.scale import FULL, QUICK, Scale
+from bench.parts import Part, Say, run_parts
+from bench.table import Row
+
+PARTS: dict[str, Part[Scale]] = {
+    "rest": leader.rest,
+    "large": leader.large,
+    "turn": leader.turn,
+    "submits": leader.submits,
+    "real": real_nodes.real,
+}
+
+
+async def run(
+    quick: bool, directory: Path, say: Say, only: tuple[str, ...] = ()
+) -> tuple[list[Row], list[str]]:
+    """All parts, or those named: rows, and one line for each part that failed."""
+    return await run_parts(PARTS, only, QUICK if quick else FULL, directory, say)

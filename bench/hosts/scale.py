@@ -1,0 +1,45 @@
+"""The sizes of ``bench hosts``."""
+
+from __future__ import annotations
+
+from msgspec import Struct
+
+
+class Scale(Struct, frozen=True, kw_only=True):
+    voters: int
+    hosts: tuple[int, ...]
+    """Of the clusters at rest; the large job runs in the last one."""
+    queued_jobs: int
+    window_s: float
+    ranks: int
+    running_jobs: int
+    """Each on a host of its own."""
+    finished_jobs: int
+    submits: int
+    real_nodes: int
+    quick: bool = False
+
+
+FULL = Scale(
+    voters=3,
+    hosts=(10, 100, 1000),
+    queued_jobs=20_000,
+    window_s=10.0,
+    ranks=1024,
+    running_jobs=500,
+    finished_jobs=100_000,
+    submits=3_000,
+    real_nodes=64,
+)
+QUICK = Scale(
+    voters=3,
+    hosts=(40,),
+    queued_jobs=1_000,
+    window_s=2.0,
+    ranks=256,
+    running_jobs=40,
+    finished_jobs=1_000,
+    submits=300,
+    real_nodes=20,
+    quick=True,
+)

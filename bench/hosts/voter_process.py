@@ -1,0 +1,136 @@
+"""A voter of ``bench hosts``: a whole ``distroml-node``, whose coordinator's turns are timed."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import sys
+import time
+from collections.abc import Iterable, Sequence
+from typing import Any
+
+import msgspec
+
+from bench.players import take_orders
+from bench.processes import Broken, until
+from distroml.common.host import open_files
+from distroml.model import JobStatus, NodeStatus
+from distroml.model.commands import AnyCommand, CancelJob, RegisterNode, SubmitJob
+from distroml.node.config.checked import load
+from distroml.node.lifecycle import Node
+from distroml.node.process import GC_OBJECTS
+from distroml.spec import JobSpec
+
+PROPOSE_TIMEOUT_S = 60.0
+AT_ONCE = 250
+WAIT_S = 120.0
+
+
+class Orders:
+    """What the benchmark may ask of a voter."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._turns_s: list[float] = []
+        self._submitted = 0
+        turn = node.coordinator._turn
+
+        def timed_turn(now: Any) -> None:
+            began_s = time.thread_time()
+            turn(now)
+            self._turns_s.append(time.thread_time() - began_s)
+
+        node.coordinator._turn = timed_turn  # type: ignore[method-assign]
+
+    async def leader(self) -> str | None:
+        node = self._node
+        await until(lambda: node.registration.done and bool(node.raft.leader), "a leader", WAIT_S)
+        return node.raft.leader
+
+    async def register(self, names: list[str], slots: int) -> None:
+        """Make hosts known to the log, as their own proposals would."""
+        url = "http://127.0.0.1:1"
+        await self._propose(
+            RegisterNode(name=name, incarnation=1, http=url, slots=slots) for name in names
+        )
+
+    async def submit(self, spec: dict[str, Any], count: int) -> list[str]:
+        """The ids of so many new jobs."""
+        parsed = msgspec.convert(spec, JobSpec)
+        first, self._submitted = self._submitted, self._submitted + count
+        job_ids = [f"job-{number:012x}" for number in range(first, self._submitted)]
+        await self._propose(
+            SubmitJob(job_id=one, run_id=f"run{one[3:]}", spec=parsed) for one in job_ids
+        )
+        return job_ids
+
+    async def cancel_queued(self) -> None:
+        queued = self._node.replica.state.active_jobs()
+        await self._propose(CancelJob(job_id=job.job_id, reason="enough") for job in queued)
+
+    async def until_running(self, job_ids: list[str], generation: int) -> None:
+        def all_run() -> bool:
+            jobs = map(self._node.replica.state.jobs.__getitem__, job_ids)
+            return all(
+                job.status is JobStatus.RUNNING and job.generation_number >= generation
+                for job in jobs
+            )
+
+        await until(all_run, f"all ranks to train in generation {generation}", WAIT_S)
+
+    async def until_settled(self) -> None:
+        """Until every node is alive, and has reported the end of the log."""
+        node = self._node
+
+        def has_all(name: str) -> bool:
+            report = node.observations.report(name)
+            return report is not None and report.applied_index >= node.replica.state.index
+
+        def is_settled() -> bool:
+            nodes = node.replica.state.nodes.values()
+            return all(one.status is NodeStatus.ALIVE and has_all(one.name) for one in nodes)
+
+        await until(is_settled, "all hosts to follow the log", 2 * WAIT_S)
+
+    async def node_of(self, job_id: str, rank: int) -> str:
+        generation = self._node.replica.state.jobs[job_id].generation
+        assert generation is not None
+        return generation.members[rank].node
+
+    async def counts(self) -> dict[str, Any]:
+        """Totals since the start, and the turns since the last call."""
+        node, turns_s, self._turns_s = self._node, self._turns_s, []
+        counters = node.links.counters
+        return {
+            "wall_s": time.monotonic(),
+            "cpu_s": time.process_time(),
+            "size_bytes": counters.get("bytes_in", 0) + counters.get("bytes_out", 0),
+            "term": node.raft.term,
+            "entries": node.replica.state.index,
+            "turns_s": turns_s,
+        }
+
+    async def _propose(self, commands: Iterable[AnyCommand]) -> None:
+        every = list(commands)
+        for first in range(0, len(every), AT_ONCE):
+            batch = every[first : first + AT_ONCE]
+            proposing = (self._node.proposer.propose(one, PROPOSE_TIMEOUT_S) for one in batch)
+            for outcome in await asyncio.gather(*proposing):
+                if outcome.error:
+                    raise Broken(outcome.detail)
+
+
+async def _main(argv: Sequence[str]) -> None:
+    node, stop = Node(load(argv, {}), 1), asyncio.Event()
+    orders = Orders(node)
+    named = {name: getattr(orders, name) for name in vars(Orders) if not name.startswith("_")}
+    running = asyncio.create_task(node.run(stop))
+    obeying = asyncio.create_task(take_orders(named))
+    done, _ = await asyncio.wait({running, obeying}, return_when=asyncio.FIRST_COMPLETED)
+    done.pop().result()
+
+
+if __name__ == "__main__":
+    open_files.raise_limit()
+    gc.set_threshold(GC_OBJECTS)
+    asyncio.run(_main(sys.argv[1:]))
