@@ -33,6 +33,7 @@ FRAMEWORKS_STAMP := $(VENV)/.frameworks-installed
 DOCS_STAMP := $(VENV)/.docs-installed
 EXTRAS_STAMP := $(VENV)/extras/.installed
 TOOLS_STAMP := $(VENV)/tools/.installed
+ECS_STAMP := $(VENV)/ecs/node_modules/.package-lock.json
 NPM_STAMP := dashboard/node_modules/.package-lock.json
 NPM := npm --silent --prefix dashboard
 BUILT_DASHBOARD := distroml/http/dashboard
@@ -167,11 +168,12 @@ etcd:
 	$(call apt-install,etcd-server,command -v etcd || [ -d /run/systemd/system ])
 
 # As for nginx: where systemd runs, these would start as services.
-deploy-tools: $(TOOLS_STAMP) network-tools kubernetes-tools container-tools ## install the programs that test-deploy runs
+deploy-tools: $(TOOLS_STAMP) $(ECS_STAMP) network-tools kubernetes-tools container-tools ## install the programs that test-deploy runs
 ifeq ($(wildcard /run/systemd/system),)
 	$(call apt-install,shellcheck,command -v shellcheck)
 	$(call apt-install,postgresql,ls /usr/lib/postgresql/*/bin/initdb 2>&1)
 	$(call apt-install,prometheus,command -v prometheus && command -v promtool)
+	$(call apt-install,rsyslog-elasticsearch,dpkg -s rsyslog-elasticsearch 2>&1)
 	$(call apt-install,openssh-server,test -x /usr/sbin/sshd)
 	$(call apt-install,systemd,command -v systemd-analyze)
 	$(call apt-install,munge slurmctld slurmd slurm-client,test -x /usr/sbin/slurmctld && test -x /usr/sbin/slurmd)
@@ -185,6 +187,10 @@ kubernetes-tools: | $(STAMP)
 container-tools: | $(STAMP)
 	$(call apt-install,$(CONTAINER_TOOLS),dpkg -s $(CONTAINER_TOOLS) 2>&1 || [ -d /run/systemd/system ])
 	$(call conda-install,seaweedfs,seaweedfs=4.18,[ -x "$(VENV)/seaweedfs/bin/weed" ])
+
+# Elastic's definitions of the fields of logs.
+$(ECS_STAMP): | $(STAMP)
+	@npm --loglevel=error --prefix $(VENV)/ecs install --ignore-scripts @elastic/ecs@9.4.0
 
 $(TOOLS_STAMP): tests/deployments/requirements.txt | $(STAMP)
 	@echo "Installing the programs that tests/deployments runs into $(@D) ..."

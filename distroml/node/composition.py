@@ -27,7 +27,7 @@ from distroml.http.app import HttpServer
 from distroml.model import Event
 from distroml.model.commands import Entry, Outcome, first_entry
 from distroml.model.nodes.gpus import Gpu
-from distroml.model.reports import NodeReport
+from distroml.model.reports import NodeReport, WorkerFact
 from distroml.node.condition import SelfCheck
 from distroml.node.config.checked import (
     NodeConfig,
@@ -41,6 +41,7 @@ from distroml.node.disaster_recovery.unlisted import Unlisted
 from distroml.node.divergence import Agreement
 from distroml.node.exits import NodeBroken
 from distroml.node.features.accounts import NodeAccounts
+from distroml.node.features.ecs.export import EcsExport
 from distroml.node.features.gpus import NodeGpus, discovery_for
 from distroml.node.features.isolation import isolate
 from distroml.node.features.tracking import tracking_sources
@@ -92,7 +93,11 @@ class Composition:
     """The parts of one node, and how they hear of each other."""
 
     def __init__(
-        self, config: NodeConfig, incarnation: int, discovery: GpuDiscovery | None = None
+        self,
+        config: NodeConfig,
+        incarnation: int,
+        discovery: GpuDiscovery | None = None,
+        export: EcsExport | None = None,
     ) -> None:
         discovery = discovery or discovery_for(config, os.environ)
         self.config = config
@@ -113,6 +118,9 @@ class Composition:
             advertise=config.advertise,
         )
         self.replica = Replica()
+        self.export = export
+        if export:
+            export.follow(lambda: self.replica.state)
         disk = ReservingDisk(config.data_dir)
         self.raft = RaftNode(
             name=config.name,
@@ -247,7 +255,7 @@ class Composition:
         self.notices = Notices(config, lambda: self.replica.state)
         self.supervisor = Supervisor(
             local,
-            sink=HistorySink(metrics=self.writer.take_metrics, logs=self.writer.take_logs),
+            sink=HistorySink(metrics=self.writer.take_metrics, logs=self._take_logs),
             current=lambda: self.registration.done,
             changed=self._local_change,
             arrived=self.barriers.arrive,
@@ -474,6 +482,8 @@ class Composition:
 
     def _on_registered(self) -> None:
         """The state has all that was acknowledged before this node began."""
+        if self.export:
+            self.export.caught_up()
         self.accounts.kick()
         self.gpus.check()
         self.gpu_health.check()
@@ -536,6 +546,11 @@ class Composition:
         self.services.loads.sample_if_due(self.observations.view)
         if self.registration.done:
             self.agreement.compare_at_rest(self.replica.state)
+
+    def _take_logs(self, worker: WorkerFact, lines: list[str]) -> None:
+        if self.export:
+            self.export.take_logs(worker, lines)
+        self.writer.take_logs(worker, lines)
 
     def _local_change(self) -> None:
         self._changed_locally = True

@@ -166,7 +166,7 @@ class Node(Composition):
         if traces is not None:
             stack.push_async_callback(traces.close)
             self.http.observe(traces.begin_request)
-        elif self.config.settings.log_format == "json":
+        elif self.config.settings.log_format != "text" or self.export:
             self.http.observe(None)
 
     async def _leave_cluster(self) -> None:

@@ -18,9 +18,11 @@ from distroml.common.host.orphans import is_first_process, reap_orphans
 from distroml.consensus.raft.types import ConsensusError
 from distroml.errors import ConfigError
 from distroml.node.config.checked import NodeConfig, load
-from distroml.node.config.sources import asks_for_json_logs, unknown_variables
+from distroml.node.config.sources import JSON_FORMATS, early_log_format, unknown_variables
 from distroml.node.disaster_recovery.startup import recover
 from distroml.node.exits import SHUTDOWN_LIMIT_S, NodeBroken, directory_errors, leave_within
+from distroml.node.features.ecs.export import EcsExport
+from distroml.node.features.ecs.lines import EcsFormatter
 from distroml.node.features.gpus import discovery_for, with_slots_for_gpus
 from distroml.node.features.json_logs import JsonFormatter, log_as_json, usage_errors_logged
 from distroml.node.features.log_lines import LogFormatter
@@ -34,7 +36,9 @@ GC_OBJECTS = 20_000
 _log = logging.getLogger("distroml.node")
 
 
-async def _serve(config: NodeConfig, json_log: JsonFormatter | None = None) -> None:
+async def _serve(
+    config: NodeConfig, json_log: JsonFormatter | None = None, export: EcsExport | None = None
+) -> None:
     stop = asyncio.Event()
 
     def ask_to_stop() -> None:
@@ -59,7 +63,7 @@ async def _serve(config: NodeConfig, json_log: JsonFormatter | None = None) -> N
         while not stop.is_set():
             try:
                 with directory_errors(config):
-                    node = Node(config, directory.next_incarnation(at_least), discovery)
+                    node = Node(config, directory.next_incarnation(at_least), discovery, export)
                 if json_log:
                     json_log.state = node.services.state
                 await node.run(stop)
@@ -82,15 +86,16 @@ def main(argv: Sequence[str] | None = None) -> None:
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, _leave_quietly)
     argv = sys.argv[1:] if argv is None else argv
-    json_log = log_as_json() if asks_for_json_logs(argv, os.environ) else None
+    json_log = _log_as(early_log_format(argv, os.environ))
     try:
         with usage_errors_logged() if json_log else contextlib.nullcontext():
             config = load(argv, os.environ)
-        if config.settings.log_format == "json":
-            json_log = json_log or log_as_json()
+        if json_log := json_log or _log_as(config.settings.log_format):
             json_log.node = config.name
         else:
             _log_as_text(config.name)
+        if isinstance(json_log, EcsFormatter):
+            json_log.cluster = config.settings.cluster_id
         logging.getLogger().setLevel(config.settings.log_level.upper())
         for warning in unknown_variables(os.environ):
             _log.warning("%s", warning)
@@ -99,11 +104,20 @@ def main(argv: Sequence[str] | None = None) -> None:
         # Finding these costs more than the rest of a record, and no line of the log shows them.
         logging.logThreads = logging.logProcesses = logging.logMultiprocessing = False
         logging._srcfile = None
-        asyncio.run(_serve(config, json_log))
+        export = EcsExport(config) if config.settings.ecs_log_dir else None
+        with export.running() if export else contextlib.nullcontext():
+            asyncio.run(_serve(config, json_log, export))
     except ConfigError as error:
         _fail(error.detail, error.exit_code, json_log)
     except (NodeBroken, ConsensusError) as error:
         _fail(str(error), 1, json_log)
+
+
+def _log_as(log_format: str) -> JsonFormatter | None:
+    """Begin to log in that format, if it is one of JSON."""
+    if log_format not in JSON_FORMATS:
+        return None
+    return log_as_json(EcsFormatter() if log_format == "ecs" else None)
 
 
 def _log_as_text(node: str) -> None:

@@ -33,7 +33,7 @@ from distroml.node.config.api_security import certificate_of, check_guarded, oid
 from distroml.node.config.database import check_database
 from distroml.node.config.own_name import host_name, name_for, usual_directory
 from distroml.node.config.settings import ENV_PREFIX, NodeSettings
-from distroml.node.config.sources import read
+from distroml.node.config.sources import JSON_FORMATS, read
 from distroml.runtime.agent.identity import belongs_to, original_of, read_record
 from distroml.runtime.coordinator.monitoring.facts import ReconcilerSettings
 from distroml.runtime.coordinator.monitoring.failure_detector import DetectorSettings
@@ -129,10 +129,13 @@ def resolve(settings: NodeSettings) -> NodeConfig:
             f"unrequested_gpus must be free, none or all, not '{settings.unrequested_gpus}'.",
             field="unrequested_gpus",
         )
-    if settings.log_format not in ("text", "json"):
+    if settings.log_format not in ("text", *JSON_FORMATS):
         raise ConfigError(
-            f"log_format must be text or json, not '{settings.log_format}'.", field="log_format"
+            f"log_format must be text, json or ecs, not '{settings.log_format}'.",
+            field="log_format",
         )
+    if not settings.ecs_log_dir and settings.ecs_log_bytes != NodeSettings().ecs_log_bytes:
+        raise ConfigError("ecs_log_bytes has no effect without ecs_log_dir.", field="ecs_log_bytes")
     if settings.slots and sys.platform != "linux":
         raise ConfigError(
             "Workers need Linux. Give --slots 0 for a node that only votes, or train in a Linux container "

@@ -450,7 +450,27 @@ class NodeSettings(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
         ),
     ] = ""
     log_level: Annotated[str, Meta(description="debug, info, warning or error")] = "info"
-    log_format: Annotated[str, Meta(description="text, or json: one object per line")] = "text"
+    log_format: Annotated[
+        str,
+        Meta(
+            description="of stderr: text; json, one object per line; or ecs, the same in the Elastic Common Schema"
+        ),
+    ] = "text"
+    ecs_log_dir: Annotated[
+        str,
+        Meta(
+            description="directory to which this node also writes its log and the output of its ranks, in the Elastic "
+            "Common Schema, for a shipper such as Filebeat"
+        ),
+    ] = ""
+    ecs_log_bytes: Annotated[
+        int,
+        Meta(
+            ge=2 * 1024**2,
+            le=2**40,
+            description="maximum size of the jobs' files in --ecs-log-dir in bytes, and of the node's own; the oldest are deleted",
+        ),
+    ] = 256 * 1024**2
 
 
 def build_parser() -> argparse.ArgumentParser:

@@ -32,6 +32,7 @@ _PATHS = frozenset(
         "secrets_dir",
         "restore",
         "notice_file",
+        "ecs_log_dir",
         "s3_credentials_file",
         "cluster_key_file",
         "tls_cert",
@@ -44,6 +45,7 @@ _PATHS = frozenset(
         "database_password_file",
     )
 )
+JSON_FORMATS = ("json", "ecs")
 _ENVIRONMENT = "environment"
 _COMMENT = re.compile(r"\s#\s")
 _URL = re.compile(r"[A-Za-z][A-Za-z0-9+.-]+://")
@@ -76,8 +78,8 @@ def read(argv: Sequence[str], environ: Mapping[str, str]) -> NodeSettings:
     return msgspec.convert(merged, NodeSettings, strict=False)
 
 
-def asks_for_json_logs(argv: Sequence[str], environ: Mapping[str, str]) -> bool:
-    """Reads ``log_format`` alone, so that an error in any other setting can be reported in that format."""
+def early_log_format(argv: Sequence[str], environ: Mapping[str, str]) -> str:
+    """Reads ``log_format`` alone and unchecked, so that an error in any other setting can be reported in that format."""
     parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
     for flag in ("--log-format", "--config"):
         parser.add_argument(flag, nargs="?")
@@ -87,7 +89,7 @@ def asks_for_json_logs(argv: Sequence[str], environ: Mapping[str, str]) -> bool:
         file = path_of(flags.config or variables.get("config", ""), "config", environ)
         if not chosen and os.path.isfile(file):  # a pipe can be read only once
             chosen = unwrapped(str(_from_file(Path(file)).get("log_format")))
-    return chosen.lower() == "json"
+    return chosen.lower()
 
 
 def unknown_variables(environ: Mapping[str, str]) -> list[str]:

@@ -35,13 +35,13 @@ class JsonFormatter(logging.Formatter):
 
     def format(self, record: logging.LogRecord) -> str:
         """The line."""
-        message = _message_of(record)
+        message = message_of(record)
         line = {
             "time": timestamp(record.created),
             "level": record.levelname.lower(),
             "logger": record.name,
             "message": message,
-            **self._ids(message),
+            **self.ids(message),
         }
         if record.exc_info and (kind := record.exc_info[0]):
             line["exception"] = kind.__name__
@@ -50,7 +50,8 @@ class JsonFormatter(logging.Formatter):
             line["traceback"] = record.stack_info
         return tokens.redacted(json.dumps(line))
 
-    def _ids(self, message: str) -> dict[str, str]:
+    def ids(self, message: str) -> dict[str, str]:
+        """The node, and the request, job and trace that a message belongs to."""
         ids = {"node": self.node} if self.node else {}
         ids |= REQUEST_IDS.get({})
         if named := _JOB_ID.search(message):
@@ -61,16 +62,17 @@ class JsonFormatter(logging.Formatter):
         return ids
 
 
-def _message_of(record: logging.LogRecord) -> str:
+def message_of(record: logging.LogRecord) -> str:
+    """The record's text, also if its arguments do not fit."""
     try:
         return record.getMessage().rstrip()
     except (TypeError, ValueError):  # logging would report the wrong arguments in plain text
         return str(record.msg)
 
 
-def log_as_json() -> JsonFormatter:
+def log_as_json(formatter: JsonFormatter | None = None) -> JsonFormatter:
     """From now on the log, warnings and uncaught exceptions go to stderr as JSON."""
-    handler, formatter = logging.StreamHandler(sys.stderr), JsonFormatter()
+    handler, formatter = logging.StreamHandler(sys.stderr), formatter or JsonFormatter()
     handler.setFormatter(formatter)
     logging.basicConfig(handlers=[handler])
     logging.captureWarnings(True)

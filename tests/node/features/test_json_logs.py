@@ -11,7 +11,7 @@ import pytest
 
 from distroml.errors import ConfigError
 from distroml.node.config.checked import load
-from distroml.node.config.sources import asks_for_json_logs
+from distroml.node.config.sources import early_log_format
 
 MISHAPS = """
 import logging, threading, warnings
@@ -61,9 +61,9 @@ def test_a_wrong_setting_is_one_object(flag: str, named: str) -> None:
 def test_the_format_is_found_in_each_source_whatever_else_is_wrong(tmp_path: Path) -> None:
     file = tmp_path / "node.toml"
     file.write_text('log_format = "json"\nslot = 1\n')
-    assert asks_for_json_logs(["--config", str(file)], {})
-    assert asks_for_json_logs(["--config"], {"DISTROML_LOG_FORMAT": '"JSON"\r'})
-    assert not asks_for_json_logs(["--log-format=text"], {"DISTROML_CONFIG": str(file)})
-    assert not asks_for_json_logs(["--config", str(tmp_path)], {})
-    with pytest.raises(ConfigError, match="log_format must be text or json, not 'xml'"):
+    assert early_log_format(["--config", str(file)], {}) == "json"
+    assert early_log_format(["--config"], {"DISTROML_LOG_FORMAT": '"JSON"\r'}) == "json"
+    assert early_log_format(["--log-format=text"], {"DISTROML_CONFIG": str(file)}) == "text"
+    assert not early_log_format(["--config", str(tmp_path)], {})
+    with pytest.raises(ConfigError, match="log_format must be text, json or ecs, not 'xml'"):
         load(["--log-format", "xml"], {})
