@@ -125,11 +125,12 @@ class ClusterState(Struct, frozen=True, kw_only=True):
         used: dict[str, int] = {}
         for job in self.jobs.values():
             if job.status in ASSIGNED and job.generation and job.job_id != but_for:
-                places = {(member.node, member.rank) for member in job.generation.members}
+                members = job.generation.members
                 if job.outgoing is not None:
-                    places |= {(member.node, member.rank) for member in job.outgoing.members}
-                for node, _ in places:
-                    used[node] = used.get(node, 0) + 1
+                    both = (*members, *job.outgoing.members)
+                    members = tuple({(one.node, one.rank): one for one in both}.values())
+                for member in members:
+                    used[member.node] = used.get(member.node, 0) + 1
         return used
 
     def gpus_used(self) -> dict[tuple[str, str], str]:

@@ -57,6 +57,7 @@ def with_next_generations(
         write_failures=facts.write_failures,
         began_s=facts.began_s,
         full=facts.full,
+        skipped=facts.skipped,
     )
     following = [
         replace(decision, together=True)

@@ -18,13 +18,14 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from typing import Protocol
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from distroml.common.tasks import cancel_all
 from distroml.common.wakeups import wait_and_clear
 from distroml.consensus.replica import Replica
 from distroml.consensus.state import ClusterState
 from distroml.errors import DistroMLError
-from distroml.model import GONE, WAITING, Event
+from distroml.model import GONE, WAITING, Event, Job
 from distroml.model.commands import (
     AnyCommand,
     Entry,
@@ -51,9 +52,11 @@ from distroml.runtime.coordinator.monitoring.failure_detector import (
 )
 from distroml.runtime.coordinator.monitoring.log_clock import LogClock, is_measured
 from distroml.runtime.coordinator.monitoring.observations import Observations
+from distroml.runtime.coordinator.monitoring.report_relay import PASS_ON_MOST_S
 from distroml.runtime.coordinator.monitoring.run_clocks import RunClocks
 from distroml.runtime.coordinator.monitoring.steady import is_steady
 from distroml.runtime.coordinator.reconciler import reconcile, schedule_of
+from distroml.runtime.coordinator.rotation import Rotation
 from distroml.runtime.coordinator.scheduling.pending_reason import FAR_BEHIND
 from distroml.runtime.coordinator.scheduling.queue_window import PresentPart, only_queues
 from distroml.runtime.coordinator.scheduling.scheduler import Schedule
@@ -174,8 +177,11 @@ class Coordinator:
         self._clocks = RunClocks()
         self._storage = StorageMeter()
         self._present = PresentPart()
+        self._rotation = Rotation()
         self._is_steady = False
         """As of the last turn."""
+        self._queue_grew = False
+        """Since then."""
         self._facts: Facts | None = None
         self._watched: Facts | None = None
         self._schedule = Schedule(placements={}, waiting={})
@@ -212,8 +218,11 @@ class Coordinator:
         if not only_queues(entry, events):
             self.on_events(events)
             self.kick()
-        elif self._facts is not None and self._present.queued <= SHORT_QUEUE:
-            self.kick()
+        elif self._facts is not None:
+            self._queue_grew = True
+            if self._is_steady or self._present.queued <= SHORT_QUEUE:
+                self._is_steady = False
+                self.kick()
 
     def on_events(self, events: tuple[Event, ...]) -> None:
         """Note when runs start, and which checkpoint is the ``LATEST`` of its run.
@@ -257,7 +266,7 @@ class Coordinator:
         now = Now(self._clock.now(), time.monotonic())
         before = self._facts or self._watched or Facts(nodes={})
         seen = self._present.of(state, self._applied_by_all(state))
-        self._watched = self._look(seen, before, now)
+        self._watched = self._look(seen, seen.active_jobs(), before, now)
         self._schedule = schedule_of(seen, self._watched, now, self._settings.reconciler)
         self._schedule_of = (state, seen)
         took_s = time.monotonic() - now.monotonic_s
@@ -295,15 +304,16 @@ class Coordinator:
             _log.info("%s coordinates now (term %d)", self._node, self._term)
         whole, settings = self._replica.state, self._settings.reconciler
         state = self._present.contenders_of(whole, self._applied_by_all(whole))
-        self._facts = self._look(state, self._facts, now)
         active = state.active_jobs()
+        self._facts = self._look(state, active, self._facts, now, self._rotation)
         self._clock.hold(any(map(is_measured, active)))
         decisions = reconcile(state, self._facts, now, settings)
         # A failure that is being committed is decided again in each turn, and looking ahead would delay that commit.
         if any(self._is_new_failure(one) for one in decisions):
             decisions = with_next_generations(state, self._facts, now, settings, decisions)
         self._carry_out(decisions, now.monotonic_s)
-        self._is_steady = not decisions and is_steady(active, self._facts)
+        is_busy, self._queue_grew = bool(decisions) or self._queue_grew, False
+        self._is_steady = not is_busy and is_steady(active, self._facts)
 
     def _is_new_failure(self, decision: Decision) -> bool:
         action = decision.action
@@ -320,7 +330,14 @@ class Coordinator:
                 applied = min(applied, report.applied_index if report else 0)
         return applied
 
-    def _look(self, state: ClusterState, before: Facts | None, now: Now) -> Facts:
+    def _look(
+        self,
+        state: ClusterState,
+        active: Sequence[Job],
+        before: Facts | None,
+        now: Now,
+        rotation: Rotation | None = None,
+    ) -> Facts:
         registered = {name: node.incarnation for name, node in state.nodes.items()}
         observed = self._observations.observations(registered)
         verdicts = assess(
@@ -331,7 +348,7 @@ class Coordinator:
                 leader_since_s=self._leader_since_s,
                 awake_since_s=self._awake_since_s,
             ),
-            settings=self._settings.detector,
+            settings=self._detector_settings(),
         )
         nodes = {
             name: NodeFacts(
@@ -342,6 +359,7 @@ class Coordinator:
                 connected=observed[name].connected,
                 heard_at=now.wall_s - self._observations.age_s(name, now.monotonic_s),
                 behind_s=self._observations.behind_s(name, now),
+                revision=self._observations.revision(name),
             )
             for name, verdict in verdicts.items()
         }
@@ -354,10 +372,22 @@ class Coordinator:
             write_failures=self._committer.failures,
             began_s={
                 job.job_id: self._clocks.began_s(job, now)
-                for job in state.active_jobs()
+                for job in active
                 if job.admitted_at is not None
             },
             full=self._storage.full(self._replica.state, state, now.monotonic_s),
+            skipped=rotation.skipped(state, active, nodes, before) if rotation else frozenset(),
+        )
+
+    def _detector_settings(self) -> DetectorSettings:
+        """A learner hears of the others late, which must not change the reasons that it gives for waiting jobs."""
+        usual = self._settings.detector
+        if not self._observations.is_relayed:
+            return usual
+        return replace(
+            usual,
+            silence_s=usual.silence_s + PASS_ON_MOST_S,
+            suspect_silence_s=usual.suspect_silence_s + PASS_ON_MOST_S,
         )
 
     # --- decisions ---

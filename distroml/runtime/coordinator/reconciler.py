@@ -126,6 +126,9 @@ def reconcile(
     for job in turn.active:
         if job.incidents and (settled := settlement(job, state.nodes, now.wall_s)):
             decisions.append(Decision(action=settled, reason=settled.reason))
+        if job.job_id in facts.skipped:
+            decisions += preempting.get(job.job_id, ())
+            continue
         found = (
             end_overdue(turn, job) or release_at_once(turn, job) or _HANDLERS[job.status](turn, job)
         )

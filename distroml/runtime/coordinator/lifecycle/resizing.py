@@ -175,6 +175,8 @@ def _is_settled(turn: Turn, job: Job) -> bool:
         return False
     if generation.vacated:
         return False
+    if job.job_id in turn.facts.skipped:
+        return True
     views = [turn.survey.views.get(member.node) for member in generation.members]
     heard = all(view is not None and view.speaks for view in views)
     return heard and job.status in (JobStatus.RUNNING, JobStatus.CHECKPOINTING)
@@ -185,6 +187,8 @@ def _may_change(turn: Turn, job: Job) -> bool:
     assert generation is not None  # only settled jobs are considered
     if len(generation.members) < job.spec.resources.workers:
         return True
+    if job.job_id in turn.facts.skipped:
+        return False
     return any(turn.survey.to_move(job, one) for one in generation.members)
 
 

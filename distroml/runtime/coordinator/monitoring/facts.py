@@ -97,6 +97,8 @@ class NodeFacts(Struct, frozen=True, gc=False, kw_only=True):
     """When its last report came, in Unix seconds of this leader's clock."""
     behind_s: float = 0.0
     """Offset that converts the times in its report to this leader's clock."""
+    revision: int = 0
+    """Changes with each report that has news about the node or its workers; steps are no news."""
 
     def holds(self, member: Member) -> bool:
         """Whether its report covers a worker that was given to ``member.incarnation`` of
@@ -176,6 +178,8 @@ class Facts(Struct, frozen=True, gc=False, kw_only=True):
     """When (monotonic seconds) runs last left the queue, by job."""
     full: frozenset[str] = frozenset()
     """Projects that store all that their quota allows."""
+    skipped: frozenset[str] = frozenset()
+    """Running jobs that this turn does not examine (``rotation``); their sightings are those of an earlier one."""
     ranks: dict[tuple[str, str, int], dict[int, WorkerFact]] = {}
     """What ``members_facts`` found, by job, run and generation: a turn asks more than once."""
 
@@ -190,6 +194,7 @@ def look(
     write_failures: Mapping[CheckpointKey, str] | None = None,
     began_s: Mapping[str, float] | None = None,
     full: frozenset[str] = frozenset(),
+    skipped: frozenset[str] = frozenset(),
 ) -> Facts:
     """The facts of this turn. ``previous`` is the last turn's value, None in a leader's first turn."""
     seen = previous.sightings if previous else {}
@@ -205,9 +210,13 @@ def look(
         write_failures=dict(write_failures or {}),
         began_s=began_s or {},
         full=full,
+        skipped=skipped,
     )
     for job in state.active_jobs():
-        facts.sightings[job.job_id] = _sighting(seen.get(job.job_id), job, facts, now.monotonic_s)
+        before = seen.get(job.job_id)
+        if before is None or job.job_id not in skipped:
+            before = _sighting(before, job, facts, now.monotonic_s)
+        facts.sightings[job.job_id] = before
     return facts
 
 

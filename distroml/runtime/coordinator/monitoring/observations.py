@@ -47,6 +47,7 @@ class _Heard(Struct):
     """When its clock showed 0; see ``node_clocks``."""
     urgent: tuple[object, ...] | None = None
     """Cached result of ``_urgent_parts``."""
+    revision: int = 0
 
 
 class Observations:
@@ -72,7 +73,13 @@ class Observations:
         self._decoder: msgspec.msgpack.Decoder[NodeReport | list[NodeReport]] = (
             msgspec.msgpack.Decoder(NodeReport | list[NodeReport])
         )
+        self._taken = 0
         self.refused = 0
+
+    @property
+    def is_relayed(self) -> bool:
+        """Whether this node hears of learners only through the leader."""
+        return bool(self._relays)
 
     def receive(self, peer: str, body: bytes) -> Received:
         """Take the report that a peer sent, or what a voter passes on of several learners.
@@ -102,8 +109,12 @@ class Observations:
         known = None if before is None else before.urgent or _urgent_parts(before.report)
         if not self.take(report):
             return NOTHING
-        self._heard[report.node].urgent = urgent = _urgent_parts(report)
-        return Received((report,), urgent != known)
+        heard = self._heard[report.node]
+        heard.urgent = _urgent_parts(report)
+        if before is None or heard.urgent != known:
+            return Received((report,), True)
+        heard.revision = before.revision
+        return Received((report,), report.applied_index != before.report.applied_index)
 
     def _may_report(self, peer: str, report: NodeReport) -> bool:
         if report.node == peer:
@@ -122,7 +133,8 @@ class Observations:
         now_s = self._monotonic()
         same = known is not None and known.report.incarnation == report.incarnation
         zero_s = zero_of(known.zero_s if known and same else None, now_s, report.at)
-        self._heard[report.node] = _Heard(report, now_s, zero_s)
+        self._taken += 1
+        self._heard[report.node] = _Heard(report, now_s, zero_s, revision=self._taken)
         return True
 
     def link(self, peer: str, up: bool) -> None:
@@ -159,6 +171,11 @@ class Observations:
         """The newest report of a node."""
         heard = self._heard.get(node)
         return heard.report if heard else None
+
+    def revision(self, node: str) -> int:
+        """See ``NodeFacts.revision``."""
+        heard = self._heard.get(node)
+        return heard.revision if heard else 0
 
     def age_s(self, node: str, now_s: float) -> float:
         """Seconds since the newest report of a node came; 0 for one never heard of."""
@@ -207,7 +224,7 @@ class Observations:
 
 def _urgent_parts(report: NodeReport) -> tuple[object, ...]:
     """The parts of a report that may need an immediate decision, which excludes its arrival and its
-    step counts.
+    step counts. Its log index matters to the scheduler only.
 
     Time-based decisions are made in every regular turn, so the rest needs no extra one: with a
     thousand workers a turn takes milliseconds.
@@ -215,7 +232,6 @@ def _urgent_parts(report: NodeReport) -> tuple[object, ...]:
     return (
         report.incarnation,
         report.slots,
-        report.applied_index,
         report.draining,
         report.notice_s is None,
         report.ready,

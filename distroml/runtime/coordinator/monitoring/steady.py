@@ -1,7 +1,7 @@
 """Whether a cluster runs so steadily that the leader may take fewer turns.
 
 Pure. Every deadline that a turn watches is preceded by something that ends this: a node that is suspect, a job that stands
-still, starts, saves or waits.
+still, starts, saves or recovers. A queued job can start only after a report or an entry, each of which starts a turn.
 """
 
 from __future__ import annotations
@@ -20,19 +20,24 @@ MOVING_S: Final = 0.5
 
 
 def is_steady(active: Iterable[Job], facts: Facts) -> bool:
-    """Whether no node is in doubt, and all ``active`` jobs just train."""
-    if any(node.health is Health.SUSPECT for node in facts.nodes.values()):
+    """Whether no node is in doubt, and all ``active`` jobs just train or are queued."""
+    if facts.skipped or any(node.health is Health.SUSPECT for node in facts.nodes.values()):
         return False
-    return all(_just_trains(job, facts) for job in active)
+    return all(job.generation is None or _just_trains(job, facts) for job in active)
 
 
 def _just_trains(job: Job, facts: Facts) -> bool:
+    still_s = facts.observed_s - sighting_of(job, facts).still_since_s
+    return has_settled(job, facts) and job.spec.time_limit_s is None and still_s <= MOVING_S
+
+
+def has_settled(job: Job, facts: Facts) -> bool:
+    """Whether it has been training for a while, and none of its ranks has failed or finished."""
     seen = sighting_of(job, facts)
     return (
         job.status is JobStatus.RUNNING
         and job.outgoing is None
-        and job.spec.time_limit_s is None
         and seen.failing_since_s is None
+        and seen.finished_since_s is None
         and facts.observed_s - seen.generation_since_s >= SETTLED_S
-        and facts.observed_s - seen.still_since_s <= MOVING_S
     )

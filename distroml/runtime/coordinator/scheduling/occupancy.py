@@ -41,11 +41,19 @@ def leftover_workers(
     Args:
         places: see ``assigned_places``.
     """
-    return sum(
-        1
-        for fact in report.workers
-        if is_alive(fact) and not _belongs(fact, report, jobs.get(fact.job_id), places)
-    )
+    count = 0
+    for fact in report.workers:
+        job = jobs.get(fact.job_id)
+        # Nearly all are ranks of their job's newest generation; a turn sees thousands.
+        is_rank = (
+            job is not None
+            and (report.node, fact.rank) in places.get(fact.job_id, ())
+            and job.generation is not None
+            and (fact.generation, fact.run_id) == (job.generation.number, job.run_id)
+        )
+        if not is_rank and is_alive(fact) and not _belongs(fact, report, job, places):
+            count += 1
+    return count
 
 
 def gpu_pool(

@@ -30,15 +30,20 @@ def settled() -> Scene:
     "happen",
     [
         lambda scene: scene.dies(1),
-        lambda scene: scene.submitted("job-2"),
         lambda scene: scene.passes(MOVING_S),
     ],
-    ids=["a worker dies", "a job waits", "the steps stand still"],
+    ids=["a worker dies", "the steps stand still"],
 )
 def test_whatever_may_lead_to_a_decision_ends_it(happen: Callable[[Scene], object]) -> None:
     scene = settled()
     happen(scene)
     assert not steady(scene)
+
+
+def test_a_queued_job_does_not_end_it_since_only_news_can_start_it() -> None:
+    scene = settled()
+    scene.submitted("job-2")
+    assert steady(scene)
 
 
 def test_a_suspect_node_ends_it() -> None:
