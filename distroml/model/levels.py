@@ -111,6 +111,7 @@ COMMANDS: Final[dict[str, int]] = {
     "SaveView": 13,
     "RemoveView": 13,
     "RemoveNode": 13,
+    "LocateNode": 14,
 }
 """Commands that are newer than the first level."""
 
@@ -209,6 +210,8 @@ FIELDS: Final[dict[str, int]] = {
     "Job.timeline": 13,
     "ClusterState.saved_views": 13,
     "ProjectTotals.days": 13,
+    "Node.location": 14,
+    "Generation.locations": 14,
 }
 """Fields of commands, of the state and of all that is in them that are newer than the first level.
 

@@ -26,8 +26,9 @@ from distroml.model import (
     levels,
 )
 from distroml.model import commands as c
-from distroml.model.commands.cluster import RemoveNode
+from distroml.model.commands.cluster import LocateNode, RemoveNode
 from distroml.model.commands.voters import AddVoter, RemoveVoter
+from distroml.model.nodes.locations import Location
 from distroml.spec import Checkpointing, InitFrom
 from tests.builders import (
     Log,
@@ -890,6 +891,13 @@ COMMANDS = st.one_of(
     ACCOUNT_COMMANDS,
     BACKUP_COMMANDS,
     st.builds(AddVoter, name=st.sampled_from("ab"), by=st.none()),
+    st.builds(
+        LocateNode,
+        name=st.sampled_from("abx"),
+        incarnation=st.integers(1, 2),
+        location=st.sampled_from([Location(), Location("west", "r1")]),
+        reason=st.just("labels"),
+    ),
     st.builds(RemoveNode, name=st.sampled_from("abx"), by=st.none()),
     st.builds(RemoveVoter, name=st.sampled_from("abx"), by=st.none()),
     PROJECT_COMMANDS,

@@ -10,9 +10,10 @@ from distroml.consensus.handlers.change import Change, Context, Handlers, Refuse
 from distroml.consensus.state import MAX_NODES, ClusterState
 from distroml.model import GONE, Node, NodeStatus
 from distroml.model import commands as c
-from distroml.model.commands.cluster import RemoveNode
+from distroml.model.commands.cluster import LocateNode, RemoveNode
 from distroml.model.commands.voters import RemoveVoter
 from distroml.model.nodes.host_failures import HostFailures
+from distroml.model.nodes.locations import NOWHERE
 
 ROSTER_LEVEL: Final = 7
 
@@ -43,6 +44,7 @@ def _register_node(state: ClusterState, context: Context, command: c.RegisterNod
         failures=known.failures if known else HostFailures(),
         drain_deadline=known.drain_deadline if known else None,
         gpus=known.gpus if known else None,
+        location=known.location if known else NOWHERE,
     )
     event = new_event(context, "node", node=node.name, status=node.status.value, reason=node.reason)
     changed = _with_nodes(replace(state, proposers=proposers), {**nodes, node.name: node})
@@ -55,6 +57,21 @@ def _with_nodes(state: ClusterState, nodes: dict[str, Node]) -> ClusterState:
     # Just after the level was raised the roster is empty, and readers have placed files by the nodes as they were.
     roster = state.roster.following(state.nodes).following(nodes)
     return replace(state, nodes=nodes, roster=roster)
+
+
+def _locate_node(state: ClusterState, context: Context, command: LocateNode) -> Change:
+    node = _current(state, command.name, command.incarnation)
+    located = replace(node, location=command.location)
+    return Change(replace(state, nodes={**state.nodes, node.name: located}))
+
+
+def _current(state: ClusterState, name: str, incarnation: int) -> Node:
+    node = state.nodes.get(name)
+    if node is None:
+        raise Refused("not-found", f"There is no node '{name}'.")
+    if node.incarnation != incarnation:
+        raise Refused("stale-proposer", f"{name} is at incarnation {node.incarnation}")
+    return node
 
 
 def _remove_voter(state: ClusterState, context: Context, command: RemoveVoter) -> Change:
@@ -108,11 +125,7 @@ def _longest_gone(state: ClusterState) -> str:
 
 
 def _set_node_status(state: ClusterState, context: Context, command: c.SetNodeStatus) -> Change:
-    node = state.nodes.get(command.name)
-    if node is None:
-        raise Refused("not-found", f"There is no node '{command.name}'.")
-    if node.incarnation != command.incarnation:
-        raise Refused("stale-proposer", f"{command.name} is at incarnation {node.incarnation}")
+    node = _current(state, command.name, command.incarnation)
     changed = _changed(node, context, command)
     deadlines = [one for one in (node.drain_deadline, command.deadline) if one is not None]
     deadline = min(deadlines, default=None) if changed.drained and state.level >= 10 else None
@@ -145,6 +158,7 @@ def _changed(node: Node, context: Context, command: c.SetNodeStatus) -> Node:
 
 HANDLERS: Final[Handlers] = {
     c.RegisterNode: _register_node,
+    LocateNode: _locate_node,
     RemoveNode: _remove_node,
     RemoveVoter: _remove_voter,
     c.SetNodeStatus: _set_node_status,

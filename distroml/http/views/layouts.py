@@ -9,7 +9,7 @@ from msgspec import Meta, Struct
 
 from distroml.model import ASSIGNED, Job
 from distroml.model.layout.mesh import mesh_of
-from distroml.model.layout.placement import has_pieces, layout_of
+from distroml.model.layout.placement import has_pieces, layout_in
 from distroml.spec.strategies import MESH_AXES
 
 
@@ -38,8 +38,7 @@ def layout_view(job: Job) -> LayoutView | None:
         return None
     layout = None
     if has_pieces(spec) and job.status in ASSIGNED and job.generation is not None:
-        nodes = [member.node for member in job.generation.members]
-        layout = layout_of(spec, nodes, job.generation.owners)
+        layout = layout_in(spec, job.generation)
     sizes = dataclasses.asdict(mesh_of(spec)) if kind in MESH_AXES else {}
     return LayoutView(
         strategy=kind,

@@ -6,6 +6,7 @@ from distroml.model import (
     NodeStatus,
 )
 from distroml.model.commands.base import Command, Requested
+from distroml.model.nodes.locations import Location
 
 
 class RegisterNode(Command, frozen=True, gc=False, kw_only=True):
@@ -32,6 +33,15 @@ class SetNodeStatus(Requested, frozen=True, gc=False, kw_only=True):
     is gone."""
     deadline: float | None = None
     """Of a drain: see ``Node.drain_deadline``. An earlier one stays."""
+
+
+class LocateNode(Command, frozen=True, gc=False, kw_only=True):
+    """A node's labels say that it stands elsewhere than the log does. Proposed by the coordinator."""
+
+    name: str
+    incarnation: int
+    location: Location
+    reason: str
 
 
 class RemoveNode(Requested, frozen=True, gc=False, kw_only=True):
@@ -73,6 +83,7 @@ ClusterCommand = (
     | EraseRun
     | RegisterNode
     | SetNodeStatus
+    | LocateNode
     | RemoveNode
     | RaiseLevel
     | TransferLeadership

@@ -5,6 +5,7 @@ from __future__ import annotations
 from msgspec import Struct
 
 from distroml.model.jobs.owners import owners_in_order
+from distroml.model.nodes.locations import Location, by_rank
 
 
 class Member(Struct, frozen=True, gc=False, array_like=True):
@@ -46,6 +47,13 @@ class Generation(Struct, frozen=True, gc=False, kw_only=True):
     """While there are fewer ranks than logical shards: the shards that had to leave their nodes, each with that node."""
     gpus: tuple[str, ...] = ()
     """The UUID of the GPU of each of ``places``, empty where the node's GPUs are not known; no entries for a job without GPUs."""
+    locations: dict[str, Location] = {}
+    """Of its ranks' nodes when it was formed, so that all ranks choose the same buddies; empty if they do not differ."""
+
+    @property
+    def rank_locations(self) -> tuple[Location, ...]:
+        """``locations`` by rank."""
+        return by_rank(self.locations, (one.node for one in self.members))
 
     def gpu_of(self, member: Member) -> str:
         """The UUID of the GPU of a rank or spare; empty if none is assigned."""

@@ -10,6 +10,8 @@ from collections.abc import Set
 from dataclasses import dataclass
 from typing import Final
 
+from distroml.model.nodes.locations import Location, dividing_tiers, domain_text, domains_of
+
 COMMON: Final = -1
 """Stands for the common part where it is listed among pieces."""
 
@@ -22,6 +24,8 @@ class Layout:
     """The node of each rank."""
     holders: tuple[tuple[int, ...], ...] = ()
     """The ranks that hold each piece. The first is its owner, which saves it."""
+    locations: tuple[Location, ...] = ()
+    """Of each rank; empty if they do not differ."""
 
     def held_by(self, rank: int) -> list[int]:
         """The pieces of a rank, in order."""
@@ -44,4 +48,10 @@ class Layout:
             node = self.nodes[owner]
             if others and all(self.nodes[rank] == node for rank in others):
                 return f"pieces of its state have all copies on node {node}: its loss costs {cost}"
+        for tier in reversed(dividing_tiers(self.locations)):
+            for ranks in self.holders:
+                domain, *more = domains_of((self.locations[rank] for rank in ranks), tier)
+                if not more:
+                    where = domain_text(domain, tier)
+                    return f"pieces of its state have all copies in {where}: its loss costs {cost}"
         return ""

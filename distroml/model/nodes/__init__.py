@@ -1,1 +1,1 @@
-"""A node: its record, inventory, platform and failures, and the roster of hosts."""
+"""A node: its record, inventory, location, platform and failures, and the roster of hosts."""

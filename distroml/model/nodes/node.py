@@ -10,6 +10,7 @@ from msgspec import Struct
 from distroml.model.jobs.generations import Member
 from distroml.model.nodes.gpus import Gpu
 from distroml.model.nodes.host_failures import HostFailures
+from distroml.model.nodes.locations import NOWHERE, Location
 
 
 class NodeStatus(StrEnum):
@@ -47,6 +48,7 @@ class Node(Struct, frozen=True, gc=False, kw_only=True):
     failures: HostFailures = HostFailures()
     gpus: tuple[Gpu, ...] | None = None
     """None: its agent has not found out, so its workers claim whichever GPU is free."""
+    location: Location = NOWHERE
 
     def gpu(self, uuid: str) -> Gpu | None:
         return next((one for one in self.gpus or () if one.uuid == uuid), None)

@@ -191,6 +191,7 @@ def next_join(job: Job, rank: int, process: Process | None = None) -> Join:
         node_count=len(nodes) or 1,
         nodes=tuple(one.node for one in members),
         owners=generation.owners,
+        locations=generation.locations,
     )
 
 

@@ -17,6 +17,7 @@ from distroml.common.host.isolation.sandbox_plan import Sandbox
 from distroml.model import NEWEST_ARITHMETIC, Checkpoint, FailureKind, KeptFolder
 from distroml.model.commands import CommitFolder
 from distroml.model.datasets.dataset import PinnedDataset
+from distroml.model.nodes.locations import Location, by_rank
 from distroml.model.reports import (
     Marks,
     ProgramEnd,
@@ -78,6 +79,13 @@ class Join(Struct, frozen=True, tag=True, kw_only=True):
     """The UUIDs that a script sees, by local rank if they are its job's; None: all that the node sees."""
     gpu_note: str = ""
     """What the script's log is to say about that."""
+    locations: dict[str, Location] = {}
+    """As in ``Generation``."""
+
+    @property
+    def rank_locations(self) -> tuple[Location, ...]:
+        """``locations`` by rank."""
+        return by_rank(self.locations, self.nodes)
 
     @property
     def steps_done(self) -> int:

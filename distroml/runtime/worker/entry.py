@@ -250,7 +250,9 @@ class Worker:
 
     def _group_of(self, join: Join) -> RankGroup:
         host = join.host or self.plan.host
-        return RankGroup(join.generation, join.rank, join.world_size, host, self._publish)
+        group = RankGroup(join.generation, join.rank, join.world_size, host, self._publish)
+        group.locations = join.rank_locations
+        return group
 
     def _publish(self, key: str, value: bytes) -> None:
         self.link.send(Rendezvous(key=key, value=value))

@@ -87,7 +87,8 @@ class Membership:
         group.on_abort = partial(link.meetings.end, join.generation)
         self._marks = Marks(left_at=prepared.left_at)
         self._total_steps: int | None = None
-        self._layout = layout_of(self._spec, join.nodes or ("",) * join.world_size, join.owners)
+        nodes = join.nodes or ("",) * join.world_size
+        self._layout = layout_of(self._spec, nodes, join.owners, join.rank_locations)
         kind = ShardedRecovery if self._layout.holders else StateRecovery
         self._settlement = kind(join, group, prepared, link, flags, self._on_transfer)
         self._transferred_bytes, self._told_s = 0, time.monotonic()

@@ -87,7 +87,7 @@ def test_ranks_recover_exactly_where_the_coordinator_expects_it(
 @given(st.text("abcd", min_size=2, max_size=24))
 def test_no_rank_keeps_more_copies_than_uneven_nodes_make_necessary(nodes: str) -> None:
     largest = max(Counter(nodes).values())
-    kept = Counter(buddy for _, buddy in layout_of_shards(len(nodes), nodes, 2).holders)
+    kept = Counter(buddy for _, buddy in layout_of_shards(JobSpec(), len(nodes), nodes).holders)
     assert max(kept.values()) == math.ceil(largest / (len(nodes) - largest or largest))
 
 

@@ -78,14 +78,17 @@ class CheckpointRepair(Rounds[_Kept]):
             lost, held_by = 1, {}
         staying = {name for name, node in nodes.items() if node.status is NodeStatus.ALIVE}
         copies = placement.wanted(replicas, len(staying))
+        locations = placement.locations_of(nodes)
         making = []
         for file, holders in held_by.items():
             if not holders:
                 _log.error("copies: no node that can be reached has %s", file.path)
                 lost += 1
                 continue
-            lacking += placement.lacking(holders, staying, copies, self._voters)
-            repairs = placement.repairs(file.path, holders, staying, copies, self._voters)
+            lacking += placement.lacking(holders, staying, copies, self._voters, locations)
+            repairs = placement.repairs(
+                file.path, holders, staying, copies, self._voters, locations
+            )
             making += [self._make(checkpoint, file, one) for one in repairs]
         lacking -= sum(await asyncio.gather(*making))
         pause_s = (

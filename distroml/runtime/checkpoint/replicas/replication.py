@@ -56,8 +56,9 @@ class Keeper:
         """
         placed = await place(
             file.path,
+            writer=self._node,
             copies=lambda: self.copies_for(job_id),
-            others=lambda: self._neighbours().others,
+            neighbours=self._neighbours,
             connected=self._exchange.connected,
             ask=lambda node: self._exchange.keep(node, file, (self._node,)),
         )

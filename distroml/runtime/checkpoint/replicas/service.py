@@ -19,6 +19,7 @@ from distroml.runtime.checkpoint.replicas.local import LocalReplicas
 from distroml.runtime.checkpoint.replicas.repair import CheckpointRepair
 from distroml.runtime.checkpoint.replicas.replication import Keeper
 from distroml.runtime.checkpoint.replicas.wire import ABSENT, File
+from distroml.runtime.storage.peers.placement import locations_of
 from distroml.runtime.storage.peers.replication import Neighbours
 from distroml.runtime.storage.peers.rpc import Links
 
@@ -112,6 +113,7 @@ class Copies:
             must_share=draining or self._leaving() or self._node not in self._voters,
             may_have=frozenset(self._voters) - {self._node}
             | {name for name, node in others.items() if self._may_be_back(node)},
+            locations=locations_of(self._state().nodes),
         )
 
     def _may_be_back(self, node: Node) -> bool:

@@ -15,6 +15,7 @@ from distroml.model.commands import FormGeneration, PlaceSpares
 from distroml.model.datasets.task_jobs import runs_the_program
 from distroml.model.layout.placement import has_pieces, layout_of
 from distroml.model.nodes.gpus import GpuState
+from distroml.model.nodes.locations import Location, by_rank
 from distroml.model.reports import WorkerFact, WorkerPhase
 from distroml.runtime.coordinator.checkpoints.progress import progress, write_decisions
 from distroml.runtime.coordinator.decisions import (
@@ -277,7 +278,9 @@ def _form(turn: Turn, job: Job, placement: Placement, done: int | None) -> Decis
     number = job.generation_number + 1
     saved = job.steps_in(newest)
     source = _source_text(job, placement, done)
-    reason = f"generation {number}: {describe(placement.members)}{source}{_remarks(job, owned)}"
+    reason = (
+        f"generation {number}: {describe(placement.members)}{source}{_remarks(turn, job, owned)}"
+    )
     generation = Generation(
         number=number,
         members=placement.members,
@@ -291,8 +294,14 @@ def _form(turn: Turn, job: Job, placement: Placement, done: int | None) -> Decis
         owners=owned.owners,
         homes=owned.homes,
         gpus=_assigned(placement.gpus),
+        locations=_locations(turn, placement),
     )
     return Decision(action=FormGeneration(job_id=job.job_id, generation=generation), reason=reason)
+
+
+def _locations(turn: Turn, placement: Placement) -> dict[str, Location]:
+    found = {one.node: turn.survey.location(one.node) for one in placement.members}
+    return found if len(set(found.values())) > 1 else {}
 
 
 def _assigned(gpus: tuple[str, ...]) -> tuple[str, ...]:
@@ -326,8 +335,10 @@ def _ownership(turn: Turn, job: Job, placement: Placement, *, planned: bool) -> 
     return ownership(job.spec, job.at_work, placement, planned=planned)
 
 
-def _remarks(job: Job, owned: Ownership) -> str:
-    layout = layout_of(job.spec, [one.node for one in owned.placement.members], owned.owners)
+def _remarks(turn: Turn, job: Job, owned: Ownership) -> str:
+    nodes = [one.node for one in owned.placement.members]
+    locations = by_rank(_locations(turn, owned.placement), nodes)
+    layout = layout_of(job.spec, nodes, owned.owners, locations)
     moves = owned.reason if job.datasets else ""  # other jobs have no files to fetch anew
     return "".join(f"; {one}" for one in (moves, layout.warning(saves=job.spec.saves)) if one)
 
@@ -361,7 +372,7 @@ def change(turn: Turn, run: Running) -> list[Decision]:
     before, after = len(run.generation.members), len(placement.members)
     verb = "moves to" if after == before else "grows to" if after > before else "shrinks to"
     owned = _ownership(turn, job, placement, planned=True)
-    remarks = _remarks(job, owned) + _gpus_left(turn, run, placement)
+    remarks = _remarks(turn, job, owned) + _gpus_left(turn, run, placement)
     return [_plan(turn, run, owned, f"{verb} {describe(placement.members)}{remarks}")]
 
 
@@ -400,6 +411,7 @@ def _plan(turn: Turn, run: Running, owned: Ownership, what: str) -> Decision:
         owners=owned.owners,
         homes=owned.homes,
         gpus=_assigned(placement.gpus),
+        locations=_locations(turn, placement),
     )
     command = FormGeneration(job_id=run.job.job_id, generation=generation)
     return Decision(action=command, reason=reason)

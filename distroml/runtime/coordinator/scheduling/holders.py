@@ -12,14 +12,13 @@ from msgspec import Struct
 
 from distroml.model import Generation, Member
 from distroml.model.layout.mesh import mesh_of
-from distroml.model.layout.placement import has_pieces, layout_of
+from distroml.model.layout.placement import has_pieces, layout_in
 from distroml.spec import JobSpec
 
 
 def hold_all_pieces(spec: JobSpec, generation: Generation, some: Iterable[Member]) -> bool:
     """Whether ``some`` of the members of a generation that trains have each piece between them."""
-    layout = layout_of(spec, [one.node for one in generation.members], generation.owners)
-    return not layout.missing_from({one.rank for one in some})
+    return not layout_in(spec, generation).missing_from({one.rank for one in some})
 
 
 def copies_of(spec: JobSpec) -> int:

@@ -12,9 +12,11 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from distroml.consensus.state import ClusterState
-from distroml.model import ADMITTED, FailureKind, Job, Member, Node, NodeStatus
+from distroml.model import ADMITTED, FailureKind, Job, Member, Node, NodeStatus, levels
 from distroml.model.commands import SetNodeStatus
+from distroml.model.commands.cluster import LocateNode
 from distroml.model.nodes.inventory import Inventory
+from distroml.model.nodes.locations import NOWHERE, TIERS, Location, location_of
 from distroml.model.reports import NodeReport
 from distroml.runtime.coordinator.gpu_allocation.occupancy import ranks_by_node
 from distroml.runtime.coordinator.gpu_allocation.same_host import divided
@@ -123,6 +125,11 @@ class Survey(Struct, frozen=True, kw_only=True):
     """Nodes with slots that are assigned to nobody, yet not free: workers are ending there, or the node is late."""
     barred: dict[tuple[Needs, frozenset[str]], Barred] = {}
     """What ``eligibility`` has found in this turn: hundreds of jobs have few kinds of needs."""
+    locations: dict[str, Location] = {}
+    """Of the nodes that have one, as they will be in the log after this turn."""
+
+    def location(self, node: str) -> Location:
+        return self.locations.get(node, NOWHERE)
 
     @property
     def returning_slots(self) -> int:
@@ -138,9 +145,9 @@ class Survey(Struct, frozen=True, kw_only=True):
             if view.node.slots and view.speaks and (view.unfit or view.status is drained)
         ]
 
-    def changes(self) -> list[SetNodeStatus]:
-        """The commands that record the new statuses in the log."""
-        return [
+    def changes(self) -> list[SetNodeStatus | LocateNode]:
+        """The commands that record the new statuses and locations in the log."""
+        statuses = [
             SetNodeStatus(
                 name=name,
                 incarnation=view.node.incarnation,
@@ -150,6 +157,12 @@ class Survey(Struct, frozen=True, kw_only=True):
             for name, view in self.views.items()
             if view.changed
         ]
+        moves = (
+            _move(view.node, location)
+            for name, view in self.views.items()
+            if (location := self.locations.get(name, NOWHERE)) != view.node.location
+        )
+        return [*statuses, *moves]
 
     def gone(
         self, member: Member, *, may_move: bool = False, starting: bool = False
@@ -227,21 +240,42 @@ def survey(state: ClusterState, facts: Facts, now: Now, settings: ReconcilerSett
         for name, node in sorted(state.nodes.items())
     }
     used = state.slots_used()
-    hosts = _hosts(state, views, used)
+    locations = _locations(views) if levels.knows(state.level, LocateNode) else {}
+    hosts = _hosts(state, views, used, locations)
     free = {host.node: host.free for host in hosts}
     hosting = {host.node for host in hosts if not host.closed}
     absent = {name: view for name, view in views.items() if name not in hosting}
     return Survey(
         views=views,
         hosts=hosts,
+        locations=locations,
         unheard=tuple(n for n, v in absent.items() if _awaited(v, now, settings)),
         returning={n: v.node.slots for n, v in absent.items() if _may_return(v, now, settings)},
         freeing=tuple(n for n, v in views.items() if _frees(v, free.get(n, 0) + used.get(n, 0))),
     )
 
 
+def _locations(views: Mapping[str, NodeView]) -> dict[str, Location]:
+    found = (
+        (name, location_of(view.report.inventory.labels) if view.report else view.node.location)
+        for name, view in views.items()
+    )
+    return {name: location for name, location in found if location != NOWHERE}
+
+
+def _move(node: Node, location: Location) -> LocateNode:
+    names = ", ".join(f"{tier} {name}" for tier, name in zip(TIERS, location, strict=True) if name)
+    reason = f"its labels name {names or 'no zone, rack or switch'}"
+    return LocateNode(
+        name=node.name, incarnation=node.incarnation, location=location, reason=reason
+    )
+
+
 def _hosts(
-    state: ClusterState, views: dict[str, NodeView], used: Mapping[str, int]
+    state: ClusterState,
+    views: dict[str, NodeView],
+    used: Mapping[str, int],
+    locations: Mapping[str, Location],
 ) -> tuple[Host, ...]:
     reports = {name: view.report for name, view in views.items() if view.report and _may_host(view)}
     oldest = min((report.applied_index for report in reports.values()), default=state.index)
@@ -268,6 +302,7 @@ def _hosts(
                 closed=views[name].status is NodeStatus.DRAINING,
                 worker_protocol=report.worker_protocol,
                 apart=report.reach.apart,
+                location=locations.get(name, NOWHERE),
                 gpus=gpu_pool(node.gpus, gpu_ranks.get(name, ()), report, state.jobs, places),
             )
         )

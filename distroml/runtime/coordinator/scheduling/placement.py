@@ -22,6 +22,7 @@ from msgspec.structs import replace
 
 from distroml.consensus.accounting.usage import Usage, of_workers
 from distroml.model import Generation, Member
+from distroml.model.nodes.locations import NOWHERE, Location
 from distroml.runtime.control.protocol import FIRST_PROTOCOL
 from distroml.runtime.coordinator.gpu_allocation.pools import GpuNeed, GpuPool
 from distroml.runtime.coordinator.gpu_allocation.ranks import gpus_for
@@ -48,6 +49,7 @@ class Host(Struct, frozen=True, kw_only=True):
     """Nodes that this one's ranks cannot connect with (``reports.Reach``)."""
     gpus: GpuPool | None = None
     """None: they are not known, and each slot is taken to have one."""
+    location: Location = NOWHERE
 
     def with_gpus(self, need: GpuNeed | None) -> Host:
         """With only those slots that come with a GPU for such a job."""

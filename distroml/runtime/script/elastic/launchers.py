@@ -173,6 +173,7 @@ class Worker:
             case Join(generation=generation, rank=rank, world_size=world_size, host=host):
                 self.stop.clear()
                 self._group = RankGroup(generation, rank, world_size, host, self._publish)
+                self._group.locations = message.rank_locations
                 self._answers.put((message, self._group))
             case RendezvousKeys(keys=keys) if group:
                 group.store.feed(keys)

@@ -151,8 +151,9 @@ class Blobs:
         await self.disk.run(self.disk.blobs.sync)
         return await place(
             root.key,
+            writer=self.node,
             copies=lambda: self._takers().copies(root.replicas),
-            others=lambda: self._takers().others,
+            neighbours=self._takers,
             connected=self.exchange.connected,
             ask=ask,
         )

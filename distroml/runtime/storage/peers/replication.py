@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable, Iterable
 
 from msgspec import Struct
 
+from distroml.model.nodes.locations import Location
 from distroml.runtime.storage.peers import placement
 from distroml.runtime.storage.peers.rpc import RpcError
 
@@ -33,6 +34,8 @@ class Neighbours(Struct, frozen=True):
     no link with it."""
     may_have: frozenset[str] = frozenset()
     """Those that may have something, whether or not they can be asked now."""
+    locations: dict[str, Location] = {}
+    """Of all nodes that have one, this node included."""
 
     def copies(self, replicas: int | None) -> int:
         """How many of them are to have what this node writes for a job with these ``checkpointing.replicas``."""
@@ -58,12 +61,13 @@ class Placed(Struct, frozen=True):
 async def place(
     key: str,
     *,
+    writer: str,
     copies: Callable[[], int],
-    others: Callable[[], frozenset[str]],
+    neighbours: Callable[[], Neighbours],
     connected: Callable[[], Iterable[str]],
     ask: Callable[[str], Awaitable[None]],
 ) -> Placed:
-    """Ask ``others``, in the order of ``key``, until there are enough ``copies`` or no more can be had.
+    """Ask ``neighbours``, the farthest first and else in the order of ``key``, until there are enough ``copies`` or no more can be had.
 
     Args:
         ask: returns once that node has a durable copy; raises ``RpcError``.
@@ -71,14 +75,16 @@ async def place(
     held: list[str] = []
     asking = _Asking(asyncio.get_running_loop().time)
     while (missing := copies() - len(held)) > 0:
-        there = others() - set(held)
+        near = neighbours()
+        there = near.others - set(held)
         ready = asking.ready(there & set(connected()))
         if not ready:
             if not asking.worth_waiting(there):
                 break
             await asyncio.sleep(POLL_S)
             continue
-        asked = placement.order(key, ready)[:missing]
+        ordered = placement.order(key, ready)
+        asked = placement.farthest(ordered, missing, [writer, *held], near.locations)
         outcomes = await asyncio.gather(*(_problem_of(ask, node) for node in asked))
         for node, problem in zip(asked, outcomes, strict=True):
             if problem:

@@ -15,6 +15,8 @@ from typing import NamedTuple, Protocol
 import torch
 from torch import Tensor
 
+from distroml.model.nodes.locations import Location
+
 TAGS = 2**20
 """Tags of messages are below this. Collectives use this number itself."""
 SMALL_BYTES = 64 * 1024
@@ -61,6 +63,8 @@ class Group(ABC):
     world_size: int
     host = ""
     """The address at which this rank listens."""
+    locations: Sequence[Location] = ()
+    """Of each rank; empty if they do not differ."""
     _number = 0
     _channel = ""
 
@@ -237,6 +241,7 @@ class SubGroup(Group):
         self._parent, self._members, self._channel = parent, tuple(members), channel
         self.rank, self.world_size = self._members.index(parent.rank), len(members)
         self.host = parent.host
+        self.locations = [parent.locations[rank] for rank in members] if parent.locations else ()
         self._number = zlib.crc32(repr((self.ranks, channel)).encode())
 
     @property

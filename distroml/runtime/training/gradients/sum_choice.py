@@ -1,8 +1,8 @@
 """Chooses between the flat and the hierarchical sum for ranks on several hosts.
 
 Both give bitwise identical results, so the choice may differ from one generation to the next. On the CPU they are timed on the job's
-own gradients, with no traffic for probes. Accelerators take the one with fewer bytes between hosts from the first step on: their
-links within a host are far faster than the network, and timing would make the host wait.
+own gradients, with no traffic for probes. Accelerators take the one with fewer bytes between zones, else racks or switches, else
+hosts, from the first step on: their links within a host are far faster than the network, and timing would make the host wait.
 """
 
 from __future__ import annotations
@@ -10,11 +10,12 @@ from __future__ import annotations
 import time
 import zlib
 from collections.abc import Callable
-from functools import cached_property
+from functools import cached_property, partial
 from typing import NamedTuple
 
 import torch
 
+from distroml.model.nodes.locations import PLURALS
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.training.communication.collectives import Group, summing_dtype
 from distroml.runtime.training.communication.device import CPU
@@ -38,11 +39,31 @@ class Cost(NamedTuple):
 
     time_s: float
     between_hosts_bytes: int
+    between_domains: tuple[tuple[str, int], ...] = ()
+    """The bytes at each tier, the outermost first."""
+
+    @property
+    def sizes_bytes(self) -> list[int]:
+        return [*(size for _, size in self.between_domains), self.between_hosts_bytes]
 
     def __str__(self) -> str:
-        return (
+        text = (
             f"{1000 * self.time_s:.1f} ms and {self.between_hosts_bytes / 1e6:.1f} MB between hosts"
         )
+        tiers = (f"{size / 1e6:.1f} between {PLURALS[tier]}" for tier, size in self.between_domains)
+        return f"{text} ({', '.join(tiers)})" if self.between_domains else text
+
+
+def costs_of(topology: Topology, size_bytes: int, running_bytes: int) -> tuple[Cost, Cost]:
+    """The bytes of a flat sum and of a hierarchical one."""
+
+    def cost(count: Callable[[str | None], int]) -> Cost:
+        return Cost(0.0, count(None), tuple((tier, count(tier)) for tier in topology.tiers))
+
+    return (
+        cost(partial(topology.flat_bytes, size_bytes)),
+        cost(partial(topology.hierarchical_bytes, size_bytes, running_bytes)),
+    )
 
 
 def choose(flat: Cost, hierarchical: Cost) -> tuple[bool, str]:
@@ -56,11 +77,16 @@ def choose_by_bytes(topology: Topology, dtype: torch.dtype) -> tuple[bool, str]:
     """Whether to sum gradients of ``dtype`` hierarchically, and why."""
     elements = topology.shards.world_size  # so that all parts are whole
     size_bytes = elements * dtype.itemsize
-    flat, ring = topology.flat_bytes(size_bytes), topology.ring_bytes(size_bytes)
-    hierarchical = topology.hierarchical_bytes(size_bytes, elements * summing_dtype(dtype).itemsize)
+    costs = costs_of(topology, size_bytes, elements * summing_dtype(dtype).itemsize)
+    flat, hierarchical = (one.sizes_bytes for one in costs)
+    ring = topology.ring_bytes(size_bytes)
+    between = (
+        f"; between {PLURALS[tier]} they send {one / size_bytes:.2f} and {other / size_bytes:.2f} times the gradients"
+        for tier, one, other in zip(topology.tiers, hierarchical, flat, strict=False)
+    )
     return hierarchical < flat, (
-        f"for {str(dtype).removeprefix('torch.')}, hierarchical ones send {hierarchical / ring:.2f} times the bytes of a ring, "
-        f"flat ones {flat / ring:.2f} times"
+        f"for {str(dtype).removeprefix('torch.')}, hierarchical ones send {hierarchical[-1] / ring:.2f} times the bytes of a ring, "
+        f"flat ones {flat[-1] / ring:.2f} times{''.join(between)}"
     )
 
 
@@ -76,7 +102,7 @@ class DeviceSumChoice:
         # On a channel of its own, since this may be a thread beside the step's other exchanges.
         hosts = self._group.on(CPU).sub(range(self._group.world_size), "hosts")
         own = torch.tensor(zlib.crc32(self._group.on(CPU).host.encode()), device=CPU)
-        return Topology(hosts.all_gather(own).tolist(), self._shards)
+        return Topology(hosts.all_gather(own).tolist(), self._shards, self._group.locations)
 
     @cached_property
     def _hierarchical(self) -> HierarchicalSum:
@@ -110,7 +136,7 @@ class SumChoice:
         self._sums = 0
         """Of the largest bucket."""
         self._hierarchical: HierarchicalSum | None = None
-        self._bytes = (0, 0)
+        self._costs = (Cost(0.0, 0), Cost(0.0, 0))
         self._times_s: list[float] = []
         """Flat and hierarchical in turn."""
         self._is_made = False
@@ -140,15 +166,12 @@ class SumChoice:
 
     def _find_hosts(self, bucket: Bucket) -> None:
         gathered = self._gather([zlib.crc32(self._group.host.encode())])
-        topology = Topology([host for (host,) in gathered], self._shards)
+        topology = Topology([host for (host,) in gathered], self._shards, self._group.locations)
         running_bytes = bucket.count * summing_dtype(bucket.rows.dtype).itemsize
-        self._bytes = flat, hierarchical = (
-            topology.flat_bytes(bucket.size_bytes),
-            topology.hierarchical_bytes(bucket.size_bytes, running_bytes),
-        )
+        self._costs = flat, hierarchical = costs_of(topology, bucket.size_bytes, running_bytes)
         if len(topology.hosts) == 1:
             self._is_made = True
-        elif hierarchical < flat:
+        elif hierarchical.sizes_bytes < flat.sizes_bytes:
             self._hierarchical = HierarchicalSum(self._group, topology)
         else:
             where = f"{self._shards.world_size} ranks on these {len(topology.hosts)} hosts"
@@ -162,9 +185,8 @@ class SumChoice:
         self._times_s.append(time.monotonic() - began_s)
         if len(self._times_s) == 2 * TRIALS:
             times_s = self._gather(self._times_s)[0]
-            flat_bytes, hierarchical_bytes = self._bytes
-            flat = Cost(min(times_s[0::2]), flat_bytes)
-            self._make(*choose(flat, Cost(min(times_s[1::2]), hierarchical_bytes)))
+            flat = self._costs[0]._replace(time_s=min(times_s[0::2]))
+            self._make(*choose(flat, self._costs[1]._replace(time_s=min(times_s[1::2]))))
 
     def _make(self, is_hierarchical: bool, reason: str) -> None:
         self._is_made = True

@@ -7,6 +7,7 @@ import torch
 from msgspec.structs import replace
 from torch import nn
 
+from distroml.model.nodes.locations import Location
 from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.communication.logical_shards import LogicalShards
 from distroml.runtime.training.communication.topology import Topology
@@ -117,6 +118,41 @@ def test_all_ranks_choose_alike_after_their_first_steps(
     assert by_step[-1] == copies * gradient_bytes
     (line,) = lines
     assert said in line
+
+
+def in_racks(racks: str) -> list[Location]:
+    return [Location(rack=rack) for rack in racks]
+
+
+@pytest.mark.parametrize(
+    ("racks", "flat", "hierarchical"), [("xxxyyy", 6, 2), ("xxyyzz", 8, 4), ("xyxyxy", 6, 6)]
+)
+def test_sums_cross_racks_as_rarely_as_the_order_of_shards_allows(
+    racks: str, flat: int, hierarchical: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """With one rank on each host, only the racks make a difference. Bytes are multiples of the gradients."""
+    lines: list[str] = []
+    monkeypatch.setattr(sum_choice, "say", lines.append)
+    monkeypatch.setattr(sum_choice, "TOLERANCE", float("inf"))
+    hosts = "abcdef"
+
+    def work(group: RankGroup) -> list[int]:
+        group.host, group.locations = hosts[group.rank], in_racks(racks)
+        shards = LogicalShards(len(hosts), group.rank, len(hosts))
+        adder, bucket = OrderedSum(group.sub(group.ranks), shards), bucket_of(shards, ELEMENTS)
+        sent = [0]
+        for _ in range(MEASURE_AFTER + 2 * TRIALS + 1):
+            check_sum(adder, bucket, shards)
+            sent.append(sent_abroad(group, racks))
+        return sent
+
+    by_step = torch.tensor(run_ranks(len(hosts), work)).sum(0).diff().tolist()
+    assert (by_step[0], by_step[-1]) == (flat * 4 * ELEMENTS, hierarchical * 4 * ELEMENTS)
+    topology = Topology(hosts, LogicalShards(6, 0, 6), in_racks(racks))
+    assert topology.flat_bytes(6, "rack") == 6 * flat
+    assert topology.hierarchical_bytes(1, 1, "rack") == hierarchical
+    assert choose_by_bytes(topology, torch.float32)[0] == (hierarchical < flat)
+    assert ("between racks" if hierarchical < flat else "would save no bytes") in lines[0]
 
 
 @pytest.mark.parametrize(("time_s", "is_chosen"), [(0.5, True), (1.05, True), (1.5, False)])

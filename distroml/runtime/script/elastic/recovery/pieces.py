@@ -97,7 +97,7 @@ class ShardedOptimizers(PieceState):
 
     def join(self, group: RankGroup, nodes: Sequence[str]) -> None:
         self._group = group
-        self.layout = layout_of_shards(self.count, nodes, self._spec.distributed.copies)
+        self.layout = layout_of_shards(self._spec, self.count, nodes, group.locations)
         self._weights = Weights(self._pieces, Transport(group, self._state.device), self.layout)
 
     def gather_weights(self) -> None:
@@ -170,7 +170,7 @@ class FeedbackPieces(PieceState):
 
     def join(self, group: RankGroup, nodes: Sequence[str]) -> None:
         self._group = group
-        self.layout = layout_of_shards(group.world_size, nodes, self._spec.distributed.copies)
+        self.layout = layout_of_shards(self._spec, group.world_size, nodes, group.locations)
 
     def restore(self, snapshot: Snapshot) -> ByPiece:
         rank = self._group.rank

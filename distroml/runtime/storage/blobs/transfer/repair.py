@@ -57,10 +57,15 @@ class TreeRepair(Rounds[Root]):
             holders.add(self._node)
         staying = {name for name, node in nodes.items() if node.status is NodeStatus.ALIVE}
         copies = placement.wanted(item.replicas, len(staying))
-        for repair in placement.repairs(item.key, holders, staying, copies, self._voters):
+        locations = placement.locations_of(nodes)
+        for repair in placement.repairs(
+            item.key, holders, staying, copies, self._voters, locations
+        ):
             if await self._make(repair.target, item.tree, repair.sources[0]):
                 holders.add(repair.target)
-        lacking = placement.lacking(holders, staying, copies, self._voters) if holders else 0
+        lacking = (
+            placement.lacking(holders, staying, copies, self._voters, locations) if holders else 0
+        )
         pause_s = RETRY_S if lacking else RECHECK_S * random.SystemRandom().uniform(0.75, 1.25)
         return Check(nodes, lacking, int(not holders), self._monotonic() + pause_s)
 

@@ -73,6 +73,7 @@ class DeviceGroup(Group):
     ) -> None:
         self._group, self._device, self._on_stuck = group, device, on_stuck
         self.rank, self.world_size, self.host = group.rank, group.world_size, group.host
+        self.locations = group.locations
         self._handle: c10d.ProcessGroup | None = None
         self._calling = threading.Lock()
         self._under_way: deque[_Exchange] = deque(maxlen=MAX_UNDER_WAY)
