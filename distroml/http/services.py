@@ -154,7 +154,7 @@ class HistoryBatch(Struct, frozen=True, kw_only=True):
 
 
 class History(Protocol):
-    """Metrics and logs of jobs, as every voter keeps them."""
+    """Metrics and logs of jobs. Where this node has to ask a voter, all but the newest values may raise Unavailable."""
 
     async def caught_up(self, job_id: str) -> None:
         """Return once this node has what others recorded of a job while it was unavailable; bounded."""
@@ -182,12 +182,14 @@ class History(Protocol):
         """Step and value of the lowest or highest finite point."""
         ...
 
-    def newest_known(self, job_id: str) -> Newest:
-        """What rank 0 reported last; from memory, empty where nothing is known."""
+    async def newest(self, job_id: str) -> Newest:
+        """What rank 0 reported last; empty where nothing is known."""
         ...
 
-    async def newest(self, job_id: str, *, one_of_many: bool = False) -> Newest:
-        """What rank 0 reported last, from disk if memory does not have it.
+    async def newest_of_all(
+        self, job_ids: Sequence[str], *, one_of_many: bool = False
+    ) -> list[Newest]:
+        """The same for several jobs, in their order.
 
         Args:
             one_of_many: skip the disk for jobs recorded long ago.
@@ -196,7 +198,7 @@ class History(Protocol):
 
     async def log_lines(self, job_id: str, rank: int | None, tail: int) -> Sequence[LogLine]: ...
     async def log_page(self, job_id: str, request: LogRequest) -> LogPage: ...
-    def end_position(self, job_id: str) -> str:
+    async def end_position(self, job_id: str) -> str:
         """The position after everything known now: URL-safe text, as all positions are."""
         ...
 

@@ -71,6 +71,7 @@ from distroml.runtime.coordinator.monitoring.report_relay import ReportRelay
 from distroml.runtime.coordinator.monitoring.worker_versions import must_reserve
 from distroml.runtime.coordinator.scheduling.queue_window import only_queues
 from distroml.runtime.coordinator.worker_groups.heartbeats import Heartbeats
+from distroml.runtime.history.placement import Placement
 from distroml.runtime.history.replication.service import HistoryReplicator
 from distroml.runtime.history.storage.store import HistoryStore
 from distroml.runtime.inspection.cluster import Inspection
@@ -176,10 +177,7 @@ class Composition:
             state=lambda: self.replica.state,
             monotonic=time.monotonic,
         )
-        self.history = HistoryStore(
-            config.data_dir / "history",
-            active=lambda: {job.job_id for job in self.replica.state.active_jobs()},
-        )
+        self.history = HistoryStore(config.data_dir / "history", is_active=self._is_active)
         self.writer = HistoryWriter(self.history)
         self.replicator = HistoryReplicator(
             config.name,
@@ -187,6 +185,7 @@ class Composition:
             self.links,
             peers=self.links.peers.keys,
             known_jobs=self._jobs_with_history,
+            placement=self._history_placement,
         )
         self.archive = self._build_archive() if settings.database_url else None
         self.barriers = BarrierRelay(
@@ -376,6 +375,7 @@ class Composition:
                 history=self.history,
                 writer=self.writer,
                 replicator=self.replicator,
+                history_placement=self._history_placement,
                 stopping=lambda: self.stopping,
                 warm=self._warm,
                 coordinator=self.coordinator,
@@ -410,6 +410,14 @@ class Composition:
 
         release = self.replicator.forget
         return NodeArchive(self.config, self.replica, self.proposer, self.history, release)
+
+    def _is_active(self, job_id: str) -> bool:
+        job = self.replica.state.jobs.get(job_id)
+        return job is not None and not job.terminal
+
+    def _history_placement(self) -> Placement:
+        state = self.replica.state
+        return Placement(state.level, len(state.nodes), self.voters, self.registration.done)
 
     def _jobs_with_history(self) -> Collection[str]:
         jobs = self.replica.state.jobs

@@ -82,6 +82,7 @@ class Node(Composition):
         stack.push_async_callback(self.history.close)
         self.replicator.start()
         stack.push_async_callback(self.replicator.close)
+        stack.push_async_callback(self.services.history.close)
         stack.push_async_callback(self.links.close)
         with directory_errors(self.config):
             await self.raft.start()  # first: the links tell peers what the log is

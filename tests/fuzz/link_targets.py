@@ -33,9 +33,12 @@ from distroml.consensus.transport.frames import (
 )
 from distroml.errors import UNDECODABLE
 from distroml.model.reports import NodeReport
+from distroml.node.services import history_queries
 from distroml.runtime.checkpoint.replicas import wire
 from distroml.runtime.coordinator.monitoring import report_frames
 from distroml.runtime.coordinator.monitoring.observations import Observations
+from distroml.runtime.history import forwarding
+from distroml.runtime.history.log_pages import LogRequest
 from distroml.runtime.history.replication import sync
 from distroml.runtime.storage.peers import messages as peer_messages
 from tests.consensus.memory_links import WITH_KEY, End, Memory, Wire, encode_link_message
@@ -316,6 +319,23 @@ def _report_frames() -> list[bytes]:
     return [*map(report_frames.frame_of, keys), report_frames.compressed(b"report" * 3000)]
 
 
+def history_query(data: bytes) -> None:
+    for decode in (forwarding.decode, history_queries.decode):
+        if (message := caught(decode, data, UNDECODABLE)) is not None:
+            again = msgspec.msgpack.encode(message)
+            assert msgspec.msgpack.encode(decode(again)) == again
+
+
+def _history_queries() -> list[bytes]:
+    queries = (
+        history_queries.NewestOf(("job-1",), True),
+        history_queries.SeriesOf("job-1", "loss", 0, None, 10, 1),
+        history_queries.Page("job-1", LogRequest(text="error")),
+        history_queries.File("job-1", "floor.run-1.2"),
+    )
+    return [*encoded(forwarding.Message, 4), *map(msgspec.msgpack.encode, queries)]
+
+
 def history_message(data: bytes) -> None:
     message = caught(sync.decode, data, UNDECODABLE)
     if message is not None:
@@ -374,5 +394,6 @@ TARGETS: Final = (
     Target("node_report", node_report, _reports, 4),
     Target("report_frame", report_frame, _report_frames, 1),
     Target("history_message", history_message, lambda: encoded(sync.Message, 6)),
+    Target("history_query", history_query, _history_queries),
     Target("copies_message", copies_message, _copies_messages, 2),
 )

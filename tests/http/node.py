@@ -135,8 +135,13 @@ class MemoryHistory:
         step, epoch = max(((point.step, point.epoch) for point in points), default=(0, 0))
         return Newest(step, epoch, {n: v for point in points for n, v in point.values.items()})
 
-    async def newest(self, job_id: str, *, one_of_many: bool = False) -> Newest:
+    async def newest(self, job_id: str) -> Newest:
         return self.newest_known(job_id)
+
+    async def newest_of_all(
+        self, job_ids: Sequence[str], *, one_of_many: bool = False
+    ) -> list[Newest]:
+        return [await self.newest(job_id) for job_id in job_ids]
 
     async def log_lines(self, job_id: str, rank: int | None, tail: int) -> Sequence[LogLine]:
         lines = [
@@ -149,7 +154,7 @@ class MemoryHistory:
     async def log_page(self, job_id: str, request: LogRequest) -> LogPage:
         return await self.stored_logs.read(job_id, self.records.get(job_id, []), request)
 
-    def end_position(self, job_id: str) -> str:
+    async def end_position(self, job_id: str) -> str:
         return str(len(self.records.get(job_id, [])))
 
     async def read_after(self, job_id: str, position: str | None, limit: int) -> HistoryBatch:

@@ -58,6 +58,7 @@ class Channel(enum.IntEnum):
     HEARTBEAT = 8
     CHUNKS = 9
     INSPECTION = 10
+    HISTORY_QUERIES = 11
 
 
 class Lane(enum.IntEnum):
@@ -78,6 +79,7 @@ LANE_OF: Final[dict[int, Lane]] = {
     Channel.HEARTBEAT: Lane.CONTROL,
     Channel.CHUNKS: Lane.BULK,
     Channel.INSPECTION: Lane.BULK,
+    Channel.HISTORY_QUERIES: Lane.BULK,
 }
 
 

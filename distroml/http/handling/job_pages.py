@@ -5,22 +5,27 @@ from __future__ import annotations
 import asyncio
 import base64
 import time
-from collections.abc import AsyncIterator, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from itertools import islice
 from operator import attrgetter
 from typing import Annotated, TypeVar
 
 from msgspec import Meta
 
 from distroml.errors import InvalidRequest
-from distroml.http.handling.table import Call, newest_of
+from distroml.http.handling.table import Call, newest_of_all
 from distroml.http.server.limits import Read
 from distroml.http.views.jobs import JobView, facts_of, job_view
 from distroml.model import STOPPED, Job, JobStatus
 from distroml.model.jobs.selection import Selection
+from distroml.runtime.history.newest import Newest
 from distroml.spec.labels import MAX_TAGS, Group, split_tag
 
 TURN_S = 0.005
 """How long a walk over jobs goes on before the event loop gets its turn."""
+JOBS_PER_QUERY = 512
+"""Jobs whose newest values are asked for together."""
+_NOT_READ = Newest()
 STATUSES = (*(status.value for status in JobStatus), STOPPED)
 
 NamePattern = Annotated[
@@ -96,15 +101,30 @@ async def in_turns(jobs: Iterable[_T]) -> AsyncIterator[_T]:
             until_s = time.monotonic() + TURN_S
 
 
+async def with_newest(
+    call: Call,
+    jobs: Iterable[Job],
+    reads: Callable[[Job], bool] = lambda job: True,
+    *,
+    one_of_many: bool = False,
+) -> AsyncIterator[tuple[Job, Newest]]:
+    """Each job with its newest values, in turns; with none if ``reads`` says so."""
+    left = iter(jobs)
+    while some := list(islice(left, JOBS_PER_QUERY)):
+        read = list(filter(reads, some))
+        found = await newest_of_all(call, read, one_of_many=one_of_many)
+        by_id = {job.job_id: newest for job, newest in zip(read, found, strict=True)}
+        async for job in in_turns(some):
+            yield job, by_id.get(job.job_id, _NOT_READ)
+        await asyncio.sleep(0)
+
+
 async def with_views(call: Call, jobs: Iterable[Job]) -> AsyncIterator[tuple[Job, JobView]]:
     """Each job with its document, in turns."""
     services = call.services
     facts, level = facts_of(services.observed()), services.state().level
-    async for job in in_turns(jobs):
-        yield (
-            job,
-            job_view(job, facts, await newest_of(call, job), call.now, services.waiting, level),
-        )
+    async for job, newest in with_newest(call, jobs):
+        yield job, job_view(job, facts, newest, call.now, services.waiting, level)
 
 
 def statuses(given: Sequence[str], known: Sequence[str] = STATUSES) -> tuple[str, ...]:

@@ -7,7 +7,7 @@ exist, and none is served that the document leaves out.
 from __future__ import annotations
 
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from enum import StrEnum
 from typing import Any
 
@@ -218,8 +218,17 @@ def check_project_role(caller: Caller, role: Role, name: str, state: ClusterStat
         )
 
 
-async def newest_of(call: Call, job: Job, *, one_of_many: bool = False) -> Newest:
+async def newest_of(call: Call, job: Job) -> Newest:
     """What a job's rank 0 reported last (``History.newest``); nothing before it started."""
     if not job.started_at:
         return _NOTHING_YET
-    return await call.services.history.newest(job.job_id, one_of_many=one_of_many)
+    return await call.services.history.newest(job.job_id)
+
+
+async def newest_of_all(
+    call: Call, jobs: Sequence[Job], *, one_of_many: bool = False
+) -> list[Newest]:
+    """The same for several jobs, in one query if this node has to ask another."""
+    started = [job.job_id for job in jobs if job.started_at]
+    found = iter(await call.services.history.newest_of_all(started, one_of_many=one_of_many))
+    return [next(found) if job.started_at else _NOTHING_YET for job in jobs]

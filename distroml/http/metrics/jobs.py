@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice, zip_longest
 
 from prometheus_client.core import GaugeMetricFamily, Metric
@@ -13,6 +13,7 @@ from distroml.http.services import Services
 from distroml.http.views import jobs as views
 from distroml.model import ASSIGNED, WITHOUT_SLOTS, Job
 from distroml.model.reports import StepTiming
+from distroml.runtime.history.newest import Newest
 
 MAX_JOBS = 256
 """Active jobs with series of their own. Projects take turns: each with those that have left the queue, then its oldest."""
@@ -39,8 +40,10 @@ def job_labels(job: Job) -> tuple[str, str, str]:
     return job.project, job.job_id, job.name
 
 
-def job_metrics(services: Services) -> Iterator[Metric]:
-    """How many jobs there are, and how far the active ones have got."""
+def job_metrics(
+    services: Services, jobs: Sequence[Job], newest: Sequence[Newest]
+) -> Iterator[Metric]:
+    """How many jobs there are, and how far the ``shown_jobs`` have got, whose newest values are given."""
     state = services.state()
     by_status = GaugeMetricFamily("distroml_jobs", "Jobs by status.", labels=("status",))
     for status, count in state.counts().items():
@@ -49,8 +52,7 @@ def job_metrics(services: Services) -> Iterator[Metric]:
     yield GaugeMetricFamily(
         "distroml_jobs_stored", "Jobs kept, finished ones included.", value=float(len(state.jobs))
     )
-    jobs = shown_jobs(state)
-    yield from _progress(services, jobs)
+    yield from _progress(services, zip(jobs, newest, strict=True))
     yield from _saves(jobs)
     yield _workers(services, jobs)
 
@@ -98,7 +100,7 @@ def _workers(services: Services, jobs: Sequence[Job]) -> Metric:
     return info
 
 
-def _progress(services: Services, jobs: Sequence[Job]) -> Iterator[Metric]:
+def _progress(services: Services, jobs: Iterable[tuple[Job, Newest]]) -> Iterator[Metric]:
     position = {
         name: GaugeMetricFamily(f"distroml_job_{name}", help_, labels=_PROGRESS_LABELS)
         for name, help_ in (
@@ -120,9 +122,8 @@ def _progress(services: Services, jobs: Sequence[Job]) -> Iterator[Metric]:
         labels=_PROGRESS_LABELS,
     )
     facts = views.facts_of(services.observed())
-    for job in jobs:
+    for job, newest in jobs:
         key = (job.job_id, job.job_id, job.name)
-        newest = services.history.newest_known(job.job_id)
         view = views.job_view(job, facts, newest, 0.0)
         reporting = sum(worker.phase != views.PENDING for worker in view.workers)
         position["step"].add_metric(key, float(view.step))

@@ -19,7 +19,7 @@ from distroml.consensus.accounting.usage import stored_bytes
 from distroml.consensus.state import ClusterState
 from distroml.http.metrics.gpus import gpu_metrics
 from distroml.http.metrics.host_failures import set_aside
-from distroml.http.metrics.jobs import job_metrics
+from distroml.http.metrics.jobs import job_metrics, shown_jobs
 from distroml.http.metrics.nodes import node_metrics
 from distroml.http.metrics.projects import ProjectJobs, quota_metrics
 from distroml.http.metrics.request_counts import RequestCounts
@@ -41,13 +41,19 @@ class Telemetry:
 
     async def exposition(self, services: Services, caller: Caller) -> bytes:
         """What the caller may see, in the Prometheus text format. ``services`` are scoped to that caller."""
+        jobs = shown_jobs(services.state())
+        newest = await services.history.newest_of_all(
+            [job.job_id for job in jobs], one_of_many=True
+        )
         texts = []
-        for family in self._families(services, caller):
+        for family in self._families(services, caller, job_metrics(services, jobs, newest)):
             texts.append(generate_latest(_Single(family)))
             await asyncio.sleep(0)  # a large cluster has tens of thousands of series
         return b"".join(texts)
 
-    def _families(self, services: Services, caller: Caller) -> Iterator[Metric]:
+    def _families(
+        self, services: Services, caller: Caller, of_jobs: Iterable[Metric]
+    ) -> Iterator[Metric]:
         state, has_timesheets = services.state(), _has_current_timesheets(services)
         projects = _projects_of(state, caller)
         if has_timesheets:
@@ -55,7 +61,7 @@ class Telemetry:
         yield from quota_metrics(projects, stored_bytes((), state.leftovers.values()))
         yield from node_metrics(services)
         yield from gpu_metrics(services)
-        yield from job_metrics(services)
+        yield from of_jobs
         if not caller.may(Role.READ, ALL_PROJECTS):
             return  # other projects contribute to the rest
         if has_timesheets:

@@ -26,7 +26,15 @@ from distroml.errors import (
     StoreError,
 )
 from distroml.http.handling.job_pages import ListQuery, page_of
-from distroml.http.handling.table import Access, Call, ResponseSpec, Route, job_of, newest_of
+from distroml.http.handling.table import (
+    Access,
+    Call,
+    ResponseSpec,
+    Route,
+    job_of,
+    newest_of,
+    newest_of_all,
+)
 from distroml.http.handling.writes import accepted, proposed, replayed, write_of
 from distroml.http.routes.job_admission import admit
 from distroml.http.server import limits
@@ -136,9 +144,9 @@ async def list_jobs(call: Call, query: ListQuery) -> web.StreamResponse:
     state = call.services.state()
     page, cursor = page_of(call, query)
     parts: list[bytes] = []
-    for start in range(0, len(page), JOBS_PER_TURN):
-        for job in page[start : start + JOBS_PER_TURN]:
-            newest = await newest_of(call, job, one_of_many=True)
+    rows = list(zip(page, await newest_of_all(call, page, one_of_many=True), strict=True))
+    for start in range(0, len(rows), JOBS_PER_TURN):
+        for job, newest in rows[start : start + JOBS_PER_TURN]:
             parts.append(call.shared.job_bodies.of(job, newest))
         await asyncio.sleep(0)
     end = b'],"next_cursor":' + msgspec.json.encode(cursor) + b"}"

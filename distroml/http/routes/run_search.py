@@ -19,14 +19,11 @@ from distroml.http.experiments.ordering import Page, parse_sort
 from distroml.http.experiments.params import params_of_job
 from distroml.http.experiments.scanner import parse_columns
 from distroml.http.experiments.views import RunList, run_view, with_only
-from distroml.http.handling.job_pages import JobsQuery, in_turns, selected, with_views
-from distroml.http.handling.table import Access, Call, ResponseSpec, Route, json_response, newest_of
+from distroml.http.handling.job_pages import JobsQuery, in_turns, selected, with_newest, with_views
+from distroml.http.handling.table import Access, Call, ResponseSpec, Route, json_response
 from distroml.http.views import positions
 from distroml.http.views.jobs import facts_of, step_of, with_result
 from distroml.model import Job
-from distroml.runtime.history.newest import Newest
-
-_NOT_READ = Newest()
 
 
 class RunsQuery(JobsQuery, frozen=True, kw_only=True):
@@ -137,8 +134,7 @@ async def list_names(call: Call, query: JobsQuery) -> web.StreamResponse:
     """The metrics, parameters and tags that runs have. Of runs that ended long ago, only the metrics of results count."""
     metrics, params, tags = map(NameCounts, (Kind.METRIC, Kind.PARAM, Kind.TAG))
     jobs = selected(call, query)
-    async for job in in_turns(jobs):
-        newest = await newest_of(call, job, one_of_many=True)
+    async for job, newest in with_newest(call, jobs, one_of_many=True):
         metrics.count(with_result(job, newest.values).keys())
         params.add(params_of_job(job))
         tags.add(job.labels.tags)
@@ -162,11 +158,13 @@ async def _matching(
     metrics, reads_step = metrics_read_by(fields), STEP in fields
     facts = facts_of(call.services.observed()) if reads_step else {}
     level = call.services.state().level
-    async for job in in_turns(jobs):
-        if words and not has_words(job, words):
-            continue
-        reads = (metrics and needs_history(job, metrics)) or (reads_step and job.result is None)
-        newest = await newest_of(call, job) if reads else _NOT_READ
+    if words:
+        jobs = [job async for job in in_turns(jobs) if has_words(job, words)]
+
+    def reads(job: Job) -> bool:
+        return bool(metrics and needs_history(job, metrics)) or (reads_step and job.result is None)
+
+    async for job, newest in with_newest(call, jobs, reads):
         step = None
         if reads_step:
             step = positions.at_end(job, newest, level)[0] if job.terminal else step_of(job, facts)

@@ -208,7 +208,7 @@ class Reader:
             reader = cls(services, job, None, wanted)
             if cursor == NOW:
                 reader._from_now = True
-                reader._at = services.history.end_position(job.job_id)
+                reader._at = await services.history.end_position(job.job_id)
             return reader
         place = decode_cursor(cursor, job.job_id)
         await _catch_up(services, place.position)

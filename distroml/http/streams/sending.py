@@ -161,6 +161,8 @@ async def _until_over(
         await sending
     except SlowReader:
         return WSCloseCode.TRY_AGAIN_LATER, "slow reader"
+    except Unavailable:
+        return WSCloseCode.GOING_AWAY, "this node cannot reach the voters; resume at another one"
     except ConnectionError:
         return WSCloseCode.ABNORMAL_CLOSURE, ""
     except Exception:

@@ -8,14 +8,14 @@ from __future__ import annotations
 import asyncio
 import io
 import shutil
-from collections.abc import AsyncGenerator, Iterator, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Mapping
 from contextlib import aclosing
 from functools import partial
 from pathlib import Path
 from typing import IO
 
 from distroml.consensus.state import ClusterState
-from distroml.errors import DistroMLError, StoreError
+from distroml.errors import DistroMLError, StoreError, Unavailable
 from distroml.model import Checkpoint, CheckpointStatus, Job
 from distroml.model.backup_file import FILE_NAME, HISTORY, STORE, Missing
 from distroml.runtime.checkpoint.replicas.fetching import Fetcher
@@ -96,17 +96,14 @@ class BackupFiles:
             async for member in self._tree(name, None, "the index of a dataset"):
                 yield member
 
-    async def of_history(self, directory: Path) -> Members:
-        """The metrics and logs of a job. Its segments are small, and may grow or go meanwhile."""
-        for path in await asyncio.to_thread(lambda: sorted(directory.glob("*"))):
-            name = f"{HISTORY}/{directory.name}/{path.name}"
-            try:
-                if FILE_NAME.match(name):
-                    yield name, io.BytesIO(await asyncio.to_thread(path.read_bytes))
-            except FileNotFoundError:
-                pass  # it was evicted for newer records
-            except OSError as error:
-                self._missing.add(f"job {directory.name}, history: {error}")
+    async def of_history(self, job: Job, files: AsyncIterator[tuple[str, bytes]]) -> Members:
+        """The metrics and logs of a job, from the names and contents of their files."""
+        try:
+            async for file_name, content in files:
+                if FILE_NAME.match(name := f"{HISTORY}/{job.job_id}/{file_name}"):
+                    yield name, io.BytesIO(content)
+        except (StoreError, Unavailable) as error:
+            self._missing.add(f"job {job.job_id}, history: {error}")
 
     async def _checkpoint_file(self, file: File) -> IO[bytes]:
         own = self._copies.own

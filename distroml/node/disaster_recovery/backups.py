@@ -18,6 +18,7 @@ from distroml.model import levels
 from distroml.model.backup_file import CHUNK_BYTES, HEADER, STATE, Header, Missing, Writer, as_json
 from distroml.model.commands.backups import BeginBackup
 from distroml.node.disaster_recovery.backup_files import BackupFiles, Members
+from distroml.node.services.history_access import HistoryAccess
 from distroml.node.services.parts import Parts
 
 HOLD_S = 120.0
@@ -36,8 +37,8 @@ def check_not_held(state: ClusterState) -> None:
 class NodeBackups:
     """Implements ``http.services.Backups``."""
 
-    def __init__(self, parts: Parts) -> None:
-        self._parts = parts
+    def __init__(self, parts: Parts, history: HistoryAccess) -> None:
+        self._parts, self._history = parts, history
         self._spool = parts.config.store_dir / SPOOL
         self._busy = False
         shutil.rmtree(self._spool, ignore_errors=True)  # of a process that died
@@ -109,8 +110,7 @@ class NodeBackups:
                 yield member
             for job in state.jobs.values():
                 if job.generation is not None:
-                    await parts.replicator.caught_up(job.job_id)
-                    async for member in files.of_history(config.data_dir / "history" / job.job_id):
+                    async for member in files.of_history(job, self._history.files(job.job_id)):
                         yield member
 
     async def _hold(self, state: ClusterState) -> None:

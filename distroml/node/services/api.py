@@ -26,6 +26,7 @@ from distroml.model.commands import AnyCommand, Outcome
 from distroml.model.reports import NodeReport
 from distroml.node.disaster_recovery.backups import NodeBackups
 from distroml.node.services.counters import counters_of
+from distroml.node.services.history_access import HistoryAccess
 from distroml.node.services.history_view import HistoryView
 from distroml.node.services.job_files import JobFiles
 from distroml.node.services.parts import Parts
@@ -46,15 +47,22 @@ class NodeServices:
         self._digest = (-1, "")
         self.events = JobEvents(parts.replica.recent_events)
         self.tally = Tally(self.state, self.caught_up)
-        self.history = HistoryView(
-            parts.history, parts.replicator.caught_up, self._is_imported, self._is_undone
+        self.history = HistoryAccess(
+            parts.config.name,
+            HistoryView(
+                parts.history, parts.replicator.caught_up, self._is_imported, self._is_undone
+            ),
+            parts.links,
+            placement=parts.history_placement,
+            leader=lambda: parts.raft.leader,
+            is_behind=parts.replicator.is_behind,
         )
         self.loads = LoadHistory(time.monotonic)
         self.files = parts.files
         self.archive = parts.archive.reader if parts.archive else None
         self.uploads = Uploads(parts.blobs)
         self.job_files = JobFiles(parts.blobs)
-        self.backups = NodeBackups(parts)
+        self.backups = NodeBackups(parts, self.history)
         self.datasets = parts.datasets
         self.inspection = parts.inspection
         chosen = parts.config.settings

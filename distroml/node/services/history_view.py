@@ -1,12 +1,12 @@
-"""The history of jobs in the API's types: ``http.services`` over ``runtime.history``."""
+"""The history on this node's disk, in the API's types."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 
-from distroml.errors import InvalidRequest
+from distroml.errors import InvalidRequest, StoreError
 from distroml.http.services import HistoryBatch, LatestMetrics, LogLine, MetricPoint, Series
 from distroml.http.streams.wakes import Wakes
 from distroml.runtime.control.messages import MetricRecord
@@ -20,6 +20,8 @@ from distroml.runtime.history.storage.subscriptions import Written
 
 RECORDS_PER_TURN = 32
 """Records read before yielding to the event loop: about 1 ms, with a cursor each."""
+JOBS_PER_TURN = 1024
+NEWS_WAIT_S = 5.0
 _NO_JOB = "none"
 
 
@@ -52,11 +54,18 @@ class HistoryView:
     async def caught_up(self, job_id: str) -> None:
         await self._caught_up(job_id)
 
-    def newest_known(self, job_id: str) -> Newest:
-        return self._newest.known(self._stored_as(job_id))
+    async def newest(self, job_id: str) -> Newest:
+        return await self._newest.find(self._stored_as(job_id))
 
-    async def newest(self, job_id: str, *, one_of_many: bool = False) -> Newest:
-        return await self._newest.find(self._stored_as(job_id), one_of_many=one_of_many)
+    async def newest_of_all(
+        self, job_ids: Sequence[str], *, one_of_many: bool = False
+    ) -> list[Newest]:
+        found = []
+        for job_id in job_ids:
+            found.append(await self._newest.find(self._stored_as(job_id), one_of_many=one_of_many))
+            if len(found) % JOBS_PER_TURN == 0:
+                await asyncio.sleep(0)
+        return found
 
     async def metric_extreme(
         self, job_id: str, name: str, *, highest: bool
@@ -104,7 +113,7 @@ class HistoryView:
         await self.caught_up(job_id)
         return await self._logs.read(self._stored_as(job_id), request)
 
-    def end_position(self, job_id: str) -> str:
+    async def end_position(self, job_id: str) -> str:
         return follow(self._store, self._stored_as(job_id), from_now=True).cursor()
 
     async def read_after(self, job_id: str, position: str | None, limit: int) -> HistoryBatch:
@@ -133,6 +142,34 @@ class HistoryView:
 
     def watch(self, job_id: str, wake: asyncio.Event) -> AbstractContextManager[None]:
         return self._wakes.watch(job_id, wake)
+
+    async def records_other_than(self, job_id: str, seen: int) -> int:
+        """How many records a job has had, once that differs from ``seen``, or after ``NEWS_WAIT_S``."""
+        wake = asyncio.Event()
+        with self.watch(job_id, wake), suppress(TimeoutError):
+            if self._records(job_id) == seen:
+                async with asyncio.timeout(NEWS_WAIT_S):
+                    await wake.wait()
+        return self._records(job_id)
+
+    def _records(self, job_id: str) -> int:
+        return sum(self._store.heads(job_id).values())
+
+    async def file_names(self, job_id: str) -> list[str]:
+        """Of a job's directory. Its files are small, and may grow or go meanwhile."""
+        directory = self._store.path(job_id)
+        return await asyncio.to_thread(
+            lambda: sorted(path.name for path in directory.glob("[!.]*"))
+        )
+
+    async def file(self, job_id: str, name: str) -> bytes | None:
+        """None if it was evicted for newer records. Raises StoreError."""
+        try:
+            return await asyncio.to_thread((self._store.path(job_id) / name).read_bytes)
+        except FileNotFoundError:
+            return None
+        except OSError as error:
+            raise StoreError(str(error)) from None
 
     def forget(self, job_id: str) -> None:
         """Drop what is kept of a job that was removed."""

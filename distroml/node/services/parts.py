@@ -23,6 +23,7 @@ from distroml.runtime.coordinator.checkpoints.collector import Collector
 from distroml.runtime.coordinator.loop import Coordinator
 from distroml.runtime.coordinator.monitoring.observations import Observations
 from distroml.runtime.coordinator.worker_groups.heartbeats import Heartbeats
+from distroml.runtime.history.placement import Placement
 from distroml.runtime.history.replication.service import HistoryReplicator
 from distroml.runtime.history.storage.store import HistoryStore
 from distroml.runtime.inspection.cluster import Inspection
@@ -46,6 +47,7 @@ class Parts(Struct, frozen=True, kw_only=True):
     history: HistoryStore
     writer: HistoryWriter
     replicator: HistoryReplicator
+    history_placement: Callable[[], Placement]
     stopping: Callable[[], bool]
     warm: Callable[[], bool]
     """Whether workers can be started at once (true for a node without slots)."""

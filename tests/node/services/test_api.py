@@ -20,7 +20,9 @@ def services(proposer: Any, state: ClusterState, store_dir: Path) -> NodeService
             state=state, recent_events=lambda: (), listen=lambda listener: None
         ),
         history=SimpleNamespace(jobs=list, listen=lambda listener: None),
-        replicator=SimpleNamespace(caught_up=None),
+        replicator=SimpleNamespace(caught_up=None, is_behind=None),
+        links=SimpleNamespace(subscribe=lambda channel, handler: None),
+        history_placement=None,
         files=None,
         archive=None,
         datasets=None,

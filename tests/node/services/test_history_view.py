@@ -21,7 +21,7 @@ async def test_an_import_does_not_inherit_the_history_of_a_removed_job(tmp_path,
         store.append(StreamKey("job-1", "run-1", 1, 0, kind), 0, [record])
     store.flush()
     found = (
-        view.newest_known("job-1").values,
+        (await view.newest_of_all(["job-1"], one_of_many=True))[0].values,
         (await view.newest("job-1")).values,
         (await view.latest_metrics("job-1")).values,
         (await view.metric_series("job-1", "loss", 0, None, 10)).values,
@@ -30,7 +30,7 @@ async def test_an_import_does_not_inherit_the_history_of_a_removed_job(tmp_path,
         (await view.read_after("job-1", None, 10)).records,
     )
     assert [bool(one) for one in found] == [not imported] * len(found)
-    assert not (await view.read_after("job-1", view.end_position("job-1"), 10)).records
+    assert not (await view.read_after("job-1", await view.end_position("job-1"), 10)).records
 
 
 async def test_metrics_of_a_run_that_a_restore_has_undone_do_not_count(tmp_path):

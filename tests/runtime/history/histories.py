@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from itertools import combinations
 from pathlib import Path
 
 from distroml.consensus.transport.frames import Channel
 from distroml.runtime.control.messages import MetricRecord
+from distroml.runtime.history.placement import LEVEL, Placement
 from distroml.runtime.history.records import Kind, StreamKey, encode_log, encode_metric
 from distroml.runtime.history.replication.service import HistoryReplicator
 from distroml.runtime.history.storage.limits import HistoryLimits
@@ -80,13 +82,19 @@ class Wire:
         self.letters: list[tuple[str, str, bytes]] = []
         self.loss = self.doubling = 0.0
         self.reorder = False
+        self.voters: set[str] = set()
+        """If there are any, the other nodes have links only with them."""
+        self.sent_bytes = 0
 
     def joined(self, one: str, other: str) -> bool:
+        if self.voters and self.voters.isdisjoint((one, other)):
+            return False
         return one in self.ends and other in self.ends and frozenset((one, other)) not in self.cut
 
     def post(self, sender: str, to: str, body: bytes) -> bool:
         if not self.joined(sender, to):
             return False
+        self.sent_bytes += len(body)
         if self.random.random() >= self.loss:
             self.letters.append((sender, to, body))
             if self.random.random() < self.doubling:
@@ -125,6 +133,13 @@ class Wire:
         del self.ends[name]
         self.letters = [letter for letter in self.letters if name not in letter[:2]]
 
+    def set_voters(self, voters: Iterable[str]) -> None:
+        before = {pair: self.joined(*pair) for pair in combinations(self.ends, 2)}
+        self.voters = set(voters)
+        for (one, other), was in before.items():
+            if self.joined(one, other) != was:
+                self._tell(one, other, not was)
+
     def _tell(self, one: str, other: str, up: bool) -> None:
         for end, peer in ((one, other), (other, one)):
             if handler := self.ends[end].on_change:
@@ -137,15 +152,20 @@ class Cluster:
     def __init__(
         self,
         directory: Path,
-        names: str = "abc",
+        names: Iterable[str] = "abc",
         seed: int = 0,
         limits: HistoryLimits | None = None,
+        voters: Iterable[str] = (),
     ) -> None:
         self.directory = directory
         self.names = list(names)
         self.limits = limits
         self.now = 0.0
         self.wire = Wire(seed)
+        self.wire.voters = set(voters)
+        self.level, self.nodes = LEVEL, len(self.names)
+        self.starting: set[str] = set()
+        """Nodes that are still applying their log."""
         self.known: set[str] = {JOB}
         self.stores: dict[str, HistoryStore] = {}
         self.replicators: dict[str, HistoryReplicator] = {}
@@ -162,6 +182,9 @@ class Cluster:
             links,
             lambda: self.names,
             lambda: self.known,
+            placement=lambda: Placement(
+                self.level, self.nodes, self.wire.voters, name not in self.starting
+            ),
             clock=lambda: self.now,
         )
         self.wire.join(links)

@@ -70,6 +70,11 @@ class CatchingUp:
         """Jobs that somebody wants to read."""
         return {job_id for _, job_id in self._open}
 
+    def is_behind(self, job_id: str) -> bool:
+        """Whether records of a job that a reader has waited for are still arriving."""
+        comparisons = (self._open.get((peer, job_id)) for peer in self._peers())
+        return any(one and self._missing(one) for one in comparisons)
+
     async def caught_up(self, job_id: str) -> None:
         """Return once this node has what its peers had of the job, or after ``COMPARISON_S``."""
         due_s = self._clock() + COMPARISON_S
@@ -138,6 +143,12 @@ class CatchingUp:
 
     def written(self) -> None:
         """Called when new records have become readable."""
+        self._news.set()
+
+    def reset(self) -> None:
+        """This node has not been sent all records for a while: all earlier replies are stale."""
+        self._over.clear()
+        self._open.clear()
         self._news.set()
 
     def link_changed(self, peer: str) -> None:

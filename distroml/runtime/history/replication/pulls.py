@@ -45,7 +45,6 @@ class Pulls:
     Args:
         urgent: ids of jobs that somebody waits for.
         known_jobs: ids of the jobs that exist in the replicated state; others are refused.
-        reachable: names of the peers that are connected.
         send: sends a pull to a peer; False if it cannot.
         clock: monotonic seconds.
     """
@@ -57,7 +56,7 @@ class Pulls:
         *,
         urgent: Callable[[], Collection[str]],
         known_jobs: Callable[[], Collection[str]],
-        reachable: Callable[[], list[str]],
+        connected: Callable[[str], bool],
         send: Callable[[str, Pull], bool],
         clock: Callable[[], float],
     ) -> None:
@@ -65,7 +64,7 @@ class Pulls:
         self._counts = counts
         self._urgent = urgent
         self._known_jobs = known_jobs
-        self._reachable = reachable
+        self._connected = connected
         self._send = send
         self._clock = clock
         self._offers: dict[str, dict[StreamKey, Offer]] = {}
@@ -74,11 +73,11 @@ class Pulls:
 
     def note(self, peer: str, span: Span) -> None:
         """Record whether ``peer`` has more of a stream than this node."""
-        offers = self._offers.setdefault(peer, {})
         wanted = self._wanted(span.key)
         if wanted is None or span.next <= wanted:
-            offers.pop(span.key, None)
+            self._offers.get(peer, {}).pop(span.key, None)
             return
+        offers = self._offers.setdefault(peer, {})
         before = offers.get(span.key)
         if before is None and len(offers) >= MAX_OFFERS and span.key.job_id not in self._urgent():
             return
@@ -94,17 +93,13 @@ class Pulls:
                 self._end(number, replied=False)
         if self._store.pending_bytes > self._store.limits.pending_bytes // 2:
             return
-        slots = dict.fromkeys(self._reachable(), PULLS_PER_PEER)
+        slots = dict.fromkeys(filter(self._connected, self._offers), PULLS_PER_PEER)
         for pull in self._in_flight.values():
             if pull.peer in slots:
                 slots[pull.peer] -= 1
         if not any(slots.values()):
             return
-        mine: dict[StreamKey, int] = {}
-        for offers in self._offers.values():
-            for key in offers:
-                if (wanted := self._wanted(key)) is not None:
-                    mine[key] = wanted
+        mine = self._missing()
         busy = {key for pull in self._in_flight.values() for key in pull.wants}
         plan = sync.plan_pulls(
             mine, self._offers, busy, slots, now - SKIP_AFTER_S, first=self._urgent()
@@ -115,6 +110,20 @@ class Pulls:
                 self._next_pull += 1
                 by_key = {want.key: want for want in wants}
                 self._in_flight[number] = _InFlight(peer, by_key, now + PULL_TIMEOUT_S)
+
+    def _missing(self) -> dict[StreamKey, int]:
+        """The next record wanted of each stream on offer. Offers that have nothing new any more are dropped."""
+        mine: dict[StreamKey, int] = {}
+        for peer, offers in list(self._offers.items()):
+            for key, offer in list(offers.items()):
+                wanted = self._wanted(key)
+                if wanted is None or offer.next <= wanted:
+                    del offers[key]
+                else:
+                    mine[key] = wanted
+            if not offers:
+                del self._offers[peer]
+        return mine
 
     def take(self, peer: str, message: Records) -> None:
         """Handle incoming records: the reply to a pull, or (number 0) a push from ``peer``."""

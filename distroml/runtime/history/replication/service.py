@@ -1,10 +1,10 @@
-"""Replicates each node's history to all other nodes.
+"""Replicates each node's history to the nodes that keep all of it (``placement``).
 
-Push: what this node has just written of its own streams goes to every connected peer, once, without
+Push: what this node has just written of its own streams goes to each of those, once, without
 a queue that could grow: a peer that misses it sees the gap and pulls. Pull: when a link comes up
-and every few seconds, nodes compare digests of jobs, then heads where those differ, and ask for
+and every few seconds, those nodes compare digests of jobs, then heads where those differ, and ask for
 what they are missing in bounded chunks. So a voter that was down catches up, and a dead node's records
-reach all nodes if they reached any.
+reach all of them if they reached any. Other nodes pull nothing, and announce what they have (``handover``).
 """
 
 from __future__ import annotations
@@ -19,16 +19,22 @@ from typing import Protocol
 
 from distroml.common.wakeups import wait_and_clear
 from distroml.consensus.transport.frames import Channel
+from distroml.runtime.history.placement import LEVEL, Placement
 from distroml.runtime.history.replication import sync
 from distroml.runtime.history.replication.catching_up import CatchingUp
+from distroml.runtime.history.replication.handover import Handover, Questions
 from distroml.runtime.history.replication.outgoing import Outgoing
 from distroml.runtime.history.replication.pulls import Pulls, ReplicationCounts
 from distroml.runtime.history.replication.sharing import Sharing
 from distroml.runtime.history.replication.sync import (
+    Announce,
+    AskHandedOver,
     AskHeads,
     AskHeadsOf,
     Chunk,
+    Confirm,
     Digests,
+    HandedOver,
     Heads,
     Message,
     Pull,
@@ -47,7 +53,7 @@ COMPARE_EVERY_S = 2.0
 RECENT_JOBS = 16
 """Recent jobs that are in every comparison; the others take turns."""
 MAX_OPENS = 32
-"""Jobs read from disk for one comparison."""
+"""Jobs read from disk for one comparison, and for the announcements of one ``TICK_S``."""
 
 
 class Links(Protocol):
@@ -78,6 +84,7 @@ class HistoryReplicator:
         peers: Callable[[], Collection[str]],
         known_jobs: Callable[[], Collection[str]],
         *,
+        placement: Callable[[], Placement] = Placement,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self.counts = ReplicationCounts()
@@ -86,11 +93,12 @@ class HistoryReplicator:
         self._links = links
         self._peers = peers
         self._known_jobs = known_jobs
+        self._placement = placement
         self._clock = clock
         self._outgoing = Outgoing()
         self.sharing = Sharing(
             store,
-            others=lambda: any(peer != name for peer in peers()),
+            others=lambda: any(peer != name for peer in self._keepers()),
             ask=lambda keys: self._send_to_all(AskHeadsOf(keys)),
         )
         self._catching_up = CatchingUp(
@@ -104,15 +112,19 @@ class HistoryReplicator:
             clock=clock,
         )
         self.caught_up = self._catching_up.caught_up
+        self.is_behind = self._catching_up.is_behind
         self._pulls = Pulls(
             store,
             self.counts,
             urgent=lambda: self._catching_up.jobs,
             known_jobs=known_jobs,
-            reachable=self._reachable,
+            connected=links.connected,
             send=self._send,
             clock=clock,
         )
+        self._handover = Handover(store, known_jobs=known_jobs, send=self._send, clock=clock)
+        self._questions = Questions(send=self._send, clock=clock)
+        self._opens_left, self._opens_until_s = 0, 0.0
         self._next_compare = 0.0
         self._rotation = 0
         self._readers_announced_until: dict[str, float] = {}
@@ -149,10 +161,26 @@ class HistoryReplicator:
         """Push what is new, compare when it is time, ask for what is missing."""
         now = self._clock()
         self._push()
+        self._hand_over()
+        self._questions.tick()
+        if not self._keeps_all():
+            self._catching_up.reset()
+            return
         if now >= self._next_compare:
             self._next_compare = now + COMPARE_EVERY_S
-            self._send_to_all(self._digests_page())
+            if self._reachable():
+                self._send_to_all(self._digests_page())
+            self._store.close_idle_jobs()
         self._pulls.pump()
+
+    def is_handed_over(self, node: str) -> bool:
+        """Whether a majority of the other voters has all history that a node holds, as it said a moment ago.
+
+        Poll it: the first call only begins to ask, which makes the node hurry. False while the node cannot be reached.
+        """
+        if self._placement().level < LEVEL:
+            return False
+        return self._hurry() if node == self._name else self._questions.is_affirmed(node)
 
     def forget(self, job_id: str) -> None:
         """A job was removed (and is no longer among ``known_jobs``): delete its history, take none of it again."""
@@ -179,15 +207,24 @@ class HistoryReplicator:
         self._catching_up.written()
         if local:
             self.counts.push_dropped += self._outgoing.add(written)
+            self._handover.written(written)
             self._wake.set()
 
     def _push(self) -> None:
         for message in self._outgoing.take(self._store.span):
             self.counts.pushed += self._send_to_all(message)
 
+    def _keeps_all(self) -> bool:
+        return self._placement().keeps_all(self._name)
+
+    def _keepers(self) -> Collection[str]:
+        placement = self._placement()
+        return placement.voters if placement.only_voters else self._peers()
+
     def _reachable(self) -> list[str]:
+        """The connected peers that keep all history."""
         return sorted(
-            peer for peer in self._peers() if peer != self._name and self._links.connected(peer)
+            peer for peer in self._keepers() if peer != self._name and self._links.connected(peer)
         )
 
     def _send_to_all(self, message: Message) -> int:
@@ -196,6 +233,41 @@ class HistoryReplicator:
 
     def _send(self, peer: str, message: Message) -> bool:
         return self._links.send(peer, Channel.STORE, sync.encode(message))
+
+    # --- hand over ---------------------------------------------------------------------------------------------
+
+    def _other_voters(self) -> list[str]:
+        return sorted(voter for voter in self._placement().voters if voter != self._name)
+
+    def _hand_over(self) -> None:
+        is_due = self._placement().is_current and (
+            self._handover.is_urgent or not self._keeps_all()
+        )
+        self._handover.tick(filter(self._links.connected, self._other_voters()) if is_due else ())
+
+    def _hurry(self) -> bool:
+        """Hand over without pauses. Returns whether that is complete."""
+        self._handover.hurry()
+        self._wake.set()
+        return self._handover.is_complete(self._other_voters())
+
+    def _on_announce(self, peer: str, message: Announce) -> None:
+        if self._clock() >= self._opens_until_s:
+            self._opens_left, self._opens_until_s = MAX_OPENS, self._clock() + TICK_S
+        heads, is_partial = [], False
+        for span in message.spans:
+            key = span.key
+            if not (self._store.is_in_memory(key.job_id) or message.is_urgent):
+                if self._opens_left <= 0:
+                    is_partial = True
+                    continue
+                self._opens_left -= 1
+            self._pulls.note(peer, span)
+            heads.append((key, span.next if self._store.gave_up(key) else self._store.span(key)[1]))
+        if message.is_urgent:
+            self._store.hurry()
+        self._send(peer, Confirm(tuple(heads), is_partial))
+        self._pulls.pump()
 
     # --- compare -----------------------------------------------------------------------------------------------
 
@@ -259,6 +331,8 @@ class HistoryReplicator:
 
     def _on_heads(self, peer: str, message: Heads) -> None:
         self.sharing.take(message.spans)
+        if not self._keeps_all():
+            return
         for span in message.spans:
             self._pulls.note(peer, span)
         self._catching_up.take(peer, message)
@@ -306,8 +380,10 @@ class HistoryReplicator:
     def _on_link(self, peer: str, up: bool) -> None:
         self._pulls.link_changed(peer)
         self._catching_up.link_changed(peer)
+        self._handover.link_changed(peer)
+        self._questions.link_changed(peer)
         self._readers_announced_until.pop(peer, None)
-        if up:
+        if up and self._placement().keeps_all(peer):
             self._next_compare = 0.0
             self._wake.set()
 
@@ -321,6 +397,8 @@ class HistoryReplicator:
             log.warning("history: message from %s refused: %s", peer, error)
             return
         match message:
+            case Digests() | Records() | Announce() if not self._keeps_all():
+                pass  # the sender's state is older or newer than this node's
             case Digests():
                 self._on_digests(peer, message)
             case AskHeads():
@@ -333,3 +411,11 @@ class HistoryReplicator:
                 self._on_pull(peer, message)
             case Records():
                 self._on_records(peer, message)
+            case Announce():
+                self._on_announce(peer, message)
+            case Confirm():
+                self._handover.take(peer, message)
+            case AskHandedOver():
+                self._send(peer, HandedOver(message.asked_s, self._hurry()))
+            case HandedOver():
+                self._questions.take(peer, message)

@@ -102,7 +102,37 @@ class AskHeadsOf(Struct, frozen=True, array_like=True, tag=6):
     keys: Annotated[tuple[StreamKey, ...], Meta(max_length=MAX_SPANS)]
 
 
-Message = Digests | AskHeads | Heads | Pull | Records | AskHeadsOf
+class Announce(Struct, frozen=True, array_like=True, tag=7):
+    """What the sender holds of streams that the receiver has not confirmed; the reply is a ``Confirm``."""
+
+    spans: Annotated[tuple[Span, ...], Meta(max_length=MAX_SPANS)]
+    is_urgent: bool
+
+
+class Confirm(Struct, frozen=True, array_like=True, tag=8):
+    """The sender needs no records of these streams before these: it has written them, or its retention has dropped them."""
+
+    heads: Annotated[tuple[tuple[StreamKey, Seq], ...], Meta(max_length=MAX_SPANS)]
+    is_partial: bool
+    """The sender had no time to open all of the jobs."""
+
+
+class AskHandedOver(Struct, frozen=True, array_like=True, tag=9):
+    """Do the voters have all that the receiver holds?"""
+
+    asked_s: float
+    """By the sender's clock."""
+
+
+class HandedOver(Struct, frozen=True, array_like=True, tag=10):
+    """The reply to an ``AskHandedOver``."""
+
+    asked_s: float
+    is_complete: bool
+
+
+_FromLevel14 = Announce | Confirm | AskHandedOver | HandedOver
+Message = Digests | AskHeads | Heads | Pull | Records | AskHeadsOf | _FromLevel14
 
 Undecodable = UNDECODABLE
 """Raised by ``decode``."""

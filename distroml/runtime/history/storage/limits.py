@@ -30,7 +30,7 @@ class HistoryLimits(Struct, frozen=True, kw_only=True):
     pending_bytes: int = 16 * 1024 * 1024
     """Accepted but not yet on disk, all streams together; beyond it nothing is accepted."""
     open_jobs: int = 64
-    """Jobs whose streams are held in memory; others are opened when asked for."""
+    """Finished jobs whose streams are held in memory; others are opened when asked for."""
     subscriptions: int = 1024
     flush_s: float = 0.05
     """How long accepted records may wait for a write to start. The metrics of a job that trains steadily, and that nobody

@@ -3,7 +3,7 @@
 History is a set of append-only streams (see ``records.StreamKey``). Agents append what their
 workers produce, ``replication.service`` appends what other nodes produced, routes read and follow. What is
 accepted is written in the background within about ``flush_s`` (no fsync: it must survive this
-process, not this host, since the other voters hold it too), and only what is written can be read.
+process, not this host, since the voters hold it too), and only what is written can be read.
 
 On disk: ``<directory>/<job_id>/<segment files>``, and what stays of dropped metrics (``outline``); see ``holdings`` for what
 else is there. All methods belong to the event loop's thread.
@@ -14,7 +14,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import time
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from distroml.runtime.history.records import StreamKey, check_id, check_key
@@ -37,7 +37,7 @@ class HistoryStore:
 
     Args:
         directory: made if missing; owned by this store alone.
-        active: ids of the jobs that are not finished; their history is evicted last.
+        is_active: whether a job is not finished; its streams stay in memory, and are evicted last.
         clock: Unix seconds, for the order in which old jobs are evicted.
     """
 
@@ -46,11 +46,11 @@ class HistoryStore:
         directory: Path,
         limits: HistoryLimits | None = None,
         *,
-        active: Callable[[], Collection[str]] = frozenset,
+        is_active: Callable[[str], bool] = lambda job_id: False,
         clock: Callable[[], float] = time.time,
     ) -> None:
         self.limits = limits or HistoryLimits()
-        self._active = active
+        self._is_active = is_active
         self._jobs: dict[str, JobHistory] = {}
         """Jobs whose streams are in memory, the least recently used first."""
         self._digests: dict[str, bytes] = {}
@@ -226,6 +226,11 @@ class HistoryStore:
             return None
         return self.next_seq(key)
 
+    def gave_up(self, key: StreamKey) -> bool:
+        """Whether the limits have ended this stream here: its job was evicted, or its generation dropped."""
+        job = self._job(key.job_id)
+        return self.evicted(key.job_id) or bool(job and job.below_floor(key))
+
     def span(self, key: StreamKey) -> tuple[int, int]:
         """The oldest sequence number held, and the one after the newest readable record.
 
@@ -298,7 +303,15 @@ class HistoryStore:
 
     def digest_known(self, job_id: str) -> bool:
         """Whether ``digest`` returns without opening files."""
-        return job_id in self._digests or job_id in self._jobs or job_id not in self._held.touched
+        return job_id in self._digests or self.is_in_memory(job_id)
+
+    def is_in_memory(self, job_id: str) -> bool:
+        """Whether the heads of a job are known without opening files."""
+        return job_id in self._jobs or job_id not in self._held.touched
+
+    def path(self, job_id: str) -> Path:
+        """The directory of a job, if it has history."""
+        return self._held.path(job_id)
 
     def read(self, key: StreamKey, from_seq: int, max_bytes: int = READ_BYTES) -> list[bytes]:
         """Records from ``from_seq`` on, up to ``max_bytes`` but at least one.
@@ -376,7 +389,7 @@ class HistoryStore:
     def _free_space(self) -> None:
         excess = self._held.total_bytes - self.limits.total_bytes
         if excess > 0:
-            active = self._active()
+            active = set(filter(self._is_active, self._held.sizes))
             for job_id in retention.to_evict(self._held.sizes, self._held.touched, active, excess):
                 log.warning(
                     "history: job %s is evicted to free disk space (%d bytes over)", job_id, excess
@@ -386,9 +399,12 @@ class HistoryStore:
         self.close_idle_jobs()
 
     def close_idle_jobs(self) -> None:
-        """Keep the streams of at most ``limits.open_jobs`` in memory; for whoever reads many jobs in a row."""
-        idle = [job_id for job_id, job in self._jobs.items() if not job.busy]
-        for job_id in idle[: max(0, len(self._jobs) - self.limits.open_jobs)]:
+        """Keep the streams of at most ``limits.open_jobs`` finished jobs in memory; for whoever reads many in a row."""
+        if len(self._jobs) <= self.limits.open_jobs:
+            return
+        finished = [job_id for job_id in self._jobs if not self._is_active(job_id)]
+        idle = [job_id for job_id in finished if not self._jobs[job_id].busy]
+        for job_id in idle[: max(0, len(finished) - self.limits.open_jobs)]:
             del self._jobs[job_id]
 
     def _drop_damaged(self) -> None:

@@ -165,7 +165,7 @@ def test_the_oldest_finished_job_makes_room(tmp_path: Path) -> None:
     store = HistoryStore(
         tmp_path,
         HistoryLimits(total_bytes=5000),
-        active=lambda: {"first"},
+        is_active=lambda job_id: job_id == "first",
         clock=lambda: now[0],
     )
     for job_id in ("first", "second", "third"):

@@ -1,0 +1,187 @@
+"""Makes sure that the voters have all that this node holds, without comparing what they are known to have.
+
+A node announces the heads of streams that a voter has not confirmed; the voter pulls what it lacks, and replies with its own
+heads. A confirmation counts for as long as the link lasts, since the voter may come back without its disk.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable, Collection, Iterable
+from dataclasses import dataclass, field
+
+from distroml.common.lru import put_newest
+from distroml.runtime.history.records import StreamKey
+from distroml.runtime.history.replication.sync import (
+    MAX_SPANS,
+    Announce,
+    AskHandedOver,
+    Confirm,
+    HandedOver,
+    Span,
+)
+from distroml.runtime.history.storage.store import HistoryStore
+from distroml.runtime.history.storage.subscriptions import Written
+
+ANNOUNCE_EVERY_S = 2.0
+MAX_JOBS_AT_ONCE = 32
+"""Jobs that are read from disk for one announcement."""
+MAX_WRITTEN = 16_384
+"""Unconfirmed streams that are remembered per voter; beyond it, all jobs are announced anew."""
+ASK_EVERY_S, KEEP_ASKING_S = 0.3, 30.0
+ANSWER_VALID_S = 3.0
+MAX_ASKED = 4096
+"""Nodes whose answers are remembered."""
+
+
+@dataclass(slots=True)
+class _Unconfirmed:
+    """What one voter is not known to have."""
+
+    jobs: list[str] | None = None
+    """On disk and not announced yet, the most recently written last; None until they are listed."""
+    stored: dict[StreamKey, int] = field(default_factory=dict)
+    """Heads of the jobs that were taken from ``jobs``."""
+    written: dict[StreamKey, int] = field(default_factory=dict)
+    """Heads of streams that this node's ranks wrote since the link came up."""
+    at_once: int = 1
+    """Jobs to take next. It grows while the voter has time for them, so a thousand nodes do not swamp one that restarted."""
+    due_s: float = 0.0
+
+    @property
+    def is_empty(self) -> bool:
+        return self.jobs == [] and not self.stored and not self.written
+
+
+class Handover:
+    """The announcing side.
+
+    Args:
+        known_jobs: ids of the jobs that exist; the history of others is not wanted.
+        clock: monotonic seconds.
+    """
+
+    def __init__(
+        self,
+        store: HistoryStore,
+        *,
+        known_jobs: Callable[[], Collection[str]],
+        send: Callable[[str, Announce], object],
+        clock: Callable[[], float],
+    ) -> None:
+        self._store, self._known_jobs, self._send, self._clock = store, known_jobs, send, clock
+        self._by_voter: dict[str, _Unconfirmed] = {}
+        self._urgent_until_s = -1.0
+
+    @property
+    def is_urgent(self) -> bool:
+        """Whether somebody waits for the end of it."""
+        return self._clock() < self._urgent_until_s
+
+    def hurry(self) -> None:
+        self._urgent_until_s = self._clock() + KEEP_ASKING_S
+        self._store.hurry()
+
+    def is_complete(self, voters: Collection[str]) -> bool:
+        """Whether a majority of these other nodes has confirmed all that this one holds or is about to write."""
+        done = sum(one.is_empty for name, one in self._by_voter.items() if name in voters)
+        return done > len(voters) // 2 and not self._store.pending_bytes
+
+    def written(self, written: Written) -> None:
+        """This node's ranks wrote something."""
+        for voter, unconfirmed in self._by_voter.items():
+            unconfirmed.written[written.key] = written.next_seq
+            if len(unconfirmed.written) > MAX_WRITTEN:
+                self._by_voter[voter] = _Unconfirmed()
+
+    def link_changed(self, peer: str) -> None:
+        self._by_voter.pop(peer, None)
+
+    def tick(self, voters: Iterable[str]) -> None:
+        """Announce to these connected voters when it is time, and forget all others."""
+        self._by_voter = {one: self._by_voter.get(one) or _Unconfirmed() for one in voters}
+        for voter, unconfirmed in self._by_voter.items():
+            if self.is_urgent or self._clock() >= unconfirmed.due_s:
+                self._announce(voter, unconfirmed)
+
+    def take(self, voter: str, reply: Confirm) -> None:
+        unconfirmed = self._by_voter.get(voter)
+        if unconfirmed is None:
+            return
+        had_stored = bool(unconfirmed.stored)
+        for key, head in reply.heads:
+            for heads in (unconfirmed.stored, unconfirmed.written):
+                if heads.get(key, head + 1) <= head:
+                    del heads[key]
+        grown = min(2 * unconfirmed.at_once, MAX_JOBS_AT_ONCE)
+        unconfirmed.at_once = 1 if reply.is_partial else grown
+        if had_stored and not unconfirmed.stored:
+            unconfirmed.due_s = 0.0
+            if self.is_urgent:
+                self._announce(voter, unconfirmed)
+
+    def _announce(self, voter: str, unconfirmed: _Unconfirmed) -> None:
+        if not unconfirmed.stored:
+            self._take_jobs(unconfirmed)
+        spans = (*self._page(unconfirmed.written), *self._page(unconfirmed.stored))
+        if spans:
+            unconfirmed.due_s = self._clock() + ANNOUNCE_EVERY_S
+            self._send(voter, Announce(spans, self.is_urgent))
+
+    def _take_jobs(self, unconfirmed: _Unconfirmed) -> None:
+        if unconfirmed.jobs is None:
+            unconfirmed.jobs = self._store.jobs()[::-1]
+        for _ in range(MAX_JOBS_AT_ONCE if self.is_urgent else unconfirmed.at_once):
+            if unconfirmed.jobs and len(unconfirmed.stored) < MAX_SPANS:
+                unconfirmed.stored |= self._store.heads(unconfirmed.jobs.pop())
+                self._store.close_idle_jobs()
+
+    def _page(self, heads: dict[StreamKey, int]) -> list[Span]:
+        """The streams whose turn it is. Those of which nothing is left to hand over are taken out."""
+        known, spans = self._known_jobs(), []
+        for key in list(itertools.islice(heads, MAX_SPANS // 2)):
+            head, span = heads.pop(key), Span(key, *self._store.span(key))
+            if key.job_id in known and span.first < span.next:
+                heads[key] = head
+                spans.append(span)
+        return spans
+
+
+class Questions:
+    """Asks other nodes whether their handover is complete. An answer echoes when it was asked for, and ages from then.
+
+    Args:
+        clock: monotonic seconds.
+    """
+
+    def __init__(
+        self, *, send: Callable[[str, AskHandedOver], object], clock: Callable[[], float]
+    ) -> None:
+        self._send, self._clock = send, clock
+        self._wanted_until_s: dict[str, float] = {}
+        self._answers: dict[str, HandedOver] = {}
+        self._due_s = 0.0
+
+    def is_affirmed(self, node: str) -> bool:
+        """Whether the node said yes to a recent question. It is asked for the next ``KEEP_ASKING_S``."""
+        now_s = self._clock()
+        put_newest(self._wanted_until_s, node, now_s + KEEP_ASKING_S, MAX_ASKED)
+        answer = self._answers.get(node)
+        return bool(answer and answer.is_complete and 0 <= now_s - answer.asked_s < ANSWER_VALID_S)
+
+    def tick(self) -> None:
+        now_s = self._clock()
+        if now_s >= self._due_s:
+            self._due_s = now_s + ASK_EVERY_S
+            for node, until_s in list(self._wanted_until_s.items()):
+                if now_s < until_s:
+                    self._send(node, AskHandedOver(now_s))
+                else:
+                    del self._wanted_until_s[node]
+
+    def take(self, node: str, answer: HandedOver) -> None:
+        if answer.asked_s >= self._answers.get(node, answer).asked_s:
+            put_newest(self._answers, node, answer, MAX_ASKED)
+
+    def link_changed(self, peer: str) -> None:
+        self._answers.pop(peer, None)
