@@ -24,6 +24,7 @@ from distroml import __version__
 from distroml.common.host import open_files
 from distroml.consensus.raft import messages
 from distroml.consensus.replica import Replica
+from distroml.consensus.transport.compression import compressed
 from distroml.consensus.transport.frames import Address, Channel
 from distroml.consensus.transport.peers import PeerLinks
 from distroml.model import ASSIGNED, Event, Job, levels
@@ -33,7 +34,7 @@ from distroml.model.reports import Condition, DiskFact, NodeReport, Reach, Worke
 from distroml.node.config.settings import NodeSettings
 from distroml.runtime.agent.report_schedule import regular_interval_s
 from distroml.runtime.control.protocol import WORKER_PROTOCOL
-from distroml.runtime.coordinator.monitoring.report_frames import Keys, compressed, content_of
+from distroml.runtime.coordinator.monitoring.report_frames import Keys, content_of
 
 PACE_S = 0.01
 PUBLISH_WITHIN_S = 0.2

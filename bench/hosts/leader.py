@@ -16,6 +16,8 @@ from distroml.consensus.state import MAX_JOBS
 
 WAITING = {"name": "waits", "node_selector": "pool=none"}
 """A job that no host matches."""
+SWEEP = 2_000
+"""Jobs that are submitted at once; the hosts then catch up."""
 CLIENTS = 16
 SETTLE_S = 6.0
 """After its start a job gets the coordinator's attention in each turn for 5 s."""
@@ -29,8 +31,11 @@ async def rest(bench: Bench[Scale]) -> list[Row]:
         place = bench.directory / str(hosts)
         place.mkdir()
         async with simulated(place, voters=scale.voters, hosts=hosts) as cluster:
-            await cluster.ask("submit", spec=WAITING, count=scale.queued_jobs)
-            await cluster.ask("until_settled")
+            for first in range(0, scale.queued_jobs, SWEEP):
+                await cluster.ask(
+                    "submit", spec=WAITING, count=min(SWEEP, scale.queued_jobs - first)
+                )
+                await cluster.ask("until_settled")
             spent = await cluster.spent_on(asyncio.sleep(scale.window_s))
         what = f"at rest, {hosts:,} hosts, {scale.queued_jobs:,} queued jobs"
         rows += [

@@ -90,7 +90,7 @@ class Orders:
             nodes = node.replica.state.nodes.values()
             return all(one.status is NodeStatus.ALIVE and has_all(one.name) for one in nodes)
 
-        await until(is_settled, "all hosts to follow the log", 2 * WAIT_S)
+        await until(is_settled, "all hosts to follow the log", WAIT_S / 2)
 
     async def node_of(self, job_id: str, rank: int) -> str:
         generation = self._node.replica.state.jobs[job_id].generation

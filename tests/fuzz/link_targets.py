@@ -13,6 +13,7 @@ import msgspec
 
 from distroml.consensus.raft import messages
 from distroml.consensus.transport.authentication import TAG_BYTES, FrameTags, LinkSecurity
+from distroml.consensus.transport.compression import compressed
 from distroml.consensus.transport.connections import Inbound, Outbound
 from distroml.consensus.transport.frames import (
     HEADER_BYTES,
@@ -282,7 +283,9 @@ def raft_message(data: bytes) -> None:
 
 def _raft_messages() -> list[bytes]:
     entries = [(b"\x00x", 5, 2), (b"\x01", 6, 3)]
-    return [*encoded(messages.Message, 4), messages.encode(messages.Append(3, 4, 2, 4, entries))]
+    large = messages.encode(messages.Append(3, 4, 2, 4, [(bytes(5000), 5, 2)], pause_ms=100))
+    small = messages.encode(messages.Append(3, 4, 2, 4, entries))
+    return [*encoded(messages.Message, 4), small, compressed(large)]
 
 
 def node_report(data: bytes) -> None:
@@ -316,7 +319,7 @@ def report_frame(data: bytes) -> None:
 
 def _report_frames() -> list[bytes]:
     keys = [report_frames.Keys("run", 1, {"g1/0": bytes(size)}) for size in (0, 100, 20_000)]
-    return [*map(report_frames.frame_of, keys), report_frames.compressed(b"report" * 3000)]
+    return [*map(report_frames.frame_of, keys), compressed(b"report" * 3000)]
 
 
 def history_query(data: bytes) -> None:

@@ -24,7 +24,7 @@ from distroml.consensus.raft.core import TRANSFER_LIMIT_S, RaftCore, Turn
 from distroml.consensus.raft.leader_transfer import Handover
 from distroml.consensus.raft.log import Quarantine
 from distroml.consensus.raft.membership import Membership
-from distroml.consensus.raft.messages import BadMessage, Message, decode, encode
+from distroml.consensus.raft.messages import Append, BadMessage, Message, decode, encode
 from distroml.consensus.raft.read_barriers import ReadBarriers
 from distroml.consensus.raft.storage.directory import quarantine_advice
 from distroml.consensus.raft.storage.disk import Disk, RealDisk
@@ -41,6 +41,7 @@ from distroml.consensus.raft.types import (
     check_voters,
 )
 from distroml.consensus.raft.voter_changes import change_voters
+from distroml.consensus.transport import compression
 from distroml.consensus.transport.peers import Channel, PeerLinks
 
 logger = logging.getLogger(__name__)
@@ -428,7 +429,11 @@ class RaftNode:
         for peer, message in messages:
             body = encoded.get(id(message))
             if body is None:
-                body = encoded[id(message)] = encode(message)
+                body = encode(message)
+                is_for_many = type(message) is Append and message.pause_ms
+                if is_for_many and self._links.level >= compression.LEVEL:
+                    body = compression.compressed(body)
+                encoded[id(message)] = body
             self._links.send(peer, Channel.RAFT, body)
 
     def _schedule(self, turn: Turn) -> None:

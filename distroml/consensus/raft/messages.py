@@ -13,6 +13,7 @@ import msgspec
 
 from distroml.consensus.raft.membership import FOUNDERS, MEMBERS, Membership, membership_in
 from distroml.consensus.raft.types import MAX_SNAPSHOT_BYTES
+from distroml.consensus.transport.compression import decompressed
 from distroml.errors import UNDECODABLE
 
 REGULAR: Final = b"\x00"
@@ -195,7 +196,7 @@ def encode(message: Message) -> bytes:
 def decode(body: bytes) -> Message:
     """Raises BadMessage for anything that is not exactly one well-formed message."""
     try:
-        message = _decoder.decode(body)
+        message = _decoder.decode(decompressed(body))
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
         raise BadMessage(f"not a Raft message: {error}") from error
     if isinstance(message, Append):

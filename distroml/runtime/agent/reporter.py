@@ -15,6 +15,7 @@ from distroml.common.host.capacity import capacity
 from distroml.common.host.usage import Usage
 from distroml.common.tasks import cancel_all
 from distroml.common.wakeups import wait_and_clear
+from distroml.consensus.transport import compression
 from distroml.consensus.transport.peers import Channel
 from distroml.model import levels
 from distroml.model.nodes.gpus import GpuReadings
@@ -22,7 +23,6 @@ from distroml.model.nodes.inventory import Inventory
 from distroml.model.reports import Condition, NodeReport, Reach, WorkerFact
 from distroml.runtime.control.host_clock import host_time
 from distroml.runtime.control.protocol import WORKER_PROTOCOL
-from distroml.runtime.coordinator.monitoring import report_frames
 from distroml.runtime.coordinator.monitoring.worker_versions import for_others
 
 GATHER_S = 0.001
@@ -120,8 +120,8 @@ class Reporter:
         report = self._build()
         self._took(report)
         body = _encoded(for_others(report, upgrading=self._sources.must_reserve()))
-        if self._sources.level() >= report_frames.LEVEL:
-            body = report_frames.compressed(body)
+        if self._sources.level() >= compression.LEVEL:
+            body = compression.compressed(body)
         for peer in self._recipients(report):
             self._links.send(peer, Channel.REPORT, body)
 

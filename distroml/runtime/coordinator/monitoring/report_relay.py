@@ -20,9 +20,9 @@ import msgspec
 from msgspec.structs import replace
 
 from distroml.consensus.state import ClusterState
+from distroml.consensus.transport import compression
 from distroml.consensus.transport.frames import Channel
 from distroml.model.reports import NodeReport, WorkerFact
-from distroml.runtime.coordinator.monitoring import report_frames
 from distroml.runtime.coordinator.monitoring.key_relay import KeyRelay
 
 PASS_ON_S: Final = 2.0
@@ -95,7 +95,7 @@ class ReportRelay:
         now_s = self._monotonic()
         self._applied[report.node] = report.applied_index
         changed: dict[int, WorkerFact] = {}
-        if self._state().level < report_frames.LEVEL:
+        if self._state().level < compression.LEVEL:
             changed = self._with_new_keys(report)
         else:
             self._key_relay.take(report, now_s)
@@ -118,8 +118,8 @@ class ReportRelay:
     def _newest_digests(self, now_s: float) -> tuple[bytes, ...]:
         if now_s - self._digests_s >= self._pause_s() / DIGESTS_PER_PAUSE:
             digests = _digests(self._newest.values())
-            if self._state().level >= report_frames.LEVEL:
-                digests = map(report_frames.compressed, digests)
+            if self._state().level >= compression.LEVEL:
+                digests = map(compression.compressed, digests)
             self._digests, self._digests_s = tuple(digests), now_s
             self._compression = min(1.0, sum(map(len, self._digests)) / self._bytes)
         return self._digests

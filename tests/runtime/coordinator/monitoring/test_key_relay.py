@@ -11,14 +11,10 @@ import zstandard
 from msgspec.msgpack import Ext
 from msgspec.structs import replace
 
+from distroml.consensus.transport.compression import MAX_CONTENT_BYTES, compressed
 from distroml.model.reports import NodeReport, WorkerFact, WorkerPhase
 from distroml.runtime.coordinator.monitoring.key_relay import FORGET_S, REPEAT
-from distroml.runtime.coordinator.monitoring.report_frames import (
-    MAX_CONTENT_BYTES,
-    Keys,
-    compressed,
-    content_of,
-)
+from distroml.runtime.coordinator.monitoring.report_frames import Keys, content_of
 from distroml.runtime.coordinator.monitoring.report_relay import ReportRelay
 from tests.builders import Log, fail, form, members, node, submit
 
