@@ -27,6 +27,7 @@ from distroml.consensus.replica import Replica
 from distroml.consensus.transport.compression import compressed
 from distroml.consensus.transport.frames import Address, Channel
 from distroml.consensus.transport.peers import PeerLinks
+from distroml.local_cluster import free_ports
 from distroml.model import ASSIGNED, Event, Job, levels
 from distroml.model.commands import Entry, Outcome
 from distroml.model.nodes.inventory import EXTRAS, Inventory
@@ -92,12 +93,12 @@ class Agent:
     """One simulated learner."""
 
     def __init__(
-        self, name: str, port: int, voters: dict[str, Address], slots: int, log: SharedLog
+        self, report: NodeReport, port: int, voters: dict[str, Address], log: SharedLog
     ) -> None:
-        self.name, self._log = name, log
+        self.name, self._report, self._log = report.node, report, log
         here = Address("127.0.0.1", port)
         self.links = PeerLinks(
-            name=name,
+            name=self.name,
             incarnation=1,
             cluster_id=_DEFAULTS.cluster_id,
             listen=here,
@@ -107,7 +108,6 @@ class Agent:
         self.links.subscribe(Channel.RAFT, self._follow)
         self.links.subscribe(Channel.REPORT, self._take_keys)
         self.workers: dict[tuple[str, int], WorkerFact] = {}
-        self._report = _first_report(name, port, slots)
         self._last_index, self._applied_index = 1, 0
         self._keys: defaultdict[tuple[str, int], set[str]] = defaultdict(set)
         self._meeting: dict[tuple[str, int], Job] = {}
@@ -175,7 +175,7 @@ class Agent:
             self.report()
 
 
-def _first_report(name: str, port: int, slots: int) -> NodeReport:
+def _first_report(name: str, port: int, slots: int, labels: dict[str, str]) -> NodeReport:
     disks = tuple(
         DiskFact(
             use=use, size_bytes=900 * _GIB, free_bytes=random.randrange(500 * _GIB, 800 * _GIB)
@@ -195,7 +195,9 @@ def _first_report(name: str, port: int, slots: int) -> NodeReport:
         level=levels.NEWEST,
         reach=Reach(doors=(f"127.0.0.1:{port}",), word=secrets.token_hex(16), host="127.0.0.1"),
         condition=Condition(disks=disks),
-        inventory=Inventory(secrets={}, packages=dict.fromkeys(EXTRAS, True), gpus=0),
+        inventory=Inventory(
+            labels=labels, secrets={}, packages=dict.fromkeys(EXTRAS, True), gpus=0
+        ),
     )
 
 
@@ -206,13 +208,21 @@ class Orders:
         self._log = SharedLog()
         self._agents: list[Agent] = []
 
-    async def connect(self, voters: dict[str, str], ports: dict[str, int], slots: int) -> None:
+    async def connect(
+        self,
+        voters: dict[str, str],
+        names: list[str],
+        slots: int,
+        labels: dict[str, dict[str, str]],
+    ) -> None:
         addresses = {name: Address.parse(at) for name, at in voters.items()}
-        for number, (name, port) in enumerate(ports.items(), 1):
-            agent = Agent(name, port, addresses, slots, self._log)
+        for number, (name, port) in enumerate(zip(names, free_ports(len(names)), strict=True), 1):
+            agent = Agent(
+                _first_report(name, port, slots, labels.get(name, {})), port, addresses, self._log
+            )
             await agent.links.start()
             self._agents.append(agent)
-            if number % CONNECT_AT_ONCE == 0 or number == len(ports):
+            if number % CONNECT_AT_ONCE == 0 or number == len(names):
                 await until(self._are_linked, "agents to connect", CONNECT_TIMEOUT_S)
 
     async def lose(self, name: str) -> None:

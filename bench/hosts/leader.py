@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 
 from bench.hosts.scale import Scale
-from bench.hosts.simulated import SLOTS, Simulated, Spent, simulated
+from bench.hosts.simulated import CHOSEN, SLOTS, Simulated, Spent, simulated
 from bench.http_load import closed_loop, post
 from bench.parts import Bench
 from bench.table import Aim, Row, alone, compare, median, percentile
@@ -50,11 +50,14 @@ async def large(bench: Bench[Scale]) -> list[Row]:
     """One large job forms, loses a host, and forms again. All that the leader does meanwhile counts."""
     scale, hosts = bench.scale, bench.scale.hosts[-1]
     bench.say(f"large: {scale.ranks:,} ranks among {hosts:,} hosts")
-    async with simulated(bench.directory, voters=scale.voters, hosts=hosts) as cluster:
+    filled = scale.ranks // SLOTS + 1
+    async with simulated(
+        bench.directory, voters=scale.voters, hosts=hosts, chosen=filled
+    ) as cluster:
         job_ids: list[str] = []
 
         async def form() -> None:
-            job_ids.extend(await _run(cluster, ranks=scale.ranks, jobs=1))
+            job_ids.extend(await _run(cluster, scale.ranks, 1, node_selector=CHOSEN))
 
         async def recover(node: str) -> None:
             await cluster.lose(node)
@@ -66,9 +69,10 @@ async def large(bench: Bench[Scale]) -> list[Row]:
         recovering = await cluster.spent_on(recover(victim))
     rows = []
     for verb, spent, most_s in (("forms", forming, 3), ("recovers", recovering, 1)):
-        what, took = f"a job of {scale.ranks:,} ranks {verb}", f"within {spent.wall_s:.1f} s"
+        what = f"a job of {scale.ranks:,} ranks {verb}"
+        note = f"on {filled} of {hosts:,} hosts, within {spent.wall_s:.1f} s"
         rows += [
-            alone(f"{what}: leader's CPU time", [spent.cpu_s], aim=Aim("ours", "<=", most_s), note=took),
+            alone(f"{what}: leader's CPU time", [spent.cpu_s], aim=Aim("ours", "<=", most_s), note=note),
             alone(f"{what}: through the leader", [_mb(spent)], unit="MB", aim=Aim("ours", "<", 50)),
         ]  # fmt: skip
     return rows
@@ -79,7 +83,7 @@ async def turn(bench: Bench[Scale]) -> list[Row]:
     scale, jobs = bench.scale, bench.scale.running_jobs
     bench.say(f"turn: {jobs:,} running jobs")
     async with simulated(bench.directory, voters=scale.voters, hosts=jobs) as cluster:
-        await _run(cluster, ranks=SLOTS, jobs=jobs)
+        await _run(cluster, SLOTS, jobs, resources={"workers": SLOTS, "one_node": True})
         await asyncio.sleep(SETTLE_S)
         spent = await cluster.spent_on(asyncio.sleep(scale.window_s))
     what, turns_ms = (
@@ -127,11 +131,12 @@ async def _submit_rate(cluster: Simulated, count: int) -> float:
     return spent.entries / spent.cpu_s
 
 
-async def _run(cluster: Simulated, *, ranks: int, jobs: int) -> list[str]:
+async def _run(cluster: Simulated, ranks: int, jobs: int, **fields: Any) -> list[str]:
     spec: dict[str, Any] = {
         "resources": {"workers": ranks},
         "hyperparameters": {"batch_size": ranks},
         "checkpointing": {"enabled": False},
+        **fields,
     }
     job_ids: list[str] = await cluster.ask("submit", spec=spec, count=jobs)
     await cluster.ask("until_running", job_ids=job_ids, generation=1)

@@ -14,6 +14,7 @@ from bench.players import Player, playing
 from distroml.local_cluster import free_ports
 
 SLOTS = 8
+CHOSEN = "chosen=yes"
 AGENTS_PER_PROCESS = 250
 ORDER_TIMEOUT_S = 300.0
 
@@ -59,13 +60,19 @@ class Simulated(Struct, frozen=True):
 
 
 @asynccontextmanager
-async def simulated(directory: Path, *, voters: int, hosts: int) -> AsyncIterator[Simulated]:
-    """A cluster with default settings in which all hosts are registered, linked and idle."""
+async def simulated(
+    directory: Path, *, voters: int, hosts: int, chosen: int = 0
+) -> AsyncIterator[Simulated]:
+    """A cluster with default settings in which all hosts are registered, linked and idle.
+
+    The first ``chosen`` of them match the selector ``CHOSEN``.
+    """
     names = [chr(ord("a") + number) for number in range(voters)]
-    free = iter(free_ports(2 * voters + hosts))
+    free = iter(free_ports(2 * voters))
     peers = {name: f"127.0.0.1:{next(free)}" for name in names}
     cluster = Simulated({}, [], {name: next(free) for name in names})
-    learners = [(f"host-{number:04}", port) for number, port in enumerate(free)]
+    learners = [f"host-{number:04}" for number in range(hosts)]
+    labels = {name: {"chosen": "yes"} for name in learners[:chosen]}
     async with AsyncExitStack() as stack:
         for name in names:
             flags = ["--name", name, "--slots", "0", "--data-dir", str(directory / name)]
@@ -77,10 +84,10 @@ async def simulated(directory: Path, *, voters: int, hosts: int) -> AsyncIterato
         for first in range(0, hosts, AGENTS_PER_PROCESS):
             agents = playing("hosts.agents_process", [], directory / f"agents-{first}.log")
             cluster.crowd.append(await stack.enter_async_context(agents))
-            ports = dict(learners[first : first + AGENTS_PER_PROCESS])
+            some = learners[first : first + AGENTS_PER_PROCESS]
             await cluster.crowd[-1].ask(
-                "connect", ORDER_TIMEOUT_S, voters=peers, ports=ports, slots=SLOTS
+                "connect", ORDER_TIMEOUT_S, voters=peers, names=some, slots=SLOTS, labels=labels
             )
-            await cluster.ask("register", names=list(ports), slots=SLOTS)
+            await cluster.ask("register", names=some, slots=SLOTS)
         await cluster.ask("until_settled")
         yield cluster
