@@ -171,6 +171,8 @@ class Composition:
             relays=self._relays,
         )
         self.relay = ReportRelay(
+            node=config.name,
+            followers=lambda: sorted(self.voters - {self.raft.leader}),
             links=self.links,
             learners=lambda name: name in self.links.peers and name not in self.voters,
             leads=lambda: self.raft.is_leader,

@@ -6,14 +6,15 @@ one with a notice, whose deadline holds for them too.
 
 Views of the cluster need the rest, now and then: a learner that reports is answered with the newest reports of all in one
 frame, its own among them, every ``PASS_ON_S``, and less often if there are many. The frame is made once for all that ask within
-a part of that time.
+a part of that time. Since these digests grow with the square of the cluster, followers send them once there are many learners.
 """
 
 from __future__ import annotations
 
 import asyncio
 import struct
-from collections.abc import Callable, Iterable, Iterator
+import zlib
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final, Protocol
 
 import msgspec
@@ -31,6 +32,7 @@ PASS_ON_MOST_S: Final = 8.0
 PASS_ON_BYTES_PER_S: Final = 8 * 1024 * 1024
 """Total bandwidth for relaying reports to learners, unless ``PASS_ON_MOST_S`` requires more."""
 DIGESTS_PER_PAUSE: Final = 8
+SERVED_BY_LEADER: Final = 16
 MAX_DIGEST_BYTES: Final = 1024 * 1024
 """Reports in one frame; a larger one goes alone."""
 
@@ -46,13 +48,15 @@ def _later(delay_s: float, call: Callable[[], None]) -> None:
 
 
 class ReportRelay:
-    """Relays learners' reports. `learners` identifies them; `leads` returns whether this node should
-    relay."""
+    """Relays learners' reports. `learners` identifies them; `followers` returns the voters that do not lead,
+    in order."""
 
     def __init__(
         self,
         *,
         links: _Links,
+        node: str = "",
+        followers: Callable[[], Sequence[str]] = tuple,
         learners: Callable[[str], bool],
         leads: Callable[[], bool],
         state: Callable[[], ClusterState],
@@ -61,6 +65,7 @@ class ReportRelay:
     ) -> None:
         self._links, self._learners, self._state = links, learners, state
         self._leads, self._monotonic = leads, monotonic
+        self._node, self._followers = node, followers
         self._newest: dict[str, bytes] = {}
         self._applied: dict[str, int] = {}
         self._bytes = 0
@@ -85,35 +90,46 @@ class ReportRelay:
 
     def take(self, report: NodeReport, body: bytes) -> None:
         """A report that a learner sent, and its encoding."""
-        if not self._leads():
-            if self._newest:
+        leads, is_old = self._leads(), self._state().level < compression.LEVEL
+        if not leads:
+            self._key_relay.forget()
+            if is_old:
                 self._forget(tuple(self._newest))
-                self._key_relay.forget()
-            return
+                return
         if not self._learners(report.node):
             return
         now_s = self._monotonic()
         self._applied[report.node] = report.applied_index
         changed: dict[int, WorkerFact] = {}
-        if self._state().level < compression.LEVEL:
+        if is_old:
             changed = self._with_new_keys(report)
         else:
-            self._key_relay.take(report, now_s)
+            if leads:
+                self._key_relay.take(report, now_s)
             if any(fact.rendezvous for fact in report.workers):
                 report = replace(report, workers=tuple(map(_without_keys, report.workers)))
                 body = msgspec.msgpack.encode(report)
         self._bytes += len(body) - len(self._newest.get(report.node, b""))
         self._newest[report.node] = body
-        if report.notice_s is not None:
+        if leads and report.notice_s is not None:
             changed = dict(enumerate(report.workers)) | changed
         if changed:
             self._pass_on(report, changed)
         if now_s - self._told_s.get(report.node, float("-inf")) >= self._pause_s():
             self._forget_gone(now_s)
             self._told_s[report.node] = now_s
-            if len(self._newest) > 1:
+            follower = None if is_old else self._follower_for(report)
+            if len(self._newest) > 1 and (leads if follower is None else follower == self._node):
                 for digest in self._newest_digests(now_s):
                     self._links.send(report.node, Channel.REPORT, digest)
+
+    def _follower_for(self, report: NodeReport) -> str | None:
+        """The one that sends this learner its digests, as each voter works it out; None: the leader does."""
+        unlinked = report.condition.unlinked if report.condition else ()
+        linked = [name for name in self._followers() if name not in unlinked]
+        if not linked or len(self._newest) <= SERVED_BY_LEADER:
+            return None
+        return linked[zlib.crc32(report.node.encode()) % len(linked)]
 
     def _newest_digests(self, now_s: float) -> tuple[bytes, ...]:
         if now_s - self._digests_s >= self._pause_s() / DIGESTS_PER_PAUSE:

@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from distroml.consensus.transport.frames import Channel
-from distroml.model.reports import NodeReport, WorkerFact, WorkerPhase
+from distroml.model.reports import Condition, NodeReport, WorkerFact, WorkerPhase
 from distroml.runtime.coordinator.monitoring import report_relay as module
 from distroml.runtime.coordinator.monitoring.observations import Observations
 from distroml.runtime.coordinator.monitoring.report_relay import (
@@ -146,6 +146,35 @@ def test_what_is_passed_on_is_bounded_in_time_and_by_frame(monkeypatch: pytest.M
     monkeypatch.setattr(module, "PASS_ON_BYTES_PER_S", 1)
     scene.now_s += PASS_ON_MOST_S
     assert scene.take(report("x", 4)) == {"x": {"y", "z"}}, "keys that were lost come again in time"
+
+
+@pytest.mark.parametrize(
+    ("learners", "unlinked", "senders"),
+    [(16, (), "a"), (40, (), "bc"), (40, ("b",), "c"), (40, ("b", "c"), "a")],
+)
+def test_one_voter_tells_each_learner_and_it_is_a_follower_where_there_are_many(
+    learners: int, unlinked: tuple[str, ...], senders: str
+) -> None:
+    names, told = [f"l{number}" for number in range(learners)], {}
+    for voter in "abc":
+        scene = Scene()
+        relay = ReportRelay(
+            links=scene,
+            node=voter,
+            followers=lambda: "bc",
+            learners=names.__contains__,
+            leads=lambda voter=voter: voter == "a",
+            state=lambda: Log().state,
+            monotonic=lambda scene=scene: scene.now_s,
+        )
+        for scene.now_s in (0.0, PASS_ON_S):
+            scene.sent.clear()
+            for name in names:
+                one = replace(report(name), condition=Condition(unlinked=unlinked))
+                relay.take(one, msgspec.msgpack.encode(one))
+        told[voter] = [peer for peer, _ in scene.sent]
+    assert sorted(name for some in told.values() for name in some) == sorted(names)
+    assert "".join(voter for voter in told if told[voter]) == senders
 
 
 def test_a_learner_takes_a_voters_word_about_other_learners_only() -> None:
