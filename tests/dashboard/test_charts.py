@@ -50,6 +50,15 @@ async def test_curves_grow_while_a_job_runs(api: Api, tab: Tab) -> None:
     await tab.shows("NaN or infinite")
 
 
+async def test_the_cursor_tells_apart_what_the_chart_does(api: Api, tab: Tab) -> None:
+    job_id = running(api.node)
+    for step, loss in enumerate((5.544368743, 5.545065402, 5.545552730), 1):
+        api.node.history.add(job_id, metric(step, loss=loss, tokens=1e6 * step + 0.123))
+    await tab.page.goto(f"{api.base}/#/jobs/{job_id}/charts")
+    await expect(cursor(tab, "loss")).to_have_attribute("aria-valuetext", "step 3: 5.545553")
+    await expect(cursor(tab, "tokens")).to_have_attribute("aria-valuetext", "step 3: 3e+6")
+
+
 async def test_a_spike_is_found_zoomed_into_and_exported(
     api: Api, tab: Tab, tmp_path: Path
 ) -> None:

@@ -75,6 +75,16 @@ async def test_versions_and_what_became_of_registrations_are_listed(
     await expect(samples(tab)).to_contain_text(["Sentence 1."])
 
 
+async def test_the_bytes_that_a_registration_has_read_are_not_shown_as_steps(
+    cluster: LocalCluster, tab: Tab
+) -> None:
+    await tab.page.goto(f"{cluster.urls[0]}/#/runs?columns=step&search=pictures")
+    await expect(tab.rows("Runs").locator("td").last).to_have_text("\u2013")
+    await tab.rows("Runs").get_by_role("link").click()
+    await expect(tab.page.get_by_role("main")).to_contain_text(re.compile(r"Read(.+B)of \1"))
+    await expect(tab.page.get_by_role("term").filter(has_text="Step")).to_have_count(0)
+
+
 async def test_a_registration_shows_how_far_it_has_come(cluster: LocalCluster, tab: Tab) -> None:
     """A real one would be over before anybody looks, so the answers about one are turned back in time."""
 

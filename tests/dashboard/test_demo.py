@@ -54,6 +54,7 @@ async def url(tab: Tab, tmp_path: Path) -> AsyncIterator[str]:
 
 async def test_each_page_and_tab_has_its_data(url: str, jobs: dict[str, str], tab: Tab) -> None:
     problems, visited = list[str](), list[str]()
+    elsewhere = tab.page.locator(f"a[href^='http']:not([href^='{url.rpartition('/')[0]}'])")
     tab.page.on(
         "console", lambda line: line.text.startswith("Not recorded") and problems.append(line.text)
     )
@@ -62,6 +63,8 @@ async def test_each_page_and_tab_has_its_data(url: str, jobs: dict[str, str], ta
         problems += [
             f"{address}: {text}" for text in await tab.page.get_by_role("alert").all_inner_texts()
         ]
+        if await elsewhere.or_(tab.button("Sign out")).count():
+            problems.append(f"{address} offers what needs the recorded cluster")
     assert problems == []
     pages = set(re.findall(r'<Route path="(\w+)', PAGES.read_text()))
     assert {re.split("[/?]", one)[1] for one in visited} >= pages
@@ -93,6 +96,23 @@ async def test_the_clock_stands_and_changes_are_refused(
     await expect(tab.alert).to_contain_text("This is a recording")
     await tab.page.goto(f"{url}#/jobs/job-0")
     await expect(tab.alert).to_contain_text("is not part of the recording")
+
+
+async def test_the_legend_counts_a_script_s_restart_as_the_lanes_draw_it(
+    url: str, jobs: dict[str, str], tab: Tab
+) -> None:
+    await tab.page.goto(f"{url}#/jobs/{jobs[FAILED]}")
+    legend = tab.page.get_by_role("list", name="Legend of the timeline")
+    named = await legend.get_by_text("recovering").inner_text()
+    bars = await tab.page.locator("[data-kind=recovering][title]").all()
+    assert len(bars) == 2
+    drawn = [seconds_in(await one.get_attribute("title") or "") for one in bars]
+    assert seconds_in(named) == pytest.approx(sum(drawn), rel=0.1)
+
+
+def seconds_in(text: str) -> float:
+    number, unit = re.findall(r"([\d.]+) (m?s)", text)[0]
+    return float(number) / (1000 if unit == "ms" else 1)
 
 
 async def test_small_files_are_downloaded_and_weights_are_not(

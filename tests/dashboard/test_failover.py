@@ -41,6 +41,7 @@ async def test_the_page_offers_another_node_which_tells_of_the_loss(
         serving.power_off()
         await expect(tab.alert).to_have_text("The node does not respond.")
         await tab.shows("was last updated")
+        await tab.shows("What the job has done since is not known here")
         await tab.has_status("running")
         await tab.screenshot("node-has-died")
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 from playwright.async_api import Route, expect
 
@@ -39,6 +41,15 @@ async def test_an_outage_is_shown_for_as_long_as_it_lasts(api: Api, tab: Tab) ->
     await tab.page.unroute_all(behavior="wait")
     await tab.come_back()
     await expect(tab.alert).to_have_count(0)
+
+
+async def test_times_have_24_hours_and_name_their_zone(api: Api, tab: Tab) -> None:
+    session = await tab.page.context.new_cdp_session(tab.page)
+    await session.send("Emulation.setTimezoneOverride", {"timezoneId": "Asia/Kolkata"})
+    await tab.page.goto(f"{api.base}/#/jobs/{running(api.node)}")
+    await expect(tab.page.get_by_role("region", name="Timeline")).to_contain_text("UTC+5:30")
+    await expect(tab.page.get_by_role("contentinfo")).to_contain_text("UTC+5:30")
+    await expect(tab.page.locator("time").first).to_have_text(re.compile(r", \d\d:\d\d:\d\d$"))
 
 
 async def test_after_429_the_page_waits_as_long_as_it_was_told(api: Api, tab: Tab) -> None:

@@ -113,6 +113,40 @@ async def test_a_filter_is_suggested_explained_and_kept_in_the_address(api: Api,
     await expect(names(tab)).to_have_text(["sweep-10"])
 
 
+async def test_chosen_columns_outlast_links_and_reloads_until_the_sign_out(
+    site: Site, tab: Tab
+) -> None:
+    runs = tab.page.get_by_role("banner").get_by_role("link", name="Runs")
+    heading = tab.page.get_by_role("columnheader").filter(has_text="accuracy")
+
+    async def open_runs(*, columns: int) -> None:
+        await tab.page.get_by_role("link", name="Queue", exact=True).click()
+        await tab.page.reload()
+        await runs.click()
+        await expect(tab.page.get_by_role("heading", level=1)).to_have_text("Runs")
+        await expect(names(tab).first).to_be_visible()
+        await expect(heading).to_have_count(columns)
+
+    async def choose() -> None:
+        await tab.button("Columns").click()
+        await tab.field("accuracy").check()
+        await tab.button("Done").click()
+
+    await tab.sign_in(f"{site.url}/#/runs?columns=status&search=slow", site.admin)
+    await expect(runs).to_have_attribute("href", "#/runs?columns=status")
+    await choose()
+    await open_runs(columns=1)
+    await tab.button("Columns").click()
+    await tab.button("Reset").click()
+    await tab.button("Done").click()
+    await open_runs(columns=0)
+    await choose()
+    tab.allow("status of 401", "WebSocket connection")  # of what is on its way
+    await tab.button("Sign out").click()
+    await expect(tab.field("Token")).to_be_visible()
+    assert await tab.page.evaluate("localStorage.length") == 0
+
+
 async def test_columns_are_chosen_sorted_by_and_grouped(api: Api, tab: Tab) -> None:
     node = api.node
     sweep(node, 72)

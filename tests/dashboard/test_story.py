@@ -117,6 +117,10 @@ def link(tab: Tab, name: str) -> Locator:
     return tab.page.get_by_role("link", name=name, exact=True)
 
 
+def legend(tab: Tab) -> Locator:
+    return tab.page.get_by_role("list", name="Legend of the timeline").get_by_role("listitem")
+
+
 @pytest.mark.quick
 async def test_a_job_is_followed_through_a_failure_to_its_end(api: Api, tab: Tab) -> None:
     node = api.node
@@ -205,6 +209,7 @@ async def test_lanes_show_failures_moves_and_pauses(api: Api, tab: Tab) -> None:
         await expect(tab.page.get_by_text(event)).to_be_visible()
     recovery = tab.page.locator("[data-kind=recovering]").first
     assert (await recovery.evaluate("(bar) => bar.offsetWidth")) == 3  # 0.4 s of 2.5 hours
+    await expect(legend(tab)).to_contain_text(["no such rank", "failed", "moved", "checkpoint"])
     await tab.screenshot("story")
 
     await tab.page.get_by_role("button", name="Incident 1: ").press("Enter")
@@ -214,6 +219,15 @@ async def test_lanes_show_failures_moves_and_pauses(api: Api, tab: Tab) -> None:
     await tab.page.reload()
     await expect(link(tab, "Log of rank 3")).to_be_visible()
     assert (await recovery.evaluate("(bar) => bar.offsetWidth")) > 100
+    await expect(legend(tab)).to_have_text(
+        [
+            re.compile(r"^training \d+ ms$"),
+            "undetected failure 100 ms",
+            "waiting 50 ms",
+            "recovering 400 ms",
+            "failed",
+        ]
+    )
     await tab.button("Whole run").click()
     await expect(tab.button("Zoom out")).to_be_disabled()
     first = lane(tab, "Rank 0")
@@ -238,9 +252,39 @@ async def test_a_failed_job_shows_its_traceback_first(api: Api, tab: Tab) -> Non
     await expect(tab.page.get_by_text(TRACEBACK)).to_be_in_viewport(ratio=1)
     await expect(tab.page.get_by_text(why)).to_have_count(1)
     await tab.shows("Took4 min 59 s")
+    await expect(legend(tab)).to_contain_text(["training 3 min 57 s", "failure 1 min 0 s"])
     await tab.page.get_by_text("Worker 0 hangs").click()
     await expect(tab.page.get_by_text("in read_batch")).to_be_visible()
     await tab.screenshot("story-failed")
+
+
+@pytest.mark.parametrize("trouble", ["no-answer", "no-leader"])
+async def test_the_story_ends_where_the_node_s_knowledge_does(
+    api: Api, tab: Tab, trouble: str
+) -> None:
+    past = Past(api.node, 600, script="python train.py")
+    past.train(590, [*"aa"], 0)
+    await tab.page.clock.install()
+    await follow(tab, api.base)
+    await tab.shows("Not drawn: 9 min 50 s in the queue")
+    if trouble == "no-answer":
+        tab.allow("ERR_FAILED")
+        await tab.page.route("**/api/**", lambda route: route.abort())
+    else:
+        api.node.raft_view = replace(api.node.raft_view, leader=None)
+    await tab.shows("What the job has done since is not known here")
+    await tab.screenshot(f"story-{trouble}")
+    timeline = tab.page.get_by_role("region", name="Timeline")
+    known = await timeline.inner_text()
+    await tab.page.clock.fast_forward("02:00:00")
+    await tab.button("Zoom in").click()  # which draws all again
+    await tab.button("Whole run").click()
+    await expect(timeline).to_have_text(known, use_inner_text=True)
+    await expect(tab.page.get_by_role("main")).not_to_contain_text("2 h 0 min")
+
+    await tab.page.unroute_all(behavior="wait")
+    api.node.raft_view = replace(api.node.raft_view, leader="a")
+    await expect(timeline).not_to_contain_text("is not known here")
 
 
 async def test_many_ranks_are_folded_and_old_failures_dropped(api: Api, tab: Tab) -> None:
@@ -256,7 +300,7 @@ async def test_many_ranks_are_folded_and_old_failures_dropped(api: Api, tab: Tab
         past.train(at + 1, nodes, n * 90)
     await follow(tab, api.base, f"{JOB}?incident=2")
     await expect(lane(tab, "Rank 591: on gpu-073; 1 failure")).to_be_visible()
-    await tab.shows("is no longer kept. Goodput and the totals include it.")
+    await tab.shows("is no longer kept. Goodput includes it.")
     await tab.shows("Incident 2 does not exist, or is no longer kept.")
     await tab.screenshot("story-large")
     await tab.button("Ranks 0–127").click()

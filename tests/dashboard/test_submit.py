@@ -64,6 +64,10 @@ async def written(tab: Tab) -> Any:
     return json.loads(await json_view(tab).input_value())
 
 
+def nodes_have_it(tab: Tab) -> Locator:
+    return tab.page.get_by_role("checkbox", name="All nodes have the script")
+
+
 async def posted(api: Api, spec: dict[str, Any]) -> dict[str, Any]:
     reply = await api.call("POST", "/api/jobs", json=spec)
     assert reply.status == 201, reply.body
@@ -91,6 +95,7 @@ async def test_only_what_differs_is_sent_and_a_double_click_sends_it_once(
     await tab.button("Add to env").click()
     await tab.page.keyboard.type("VERSION")
     await tab.field("env: value 1").fill("1.10")
+    await nodes_have_it(tab).check()
     async with tab.page.expect_request(lambda request: request.method == "POST") as request:
         await tab.button("Submit job").dblclick()
     assert (await request.value).post_data_json == {
@@ -101,6 +106,25 @@ async def test_only_what_differs_is_sent_and_a_double_click_sends_it_once(
     }
     await tab.has_status("queued")
     assert sum(isinstance(command, SubmitJob) for command in api.node.proposed) == 1
+
+
+async def test_a_script_without_code_is_sent_only_if_the_nodes_are_said_to_have_it(
+    api: Api, tab: Tab
+) -> None:
+    await tab.page.goto(f"{api.base}/#/submit")
+    await tab.field("script").fill("python /opt/train.py")
+    await tab.shows("This job has no code, and the browser uploads none")
+    await tab.button("Submit job").click()
+    await expect(nodes_have_it(tab)).to_be_focused()
+    await tab.field("code").fill("0" * 64)
+    await expect(nodes_have_it(tab)).to_have_count(0)
+    await tab.field("code").fill("")
+    await tab.button("Adapter or built-in model").click()
+    await expect(nodes_have_it(tab)).to_have_count(0)
+    await tab.button("Script").click()
+    assert not api.node.state().jobs
+    await nodes_have_it(tab).press("Space")
+    assert (await submitted(api, tab))["spec"]["code"] is None
 
 
 async def test_a_refusal_stands_at_its_field_and_nothing_is_lost(api: Api, tab: Tab) -> None:
@@ -168,6 +192,7 @@ async def test_submitting_again_after_a_lost_response_makes_no_second_job(
     tab.allow("ERR_FAILED")
     await tab.page.goto(f"{api.base}/#/submit")
     await tab.field("script").fill("python train.py")
+    await nodes_have_it(tab).check()
     await tab.page.route("**/api/jobs", lose, times=1)
     await tab.button("Submit job").click()
     await tab.shows("The job may exist already")
@@ -179,6 +204,9 @@ async def test_a_clone_has_an_equal_specification(api: Api, tab: Tab) -> None:
     for name, spec in KINDS.items():
         old = await posted(api, spec | {"name": name})
         await tab.page.goto(f"{api.base}/#/submit?clone={old['job_id']}")
+        await expect(tab.field("name")).to_have_value(name)
+        if "script" in spec:
+            await nodes_have_it(tab).check()
         new = await submitted(api, tab)
         assert new["job_id"] != old["job_id"]
         # As text, since 1.0 == 1.
@@ -196,5 +224,6 @@ async def test_a_clone_has_todays_labels_the_pinned_data_and_no_chain(api: Api, 
     await tab.page.get_by_role("link", name="Clone").click()
     await tab.shows(f"Not carried over: it waited for {first['job_id']}")
     await tab.shows("the same versions of its data: wiki@1")
+    await nodes_have_it(tab).check()
     changes = {"tags": {"best": "yes"}, "dataset": "wiki@1", "after": None}
     assert (await submitted(api, tab))["spec"] == old["spec"] | changes

@@ -2,6 +2,7 @@
 
 import { useEffect, useEffectEvent, useState } from "react";
 import { onNode } from "./location";
+import { isRecording } from "./transport";
 
 const RETRY_MS = 1000;
 const RETRY_MAX_MS = 15_000;
@@ -17,13 +18,6 @@ export interface StreamOptions<M extends Message> {
   onMessage(message: M): void;
 }
 
-let isSilent = false;
-
-/** For the demo: no stream connects. */
-export function silenceStreams() {
-  isSilent = true;
-}
-
 /** Hands over the messages of `path`, which may have a query, until it is null or the stream ends. */
 export function useStream<M extends Message>(path: string | null, options: StreamOptions<M>): StreamState {
   const [state, setState] = useState<StreamState>("connecting");
@@ -32,11 +26,11 @@ export function useStream<M extends Message>(path: string | null, options: Strea
   const cursor = options.cursor ?? "now";
 
   useEffect(() => {
-    if (path === null || isSilent) return;
+    if (path === null || isRecording()) return;
     setState("connecting");
     return follow<M>(path, types.split(","), cursor, onMessage, setState);
   }, [path, types, cursor]);
-  return path === null ? "ended" : isSilent ? "recorded" : state;
+  return path === null ? "ended" : isRecording() ? "recorded" : state;
 }
 
 /** Returns the function that stops it. */

@@ -15,6 +15,9 @@ export function replaceNode(standIn: (request: Request) => Promise<Response>) {
   respond = standIn;
 }
 
+/** Then no stream connects, there is no session to end, and the addresses of nodes lead nowhere. */
+export const isRecording = () => respond !== askNode;
+
 /** `randomUUID` would need HTTPS. */
 export const newIdempotencyKey = () => crypto.getRandomValues(new Uint32Array(4)).join("-");
 

@@ -1,9 +1,11 @@
 // What a chart shows, and how it reads in words.
 
-import { count, dateAndTime, duration } from "@/model/format";
+import { count, duration } from "@/model/format";
+import { dateAndTime } from "@/model/times";
 
 export type Range = readonly [low: number, high: number];
-export type Format = (value: number) => string;
+/** `resolution` is the least difference that should be seen. */
+export type Format = (value: number, resolution?: number) => string;
 /** What x is: a step, Unix milliseconds, or seconds since a start. */
 export type Axis = "step" | "time" | "elapsed";
 

@@ -1,6 +1,6 @@
 import { Link } from "react-router";
 import { to } from "@/model/addresses";
-import { dateAndTime } from "@/model/format";
+import { withZone } from "@/model/times";
 import styles from "./demo.module.css";
 import type { RecordingFile } from "./recording";
 
@@ -8,7 +8,7 @@ export function Banner({ recording }: { recording: RecordingFile }) {
   return (
     <aside className={styles.banner} aria-label="About this demo">
       <p>
-        <strong>Recorded data of a real run</strong>, as it stood on {dateAndTime(recording.recorded_at)}.{" "}
+        <strong>Recorded data of a real run</strong>, as it stood on {withZone(recording.recorded_at)}.{" "}
         {recording.summary} <Link to={to.job(recording.main_job)}>See the job that survived</Link>
       </p>
     </aside>

@@ -3,7 +3,6 @@
 import type { ReactNode } from "react";
 import { ApiError } from "@/api/errors";
 import { prefix } from "@/api/location";
-import { silenceStreams } from "@/api/stream";
 import { replaceNode } from "@/api/transport";
 import { stopClock } from "@/model/clock";
 import { Problem } from "@/ui/Notice";
@@ -21,7 +20,6 @@ export async function startDemo(url: string, app: ReactNode): Promise<ReactNode>
 
   const recording = new Recording(file.responses);
   stopClock(Date.parse(file.recorded_at));
-  silenceStreams();
   replaceNode((request) =>
     respond(recording, request, prefix()).catch((error) => {
       // The test of the recording looks for this line, and the browser's list of requests has none.

@@ -1,5 +1,7 @@
 // The addresses with which pages link to each other. People share them, so each has to keep working.
 
+import { chosenColumns } from "./chosenColumns";
+
 type Query = Record<string, string | number | null | undefined>;
 
 function address(path: string, query: Query = {}): string {
@@ -8,7 +10,8 @@ function address(path: string, query: Query = {}): string {
 }
 
 export const to = {
-  runs: (query?: Query) => address("/runs", query),
+  /** With the columns that were chosen, unless `query` names others, or with null the default ones. */
+  runs: (query?: Query) => address("/runs", { columns: chosenColumns(), ...query }),
   job: (id: string, query?: { incident?: number }) => address(`/jobs/${id}`, query),
   /** `step` is marked, and brought into view. */
   charts: (id: string, query?: { step?: number | null; metric?: string }) => address(`/jobs/${id}/charts`, query),

@@ -1,26 +1,30 @@
-// Numbers and times for people.
+// Numbers and durations for people.
 
 import { now } from "./clock";
+import type { Instant } from "./times";
 
 type Maybe = number | null | undefined;
-/** RFC 3339 as the API has it, or Unix milliseconds. */
-export type Instant = string | number;
 
 const NONE = "–";
 const WHOLE = new Intl.NumberFormat("en-US", { maximumFractionDigits: 0 });
 const TENTHS = new Intl.NumberFormat("en-US", { maximumFractionDigits: 1 });
 const SIGNIFICANT = new Intl.NumberFormat("en-US", { maximumSignificantDigits: 4 });
-const DATE_AND_TIME = new Intl.DateTimeFormat(undefined, { dateStyle: "medium", timeStyle: "medium" });
+/** Beyond these, a difference comes from rounding. */
+const MOST_DIGITS = 12;
 
 export const count = (n: Maybe) => (n == null ? NONE : WHOLE.format(n));
 
-/** A metric's value. */
-export function figure(value: Maybe): string {
+/** A metric's value, with a few digits, or with as many as tell apart two values that differ by `resolution`. */
+export function figure(value: Maybe, resolution = 0): string {
   if (value == null) return NONE;
   if (Number.isNaN(value)) return "NaN";
   if (!Number.isFinite(value)) return value > 0 ? "∞" : "−∞";
   const size = Math.abs(value);
-  if (value !== 0 && (size < 0.001 || size >= 1e6)) return Number(value.toPrecision(3)).toExponential();
+  const needed = Math.floor(Math.log10(size)) - Math.floor(Math.log10(resolution)) + 1;
+  const digits = needed <= MOST_DIGITS ? needed : 0;
+  if (value !== 0 && (size < 0.001 || size >= 1e6))
+    return Number(value.toPrecision(Math.max(3, digits))).toExponential();
+  if (digits > 4 && resolution < 1) return value.toLocaleString("en-US", { maximumSignificantDigits: digits });
   return (size >= 1000 ? WHOLE : size >= 100 ? TENTHS : SIGNIFICANT).format(value);
 }
 
@@ -60,5 +64,3 @@ export function ago(time: Instant): string {
   if (seconds < 7200) return `${Math.floor(seconds / 60)} min ago`;
   return seconds < 172_800 ? `${Math.floor(seconds / 3600)} h ago` : `${Math.floor(seconds / 86_400)} days ago`;
 }
-
-export const dateAndTime = (time: Instant) => DATE_AND_TIME.format(new Date(time));

@@ -1,4 +1,5 @@
 import { useMutation } from "@tanstack/react-query";
+import { isRecording } from "@/api/transport";
 import { Dialog } from "@/ui/Dialog";
 import { Form } from "@/ui/Form";
 import { Problem } from "@/ui/Notice";
@@ -10,7 +11,7 @@ import { signOut } from "./useSession";
 export function Account() {
   const caller = useCaller();
   const leaving = useMutation({ mutationFn: signOut });
-  if (!caller.accounts) return null;
+  if (!caller.accounts || isRecording()) return null;
   return (
     <span className="row">
       <span className={styles.name} title={caller.name}>

@@ -3,6 +3,7 @@ import { useEffect } from "react";
 import { dataOf, http } from "@/api/client";
 import { ApiError } from "@/api/errors";
 import { every, queryClient } from "@/api/queries";
+import { rememberColumns } from "@/model/chosenColumns";
 import type { Caller } from "./caller";
 import { finishAtProvider } from "./provider";
 
@@ -67,5 +68,6 @@ export async function signOut() {
   await http.DELETE("/api/session");
   await queryClient.cancelQueries({ queryKey });
   forgetAnswers();
+  rememberColumns(null); // they name metrics and parameters of the caller's projects
   queryClient.setQueryData<Session>(queryKey, { caller: null, hasEnded: false });
 }

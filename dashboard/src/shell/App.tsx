@@ -1,5 +1,7 @@
 import { useEffect, useRef } from "react";
 import { useLocation } from "react-router";
+import { now } from "@/model/clock";
+import { zoneAt } from "@/model/times";
 import { CallerContext } from "@/session/caller";
 import { SignIn } from "@/session/SignIn";
 import { identityOf, useSession } from "@/session/useSession";
@@ -40,6 +42,11 @@ export function App() {
           {caller ? <Pages /> : session.data ? <SignIn session={session.data} /> : <Problem error={session.error} />}
         </CrashBoundary>
       </main>
+      {caller && (
+        <footer className={`small soft ${styles.footer}`}>
+          Times are in this browser's time zone, now {zoneAt(now())}.
+        </footer>
+      )}
     </CallerContext>
   );
 }

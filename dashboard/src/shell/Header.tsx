@@ -1,4 +1,5 @@
 import { Link, NavLink } from "react-router";
+import { to } from "@/model/addresses";
 import { Account } from "@/session/Account";
 import icon from "./icon.svg";
 import styles from "./shell.module.css";
@@ -23,7 +24,7 @@ export function Header({ signedIn }: { signedIn: boolean }) {
         <>
           <nav aria-label="Pages" className={styles.pages}>
             {LINKS.map(([path, name]) => (
-              <NavLink key={path} to={path} end={path === "/"}>
+              <NavLink key={path} to={path === "/runs" ? to.runs() : path} end={path === "/"}>
                 {name}
               </NavLink>
             ))}

@@ -1,18 +1,18 @@
 import { useEffect, useState } from "react";
 import { useLocation } from "react-router";
 import { api } from "@/api/client";
+import { useLeader } from "@/api/leader";
 import { every, queryClient } from "@/api/queries";
 import { ago } from "@/model/format";
 import styles from "./shell.module.css";
 import { otherNodes, type Staleness, stalenessOf } from "./staleness";
 
 const LOOK_MS = 1000;
-const LEADER_MS = 3000;
 const NODES_MS = 60_000;
 
 /** Says when what the page shows is old, and offers the same page at other nodes. */
 export function Outage() {
-  const leader = api.useQuery("get", "/api/cluster/leader", {}, every(LEADER_MS)).data;
+  const leader = useLeader();
   const nodes = api.useQuery("get", "/api/cluster/nodes", {}, every(NODES_MS)).data?.nodes;
   const { pathname, search } = useLocation();
   const staleness = useStaleness();

@@ -1,6 +1,7 @@
 import { useLayoutEffect, useRef } from "react";
 import uPlot from "uplot";
 import "uplot/dist/uPlot.min.css";
+import { monthAndDay, timeFormat, toTheSecond } from "@/model/times";
 import styles from "../charts.module.css";
 import { type Look, useLook } from "../palette";
 import { paint, themeColour } from "./paint";
@@ -8,13 +9,11 @@ import { MARGINS, type Picture } from "./picture";
 import { xTicks } from "./ticks";
 
 const FONT = "11.5px system-ui, sans-serif";
-const DAY = new Intl.DateTimeFormat(undefined, { month: "short", day: "numeric" });
-const MINUTE = new Intl.DateTimeFormat(undefined, { timeStyle: "short" });
-const SECOND = new Intl.DateTimeFormat(undefined, { timeStyle: "medium" });
+const toTheMinute = timeFormat({ timeStyle: "short" });
 
 function timeLabel(time: number, spacingMs: number): string {
   const isMidnight = new Date(time).setHours(0, 0, 0, 0) === time;
-  return (isMidnight ? DAY : spacingMs < 60_000 ? SECOND : MINUTE).format(time);
+  return (isMidnight ? monthAndDay : spacingMs < 60_000 ? toTheSecond : toTheMinute)(time);
 }
 
 function optionsOf(current: () => Picture, isTime: boolean, look: Look): uPlot.Options {

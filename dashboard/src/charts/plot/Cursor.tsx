@@ -21,7 +21,7 @@ interface Props {
 
 /** Lies over the plotting area: reads values by pointer and keys, and selects a range. */
 export function Cursor({ label, picture, onZoom }: Props) {
-  const { lines, range, axis, format, scale, log } = picture;
+  const { lines, range, axis, read, scale, log } = picture;
   const [low, high] = range;
   const [x, setX] = useCursor();
   /** The pointer's height from 0 to 1, while this is the chart that is being read. */
@@ -67,7 +67,7 @@ export function Cursor({ label, picture, onZoom }: Props) {
   const notes = picture.marks.filter((mark) => Math.abs(mark.x - at) <= slack).slice(0, 3);
   const isSingle = !(picture.named ?? lines.length > 1);
   const place = isSingle ? (readings[0]?.x ?? at) : at;
-  const words = readings.map((one) => (isSingle ? format(one.y) : `${one.name} ${format(one.y)}`));
+  const words = readings.map((one) => (isSingle ? read(one.y) : `${one.name} ${read(one.y)}`));
   const share = shareOf(at, range);
 
   return (
@@ -142,8 +142,8 @@ export function Cursor({ label, picture, onZoom }: Props) {
               {!isSingle && <Swatch colour={one.colour} />}
               {!isSingle && <span className={styles.name}>{one.name}</span>}
               {!isSingle && axis === "step" && one.x !== at && <span className="soft">{placeOf(axis, one.x)}</span>}
-              <b>{format(one.y)}</b>
-              {one.smooth != null && <span className="soft">smoothed {format(one.smooth)}</span>}
+              <b>{read(one.y)}</b>
+              {one.smooth != null && <span className="soft">smoothed {read(one.smooth)}</span>}
             </div>
           ))}
           {all.length > readings.length && <div className="soft">and {all.length - readings.length} further away</div>}

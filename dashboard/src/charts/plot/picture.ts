@@ -29,6 +29,8 @@ export interface Picture extends Drawing {
   scale: Scale;
   labels: string[];
   left: number;
+  /** For the cursor: values that are drawn apart also read differently. */
+  read(value: number): string;
 }
 
 export const isDrawable = (value: unknown, log = false): value is number => isNumber(value) && (!log || value > 0);
@@ -43,7 +45,8 @@ export function pictureOf(drawing: Drawing, [from, to]: Range): Picture {
   const scale = values ? whole : { ...whole, ticks: [] };
   const labels = tickLabels(scale.ticks, format);
   const left = Math.max(LABEL.least, ...labels.map((label) => label.length * LABEL.perCharacter + LABEL.gap));
-  return { ...drawing, range, scale, labels, left };
+  const perPixel = values ? values[1] / height - values[0] / height : 0;
+  return { ...drawing, range, scale, labels, left, read: (value) => format(value, perPixel) };
 }
 
 /** From 0 at the left edge to 1 at the right. */

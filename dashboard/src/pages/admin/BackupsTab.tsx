@@ -1,6 +1,7 @@
 import { api } from "@/api/client";
 import { every } from "@/api/queries";
-import { count, dateAndTime } from "@/model/format";
+import { count } from "@/model/format";
+import { dateAndTime } from "@/model/times";
 import { Card } from "@/ui/Card";
 import { Fact, Facts } from "@/ui/Facts";
 import { Loaded } from "@/ui/Loaded";

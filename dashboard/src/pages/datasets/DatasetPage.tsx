@@ -1,6 +1,7 @@
 import { Link, useParams } from "react-router";
 import { api } from "@/api/client";
-import { bytes, count, dateAndTime, joined, plural } from "@/model/format";
+import { bytes, count, joined, plural } from "@/model/format";
+import { dateAndTime } from "@/model/times";
 import { Card, Empty, Panel } from "@/ui/Card";
 import { Fact, Facts } from "@/ui/Facts";
 import { Loaded } from "@/ui/Loaded";

@@ -4,6 +4,7 @@ import { Link } from "react-router";
 import { api, type Schema } from "@/api/client";
 import { every } from "@/api/queries";
 import { to } from "@/model/addresses";
+import { bytesRead } from "@/model/datasetJobs";
 import { bytes, count, joined, plural } from "@/model/format";
 import type { Tone } from "@/model/statuses";
 import { Card } from "@/ui/Card";
@@ -66,16 +67,15 @@ export function Tasks({ tasks }: { tasks: Task[] }) {
   );
 }
 
-/** The steps of such a job's ranks count bytes. A task outlives its job, and is listed without that too. */
+/** A task outlives its job, and is listed without that too. */
 function BytesRead({ jobId }: { jobId: string }) {
   const job = api.useQuery("get", "/api/jobs/{job_id}", { params: { path: { job_id: jobId } } }, every()).data;
   if (!job) return null;
-  const { total_bytes: total, total_files: files } = job.metrics;
+  const [read, files] = [bytesRead(job), job.metrics.total_files];
   if (job.status === "COMPLETED") return <Note>The files are read; the result is being stored.</Note>;
   if (job.status !== "RUNNING") return <Note>{job.reason}</Note>;
-  if (!total) return <Note>Listing the files.</Note>;
-  const sum = job.workers.reduce((before, worker) => before + (worker.step ?? 0), 0);
-  const done = Math.min(sum, total);
+  if (!read) return <Note>Listing the files.</Note>;
+  const [done, total] = [read.done ?? 0, read.total];
   return (
     <>
       <Progress value={done / total} label="Progress" />

@@ -1,4 +1,5 @@
 import { Link } from "react-router";
+import { isRecording } from "@/api/transport";
 import { to } from "@/model/addresses";
 import { bytes, joined } from "@/model/format";
 import { Pill, Tags } from "@/ui/Status";
@@ -59,7 +60,7 @@ export function NodeTable({ hosts, withGpus }: { hosts: readonly Host[]; withGpu
           ),
         },
         { heading: "Role", cell: ({ node }) => <span className="soft">{node.role}</span> },
-        {
+        !isRecording() && {
           heading: "Dashboard",
           cell: ({ node }) => {
             const url = dashboardOf(node);

@@ -1,6 +1,7 @@
 // What a node's record means for an operator: its load, what is wrong with it, and whether a search finds it.
 
 import type { Schema } from "@/api/client";
+import { isRecording } from "@/api/transport";
 import { capital, duration } from "@/model/format";
 import type { Tone } from "@/model/statuses";
 import { inNaturalOrder } from "@/model/text";
@@ -43,7 +44,7 @@ export const isHeard = (node: Node) =>
 
 /** The address of its own dashboard, unless that is this one or cannot respond. Older nodes may give any text. */
 export const dashboardOf = (node: Node) =>
-  !node.self && !isGone(node) && /^https?:\/\//.test(node.http) ? node.http : null;
+  !isRecording() && !node.self && !isGone(node) && /^https?:\/\//.test(node.http) ? node.http : null;
 
 /** From 0 to 1; null if it is not known now. */
 export function shareOf(node: Node, measure: Measure): number | null {

@@ -1,7 +1,8 @@
 import { Link } from "react-router";
 import { to } from "@/model/addresses";
 import { now } from "@/model/clock";
-import { count, dateAndTime, duration, joined } from "@/model/format";
+import { count, duration, joined } from "@/model/format";
+import { dateAndTime } from "@/model/times";
 import { may, useCaller } from "@/session/caller";
 import { Table } from "@/ui/Table";
 import { ChangePriority } from "./ChangePriority";

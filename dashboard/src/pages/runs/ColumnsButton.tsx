@@ -1,4 +1,5 @@
 import { useState } from "react";
+import { rememberColumns } from "@/model/chosenColumns";
 import { count, plural } from "@/model/format";
 import { Dialog } from "@/ui/Dialog";
 import { Problem } from "@/ui/Notice";
@@ -7,8 +8,8 @@ import dialogs from "./dialogs.module.css";
 import type { Names } from "./fields";
 import styles from "./runs.module.css";
 import { useView } from "./useView";
+import { MAX_COLUMNS } from "./view";
 
-const MAX_COLUMNS = 64;
 /** Of each kind. Typing finds the others. */
 const MAX_LISTED = 100;
 
@@ -38,8 +39,12 @@ function ColumnsDialog({ names: { data: names, error }, onClose }: Props & { onC
   const { view, change } = useView();
   const { columns } = view;
   const [wanted, setWanted] = useState("");
+  function choose(chosen: string | null) {
+    rememberColumns(chosen);
+    change({ columns: chosen }, { replace: true });
+  }
   // An empty list would mean the default ones.
-  const set = (fields: string[]) => change({ columns: fields.join() || "name" }, { replace: true });
+  const set = (fields: string[]) => choose(fields.join() || "name");
   const without = (field: string) => columns.filter((one) => one !== field);
 
   /** A new one comes after the loss and its like, where it is in view. */
@@ -113,7 +118,7 @@ function ColumnsDialog({ names: { data: names, error }, onClose }: Props & { onC
         </fieldset>
       </div>
       <div className="row">
-        <button type="button" onClick={() => change({ columns: null }, { replace: true })}>
+        <button type="button" onClick={() => choose(null)}>
           Reset
         </button>
         <span className="grow" />

@@ -14,7 +14,7 @@ import controls from "./runs.module.css";
 import styles from "./table.module.css";
 import { useSelection } from "./useSelection";
 import { useView } from "./useView";
-import { apiColumns, bothFilters } from "./view";
+import { apiColumns, bothFilters, rowColumns } from "./view";
 
 type Group = Schema["RunGroup"];
 
@@ -130,7 +130,7 @@ function Members({ group, columns }: { group: Group; columns: readonly RunColumn
   const { view, choice, show } = useView();
   const selection = useSelection();
   const filter = bothFilters(choice.filter, group.filter);
-  const query = { ...choice, filter, columns: apiColumns(view.columns).join(), limit: RUNS_IN_A_GROUP };
+  const query = { ...choice, filter, columns: rowColumns(view.columns), limit: RUNS_IN_A_GROUP };
   const { data, error } = api.useQuery(
     "get",
     "/api/experiments",

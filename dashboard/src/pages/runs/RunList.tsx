@@ -9,7 +9,7 @@ import { TableFrame } from "@/ui/Table";
 import { columnOf, NAME } from "./columns";
 import { Headings, RunRows } from "./Rows";
 import styles from "./table.module.css";
-import { apiColumns, LABELS } from "./view";
+import { LABELS, rowColumns } from "./view";
 
 const COLUMNS = ["status", "step", "loss", LABELS, "project", "workers", "restarts", "created_at"];
 
@@ -25,7 +25,7 @@ interface Props {
 
 /** A few runs for another page, kept current. */
 export function RunList({ label, query, columns = COLUMNS, empty }: Props) {
-  const params = { query: { limit: 8, columns: apiColumns(columns).join(), ...query } };
+  const params = { query: { limit: 8, columns: rowColumns(columns), ...query } };
   const shown = [NAME, ...columns.map(columnOf)];
   useChanges("/api/experiments");
   return (

@@ -20,7 +20,7 @@ import { SelectionBar } from "./SelectionBar";
 import { Filters, Scope } from "./Toolbar";
 import table from "./table.module.css";
 import { useView } from "./useView";
-import { apiColumns, isFiltered, PAGE_SIZE, UNFILTERED } from "./view";
+import { apiColumns, isFiltered, PAGE_SIZE, rowColumns, UNFILTERED } from "./view";
 
 const NAMES_MS = 60_000;
 
@@ -29,20 +29,19 @@ export default function RunsPage() {
   const { view, choice } = useView();
   const page = {
     ...choice,
-    columns: apiColumns(view.columns).join(),
     limit: PAGE_SIZE,
     offset: (view.page - 1) * PAGE_SIZE,
   };
   const runs = api.useQuery(
     "get",
     "/api/experiments",
-    { params: { query: page } },
+    { params: { query: { ...page, columns: rowColumns(view.columns) } } },
     { enabled: !view.by, placeholderData: keepPreviousData },
   );
   const groups = api.useQuery(
     "get",
     "/api/experiments/groups",
-    { params: { query: { ...page, by: view.by } } },
+    { params: { query: { ...page, columns: apiColumns(view.columns).join(), by: view.by } } },
     { enabled: Boolean(view.by), placeholderData: keepPreviousData },
   );
   useChanges("/api/experiments", "/api/experiments/groups");
@@ -114,7 +113,7 @@ export default function RunsPage() {
           )}
           {isFinal(error) && !filterError && (
             <Empty>
-              <Link to={to.runs()}>Show all runs</Link>
+              <Link to={to.runs({ columns: null })}>Show all runs</Link>
             </Empty>
           )}
         </div>

@@ -23,7 +23,7 @@ const keyOf = ({ project, name }: Saved) => `${project}/${name}`;
 
 function addressOf({ project, query }: Saved): string {
   const kept = new URLSearchParams(savedQuery(new URLSearchParams(query)));
-  return to.runs({ project, ...Object.fromEntries(kept) });
+  return to.runs({ project, columns: null, ...Object.fromEntries(kept) });
 }
 
 function useSavedViews() {

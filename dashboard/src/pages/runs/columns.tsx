@@ -3,6 +3,7 @@
 import type { ReactNode } from "react";
 import { Link } from "react-router";
 import { to } from "@/model/addresses";
+import { isDatasetProgram } from "@/model/datasetJobs";
 import { count, duration, figure, joined } from "@/model/format";
 import { isWaiting, standing, toneOf, waitsForData } from "@/model/statuses";
 import { Progress, Status, Tags } from "@/ui/Status";
@@ -121,6 +122,7 @@ function Standing({ run }: { run: Run }) {
 }
 
 function Step({ run }: { run: Run }) {
+  if (isDatasetProgram(run.params.script)) return NONE;
   const isUnderWay = run.progress !== null && run.status !== "COMPLETED";
   return (
     <div className={styles.step}>

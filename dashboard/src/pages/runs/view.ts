@@ -4,6 +4,7 @@ import type { Changes } from "@/ui/useAddress";
 import { splitFields } from "./fields";
 
 export const PAGE_SIZE = 50;
+export const MAX_COLUMNS = 64;
 const MAX_RUNS = 20_000;
 /** Tags and group in one cell. It is no field of the API. */
 export const LABELS = "labels";
@@ -57,6 +58,12 @@ export function viewOf(address: URLSearchParams, hasAccounts: boolean): View {
 export const isFiltered = (view: View) => Boolean(view.status || view.mine || view.group || view.search || view.filter);
 
 export const apiColumns = (columns: readonly string[]) => columns.filter((field) => field !== LABELS);
+
+/** For rows of runs. The script says whether a run's step is one, or counts the bytes of a dataset. */
+export function rowColumns(columns: readonly string[]): string {
+  const needsScript = columns.includes("step") && columns.length < MAX_COLUMNS;
+  return [...new Set([...apiColumns(columns), ...(needsScript ? ["params.script"] : [])])].join();
+}
 
 /** The parameters that choose and order the runs of a view. */
 export function choiceOf(view: View, callerName: string) {

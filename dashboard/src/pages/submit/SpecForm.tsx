@@ -13,6 +13,7 @@ import styles from "./submit.module.css";
 import { forgetDraft, useDraft } from "./useDraft";
 import { useSubmission } from "./useSubmission";
 import { useSuggestions } from "./useSuggestions";
+import { WithoutCode } from "./WithoutCode";
 
 const KINDS = [
   ["scripts", "Script"],
@@ -186,6 +187,7 @@ function Editor({ fields, initial, children, startOver }: Props & { startOver():
             {error && !isFinal(error) && (
               <p className="small soft">The job may exist already. Submitting it unchanged makes no second one.</p>
             )}
+            <WithoutCode spec={draft.spec} />
             <button type="submit" className="primary" disabled={Boolean(typed?.problem)}>
               {isSending ? "Submitting…" : "Submit job"}
             </button>

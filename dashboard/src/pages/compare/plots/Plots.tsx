@@ -11,6 +11,7 @@ import { type Dimension, dimensionOf, isMetric, nameOf, readingOf } from "./dime
 import { Parallel } from "./Parallel";
 import styles from "./plots.module.css";
 import { Scatter } from "./Scatter";
+import { mostTelling } from "./telling";
 
 const [FIRST_PARAMETERS, MAX_AXES] = [6, 16];
 const VALUES = [
@@ -30,8 +31,9 @@ export function Plots({ comparison, runs, metric, onPoint }: Props) {
   const [query, change] = useAddress();
   const { highlight = null } = useSetting();
   const differing = new Map(Object.entries(comparison.differing_params));
-  const params = [...differing.keys()].map((name) => `params.${name}`);
-  const ids = [...params, ...comparison.metric_names.map((name) => `metrics.${name}`)];
+  const asId = (name: string) => `params.${name}`;
+  const params = mostTelling(differing).map(asId);
+  const ids = [...[...differing.keys()].map(asId), ...comparison.metric_names.map((name) => `metrics.${name}`)];
   const known = (id: string | null) => ids.find((one) => one === id);
 
   const lead = metric ? [`metrics.${metric}`] : [];
@@ -39,7 +41,7 @@ export function Plots({ comparison, runs, metric, onPoint }: Props) {
   const chosen = [...new Set(listOf(query.get("axes")))].filter(known).slice(0, MAX_AXES);
   const axes = chosen.length ? chosen : usual;
   const y = known(query.get("vertical")) ?? lead[0] ?? ids.at(-1);
-  const x = known(query.get("horizontal")) ?? ids.find((id) => id !== y) ?? y;
+  const x = known(query.get("horizontal")) ?? [...params, ...ids].find((id) => id !== y) ?? y;
   const value = query.get("value") === "best" ? "best" : "last";
   const metrics = [...new Set([...axes, x ?? "", y ?? ""])].filter(isMetric).map(nameOf);
   const bests = useBests(comparison, value === "best" ? metrics : []);

@@ -8,6 +8,8 @@ import { type Dimension, readingOf } from "./dimension";
 import styles from "./plots.module.css";
 
 export const PIXELS_PER_CHARACTER = 7;
+/** Titles are larger, and bold. */
+const PIXELS_PER_TITLE_CHARACTER = 8.5;
 const [LEAST_HEIGHT, PIXELS_PER_LABEL] = [280, 15];
 
 export interface RunMarks {
@@ -32,7 +34,10 @@ interface LabelProps {
 }
 
 export function Label({ text, room, x, y, anchor, isTitle, turned }: LabelProps) {
-  const short = shortened(text, Math.max(5, Math.floor(room / PIXELS_PER_CHARACTER)));
+  const short = shortened(
+    text,
+    Math.max(5, Math.floor(room / (isTitle ? PIXELS_PER_TITLE_CHARACTER : PIXELS_PER_CHARACTER))),
+  );
   return (
     <text
       className={isTitle ? styles.title : styles.label}

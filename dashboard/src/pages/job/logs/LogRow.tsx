@@ -1,11 +1,9 @@
 import { memo } from "react";
 import { Link } from "react-router";
-import { dateAndTime } from "@/model/format";
+import { toTheSecond, withZone } from "@/model/times";
 import type { Line } from "./excerpt";
 import styles from "./logs.module.css";
 import { type Span, spansOf } from "./spans";
-
-const CLOCK = new Intl.DateTimeFormat(undefined, { timeStyle: "medium", hourCycle: "h23" });
 
 interface Props {
   line: Line;
@@ -21,8 +19,8 @@ export const LogRow = memo(function LogRow({ line, address, text, matchCase, isC
   return (
     <div className={styles.line} aria-current={isCurrent || undefined}>
       {/* Not for the Tab key, which would never get out of the log; J and K choose a line. */}
-      <Link to={address} tabIndex={-1} title={`${dateAndTime(line.at)}: link to this line, with those around it`}>
-        {CLOCK.format(new Date(line.at))}
+      <Link to={address} tabIndex={-1} title={`${withZone(line.at)}: link to this line, with those around it`}>
+        {toTheSecond(line.at)}
       </Link>{" "}
       <span className={styles.rank}>[{line.rank}]</span>{" "}
       <span className={styles.text}>

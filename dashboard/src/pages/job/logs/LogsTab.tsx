@@ -1,6 +1,7 @@
 import { type KeyboardEvent, useCallback, useMemo, useRef, useState } from "react";
 import { count, joined, plural } from "@/model/format";
 import { isDone } from "@/model/statuses";
+import { timeFormat, zoneAt } from "@/model/times";
 import { Empty } from "@/ui/Card";
 import { Notice, Problem } from "@/ui/Notice";
 import { useAddress } from "@/ui/useAddress";
@@ -15,7 +16,7 @@ import { type Source, useLog } from "./useLog";
 import { useMatches } from "./useMatches";
 import { NOWHERE, shown, type View, viewOf } from "./view";
 
-const DAY = new Intl.DateTimeFormat(undefined, { dateStyle: "full" });
+const fullDate = timeFormat({ dateStyle: "full" });
 const NO_LINES: readonly Line[] = [];
 
 const same = (a: unknown, b: unknown) => JSON.stringify(a) === JSON.stringify(b);
@@ -91,7 +92,7 @@ export default function LogsTab({ job }: TabProps) {
     const isNewDay = before ? new Date(before.at).getDate() !== new Date(line.at).getDate() : !excerpt?.hasOlder;
     return (
       <>
-        {isNewDay && <p className={styles.day}>{DAY.format(new Date(line.at))}</p>}
+        {isNewDay && <p className={styles.day}>{`${fullDate(line.at)} · ${zoneAt(line.at)}`}</p>}
         {restarts.has(line.id) && <Restart job={job} generation={line.generation} />}
         <LogRow line={line} address={addressOf(query, line)} {...view.search} isCurrent={line.id === current} />
       </>

@@ -96,7 +96,7 @@ function Phases({ phases, isFatal }: { phases: Incident["phases_ms"]; isFatal: b
       <div className={styles.phaseBar}>
         {parts.map(([name, ms]) => ms > 0 && <i key={name} data-phase={name} style={{ flexGrow: (100 * ms) / sum }} />)}
       </div>
-      <ul className={styles.key} aria-label="Phases of the recovery">
+      <ul className={`legend ${styles.key}`} aria-label="Phases of the recovery">
         {parts.map(([name, ms]) => (
           <li key={name} title={PHASES[name]}>
             <i data-phase={name} />

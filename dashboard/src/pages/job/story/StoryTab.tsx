@@ -48,7 +48,7 @@ export default function StoryTab({ job }: TabProps) {
         </section>
       )}
       <Summary job={job} timeline={timeline.data} />
-      {timeline.data && <Lanes job={job} timeline={timeline.data} incidents={known} />}
+      {timeline.data && <Lanes job={job} timeline={timeline.data} incidents={known} isOld={timeline.isOld} />}
       <div className="columns">
         <Card title="What happened">
           <Loaded query={past}>{(data) => <EventList job={job} timeline={data} incidents={known} />}</Loaded>

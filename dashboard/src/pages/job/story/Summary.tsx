@@ -1,8 +1,10 @@
 import { Link } from "react-router";
 import { now } from "@/model/clock";
-import { bytes, count, dateAndTime, duration, figure, joined, percent, plural } from "@/model/format";
+import { bytesRead, worksOnDataset } from "@/model/datasetJobs";
+import { bytes, count, duration, figure, joined, percent, plural } from "@/model/format";
 import { lossName, metricsOf } from "@/model/metrics";
 import { isDone, isWaiting, toneOf } from "@/model/statuses";
+import { dateAndTime } from "@/model/times";
 import { Panel } from "@/ui/Card";
 import { Fact, Facts } from "@/ui/Facts";
 import { Notice } from "@/ui/Notice";
@@ -67,7 +69,6 @@ export function Summary({ job, timeline }: Props) {
 
 function Figures({ job, timeline }: Props) {
   const metrics = metricsOf(job);
-  const lossMetric = lossName([...metrics.keys()]) ?? "loss";
   const { script } = job.spec;
   const lostS = timeline?.losses.reduce((sum, loss) => sum + loss.seconds, 0);
   const saved = job.checkpoints.newest_step;
@@ -76,19 +77,7 @@ function Figures({ job, timeline }: Props) {
       <Fact name="Goodput" detail={lostS ? `${duration(lostS)} lost to failures` : "share of useful training"}>
         {percent(timeline?.goodput && roundedDown(timeline.goodput))}
       </Fact>
-      <Fact name="Step" detail={!script && `epoch ${count(job.epoch)}`}>
-        {count(job.step)}
-        {job.total_steps ? <span className={styles.total}> of {count(job.total_steps)}</span> : null}
-      </Fact>
-      <Fact
-        name="Loss"
-        detail={joined(
-          lossMetric !== "loss" && lossMetric,
-          metrics.has("accuracy") && `accuracy ${figure(metrics.get("accuracy"))}`,
-        )}
-      >
-        {figure(metrics.get(lossMetric))}
-      </Fact>
+      {worksOnDataset(job) ? <ReadFact job={job} /> : <TrainingFacts job={job} />}
       <TimeFact job={job} timeline={timeline} />
       <Fact name="Incidents" detail={joined(plural(job.restarts, "restart"), `generation ${job.generation}`)}>
         {count(job.incidents)}
@@ -105,8 +94,40 @@ function Figures({ job, timeline }: Props) {
   );
 }
 
+function TrainingFacts({ job }: TabProps) {
+  const metrics = metricsOf(job);
+  const lossMetric = lossName([...metrics.keys()]) ?? "loss";
+  return (
+    <>
+      <Fact name="Step" detail={!job.spec.script && `epoch ${count(job.epoch)}`}>
+        {count(job.step)}
+        {job.total_steps ? <span className={styles.total}> of {count(job.total_steps)}</span> : null}
+      </Fact>
+      <Fact
+        name="Loss"
+        detail={joined(
+          lossMetric !== "loss" && lossMetric,
+          metrics.has("accuracy") && `accuracy ${figure(metrics.get("accuracy"))}`,
+        )}
+      >
+        {figure(metrics.get(lossMetric))}
+      </Fact>
+    </>
+  );
+}
+
+function ReadFact({ job }: TabProps) {
+  const read = bytesRead(job);
+  return (
+    <Fact name="Read" detail={read && `of ${bytes(read.total)}`}>
+      {bytes(read?.done)}
+    </Fact>
+  );
+}
+
 function TimeFact({ job, timeline }: Props) {
-  const end = job.finished_at ? Date.parse(job.finished_at) : now();
+  const known = job.finished_at ?? timeline?.as_of;
+  const end = known ? Date.parse(known) : now();
   const since = (time: string | null) => duration(time ? Math.max(0, end - Date.parse(time)) / 1000 : null);
   const pausedS = timeline?.seconds.paused;
   const paused = pausedS ? `${duration(pausedS)} of it paused` : undefined;
@@ -116,7 +137,7 @@ function TimeFact({ job, timeline }: Props) {
       ? ["Waiting for", since(waitsSince(job, timeline)), `since ${dateAndTime(waitsSince(job, timeline))}`]
       : isEndless(job)
         ? ["Running for", since(job.started_at), paused]
-        : ["Time left", duration(job.eta_s), `started ${since(job.started_at)} ago`];
+        : ["Time left", duration(job.eta_s), `after ${since(job.started_at)}`];
   return (
     <Fact name={name} detail={detail}>
       {value}

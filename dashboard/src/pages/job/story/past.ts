@@ -3,6 +3,7 @@
 import { keepPreviousData, useQuery } from "@tanstack/react-query";
 import { dataOf, http, type Schema } from "@/api/client";
 import { ofJob } from "@/api/jobs";
+import { useLeader } from "@/api/leader";
 import { every } from "@/api/queries";
 import { isDone } from "@/model/statuses";
 import type { Job } from "../job";
@@ -17,13 +18,17 @@ const GOODPUT_MS = 5000;
 /** Each change of the job has its own key, and the one before is of no further use. */
 const UNTIL_NEXT_CHANGE = { placeholderData: keepPreviousData, gcTime: 5000 };
 
+/** `isOld`: the job may have gone on. A node without a leader would only prolong what it last knew, so it is not asked. */
 export function useTimeline(job: Job) {
-  return useQuery({
+  const hasNoLeader = useLeader()?.leader === null;
+  const { data, error } = useQuery({
     queryKey: ["timeline", job.job_id, job.changed_at, job.status],
     queryFn: () => dataOf(http.GET("/api/jobs/{job_id}/timeline", ofJob(job))),
     ...UNTIL_NEXT_CHANGE,
-    ...every(isDone(job) ? false : GOODPUT_MS),
+    ...every(isDone(job) || hasNoLeader ? false : GOODPUT_MS),
+    refetchOnWindowFocus: !hasNoLeader,
   });
+  return { data, error, isOld: !isDone(job) && (hasNoLeader || error !== null) };
 }
 
 export function useIncidents(job: Job) {

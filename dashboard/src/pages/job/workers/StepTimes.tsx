@@ -57,10 +57,11 @@ export function StepTimes({ job }: TabProps) {
     ),
   ];
   const key = (
-    <ul className={styles.key} aria-hidden>
+    <ul className={`legend ${styles.key}`} aria-hidden>
       {PARTS.map(([part, name]) => (
         <li key={part}>
-          <i data-part={part} /> {name}
+          <i data-part={part} />
+          {name}
         </li>
       ))}
     </ul>

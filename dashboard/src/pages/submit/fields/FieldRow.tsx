@@ -81,7 +81,7 @@ export function FieldRow({ field }: { field: SpecField }) {
 
 /** The schema describes these two for files and for all kinds of jobs. */
 function describe(field: SpecField, isScript: boolean): string {
-  if (field.id === "code") return "name of code that was uploaded before; empty: the nodes have it";
+  if (field.id === "code") return "the name of an earlier upload, as in a job's details; empty: no files are sent";
   if (field.id === "dataset" && isScript) return "optional: a registered dataset for distroml.dataset()";
   return field.default === null ? field.description.replace(/\bnull\b/g, "empty") : field.description;
 }

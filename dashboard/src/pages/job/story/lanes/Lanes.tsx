@@ -1,24 +1,26 @@
 import { useMemo } from "react";
-import { now } from "@/model/clock";
-import { dateAndTime, duration } from "@/model/format";
-import { isDone } from "@/model/statuses";
+import { duration } from "@/model/format";
+import { dateAndTime, withZone } from "@/model/times";
 import { Card } from "@/ui/Card";
+import { Notice } from "@/ui/Notice";
 import { useAddress } from "@/ui/useAddress";
 import type { TabProps } from "../../job";
 import type { Incident, Timeline } from "../past";
-import story from "../story.module.css";
 import { moved, type Span, wholeOf, within } from "./axis";
+import { Key } from "./Key";
 import styles from "./lanes.module.css";
-import { barsOf, type Kind, lanesOf, NAMES, ranksOf } from "./model";
+import { barsOf, lanesOf, ranksOf } from "./model";
 import { Plot } from "./Plot";
 
 interface Props extends TabProps {
   timeline: Timeline;
   incidents: readonly Incident[];
+  /** Whether the job may have gone on since `timeline` was read. */
+  isOld: boolean;
 }
 
 /** A lane for each rank over wall time. */
-export function Lanes({ job, timeline, incidents }: Props) {
+export function Lanes({ job, timeline, incidents, isOld }: Props) {
   const [query, change] = useAddress();
   const size = Math.max(job.world_size, ...timeline.generations.map(({ world_size }) => world_size));
   const { first, last } = ranksOf(query.get("ranks"), size);
@@ -27,7 +29,8 @@ export function Lanes({ job, timeline, incidents }: Props) {
   const bars = useMemo(() => barsOf(timeline, isScript ? incidents : []), [timeline, incidents, isScript]);
   if (!job.started_at || !timeline.periods.length) return null;
 
-  const whole = wholeOf(timeline.periods, Math.max(Date.parse(timeline.as_of), isDone(job) ? 0 : now()));
+  // Not until now: nothing is known of the time since the node last answered.
+  const whole = wholeOf(timeline.periods, Date.parse(timeline.as_of));
   const zoomed = within(whole, { from: Number(query.get("from")), to: Number(query.get("to")) });
   const span = zoomed ?? whole;
   const show = (wanted: Span) => change({ from: null, to: null, ...within(whole, wanted) }, { replace: true });
@@ -45,7 +48,7 @@ export function Lanes({ job, timeline, incidents }: Props) {
   const controls = (
     <div className={styles.controls}>
       <span className="small soft">
-        {duration((span.to - span.from) / 1000)} from {dateAndTime(span.from)}
+        {duration((span.to - span.from) / 1000)} from {withZone(span.from)}
       </span>
       {last - first + 1 < size && (
         <button type="button" onClick={() => change({ ranks: null })}>
@@ -69,44 +72,27 @@ export function Lanes({ job, timeline, incidents }: Props) {
     <Card title="Timeline" controls={controls}>
       <div id="lanes" className="stack tight pad">
         <Plot timeline={timeline} lanes={lanes} bars={bars} span={span} onZoom={show} />
-        <Key timeline={timeline} />
-        <Limits timeline={timeline} />
+        <Key timeline={timeline} lanes={lanes} bars={bars} span={span} />
+        <Limits timeline={timeline} whole={whole} isOld={isOld} />
       </div>
     </Card>
   );
 }
 
-function Key({ timeline }: { timeline: Timeline }) {
-  const seconds = (kind: Kind) => timeline.seconds[kind] ?? 0;
-  const kinds = (Object.keys(NAMES) as Kind[]).filter((kind) =>
-    kind === "failing" ? timeline.failures.length : seconds(kind) || timeline.periods.some(({ part }) => part === kind),
-  );
-  return (
-    <ul className={story.key} aria-label="Where the time went">
-      {kinds.map((kind) => (
-        <li key={kind}>
-          <i className={styles.swatch} data-kind={kind} />
-          {NAMES[kind]} {seconds(kind) > 0 && <b>{duration(seconds(kind))}</b>}
-        </li>
-      ))}
-      {timeline.checkpoints.length > 0 && (
-        <li>
-          <i className={styles.diamond} />
-          checkpoint{timeline.checkpoints.some(({ kept }) => !kept) && " (hollow: no longer kept)"}
-        </li>
-      )}
-    </ul>
-  );
-}
-
-function Limits({ timeline: { periods, dropped_periods } }: { timeline: Timeline }) {
+function Limits({ timeline, whole, isOld }: { timeline: Timeline; whole: Span; isOld: boolean }) {
+  const { periods, dropped_periods } = timeline;
   const inferredUntil = periods.findLast(({ inferred }) => inferred)?.ended_at;
   const [first] = periods;
+  const queuedMs = first ? whole.from - Date.parse(first.began_at) : 0;
   return (
     <>
+      {isOld && (
+        <Notice>The lanes end at {dateAndTime(whole.to)}. What the job has done since is not known here.</Notice>
+      )}
+      {queuedMs > 0 && <p className="small soft">Not drawn: {duration(queuedMs / 1000)} in the queue before.</p>}
       {dropped_periods > 0 && first && (
         <p className="small soft">
-          What happened before {dateAndTime(first.began_at)} is no longer kept. Goodput and the totals include it.
+          What happened before {dateAndTime(first.began_at)} is no longer kept. Goodput includes it.
         </p>
       )}
       {inferredUntil && (

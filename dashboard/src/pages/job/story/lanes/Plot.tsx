@@ -1,9 +1,10 @@
 import { type PointerEvent, useState } from "react";
 import { useWidth } from "@/charts/useWidth";
-import { count, dateAndTime, plural } from "@/model/format";
+import { count, plural } from "@/model/format";
+import { dateAndTime } from "@/model/times";
 import { useAddress } from "@/ui/useAddress";
 import type { Timeline } from "../past";
-import { around, clustered, type Span, shareOf, ticksOf } from "./axis";
+import { around, clustered, holds, overlaps, type Span, shareOf, ticksOf } from "./axis";
 import styles from "./lanes.module.css";
 import type { Bar, Lane } from "./model";
 
@@ -25,8 +26,6 @@ interface Props {
 
 const inPercent = (share: number) => `${(100 * share).toFixed(3)}%`;
 const pointAt = (span: Span, at: number) => ({ left: inPercent(shareOf(span, at)) });
-const overlaps = (span: Span, other: Span) => other.to >= span.from && other.from <= span.to;
-const holds = (span: Span, at: number) => at >= span.from && at <= span.to;
 
 function stretchOf(span: Span, { from, to }: Span) {
   const [left, right] = [Math.max(0, shareOf(span, from)), Math.min(1, shareOf(span, to))];

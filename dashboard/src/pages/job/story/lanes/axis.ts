@@ -1,5 +1,6 @@
 // The stretch of time that the lanes show, in Unix milliseconds.
 
+import { monthAndDay, timeFormat } from "@/model/times";
 import type { Period } from "../past";
 
 export interface Span {
@@ -47,6 +48,9 @@ export function moved(whole: Span, { from, to }: Span, scale: number, shift: num
   return { from: begin, to: begin + length };
 }
 
+export const overlaps = (span: Span, other: Span) => other.to > span.from && other.from < span.to;
+export const holds = (span: Span, at: number) => at >= span.from && at <= span.to;
+
 export const shareOf = (span: Span, time: number) => (time - span.from) / (span.to - span.from);
 
 /** At most `most` round times of the local clock. */
@@ -54,17 +58,16 @@ export function ticksOf(span: Span, most: number): { at: number; label: string }
   const length = span.to - span.from;
   const step = STEPS.find((one) => length / one <= most) ?? length;
   const offset = (time: number) => new Date(time).getTimezoneOffset() * MINUTE;
-  const time: Intl.DateTimeFormatOptions = { hour: "2-digit", minute: "2-digit", hourCycle: "h23" };
+  const time: Intl.DateTimeFormatOptions = { hour: "2-digit", minute: "2-digit" };
   if (step < MINUTE) time.second = "2-digit";
   if (step < SECOND) time.fractionalSecondDigits = step < 100 ? 3 : 1;
-  const ofTime = new Intl.DateTimeFormat(undefined, time);
-  const ofDay = new Intl.DateTimeFormat(undefined, { month: "short", day: "numeric" });
+  const ofTime = timeFormat(time);
   const ticks = [];
   const first = Math.ceil((span.from - offset(span.from)) / step) * step;
   for (let local = first; local + offset(span.from) <= span.to; local += step) {
     // Steps of hours and days stay round when daylight saving time begins or ends.
     const at = local + offset(step > HOUR ? local + offset(span.from) : span.from);
-    ticks.push({ at, label: (local % DAY === 0 ? ofDay : ofTime).format(at) });
+    ticks.push({ at, label: (local % DAY === 0 ? monthAndDay : ofTime)(at) });
   }
   return ticks;
 }

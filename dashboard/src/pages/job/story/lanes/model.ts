@@ -1,8 +1,9 @@
 // Which lanes there are, and what is in each. Times are Unix milliseconds; what still lasts ends at infinity.
 
-import { capital, dateAndTime, duration, joined, plural } from "@/model/format";
+import { capital, duration, joined, plural } from "@/model/format";
+import { dateAndTime } from "@/model/times";
 import type { Failure, Incident, Period, Timeline } from "../past";
-import type { Span } from "./axis";
+import { holds, overlaps, type Span } from "./axis";
 
 export type Kind = Period["part"] | "failing";
 export interface Ranks {
@@ -115,8 +116,22 @@ export function barsOf(timeline: Timeline, restarts: readonly Incident[]): Bar[]
       bar("failing", spanOf(observed_at, decided_at), endedAt.get(decided_at), reason),
     ),
   ]
-    .filter(({ from, to }) => from <= to)
+    .filter(({ from, to }) => from < to)
     .map((one, key) => ({ ...one, key }));
+}
+
+/** How long each kind lies on top within `span`. The node's totals differ: they count what covers training as training. */
+export function secondsDrawn(bars: readonly Bar[], span: Span): [Kind, number][] {
+  const shown = bars.filter((bar) => overlaps(span, bar));
+  const inner = shown.flatMap(({ from, to }) => [from, to]).filter((at) => holds(span, at));
+  const edges = [...new Set([span.from, ...inner, span.to])].sort((a, b) => a - b);
+  const ms = new Map<Kind, number>();
+  edges.slice(1).forEach((to, index) => {
+    const from = edges[index] ?? to;
+    const top = shown.findLast((bar) => bar.from <= from && bar.to >= to);
+    if (top) ms.set(top.kind, (ms.get(top.kind) ?? 0) + to - from);
+  });
+  return (Object.keys(NAMES) as Kind[]).flatMap((kind) => (ms.get(kind) ? [[kind, (ms.get(kind) ?? 0) / 1000]] : []));
 }
 
 /** The ranks that an address such as `64-127` asks for, of `size` in all. */

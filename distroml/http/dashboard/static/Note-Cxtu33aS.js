@@ -1,1 +1,0 @@
-import{ut as e}from"./common-S3nJTA-V.js";function t({children:t}){return e(`div`,{className:`small soft`,children:t})}export{t};
