@@ -132,7 +132,12 @@ def end(process: subprocess.Popen[bytes]) -> None:
 
 
 def start_cost(
-    argv: Sequence[str], port: int, path: str, log_path: Path, timeout_s: float = 30.0
+    argv: Sequence[str],
+    port: int,
+    path: str,
+    log_path: Path,
+    timeout_s: float = 30.0,
+    poll_s: float = POLL_S,
 ) -> Cost:
     """Start a server and ask until it answers 200: its CPU time up to then, and wall time.
 
@@ -145,7 +150,7 @@ def start_cost(
             if process.poll() is not None or time.monotonic() - began > timeout_s:
                 output = log_path.read_text(errors="replace")
                 raise Broken(f"python {' '.join(argv)} did not answer {path}: {tail(output)}")
-            time.sleep(POLL_S)
+            time.sleep(poll_s)
         wall_s = time.monotonic() - began
         return Cost(cpu_s=cpu_s(process.pid), wall_s=wall_s)
 

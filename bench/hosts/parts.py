@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from bench.hosts import leader, real_nodes
+from bench.hosts import history, leader, real_nodes, restart
 from bench.hosts.scale import FULL, QUICK, Scale
 from bench.parts import Part, Say, run_parts
 from bench.table import Row
@@ -14,6 +14,8 @@ PARTS: dict[str, Part[Scale]] = {
     "large": leader.large,
     "turn": leader.turn,
     "submits": leader.submits,
+    "history": history.history,
+    "restart": restart.restart,
     "real": real_nodes.real,
 }
 

@@ -16,6 +16,10 @@ class Scale(Struct, frozen=True, kw_only=True):
     """Each on a host of its own."""
     finished_jobs: int
     submits: int
+    writing_hosts: tuple[int, ...]
+    """Each records the history of a job."""
+    stored_jobs: int
+    """Of the node that restarts."""
     real_nodes: int
     quick: bool = False
 
@@ -29,6 +33,8 @@ FULL = Scale(
     running_jobs=500,
     finished_jobs=100_000,
     submits=3_000,
+    writing_hosts=(50, 500),
+    stored_jobs=20_000,
     real_nodes=64,
 )
 QUICK = Scale(
@@ -40,6 +46,8 @@ QUICK = Scale(
     running_jobs=40,
     finished_jobs=1_000,
     submits=300,
+    writing_hosts=(20,),
+    stored_jobs=400,
     real_nodes=20,
     quick=True,
 )

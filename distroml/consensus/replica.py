@@ -22,6 +22,9 @@ MAX_EVENTS_PER_JOB = 256
 """Recent events kept per job so that a stream that reconnects misses none."""
 MAX_EVENTS = 100_000
 """Recent events kept in all; the jobs that changed longest ago lose theirs first."""
+MAX_REPLAY_WORK = 15_000_000
+"""Changes of jobs since the last snapshot, each times the number of jobs, which it copies or searches: about a second and
+a half of a restart. Submits do not count, since they are applied in batches."""
 
 _log = logging.getLogger(__name__)
 
@@ -40,6 +43,7 @@ class Replica:
         self._events_kept = 0
         self._applied_at = 0.0
         """The timestamp of the last entry."""
+        self._replay_work = 0
         self._coming: dict[int, Entry] = {}
         self._batch: dict[int, machine.Applied] = {}
         """By index, like ``_coming``: the results of the entries of a batch that listeners have yet to hear of."""
@@ -80,12 +84,19 @@ class Replica:
         if not self._batch and index + 1 in self._coming and type(entry.command) is SubmitJob:
             self._begin_batch(index, entry)
         applied = self._batch.pop(index, None) or machine.apply_entry(self.state, index, entry)
+        if applied.state.jobs is not self.state.jobs and type(entry.command) is not SubmitJob:
+            self._replay_work += len(applied.state.jobs)
         self.state, self._applied_at = applied.state, entry.at
         self._keep(applied.events)
         self._notify(entry, applied.outcome, applied.events)
 
+    @property
+    def wants_snapshot(self) -> bool:
+        return self._replay_work >= MAX_REPLAY_WORK
+
     def snapshot(self) -> bytes:
         """The state's encoding, for a Raft snapshot."""
+        self._replay_work = 0
         self._sync()
         return encode_state(self.state)
 
@@ -97,7 +108,7 @@ class Replica:
         """
         state = decode_state(blob)
         if state.index > self.state.index or index > self.state.index:
-            known, self.state = self.state.jobs, state
+            known, self.state, self._replay_work = self.state.jobs, state, 0
             for job_id in list(self._events):
                 if _changed_at(known, job_id) != _changed_at(state.jobs, job_id):
                     self._drop_events(

@@ -27,3 +27,13 @@ async def test_the_leader_is_measured(part, tmp_path):
 async def test_many_real_nodes_lose_a_worker_a_host_and_the_leader_and_no_bit(tmp_path):
     rows = await measured("real", tmp_path)
     assert rows["results that differ from the calm run's"].ours == 0
+
+
+async def test_history_is_kept_by_the_voters_and_the_host_that_wrote_it(tmp_path):
+    rows = await measured("history", tmp_path)
+    assert rows["copies"].ours == pytest.approx(SMALL.voters + 1, rel=0.1)
+    assert rows["through a voter at rest"].aim_met
+
+
+async def test_a_restart_is_measured(tmp_path):
+    assert (await measured("restart", tmp_path))["CPU time"].ours > 0

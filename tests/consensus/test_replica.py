@@ -38,6 +38,21 @@ class Log:
         return [str(e.data.get("status", e.type)) for e in self.replica.recent_events(job_id)]
 
 
+@pytest.mark.parametrize(("jobs", "changes"), [(10, 10), (50, 2)])
+def test_the_more_jobs_there_are_the_fewer_changes_ask_for_a_snapshot(monkeypatch, jobs, changes):
+    monkeypatch.setattr(module, "MAX_REPLAY_WORK", 100)
+    log = Log()
+    for number in range(jobs):
+        log(submit(f"job-{number}"))
+        log(c.CancelJob(job_id="nobody", reason="changes no job"))
+    for number in range(changes):
+        assert not log.replica.wants_snapshot
+        log(c.CancelJob(job_id=f"job-{number}", reason="r"))
+    assert log.replica.wants_snapshot
+    log.replica.snapshot()
+    assert not log.replica.wants_snapshot
+
+
 def test_listeners_hear_of_each_entry_with_its_outcome_and_events() -> None:
     log = Log()
     log(submit("x"))

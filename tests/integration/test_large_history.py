@@ -64,7 +64,8 @@ async def test_voters_keep_history_and_any_node_answers(
         start_cluster(nodes=3, learners=LEARNERS, slots=slots, arguments=SLOW_NODES) as cluster,
         cluster.client("l2") as client,
     ):
-        job_id, steps = (await client.submit(endless_spec(workers=2)))["job_id"], []
+        spec = endless_spec(workers=2) | {"entrypoint": "tests.integration.unhurried:Talkative"}
+        job_id, steps = (await client.submit(spec))["job_id"], []
         cursor = await follow(client, job_id, None, steps)
         async with cluster.client("a") as voter:
             cursor = await follow(voter, job_id, cursor, steps)

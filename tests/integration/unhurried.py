@@ -17,3 +17,11 @@ class Unhurried(BuiltinAdapter):
         """The same step, after a pause."""
         time.sleep(STEP_S)
         return super().train_step(state, batch, dist)
+
+
+class Talkative(Unhurried):
+    """Writes a line in each step."""
+
+    def train_step(self, state: Any, batch: Any, dist: Any) -> Any:
+        print("one more step", flush=True)
+        return super().train_step(state, batch, dist)

@@ -206,6 +206,15 @@ class BatchingMachine(Protocol):
         """`apply` is about to be called with each of these (index, entry), before anything else runs."""
 
 
+@runtime_checkable
+class CostlyMachine(Protocol):
+    """A `StateMachine` whose entries may take so long to apply that their number does not bound a restart."""
+
+    @property
+    def wants_snapshot(self) -> bool:
+        """Whether applying the entries since the last `snapshot` or `restore` again would take too long."""
+
+
 def check_voters(voters: tuple[str, ...]) -> None:
     """Raises ValueError unless `voters` is a usable voter set."""
     if not 1 <= len(voters) <= MAX_VOTERS:

@@ -239,7 +239,7 @@ class NodeSettings(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
         int, Meta(ge=10, le=10_000, description="interval between the leader's heartbeats, ms")
     ] = 60
     snapshot_entries: Annotated[
-        int, Meta(ge=100, le=10_000_000, description="log entries between snapshots")
+        int, Meta(ge=100, le=10_000_000, description="most log entries between snapshots")
     ] = 10_000
     report_interval_ms: Annotated[
         int, Meta(ge=20, le=10_000, description="interval between an agent's reports, ms")

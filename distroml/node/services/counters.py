@@ -129,6 +129,11 @@ def _plain(parts: Parts) -> Iterable[Counter]:
         "history_bytes", parts.history.size_bytes, "Size of history on this node's disk."
     )
     yield _counter(
+        "history_unconfirmed",
+        parts.replicator.awaits_confirmation,
+        "1 while this learner of a large cluster holds history that a majority of the voters has not confirmed.",
+    )
+    yield _counter(
         "reports_refused_total",
         parts.observations.refused,
         "Reports of other nodes that could not be read or were not their own.",

@@ -97,8 +97,9 @@ class NewestValues:
         self._store, self._is_undone = store, is_undone
         self._jobs: dict[str, _JobValues] = {}
         self._size = 0
-        self._unread = set(store.jobs()[:RECENT_JOBS])
+        self._unread: set[str] = set()
         """Jobs that would be in memory if this node had not restarted."""
+        self._has_listed = False
         store.listen(self._on_written)
 
     def known(self, job_id: str) -> Newest:
@@ -112,6 +113,10 @@ class NewestValues:
         Args:
             one_of_many: skip the disk for jobs recorded long ago: reading thousands takes seconds.
         """
+        if one_of_many and not self._has_listed:
+            await self._store.ordered()
+            self._unread = set(self._store.jobs()[:RECENT_JOBS]) - self._jobs.keys()
+            self._has_listed = True
         if job_id not in self._jobs and (job_id in self._unread or not one_of_many):
             newest = self._read(job_id).newest()
             self._store.close_idle_jobs()

@@ -19,7 +19,7 @@ def services(proposer: Any, state: ClusterState, store_dir: Path) -> NodeService
         replica=SimpleNamespace(
             state=state, recent_events=lambda: (), listen=lambda listener: None
         ),
-        history=SimpleNamespace(jobs=list, listen=lambda listener: None),
+        history=SimpleNamespace(listen=lambda listener: None),
         replicator=SimpleNamespace(caught_up=None, is_behind=None),
         links=SimpleNamespace(subscribe=lambda channel, handler: None),
         history_placement=None,

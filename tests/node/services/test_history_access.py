@@ -10,6 +10,7 @@ import selectors
 
 import pytest
 
+from distroml.consensus.transport.frames import LinkLimits
 from distroml.errors import InvalidRequest, NotFound, Unavailable
 from distroml.node.services.history_access import NEWEST_WAIT_S, HistoryAccess
 from distroml.node.services.history_view import HistoryView
@@ -153,6 +154,15 @@ async def test_a_long_query_is_worked_on_once_and_the_leader_is_spared(tmp_path,
     assert await world.learner.end_position(JOB) == "end"
     assert began == [JOB]
     assert world.asked() in ({"b"}, {"c"})
+
+
+@in_virtual_time
+async def test_an_answer_may_be_larger_than_a_frame_and_its_lines_all_alike(tmp_path):
+    world, line = World(tmp_path), "\N{ROCKET}" * 4096
+    world.record(key(9), [encode_log(1.0, line)] * 300)
+    assert [one.line for one in await world.learner.log_lines(JOB, 9, 300)] == [line] * 300
+    sizes = [size for _, size in world.sent]
+    assert max(sizes) < LinkLimits().frame_bytes < sum(sizes)
 
 
 @in_virtual_time

@@ -80,6 +80,7 @@ from distroml.consensus.raft.messages import (
 from distroml.consensus.raft.snapshot import IncomingSnapshot, Snapshot
 from distroml.consensus.raft.types import (
     BatchingMachine,
+    CostlyMachine,
     RaftSettings,
     StateMachine,
     UnreadableEntry,
@@ -124,6 +125,7 @@ class HardenedRaft(Elections, Following, Reconfiguration, syncobj.SyncObj):  # t
         self.claim_to_vote: set[str] = set()
         self._first_entry, self.describe = first_entry, describe
         self._announce = machine.announce if isinstance(machine, BatchingMachine) else None
+        self._costly = machine if isinstance(machine, CostlyMachine) else None
         self.outbox: list[tuple[str, Message]] = []
         self.submissions: list[bytes] = []
         self.nodes = {voter: Peer(voter) for voter in sorted(voters)}
@@ -328,9 +330,12 @@ class HardenedRaft(Elections, Following, Reconfiguration, syncobj.SyncObj):  # t
         full = self.log.payload_bytes >= self.settings.compaction_bytes
         if since >= self.settings.compaction_entries or (full and since >= _COMPACT_AT_LEAST):
             self.compact()
+        elif self._costly is not None and self._costly.wants_snapshot:
+            # This one only shortens a restart: followers that are behind keep their entries.
+            self.compact(keep=self.settings.compaction_entries)
 
-    def compact(self) -> None:
-        """Takes a snapshot of the applied state now and trims the log behind it.
+    def compact(self, keep: int = 0) -> None:
+        """Takes a snapshot of the applied state now and trims the log behind it, but for at least `keep` entries.
 
         If the state machine cannot produce one, the log keeps growing and the next attempt comes
         one compaction interval later.
@@ -348,7 +353,9 @@ class HardenedRaft(Elections, Following, Reconfiguration, syncobj.SyncObj):  # t
             logger.exception("no snapshot could be taken at entry %d", self.applied_index)
             return
         self.snapshot_error = ""
-        self.log.compact(self.snapshot, max(self.log.anchor_index, self._trim_to()))
+        is_full = self.log.payload_bytes >= self.settings.compaction_bytes
+        anchor = min(self._trim_to(), self.applied_index - (0 if is_full else keep))
+        self.log.compact(self.snapshot, max(self.log.anchor_index, anchor))
 
     def _trim_to(self) -> int:
         """The last index that followers no longer need, or the applied index if the log is

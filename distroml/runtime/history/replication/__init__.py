@@ -1,1 +1,1 @@
-"""Copies each node's history to the other nodes."""
+"""Copies each node's history to the nodes that keep all of it."""

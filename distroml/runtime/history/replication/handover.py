@@ -129,7 +129,7 @@ class Handover:
             self._send(voter, Announce(spans, self.is_urgent))
 
     def _take_jobs(self, unconfirmed: _Unconfirmed) -> None:
-        if unconfirmed.jobs is None:
+        if unconfirmed.jobs is None and self._store.is_ordered:
             unconfirmed.jobs = self._store.jobs()[::-1]
         for _ in range(MAX_JOBS_AT_ONCE if self.is_urgent else unconfirmed.at_once):
             if unconfirmed.jobs and len(unconfirmed.stored) < MAX_SPANS:

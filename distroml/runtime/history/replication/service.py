@@ -245,6 +245,11 @@ class HistoryReplicator:
         )
         self._handover.tick(filter(self._links.connected, self._other_voters()) if is_due else ())
 
+    @property
+    def awaits_confirmation(self) -> bool:
+        """Whether this node keeps only a part of history, and a majority of the voters may lack some of it."""
+        return not (self._keeps_all() or self._handover.is_complete(self._other_voters()))
+
     def _hurry(self) -> bool:
         """Hand over without pauses. Returns whether that is complete."""
         self._handover.hurry()

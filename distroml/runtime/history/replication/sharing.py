@@ -27,7 +27,7 @@ class Sharing:
 
     Args:
         others: whether there is any other node that could have them.
-        ask: sends a question for the heads of some streams to all nodes that can be reached.
+        ask: sends a question for the heads of some streams to the connected nodes that keep all history.
     """
 
     def __init__(

@@ -8,13 +8,19 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Iterable
+import os
+from collections.abc import AsyncIterator, Callable, Iterable
 from pathlib import Path
+from typing import TypeVar
 
 from distroml.runtime.history.records import valid_id
 from distroml.runtime.history.storage import limits as retention
 
 EVICTED, REMOVED = ".evicted", ".removed"
+JOBS_AT_ONCE = 128
+"""Directories that a thread looks at in one go; a node that stops waits for that."""
+
+_T = TypeVar("_T")
 
 
 class Holdings:
@@ -37,7 +43,7 @@ class Holdings:
         self._doom = schedule_removal
         self._clock = clock
         self.touched: dict[str, float] = {}
-        """When each job that has history here was last written."""
+        """When each job that has history here was last written; 0 until ``find_times`` has found out."""
         self.sizes: dict[str, int] = {}
         """Bytes of each job, as far as they were measured."""
         self.total_bytes = 0
@@ -46,22 +52,36 @@ class Holdings:
 
     def _find(self) -> None:
         self._directory.mkdir(parents=True, exist_ok=True)
-        for entry in self._directory.iterdir():
-            if entry.name.endswith(REMOVED):
-                self._doom([entry])
-            elif entry.name.endswith(EVICTED):
-                self.evicted.add(entry.name.removesuffix(EVICTED))
-            elif valid_id(entry.name):
-                self.touched[entry.name] = entry.stat().st_mtime
+        for name in os.listdir(self._directory):
+            if name.endswith(REMOVED):
+                self._doom([self._directory / name])
+            elif name.endswith(EVICTED):
+                self.evicted.add(name.removesuffix(EVICTED))
+            elif valid_id(name):
+                self.touched[name] = 0.0
         for job_id in self.evicted & self.touched.keys():
             self.remove(job_id)  # died between the mark and the removal
 
-    async def measure(self) -> None:
+    async def find_times(self) -> None:
+        """Find out when each job was last written, unless that was meanwhile."""
+        async for job_id, written_at in self._of_each(retention.written_at):
+            self.touched[job_id] = self.touched[job_id] or written_at
+
+    async def find_sizes(self) -> None:
         """Measure each job's size, without overwriting sizes that became known meanwhile."""
-        sizes = await asyncio.to_thread(retention.measure, self._directory, list(self.touched))
-        for job_id, size in sizes.items():
-            if job_id in self.touched and job_id not in self.sizes:
-                self.resize(job_id, size)
+        async for job_id, size_bytes in self._of_each(retention.size_of):
+            if job_id not in self.sizes:
+                self.resize(job_id, size_bytes)
+
+    async def _of_each(self, read: Callable[[Path], _T]) -> AsyncIterator[tuple[str, _T]]:
+        """What ``read`` finds in the directory of each job that is still here afterwards."""
+        job_ids = list(self.touched)
+        for start in range(0, len(job_ids), JOBS_AT_ONCE):
+            some = job_ids[start : start + JOBS_AT_ONCE]
+            found = await asyncio.to_thread(list, map(read, map(self.path, some)))
+            for job_id, one in zip(some, found, strict=True):
+                if job_id in self.touched:
+                    yield job_id, one
 
     def path(self, job_id: str) -> Path:
         """Directory of a job."""

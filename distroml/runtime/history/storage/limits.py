@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Collection, Iterable, Mapping
 from pathlib import Path
 
@@ -105,12 +106,18 @@ def to_evict(
     return chosen
 
 
-def measure(directory: Path, job_ids: Iterable[str]) -> dict[str, int]:
-    """Bytes on disk per job; a job that vanishes meanwhile counts 0."""
-    sizes: dict[str, int] = {}
-    for job_id in job_ids:
-        try:
-            sizes[job_id] = sum(entry.stat().st_size for entry in (directory / job_id).iterdir())
-        except FileNotFoundError:
-            sizes[job_id] = 0
-    return sizes
+def written_at(directory: Path) -> float:
+    """When a job last got a new file, in Unix seconds; 0 if that cannot be read, or it has vanished."""
+    try:
+        return directory.stat().st_mtime
+    except OSError:
+        return 0.0
+
+
+def size_of(directory: Path) -> int:
+    """Bytes of a job's files; 0 if they cannot be read, or vanish meanwhile."""
+    try:
+        with os.scandir(directory) as entries:
+            return sum(entry.stat().st_size for entry in entries)
+    except OSError:
+        return 0

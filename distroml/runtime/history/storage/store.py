@@ -11,12 +11,14 @@ else is there. All methods belong to the event loop's thread.
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import logging
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
+from distroml.common.tasks import cancel_all
 from distroml.runtime.history.records import StreamKey, check_id, check_key
 from distroml.runtime.history.storage import limits as retention
 from distroml.runtime.history.storage.downsampling import outline_path, read_before
@@ -62,17 +64,40 @@ class HistoryStore:
             segment_bytes=self.limits.segment_bytes,
             flush_s=self.limits.flush_s,
         )
+        self._measuring: asyncio.Task[None] | None = None
+        """Until it ends, nothing is evicted: it is not known which jobs are the oldest."""
+        self._ordered = asyncio.Event()
+        self._ordered.set()
         self._held = Holdings(
             directory, schedule_removal=self._writeback.schedule_removal, clock=clock
         )
 
     async def start(self) -> None:
-        """Measure what is there and write in the background from now on (until then only ``flush`` writes)."""
-        await self._held.measure()
+        """Write in the background from now on (until then only ``flush`` writes), and begin to measure what is there."""
         self._writeback.start()
+        self._ordered.clear()
+        self._measuring = asyncio.create_task(self._measure(), name="history-measuring")
+
+    async def _measure(self) -> None:
+        try:
+            await self._held.find_times()
+        finally:
+            self._ordered.set()
+        await self._held.find_sizes()
+        self._measuring = None
+        self._free_space()
+
+    @property
+    def is_ordered(self) -> bool:
+        """Whether ``jobs`` has its order, which takes a moment after the start."""
+        return self._ordered.is_set()
+
+    async def ordered(self) -> None:
+        await self._ordered.wait()
 
     async def close(self) -> None:
         """Write what is pending and end all subscriptions."""
+        await cancel_all(filter(None, [self._measuring]))
         await self._writeback.close()
         self._subscriptions.close()
 
@@ -335,8 +360,9 @@ class HistoryStore:
         return found
 
     def jobs(self) -> list[str]:
-        """Ids of all jobs with history here, the most recently written first."""
-        return sorted(self._held.touched, key=lambda job_id: (-self._held.touched[job_id], job_id))
+        """Ids of all jobs with history here, the most recently written first (once it ``is_ordered``)."""
+        touched = self._held.touched
+        return sorted(sorted(touched), key=touched.__getitem__, reverse=True)
 
     def evicted(self, job_id: str) -> bool:
         """Whether this node gave up the history of a job to stay within its total limit."""
@@ -388,7 +414,7 @@ class HistoryStore:
 
     def _free_space(self) -> None:
         excess = self._held.total_bytes - self.limits.total_bytes
-        if excess > 0:
+        if excess > 0 and self._measuring is None:
             active = set(filter(self._is_active, self._held.sizes))
             for job_id in retention.to_evict(self._held.sizes, self._held.touched, active, excess):
                 log.warning(

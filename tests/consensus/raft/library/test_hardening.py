@@ -306,6 +306,20 @@ def test_l7_compaction_keeps_a_window_for_followers_a_little_behind() -> None:
     assert sent
 
 
+def test_a_snapshot_that_the_machine_wants_takes_no_entries_from_followers(monkeypatch) -> None:
+    monkeypatch.setattr(type(Lone().ledger), "wants_snapshot", False, raising=False)
+    node = Lone(image=image(200, term=1), settings=RaftSettings(trailing_entries=10))
+    node.lead()
+    assert node.raft.snapshot is None
+    node.ledger.wants_snapshot = True
+    node.turn()
+    applied = node.raft.applied_index
+    assert node.raft.snapshot.index == applied > 200
+    node.ledger.wants_snapshot = False
+    sent = node.feed("c", AppendReply(node.raft.term, False, applied - 150))
+    assert [type(message) for message in sent] == [Append]
+
+
 def test_p1_a_follower_that_needs_a_snapshot_costs_a_bounded_number_of_messages() -> None:
     node = compacted_leader(snapshot_chunk_bytes=16, snapshot_window_chunks=4)
     node.feed("c", AppendReply(node.raft.term, False, 2))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import random
 import shutil
 from pathlib import Path
@@ -111,8 +112,28 @@ def test_a_former_voter_hands_over_what_only_it_has(tmp_path):
     cluster.run(1)
     cluster.crash("x")
     cluster.wire.set_voters("y")
-    cluster.run(30)
+    assert cluster.replicators["a"].awaits_confirmation
+    cluster.run_until(lambda: not cluster.replicators["a"].awaits_confirmation, "the handover")
     assert {holders(cluster, one, 2) for one in streams} == {"ay"}
+
+
+async def test_a_voter_that_lost_its_disk_knows_that_it_is_behind_until_it_has_all(tmp_path):
+    cluster = large(tmp_path)
+    cluster.stores["x"].append(key(), 0, [b"x" * 60_000] * 30)
+    cluster.run(5)
+    cluster.crash("x")
+    for name in "ab":
+        lose_disk(cluster, name)
+    voter, was_behind = cluster.replicators["a"], False
+    reading = asyncio.create_task(voter.caught_up(JOB))
+    async with asyncio.timeout(30):
+        while not reading.done():
+            cluster.step(0.001, deliveries=1)
+            await asyncio.sleep(0.001)
+            was_behind |= voter.is_behind(JOB)
+    assert was_behind
+    assert not voter.is_behind(JOB)
+    assert cluster.stores["a"].span(key()) == (0, 30)
 
 
 def test_learners_catch_up_when_the_cluster_shrinks_and_keep_that_when_it_grows(tmp_path):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import threading
 from pathlib import Path
 
 import pytest
@@ -12,6 +13,7 @@ from hypothesis import strategies as st
 
 from distroml.errors import TooManyRequests
 from distroml.runtime.history.records import MAX_RECORD_BYTES
+from distroml.runtime.history.storage import limits as retention
 from distroml.runtime.history.storage import segments, writeback
 from distroml.runtime.history.storage.limits import HistoryLimits, to_evict
 from distroml.runtime.history.storage.store import HistoryStore
@@ -274,6 +276,39 @@ def test_digests_tell_how_far_streams_are_and_nothing_else(tmp_path: Path) -> No
     assert one.digest(JOB) == other.digest(JOB) != b""
     assert one.digest("other") == b""
     assert HistoryStore(tmp_path / "2").digest(JOB) == one.digest(JOB)
+
+
+async def test_a_start_waits_for_no_job_and_evicts_only_once_it_knows_the_oldest(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    before = HistoryStore(tmp_path)
+    for written_at, job_id in ((2, "middle"), (1, "old"), (3, "recent")):
+        before.append(key(job_id=job_id), 0, lines(0, 50))
+        before.flush()
+        os.utime(tmp_path / job_id, (written_at, written_at))
+    disk_answers, written_at = threading.Event(), retention.written_at
+    monkeypatch.setattr(
+        retention, "written_at", lambda path: disk_answers.wait(30) and written_at(path)
+    )
+    async with HistoryStore(tmp_path, HistoryLimits(total_bytes=before.size_bytes)) as store:
+        for job_id in ("middle", "old", "recent"):
+            assert store.read(key(job_id=job_id), 0) == lines(0, 50)
+        store.append(key(job_id="new"), 0, lines(0, 10))
+        await store.settled()
+        assert (len(store.jobs()), store.is_ordered) == (4, False)
+        disk_answers.set()
+        async with asyncio.timeout(30):
+            while len(store.jobs()) == 4:  # noqa: ASYNC110
+                await asyncio.sleep(0.005)
+        assert store.jobs() == ["new", "recent", "middle"]
+
+
+def test_the_streams_of_active_jobs_stay_in_memory(tmp_path: Path) -> None:
+    store = HistoryStore(tmp_path, HistoryLimits(open_jobs=1), is_active=lambda one: one < "c")
+    for job_id in "abcd":
+        store.append(key(job_id=job_id), 0, lines(0, 4))
+        store.flush()
+    assert list(filter(store.is_in_memory, "abcd")) == ["a", "b", "d"]
 
 
 def test_idle_jobs_are_closed_and_opened_again(tmp_path: Path) -> None:
