@@ -1,4 +1,4 @@
-"""Warns when a job is submitted whose selector or secrets no node has: it would wait for ever over a typo."""
+"""Warns when a job is submitted whose selector, topology or secrets no node has: it would wait for ever over a typo."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ import msgspec
 from distroml.client import AsyncClient
 from distroml.errors import DistroMLError
 from distroml.model.nodes.inventory import Inventory
+from distroml.model.nodes.locations import location_of
 from distroml.spec.node_labels import NAME_LABEL, selector_text, terms_of
 
 if TYPE_CHECKING:
@@ -41,6 +42,13 @@ def _unmet(job: types.JobView, nodes: list[types.NodeView]) -> str:
     for term in terms_of(selector) if selector else ():
         suited["matches", f"'{term.text}'"] = {
             name for name, one in has.items() if term.holds(one.labels | {NAME_LABEL: name})
+        }
+    asked = job["spec"].get("topology", {})
+    for tier in filter(
+        None, (asked.get("pack"), asked.get("spread")) if asked.get("required") else ()
+    ):
+        suited["has", f"the label {tier}"] = {
+            name for name, one in has.items() if getattr(location_of(one.labels), tier)
         }
     for secret in job["spec"].get("secrets", ()):
         suited["has", f"the secret {secret}"] = {

@@ -252,6 +252,8 @@ VALUES: Final[dict[str, dict[object, int]]] = {
     "checkpointing.best_is": {"min": 1, "max": 1},
     "checkpointing.compression": {"none": 1, "zstd": 1},
     "early_stopping.best_is": {"min": 2, "max": 2},
+    "topology.pack": {"zone": 14, "rack": 14, "switch": 14},
+    "topology.spread": {"zone": 14, "rack": 14, "switch": 14},
     "parsing.format": {"audio": 10, "npy": 10},
 }
 """Every choice in a specification, with the level that introduced it. Older nodes would read a newer one and ignore it."""

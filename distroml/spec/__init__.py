@@ -35,7 +35,8 @@ from distroml.spec.messages import (
     wrong_syntax,
 )
 from distroml.spec.names import DEFAULT_PROJECT, WebhookUrl
-from distroml.spec.node_labels import Selector
+from distroml.spec.node_labels import Selector, check_topology
+from distroml.spec.node_labels import Topology as Topology
 from distroml.spec.scripts import asks_for_one_node
 from distroml.spec.strategies import MAX_WORKERS as MAX_WORKERS
 from distroml.spec.strategies import Compression as Compression
@@ -580,6 +581,7 @@ class JobSpec(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only
         Scope.SCRIPTS,
     ] = False
     huggingface: Annotated[HuggingFace | None, Since(12)] = None
+    topology: Annotated[Topology, Since(14), Scope.BOTH] = Topology()
 
     @property
     def backend(self) -> str:
@@ -665,6 +667,7 @@ def _with_one_node(spec: JobSpec, document: Any) -> JobSpec:
     """Only the document tells whether ``nodes: 1`` was chosen."""
     if not asks_for_one_node(document):
         return spec
+    check_topology(spec.topology, one_node=True)
     return replace(spec, resources=replace(spec.resources, one_node=True))
 
 

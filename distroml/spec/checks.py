@@ -14,7 +14,7 @@ from distroml.common.text.suggestions import MAX_SHOWN, field_types, meant
 from distroml.errors import InvalidSpec, NotBuilt
 from distroml.spec.datasets import check_dataset, check_transform, dataset_text, is_built_in
 from distroml.spec.gpus import check_gpus
-from distroml.spec.node_labels import check_selector
+from distroml.spec.node_labels import check_selector, check_topology
 from distroml.spec.scripts import check_script
 from distroml.spec.store_urls import parse_store
 from distroml.spec.strategies import ALIASES, METHODS, SCHEDULES, STRATEGIES, check_strategy
@@ -39,6 +39,8 @@ _CHOICES: dict[str, tuple[tuple[str, ...], tuple[str, ...]]] = {
     "precision": (("fp32", "bf16", "fp16"), ()),
     "checkpointing.compression": (("none", "zstd"), ()),
     "model": (("mlp", "cnn", "transformer"), ()),
+    "topology.pack": (("zone", "rack", "switch"), ()),
+    "topology.spread": (("zone", "rack", "switch"), ()),
 }
 _CHOICE_FIELDS = [(path, *path.rpartition(".")[::2], *values) for path, values in _CHOICES.items()]
 CHOICES = {path: available for path, (available, _) in _CHOICES.items()}
@@ -129,6 +131,7 @@ def check(spec: JobSpec) -> None:
     _check_backend(spec)
     check_gpus(spec)
     _check_choices(spec)
+    check_topology(spec.topology, one_node=spec.resources.one_node)
     _check_framework(spec)
     check_dataset(spec)
     check_strategy(spec)

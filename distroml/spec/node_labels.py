@@ -1,4 +1,4 @@
-"""Labels of nodes, and the selectors by which jobs choose among them. Both are written as in Kubernetes. Pure."""
+"""Labels of nodes, and how jobs choose by them: selectors, which are written as in Kubernetes, and the topology. Pure."""
 
 from __future__ import annotations
 
@@ -37,6 +37,44 @@ _PRESENCE: Final = re.compile(rf"(!?)\s*({_NAME})")
 _EQUALITY: Final = re.compile(rf"({_NAME})\s*(!=|==?)\s*({_VALUE})")
 _SET: Final = re.compile(rf"({_NAME})\s+(in|notin)\s*\(([^()]*)\)")
 _BOUND: Final = re.compile(rf"({_NAME})\s*([<>])\s*([0-9]{{1,18}})")
+
+
+class Topology(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
+    """Where the workers lie, by the labels zone, rack and switch of the nodes."""
+
+    pack: Annotated[
+        str | None,
+        Meta(description="zone, rack or switch: the workers are in as few of these as possible"),
+    ] = None
+    spread: Annotated[
+        str | None,
+        Meta(description="zone, rack or switch: the workers are spread evenly over these"),
+    ] = None
+    required: Annotated[
+        bool,
+        Meta(
+            description="the job waits rather than be packed into more than one, or spread with more than half of its "
+            "workers in one"
+        ),
+    ] = False
+
+
+def check_topology(asked: Topology, *, one_node: bool) -> None:
+    """Raises ``InvalidSpec`` if it cannot be met, or asks for nothing."""
+    if asked.required and asked.pack is None and asked.spread is None:
+        field, problem = "required", "needs topology.pack or topology.spread, such as rack"
+    elif asked.pack is not None and asked.spread in (asked.pack, "zone"):
+        field = "spread"
+        problem = f"is {asked.spread}, but topology.pack is {asked.pack}; spread over something smaller, or leave one out"
+    elif asked.spread is not None and one_node:
+        field = "spread"
+        problem = (
+            "needs several nodes, but the job is for one: resources.one_node is true, as with --nodes 1, --standalone, "
+            "or torchrun without --nnodes"
+        )
+    else:
+        return
+    raise InvalidSpec(f"topology.{field} {problem}.", field=f"topology.{field}")
 
 
 class Term(Struct, frozen=True, gc=False):

@@ -39,6 +39,9 @@ class Options:
         min_workers: minimum number of ranks to run with when slots are scarce.
         nodes: number of nodes to spread a script's ranks over; 1: never more than one; default: as few as possible.
         node_selector: labels that its nodes must have, such as gpu=a100 or 'zone in (a,b)'; may be repeated.
+        pack: zone, rack or switch: use as few of these as possible.
+        spread: zone, rack or switch: spread the ranks evenly over these.
+        require_topology: wait rather than be packed into more than one, or spread with more than half of the ranks in one.
         gpus_per_worker: 1: each worker gets a GPU of its own.
         gpu_model: words that the model of those GPUs must have, such as A100; 'distroml gpus' lists them.
         memory: memory limit per worker, such as 8GiB.
@@ -73,6 +76,9 @@ class Options:
     min_workers: int | None = None
     nodes: int | None = None
     node_selector: Annotated[Repeated, Parameter(name=("--node-selector", "--selector"))] = None
+    pack: str | None = None
+    spread: str | None = None
+    require_topology: Annotated[bool | None, Parameter(negative="--prefer-topology")] = None
     gpus_per_worker: int | None = None
     gpu_model: str | None = None
     memory: str | None = None
@@ -113,6 +119,9 @@ class Options:
             "resources.gpu_model": self.gpu_model,
             "resources.cpus": self.cpus,
             "node_selector": ",".join(self.node_selector) if self.node_selector else None,
+            "topology.pack": self.pack,
+            "topology.spread": self.spread,
+            "topology.required": self.require_topology,
             "name": self.name,
             "project": self.project,
             "group": self.group,
@@ -189,7 +198,10 @@ async def _send(client: AsyncClient, submission: Submission, *, stays: bool, as_
 
 async def _warn_if_unschedulable(client: AsyncClient, job: types.JobView) -> None:
     spec = job.get("spec", {})
-    if job["status"] == "QUEUED" and (spec.get("node_selector") or spec.get("secrets")):
+    asks = (
+        spec.get("node_selector") or spec.get("secrets") or spec.get("topology", {}).get("required")
+    )
+    if job["status"] == "QUEUED" and asks:
         from distroml.cli.unschedulable import warning_for  # most jobs have no need of it
 
         if warning := await warning_for(client, job):

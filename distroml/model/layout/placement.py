@@ -68,7 +68,7 @@ def _laid_out(
     locations: Sequence[Location],
 ) -> Layout:
     """Labels alone cost no memory; only a job that asks to be spread may pay with a piece more."""
-    copies, slack = spec.distributed.copies, 0
+    copies, slack = spec.distributed.copies, int(spec.topology.spread is not None)
     return _layout(positions, rank_at, tuple(nodes), copies, tuple(locations), slack)
 
 

@@ -26,7 +26,7 @@ from distroml.runtime.control.messages import (
     RendezvousKeys,
     Stop,
 )
-from distroml.spec import Compression, Distributed
+from distroml.spec import Compression, Distributed, Topology
 
 ADDRESS_VARIABLE: Final = "DISTROML_RELAY"
 READ_BYTES = 65_536
@@ -65,6 +65,7 @@ class Welcome(Struct, frozen=True, tag=True, kw_only=True):
     distributed: Distributed = Distributed()
     compression: Compression = Compression()
     hang_limit_s: float | None = None
+    topology: Topology = Topology()
 
 
 class HandOver(Struct, frozen=True, tag=True, kw_only=True):

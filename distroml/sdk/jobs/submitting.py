@@ -53,6 +53,7 @@ _FUNCTION_FIRST = frozenset(
         "gpus_per_worker",
         "gpu_model",
         "in_place",
+        "topology",
     }
 )
 """Options that are arguments wherever the function takes them, as they were before jobs had such options."""
@@ -77,6 +78,8 @@ class Options(TypedDict, total=False):
     keep: Sequence[str]
     standby: bool
     in_place: bool
+    topology: Mapping[str, str | bool]
+    """Such as ``{"pack": "rack", "required": True}``."""
     max_restarts: int
     time_limit_s: int
     hang_limit_s: float
@@ -115,7 +118,7 @@ def submit(target: Script | Callable[..., Any], /, *args: Any, **options: Any) -
         args: its arguments.
         options: workers, min_workers, nodes, name, code, env, secrets, environment, on_restart,
             keep, standby, max_restarts, time_limit_s, priority, url and quiet are about the job.
-            So are project, tags, notes, group, webhook, tracking, after, hang_limit_s, gpus_per_worker, gpu_model and in_place,
+            So are project, tags, notes, group, webhook, tracking, after, hang_limit_s, gpus_per_worker, gpu_model, in_place and topology,
             unless the function takes them.
             Other keywords are arguments of the function.
 

@@ -41,7 +41,6 @@ from distroml.runtime.coordinator.monitoring.facts import (
 )
 from distroml.runtime.coordinator.monitoring.gpu_errors import awaited_probe
 from distroml.runtime.coordinator.scheduling.eligibility import barred_for
-from distroml.runtime.coordinator.scheduling.holders import affinity_of, copies_of, hold_all_pieces
 from distroml.runtime.coordinator.scheduling.node_survey import Survey
 from distroml.runtime.coordinator.scheduling.occupancy import may_go_on
 from distroml.runtime.coordinator.scheduling.owners import OWNERS_LEVEL, Ownership, ownership
@@ -51,6 +50,13 @@ from distroml.runtime.coordinator.scheduling.placement import (
     describe,
     side_by_side,
 )
+from distroml.runtime.coordinator.scheduling.topology.holders import (
+    affinity_of,
+    copies_of,
+    hold_all_pieces,
+)
+from distroml.runtime.coordinator.scheduling.topology.reasons import whereabouts
+from distroml.runtime.coordinator.scheduling.topology.wishes import wish_of
 
 MAX_NAMED_NODES = 8
 
@@ -76,6 +82,7 @@ def request_of(
         submit_index=job.submit_index,
         nodes=resources.nodes if job.spec.script else None,
         one_node=resources.one_node,
+        wish=wish_of(job.spec),
         affinity=affinity_of(job.spec),
         recovering=recovering,
         survivors=tuple(member for member, fact in left if _keeps_its_place(job, fact)),
@@ -176,11 +183,15 @@ def _held_if_short(
 ) -> str:
     """A dataset job takes what is free and never grows, so a slot that it misses by a moment is missed for hours.
 
-    And a job on one node that misses the slot of the rank that failed would leave all its survivors behind.
+    And a job on one node or in one domain that misses the slot of the rank that failed would leave all its survivors behind.
     """
     freeing = seen.freeing
-    if job.spec.resources.one_node and job.status is JobStatus.RECOVERING and job.generation:
-        freeing = tuple(node for node in freeing if node == job.generation.members[0].node)
+    failed = job.generation if job.status is JobStatus.RECOVERING else None
+    if failed and job.spec.resources.one_node:
+        freeing = tuple(node for node in freeing if node == failed.members[0].node)
+    elif failed and (wish := wish_of(job.spec)) and wish.within:
+        own = seen.location(failed.members[0].node).domain(wish.within)
+        freeing = tuple(one for one in freeing if seen.location(one).domain(wish.within) == own)
     elif not runs_the_program(job.spec):
         return ""
     if not freeing:
@@ -332,7 +343,9 @@ def _source_text(job: Job, placement: Placement, done: int | None) -> str:
 def _ownership(turn: Turn, job: Job, placement: Placement, *, planned: bool) -> Ownership:
     if turn.level < OWNERS_LEVEL:
         return Ownership(placement)
-    return ownership(job.spec, job.at_work, placement, planned=planned)
+    return ownership(
+        job.spec, job.at_work, placement, planned=planned, locations=turn.survey.locations
+    )
 
 
 def _remarks(turn: Turn, job: Job, owned: Ownership) -> str:
@@ -340,7 +353,10 @@ def _remarks(turn: Turn, job: Job, owned: Ownership) -> str:
     locations = by_rank(_locations(turn, owned.placement), nodes)
     layout = layout_of(job.spec, nodes, owned.owners, locations)
     moves = owned.reason if job.datasets else ""  # other jobs have no files to fetch anew
-    return "".join(f"; {one}" for one in (moves, layout.warning(saves=job.spec.saves)) if one)
+    wish = wish_of(job.spec)
+    where = whereabouts(wish, [turn.survey.location(node) for node in nodes]) if wish else ""
+    remarks = (where, moves, layout.warning(saves=job.spec.saves))
+    return "".join(f"; {one}" for one in remarks if one)
 
 
 def _initial_text(job: Job) -> str:

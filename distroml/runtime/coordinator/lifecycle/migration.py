@@ -4,7 +4,7 @@ resumes elsewhere.
 Pure; used by ``reconciler``. Most planned changes hand the state to newcomers (``resizing``), for
 which some rank has to stay. None stays if a run of one rank is drained, or all its nodes shut down
 at once; and none can if only nodes with workers of another version have capacity. Nor is it
-enough that some stay if all holders of a piece leave, and a job on one node moves as a whole.
+enough that some stay if all holders of a piece leave, and a job on one node, or one that has no room in its domain, moves as a whole.
 Then ``VacateGeneration`` has the ranks stop
 at a step boundary and save a checkpoint there. Once that is
 committed, the generation ends, and the next one begins with it as soon as there is capacity. Whoever
@@ -31,10 +31,16 @@ from distroml.runtime.coordinator.lifecycle.failing import fail_generation, made
 from distroml.runtime.coordinator.lifecycle.failure_cause import ranks_text
 from distroml.runtime.coordinator.lifecycle.resizing import unusable_gpus
 from distroml.runtime.coordinator.lifecycle.scripts import holds_state
-from distroml.runtime.coordinator.monitoring.worker_versions import free_slots
+from distroml.runtime.coordinator.monitoring.worker_versions import by_version, free_slots
 from distroml.runtime.coordinator.scheduling.eligibility import barred_for, closed_to
-from distroml.runtime.coordinator.scheduling.holders import hold_all_pieces
 from distroml.runtime.coordinator.scheduling.placement import Host
+from distroml.runtime.coordinator.scheduling.topology.holders import hold_all_pieces
+from distroml.runtime.coordinator.scheduling.topology.wishes import (
+    free_room,
+    most_ranks,
+    outside,
+    wish_of,
+)
 
 
 def has_no_successor(turn: Turn, run: Running) -> bool:
@@ -56,6 +62,18 @@ def has_no_successor(turn: Turn, run: Running) -> bool:
         held = Counter(member.node for member in staying)
         room = (host.free + held[host.node] for host in hosts if not host.closed)
         return max(room, default=0) >= spec.resources.fewest
+    if spec.topology.required:
+        hands_over = spec.script is None and len(members) > 1
+        if (
+            hands_over
+            and hold_all_pieces(spec, run.generation, staying)
+            and _room(turn, run, staying)
+        ):
+            return False
+        held = Counter(member.node for member in staying)
+        anew = by_version(replace(one, free=one.free + held[one.node]) for one in hosts).values()
+        most = max((most_ranks(wish_of(spec), alike) for alike in anew), default=0)
+        return most >= spec.resources.fewest or (stops and spec.script is not None)
     free = free_slots(hosts)
     if spec.script is not None:
         return stops or max(free.values(), default=0) + len(staying) >= spec.resources.fewest
@@ -84,6 +102,15 @@ def _open_to(turn: Turn, run: Running, staying: Sequence[Member]) -> list[Host]:
     return [replace(one, free=one.free + freed[one.node]).with_gpus(need) for one in hosts]
 
 
+def _room(turn: Turn, run: Running, staying: Sequence[Member]) -> int:
+    """How many newcomers could join ``staying``."""
+    members, wish, survey = run.generation.members, wish_of(run.job.spec), turn.survey
+    hosts = by_version(_open_to(turn, run, staying)).get(survey.worker_protocol(members) or 0, [])
+    barred = outside(wish, hosts, survey.locations_of(members))
+    near = (host for host in hosts if host.node not in barred)
+    return free_room(wish, near, survey.locations_of(staying))
+
+
 def ask_to_vacate(turn: Turn, run: Running) -> list[Decision]:
     """Have the ranks save a checkpoint and end, unless they are asked already or need not leave."""
     if run.generation.vacated or not has_no_successor(turn, run):
@@ -109,8 +136,7 @@ def _to_replace(turn: Turn, run: Running) -> list[Member]:
         return []
     going = [one for one in members if survey.to_move(run.job, one)]
     staying = [one for one in members if one not in going]
-    own = survey.worker_protocol(members)
-    if own is None or free_slots(_open_to(turn, run, staying)).get(own, 0) < len(going):
+    if survey.worker_protocol(members) is None or _room(turn, run, staying) < len(going):
         return []
     if staying:
         return going

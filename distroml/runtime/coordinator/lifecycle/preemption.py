@@ -30,6 +30,7 @@ from distroml.runtime.coordinator.monitoring.worker_versions import by_version
 from distroml.runtime.coordinator.scheduling.capacity import Capacities, Capacity
 from distroml.runtime.coordinator.scheduling.placement import Request
 from distroml.runtime.coordinator.scheduling.scheduler import FOREIGN, Head, Schedule
+from distroml.runtime.coordinator.scheduling.topology.wishes import Wish, parts
 
 MAX_RECLAIMS: Final = 4
 """Waiting jobs for which other projects are searched in one turn; each search may scan all running jobs."""
@@ -44,7 +45,7 @@ class _Gap(Struct, frozen=True, kw_only=True):
     project: Project
     used: Usage
     room: GpuRoom | None = None
-    """For a job that is to be given GPUs; it lacks ``slots`` but for what this has."""
+    """For a job that is to be given GPUs, or must be spread; it lacks ``slots`` but for what this has."""
 
     @property
     def is_closed(self) -> bool:
@@ -99,6 +100,8 @@ def preempt(turn: Turn) -> dict[str, list[Decision]]:
         if request.need is not None:
             needs = capacities.by_model(request)
             gaps = (_for_gpus(turn, head, gap, need, taken) for gap in gaps for need in needs)
+        if (wish := request.requirement) and wish.capped:
+            gaps = (_spread(turn, head, gap, wish, taken) for gap in gaps)
         choices = (_victims(gap, candidates, excess) for gap in gaps)
         possible = [one for one in choices if one is not None]
         if victims := min(possible, key=partial(_cost, request), default=None):
@@ -108,9 +111,9 @@ def preempt(turn: Turn) -> dict[str, list[Decision]]:
 
 
 def _cost(waiter: Request, victims: Sequence[Job]) -> tuple[float, int]:
-    """Between single nodes priorities count first, as within one: a higher victim would only preempt the lower jobs next."""
+    """Between single nodes or domains priorities count first, as within one: a higher victim would only preempt the lower jobs next."""
     highest = max((job.spec.priority for job in victims), default=-math.inf)
-    return (highest if waiter.one_node else 0, len(victims))
+    return (highest if waiter.moves_as_a_whole else 0, len(victims))
 
 
 def _attempts(
@@ -228,6 +231,15 @@ def _for_gpus(turn: Turn, head: Head, gap: _Gap, need: GpuNeed, taken: Counter[s
     return replace(gap, slots=head.request.least, room=replace(room, gpus=gpus))
 
 
+def _spread(turn: Turn, head: Head, gap: _Gap, wish: Wish, taken: Counter[str]) -> _Gap:
+    """The gap of a job to which slots are of no use in a domain that has enough."""
+    hosts = [host for host in turn.survey.hosts if host.node in gap.nodes]
+    slots = {host.node: 0 if head.behind else host.slots - taken[host.node] for host in hosts}
+    domains = {host.node: host.location.domain(wish.capped) for host in hosts}
+    room = replace(gap.room or GpuRoom(slots, {}, {}), domains=domains, most=wish.half)
+    return replace(gap, slots=head.request.least, room=room)
+
+
 def _taken(turn: Turn) -> Counter[str]:
     """Slots that stay occupied, or that jobs start or grow into now, by node. Processes that have yet to exit are no reason for another victim."""
     gangs = [one.members for one in turn.schedule.placements.values()]
@@ -248,9 +260,10 @@ def _pools(
     if not request.one_node:
         versions = by_version(hosts).values()
         pools = [
-            [host for host in alike if host.node in group]
+            part
             for alike in versions
             for group in capacity.groups
+            for part in parts(request.requirement, (one for one in alike if one.node in group))
         ]
     for pool in pools:
         free = {one.node: max(0, one.slots - taken[one.node]) for one in pool}

@@ -19,10 +19,8 @@ from distroml.runtime.coordinator.gpu_allocation.pools import GpuPool, need_of
 from distroml.runtime.coordinator.gpu_allocation.ranks import gpus_for
 from distroml.runtime.coordinator.monitoring.facts import sighting_of
 from distroml.runtime.coordinator.monitoring.worker_versions import free_slots, of_version
-from distroml.runtime.coordinator.scheduling.connectivity import reachable_from
 from distroml.runtime.coordinator.scheduling.eligibility import barred_for, closed_to
 from distroml.runtime.coordinator.scheduling.fair_share import Tenant
-from distroml.runtime.coordinator.scheduling.holders import affinity_of, copies_of, hold_all_pieces
 from distroml.runtime.coordinator.scheduling.node_survey import Survey
 from distroml.runtime.coordinator.scheduling.pending_reason import named
 from distroml.runtime.coordinator.scheduling.placement import (
@@ -33,6 +31,13 @@ from distroml.runtime.coordinator.scheduling.placement import (
     resize,
     without,
 )
+from distroml.runtime.coordinator.scheduling.topology.connectivity import reachable_from
+from distroml.runtime.coordinator.scheduling.topology.holders import (
+    affinity_of,
+    copies_of,
+    hold_all_pieces,
+)
+from distroml.runtime.coordinator.scheduling.topology.wishes import free_room, outside, wish_of
 
 
 class _FreeSlots:
@@ -58,6 +63,9 @@ class _FreeSlots:
             node = job.generation.members[0].node
             slots = _FreeSlots({node: slots.hosts[node]} if node in slots.hosts else {})
         barred = barred_for(job, survey).nodes
+        if job.spec.topology.required and job.generation is not None:
+            ranks = survey.locations_of(job.generation.members)
+            barred |= outside(wish_of(job.spec), slots.hosts.values(), ranks)
         return _FreeSlots(closed_to(barred, slots.hosts)) if barred else slots
 
     def beside(self, members: Sequence[Member], version: int | None) -> Mapping[str, Host]:
@@ -215,7 +223,7 @@ def _moved(turn: Turn, job: Job, slots: _FreeSlots) -> Placement | None:
     version = turn.survey.worker_protocol(members)
     # A newcomer with the node and the number of a rank that leaves has its slot too (``ClusterState.slots_used``).
     slots = slots.open_to(job, turn.survey, going if len(set(_nodes(going))) == 1 else ())
-    free = slots.free(members, version)
+    free = _room(turn, job, slots, staying)
     if not staying and free == 0:
         return None
     # The last ranks that hold the state leave only once others have it, and only as many as can be
@@ -223,10 +231,21 @@ def _moved(turn: Turn, job: Job, slots: _FreeSlots) -> Placement | None:
     spared = len(staying) + min(len(going), free)
     held_back = max(0 if staying else 1, job.spec.resources.fewest - spared)
     staying, going = [*staying, *going[:held_back]], going[held_back:]
-    if not going or not staying:
+    size = len(staying) + min(len(going), _room(turn, job, slots, staying))
+    if not going or not staying or size < job.spec.resources.fewest:
         return None
-    size = len(staying) + min(len(going), free)
     return _resized(turn, job, staying, size, slots.beside(members, version))
+
+
+def _room(turn: Turn, job: Job, slots: _FreeSlots, staying: Sequence[Member]) -> int:
+    """How many newcomers can join ``staying``."""
+    assert job.generation is not None  # only settled jobs are considered
+    members, wish = job.generation.members, wish_of(job.spec)
+    version = turn.survey.worker_protocol(members)
+    if wish is None or not wish.capped:
+        return slots.free(members, version)
+    hosts = slots.beside(members, version).values()
+    return free_room(wish, hosts, turn.survey.locations_of(staying))
 
 
 def _grown(turn: Turn, job: Job, slots: _FreeSlots, tenant: Tenant) -> Placement | None:
@@ -239,7 +258,7 @@ def _grown(turn: Turn, job: Job, slots: _FreeSlots, tenant: Tenant) -> Placement
     if turn.schedule.blocked:
         slots = _FreeSlots(closed_to(turn.schedule.blocked, slots.hosts))
     version = turn.survey.worker_protocol(generation.members)
-    free = slots.free(generation.members, version)
+    free = _room(turn, job, slots, generation.members)
     free = workers_allowed(tenant.quota, tenant.used, free, gpus=takes_gpus(job.spec))
     if free <= 0:
         return None
@@ -259,7 +278,20 @@ def _resized(
     assert generation is not None  # only settled jobs are considered
     packed_on = copies_of(job.spec) if need and are_gpus_known(hosts.values()) else None
     prepared, affinity = _nodes(generation.spares), affinity_of(job.spec)
-    placement = resize(staying, size, hosts.values(), prepared, affinity, packed_on)
+    # Ranks may stay on a node that is not among the hosts, and still count for its domain.
+    others = {
+        one.node: Host(
+            node=one.node,
+            incarnation=one.incarnation,
+            slots=0,
+            free=0,
+            closed=True,
+            location=turn.survey.location(one.node),
+        )
+        for one in staying
+    }
+    known = [*hosts.values(), *(one for one in others.values() if one.node not in hosts)]
+    placement = resize(staying, size, known, prepared, affinity, packed_on, wish_of(job.spec))
     if need is None:
         return placement
     former = {one.rank: one.rank for one in placement.members} | dict(placement.renumbered)
@@ -269,7 +301,6 @@ def _resized(
         if rank not in placement.joining
     }
     pools = {name: host.gpus for name, host in hosts.items()}
-    # Ranks may stay on a node that is not among the hosts.
     pools |= {
         one.node: GpuPool() for one in staying if one.node not in pools and generation.gpu_of(one)
     }
@@ -309,7 +340,10 @@ def _spares(
     if len(kept) == wanted or len(kept) >= slots.free(members, version):
         return tuple(kept), tuple(gpus)
     alike = without(slots.beside(members, version), kept, gpus)
-    more, theirs = place_gpu_spares(wanted - len(kept), first_rank + len(kept), alike, need)
+    beside = turn.survey.locations_of([*members, *kept])
+    more, theirs = place_gpu_spares(
+        wanted - len(kept), first_rank + len(kept), alike, need, wish_of(job.spec), beside
+    )
     return (*kept, *more), (*gpus, *theirs)
 
 

@@ -8,8 +8,9 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from distroml.runtime.coordinator.gpu_allocation.pools import GpuNeed
-from distroml.runtime.coordinator.scheduling.connectivity import largest, reachable_groups
 from distroml.runtime.coordinator.scheduling.placement import Host, Request
+from distroml.runtime.coordinator.scheduling.topology.connectivity import largest, reachable_groups
+from distroml.runtime.coordinator.scheduling.topology.wishes import Wish, parts, room
 
 
 class Capacity(Struct, frozen=True, kw_only=True):
@@ -32,13 +33,19 @@ class Capacities:
 
     def __init__(self, hosts: Collection[Host], returning_slots: int = 0) -> None:
         self._hosts, self._returning_slots = hosts, returning_slots
-        self._found: dict[tuple[frozenset[str], int, GpuNeed | None], Capacity] = {}
-        self.whole = self._find(frozenset(), 0, None)
+        self._found: dict[tuple[frozenset[str], int, GpuNeed | None, Wish | None], Capacity] = {}
+        self.whole = self._find(frozenset(), 0, None, None)
 
     def of(self, request: Request) -> Capacity:
-        if not request.barred and not request.one_node and request.need is None:
+        wish = request.requirement
+        if not request.barred and not request.one_node and request.need is None and wish is None:
             return self.whole
-        needs = (request.barred, request.least if request.one_node else 0, request.need)
+        needs = (
+            request.barred,
+            request.least if request.one_node or wish else 0,
+            request.need,
+            wish,
+        )
         if needs not in self._found:
             self._found[needs] = self._find(*needs)
         return self._found[needs]
@@ -59,10 +66,23 @@ class Capacities:
         holding = [one.need for one in narrowed if one.need and one.least <= self.of(one).most]
         return holding or [need]
 
-    def _find(self, barred: frozenset[str], on_one_node: int, need: GpuNeed | None) -> Capacity:
+    def _find(
+        self, barred: frozenset[str], least: int, need: GpuNeed | None, wish: Wish | None
+    ) -> Capacity:
+        """``least`` is what one node must hold, or else the domains of the ``wish``."""
+        on_one_node = 0 if wish else least
         allowed = [host.with_gpus(need) for host in self._hosts if host.node not in barred]
         usable = [host for host in allowed if host.slots >= max(on_one_node, need is not None)]
-        nodes, groups = frozenset(host.node for host in usable), reachable_groups(usable)
+        groups = reachable_groups(usable)
+        if wish is None:
+            most = largest(usable, groups)
+        else:
+            most = max(_held(wish, part) for part in _parts(wish, usable, groups))
+            if wish.within and not self._returning_slots:
+                # It keeps nobody from the domains that are too small for it.
+                large = (part for part in parts(wish, usable) if _held(wish, part) >= least)
+                usable = [host for part in large for host in part]
+        nodes = frozenset(host.node for host in usable)
         largest_node = max((host.slots for host in allowed if not host.closed), default=0)
         returning = self._returning_slots
         return Capacity(
@@ -70,8 +90,15 @@ class Capacities:
             others=frozenset(host.node for host in self._hosts) - nodes,
             groups=groups,
             slots=returning + sum(host.slots for host in usable if not host.closed),
-            most=max(returning, largest_node)
-            if on_one_node
-            else returning + largest(usable, groups),
+            most=max(returning, largest_node) if on_one_node else returning + most,
             largest_node=largest_node,
         )
+
+
+def _parts(wish: Wish, hosts: list[Host], groups: list[frozenset[str]]) -> list[list[Host]]:
+    reachable = ([host for host in hosts if host.node in group] for group in groups)
+    return [part for some in reachable for part in parts(wish, some)] or [[]]
+
+
+def _held(wish: Wish, part: list[Host]) -> int:
+    return room(wish, ((host.location, host.slots) for host in part if not host.closed))

@@ -11,10 +11,13 @@ from msgspec.structs import replace
 from distroml.common.missing_packages import lack_of
 from distroml.model import GONE, Job, JobStatus
 from distroml.model.nodes.inventory import EXTRAS, Inventory
+from distroml.model.nodes.locations import location_of
 from distroml.runtime.coordinator.gpu_allocation.pools import need_of
 from distroml.runtime.coordinator.gpu_allocation.reasons import why_none_suits
 from distroml.runtime.coordinator.scheduling.needs import Needs, framework_packages, needs_of
 from distroml.runtime.coordinator.scheduling.pending_reason import MAX_NAMED, named
+from distroml.runtime.coordinator.scheduling.topology.reasons import TO_RELAX
+from distroml.runtime.coordinator.scheduling.topology.wishes import most_ranks, wish_of
 from distroml.spec import JobSpec
 from distroml.spec.names import DEFAULT_PROJECT
 from distroml.spec.node_labels import NAME_LABEL, Term, selector_text, terms_of
@@ -56,7 +59,10 @@ def barred_for(job: Job, survey: Survey, *, patient: bool = True) -> Barred:
 def fits_without(job: Job, survey: Survey, nodes: Set[str]) -> bool:
     """Whether the other nodes could hold a job once their slots are free."""
     need = need_of(job)
-    hosts = (host.with_gpus(need) for host in survey.hosts if not host.closed)
+    hosts = [host.with_gpus(need) for host in survey.hosts if not host.closed]
+    if job.spec.topology.required and not job.spec.resources.one_node:
+        empty = (replace(one, free=one.slots) for one in hosts if one.node not in nodes)
+        return most_ranks(wish_of(job.spec), empty) >= job.spec.resources.fewest
     slots = {host.node: host.slots for host in hosts} | survey.returning
     others = [count for name, count in slots.items() if name not in nodes]
     resources = job.spec.resources
@@ -161,3 +167,6 @@ def _missing(needs: Needs, has: Inventory) -> Iterator[str]:
             yield f"no package {name} on {{}} (pip install {wanted})"
     if needs.gpu and has.gpus == 0:
         yield "no GPU on {}"
+    for tier in needs.tiers:
+        if not getattr(location_of(has.labels), tier):
+            yield f"no label {tier} on {{}} (add it to --labels, or {TO_RELAX})"

@@ -48,10 +48,12 @@ class Needs(NamedTuple):
     """A script that names GPUs. Where no node has one, it may well do without."""
     gpus: GpuNeed | None
     """Which ones, if the scheduler chooses them."""
+    tiers: tuple[str, ...] = ()
+    """Those of zone, rack and switch that a node must name."""
 
 
 def needs_of(job: Job) -> Needs:
-    spec, gpu = job.spec, takes_gpus(job.spec)
+    spec, gpu, asked = job.spec, takes_gpus(job.spec), job.spec.topology
     may_lack = spec.script is not None and not spec.resources.gpus_per_worker
     selector, packages = selector_text(spec.node_selector), frozenset(_packages(job))
     return Needs(
@@ -62,6 +64,7 @@ def needs_of(job: Job) -> Needs:
         gpu and not may_lack,
         gpu and may_lack,
         need_of(job),
+        tuple(filter(None, (asked.pack, asked.spread))) if asked.required else (),
     )
 
 

@@ -131,6 +131,9 @@ class Survey(Struct, frozen=True, kw_only=True):
     def location(self, node: str) -> Location:
         return self.locations.get(node, NOWHERE)
 
+    def locations_of(self, members: Iterable[Member]) -> list[Location]:
+        return [self.location(one.node) for one in members]
+
     @property
     def returning_slots(self) -> int:
         return sum(self.returning.values())

@@ -17,9 +17,10 @@ from msgspec import Struct
 from distroml.model import Generation
 from distroml.model.jobs.owners import owners_in_order
 from distroml.model.layout.mesh import mesh_of
-from distroml.runtime.coordinator.scheduling.holders import affinity_of
+from distroml.model.nodes.locations import TIERS, Location, by_rank
 from distroml.runtime.coordinator.scheduling.pending_reason import counted
 from distroml.runtime.coordinator.scheduling.placement import Placement
+from distroml.runtime.coordinator.scheduling.topology.holders import affinity_of
 from distroml.spec import JobSpec
 
 OWNERS_LEVEL: Final = 7
@@ -51,7 +52,12 @@ def deals_in_order(spec: JobSpec) -> bool:
 
 
 def ownership(
-    spec: JobSpec, before: Generation | None, placement: Placement, *, planned: bool
+    spec: JobSpec,
+    before: Generation | None,
+    placement: Placement,
+    *,
+    planned: bool,
+    locations: Mapping[str, Location] | None = None,
 ) -> Ownership:
     """The owners of the generation that follows ``before``, and the placement to use with them.
 
@@ -63,7 +69,7 @@ def ownership(
     count, size = spec.resources.workers, len(placement.members)
     had = before.owners_of(count)
     if size == count and not planned:
-        placement = _renumbered(spec, placement, _deal(count, before, placement))
+        placement = _renumbered(spec, placement, _deal(count, before, placement), locations or {})
     if size == count and had == tuple(range(count)):
         return Ownership(placement)
     owners = _deal(count, before, placement)
@@ -169,16 +175,18 @@ def _share_out(
     return {holder: sorted(some) for holder, some in dealt.items()}
 
 
-def _renumbered(spec: JobSpec, placement: Placement, owners: Sequence[int]) -> Placement:
-    """Give newcomers the numbers of their shards as far as those are free, unless that scatters the ranks of a node."""
+def _renumbered(
+    spec: JobSpec, placement: Placement, owners: Sequence[int], locations: Mapping[str, Location]
+) -> Placement:
+    """Give newcomers the numbers of their shards as far as those are free, unless that scatters the ranks of a node or a domain."""
     joining = set(placement.joining)
     numbers = {rank: shard for shard, rank in enumerate(owners) if {rank, shard} <= joining}
     others, free = joining - numbers.keys(), joining - set(numbers.values())
     numbers |= zip(sorted(others), sorted(free), strict=True)
     renumbered = placement.numbered(numbers)
     scatters = zip(
-        _scatter(spec, [one.node for one in renumbered.members]),
-        _scatter(spec, [one.node for one in placement.members]),
+        _scatter(spec, [one.node for one in renumbered.members], locations),
+        _scatter(spec, [one.node for one in placement.members], locations),
         strict=True,
     )
     if any(new > old for new, old in scatters):
@@ -186,9 +194,11 @@ def _renumbered(spec: JobSpec, placement: Placement, owners: Sequence[int]) -> P
     return renumbered
 
 
-def _scatter(spec: JobSpec, nodes: Sequence[str]) -> list[int]:
-    """How many runs of ranks on one node there are, and on how many nodes the groups of each size lie."""
+def _scatter(spec: JobSpec, nodes: Sequence[str], locations: Mapping[str, Location]) -> list[int]:
+    """How many runs of ranks on one node and in one domain there are, and on how many nodes the groups of each size lie."""
     affinity = affinity_of(spec)
     sizes = affinity.group_sizes if affinity else ()
     spread = (len({(rank // size, node) for rank, node in enumerate(nodes)}) for size in sizes)
-    return [sum(1 for _ in groupby(nodes)), *spread]
+    ranks = by_rank(locations, nodes)
+    runs = [nodes, *([one.domain(tier) for one in ranks] for tier in TIERS)]
+    return [*(sum(1 for _ in groupby(one)) for one in runs), *spread]

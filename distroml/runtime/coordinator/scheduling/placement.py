@@ -9,12 +9,15 @@ have the state. Their slots, like those of spares, count as free: the order of t
 them, and agents evict them if the slot goes to another job.
 
 A job with GPUs sees only the slots that come with a GPU (``with_gpus``), and is packed instead of spread.
+
+Where nodes have zones, racks or switches, ranks are numbered along them, and a job's ``Wish`` chooses among them first.
 """
 
 from __future__ import annotations
 
 import heapq
 import math
+from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence, Set
 
 from msgspec import Struct
@@ -22,13 +25,16 @@ from msgspec.structs import replace
 
 from distroml.consensus.accounting.usage import Usage, of_workers
 from distroml.model import Generation, Member
-from distroml.model.nodes.locations import NOWHERE, Location
+from distroml.model.nodes.locations import NOWHERE, Domain, Location
 from distroml.runtime.control.protocol import FIRST_PROTOCOL
 from distroml.runtime.coordinator.gpu_allocation.pools import GpuNeed, GpuPool
 from distroml.runtime.coordinator.gpu_allocation.ranks import gpus_for
 from distroml.runtime.coordinator.monitoring.worker_versions import by_version
-from distroml.runtime.coordinator.scheduling.holders import Affinity, grouped
 from distroml.runtime.coordinator.scheduling.pending_reason import counted
+from distroml.runtime.coordinator.scheduling.topology.choice import Share, packed, spread
+from distroml.runtime.coordinator.scheduling.topology.holders import Affinity, Limits, grouped
+from distroml.runtime.coordinator.scheduling.topology.rank_order import in_order, into_gaps
+from distroml.runtime.coordinator.scheduling.topology.wishes import Wish, by_domain, outside, room
 from distroml.spec.names import DEFAULT_PROJECT
 
 
@@ -113,6 +119,17 @@ class Request(Struct, frozen=True, kw_only=True):
     """On how many nodes it wants the pieces of its state."""
     packed: bool = False
     """It takes the fullest ``nodes`` that hold it, which leaves whole nodes for large jobs."""
+    wish: Wish | None = None
+
+    @property
+    def requirement(self) -> Wish | None:
+        """Its wish, if it would rather wait than do without. One node meets any that it can have."""
+        return self.wish if self.wish and self.wish.required and not self.one_node else None
+
+    @property
+    def moves_as_a_whole(self) -> bool:
+        """Whether it leaves all its survivors if there are no slots beside them."""
+        return self.one_node or bool(self.wish and self.wish.within)
 
     @property
     def least(self) -> int:
@@ -264,23 +281,102 @@ def place(request: Request, hosts: Iterable[Host]) -> Placement | None:
     Newcomers' ranks on a node are adjacent. Without spares, a mesh's groups come before even counts.
     """
     usable = {host.node: host for host in hosts if host.free > 0}
-    kept = _kept(request, usable)
+    kept, wish = _kept(request, usable), request.wish
+    if wish and wish.within:
+        usable, kept = _best_domain(request, wish, usable, kept)
     open_hosts = [host for host in usable.values() if not host.closed]
     if request.recovering:
         # Training stands still meanwhile: do not wait for a cold node if the warm ones suffice.
         warm = [host for host in open_hosts if host.ready]
         needed = request.workers - len(kept)
-        open_hosts = warm if _free(warm, kept) >= needed else open_hosts
-    size = min(request.workers, len(kept) + _free(open_hosts, kept))
+        open_hosts = warm if _room(wish, warm, kept, usable) >= needed else open_hosts
+    size = min(request.workers, len(kept) + _room(wish, open_hosts, kept, usable))
     if size < request.least:
         return None
-    kept = kept[:size]
-    if request.nodes is not None:
-        prepared = request.prepared if request.packed else None
-        open_hosts = _fewest_hosts(size - len(kept), request.nodes, open_hosts, kept, prepared)
-    counts = _deal(size, open_hosts, kept, request.prepared)
-    placement = _numbered(kept, counts, usable, size)
-    return placement if request.prepared else _grouped(placement, request.affinity, open_hosts)
+    return _completed(request, kept[:size], size, open_hosts, usable)
+
+
+def _best_domain(
+    request: Request, wish: Wish, usable: Mapping[str, Host], kept: Sequence[Member]
+) -> tuple[dict[str, Host], tuple[Member, ...]]:
+    """Of those that hold it the one with most survivors, then most ranks, then most spares, then the fullest."""
+    survivors: dict[Domain, list[Member]] = {}
+    for one in kept:
+        survivors.setdefault(usable[one.node].location.domain(wish.within), []).append(one)
+    spares = Counter(one.domain(wish.within) for one in _located(request.prepared, usable))
+    domains = by_domain(usable.values(), wish.within)
+
+    def worth(domain: Domain) -> tuple[bool, int, int, int, int]:
+        own, hosts = survivors.get(domain, ()), [one for one in domains[domain] if not one.closed]
+        size = len(own) + _room(wish, hosts, own, usable)
+        free = _free(hosts, own)
+        return size >= request.least, len(own), min(size, request.workers), spares[domain], -free
+
+    if (best := max(sorted(domains), key=worth, default=None)) is None:
+        return {}, ()
+    return {host.node: host for host in domains[best]}, tuple(survivors.get(best, ()))
+
+
+def _completed(
+    request: Request,
+    kept: Sequence[Member],
+    size: int,
+    open_hosts: Sequence[Host],
+    hosts: Mapping[str, Host],
+) -> Placement:
+    """``kept`` with newcomers on ``open_hosts``, whose free slots include theirs."""
+    wish, prepared, wanted = request.wish, request.prepared, size - len(kept)
+    shares = [Share(open_hosts, wanted)]
+    if wish and wanted:
+        ranks, spares = _located((one.node for one in kept), hosts), _located(prepared, hosts)
+        unit, free = _in_units(request, size, open_hosts, kept)
+        shares = _shares(wish, wanted, open_hosts, free, ranks, spares, unit)
+    counts: dict[str, int] = {}
+    chosen: list[Host] = []
+    for some, count in shares:
+        if request.nodes is not None:
+            least, beside = (
+                math.ceil(request.nodes / len(shares)),
+                prepared if request.packed else None,
+            )
+            some = _fewest_hosts(count, least, some, kept, beside)
+        counts |= _deal(len(kept) + count, some, kept, prepared)
+        chosen += some
+    placement = _numbered(kept, counts, hosts, size)
+    return placement if prepared else _grouped(placement, request, chosen, hosts)
+
+
+def _shares(
+    wish: Wish,
+    wanted: int,
+    hosts: Sequence[Host],
+    free: Mapping[str, int],
+    ranks: Sequence[Location],
+    spares: Sequence[Location] = (),
+    unit: int = 1,
+) -> list[Share]:
+    if wish.pack and not wish.required:
+        hosts = packed(wish.pack, wanted, hosts, free, ranks, spares)
+    if not wish.spread:
+        return [Share(hosts, wanted)]
+    if unit > 1:
+        hosts = [replace(host, free=free[host.node]) for host in hosts]
+    return spread(wish, wanted, hosts, free, ranks, spares, unit)
+
+
+def _in_units(
+    request: Request, size: int, hosts: Sequence[Host], kept: Sequence[Member]
+) -> tuple[int, dict[str, int]]:
+    """The largest groups of a mesh that can stay whole on nodes while a new job is spread, and each node's slots for them."""
+    wish, affinity = request.wish, request.affinity
+    is_new = not kept and not request.prepared
+    if wish and wish.spread and affinity and is_new and size == affinity.workers:
+        for unit in (one for one in affinity.group_sizes if one <= wish.half):
+            free = {host.node: max(0, host.free) // unit * unit for host in hosts}
+            whole = replace(wish, half=wish.half // unit * unit)
+            if room(whole, ((host.location, free[host.node]) for host in hosts)) >= size:
+                return unit, free
+    return 1, _free_by_node(hosts, kept)
 
 
 def resize(
@@ -290,24 +386,50 @@ def resize(
     prepared: Sequence[str] = (),
     affinity: Affinity | None = None,
     packed_on: int | None = None,
+    wish: Wish | None = None,
 ) -> Placement:
     """Place ``size`` ranks: ``kept``, whose slots are not counted as free, plus newcomers.
 
     There must be enough slots. With ``packed_on`` it takes as few nodes as hold it, but so many at least.
     """
-    own = [one.node for one in kept]
-    with_own = {host.node: replace(host, free=host.free + own.count(host.node)) for host in hosts}
+    own = Counter(one.node for one in kept)
+    with_own = {host.node: replace(host, free=host.free + own[host.node]) for host in hosts}
     open_hosts = [host for host in with_own.values() if not host.closed]
-    if packed_on is not None:
-        open_hosts = _fewest_hosts(size - len(kept), packed_on, open_hosts, kept, prepared)
-    placement = _numbered(kept, _deal(size, open_hosts, kept, prepared), with_own, size)
-    return placement if prepared else _grouped(placement, affinity, open_hosts)
+    request = Request(
+        job_id="",
+        workers=size,
+        priority=0,
+        submit_index=0,
+        nodes=packed_on,
+        packed=True,
+        prepared=tuple(prepared),
+        affinity=affinity,
+        wish=wish,
+    )
+    return _completed(request, kept, size, open_hosts, with_own)
 
 
-def place_spares(wanted: int, first_rank: int, hosts: Mapping[str, Host]) -> tuple[Member, ...]:
-    """Up to ``wanted`` slots for spares, spread like ranks; their numbers follow those of the ranks."""
-    open_hosts = [host for host in hosts.values() if not host.closed and host.free > 0]
-    counts = _deal(min(wanted, _free(open_hosts, ())), open_hosts, (), ())
+def place_spares(
+    wanted: int,
+    first_rank: int,
+    hosts: Mapping[str, Host],
+    wish: Wish | None = None,
+    beside: Sequence[Location] = (),
+) -> tuple[Member, ...]:
+    """Up to ``wanted`` slots for spares, placed like further ranks ``beside`` the job's; their numbers follow those of the ranks."""
+    barred = outside(wish, hosts.values(), beside)
+    open_hosts = [
+        host
+        for host in hosts.values()
+        if not host.closed and host.free > 0 and host.node not in barred
+    ]
+    wanted = min(wanted, _free(open_hosts, ()))
+    shares = [Share(open_hosts, wanted)]
+    if wish and wanted:
+        shares = _shares(wish, wanted, open_hosts, _free_by_node(open_hosts, ()), beside)
+    counts: dict[str, int] = {}
+    for some, count in shares:
+        counts |= _deal(count, some, (), ())
     spares: list[Member] = []
     for node, count in counts.items():
         for local_rank in range(count):
@@ -317,13 +439,18 @@ def place_spares(wanted: int, first_rank: int, hosts: Mapping[str, Host]) -> tup
 
 
 def place_gpu_spares(
-    wanted: int, first_rank: int, hosts: Mapping[str, Host], need: GpuNeed | None
+    wanted: int,
+    first_rank: int,
+    hosts: Mapping[str, Host],
+    need: GpuNeed | None,
+    wish: Wish | None = None,
+    beside: Sequence[Location] = (),
 ) -> tuple[tuple[Member, ...], tuple[str, ...]]:
     """Like ``place_spares``, and their GPUs if there is a ``need``."""
     if need is None:
-        return place_spares(wanted, first_rank, hosts), ()
+        return place_spares(wanted, first_rank, hosts, wish, beside), ()
     offered = {name: host.with_gpus(need) for name, host in hosts.items()}
-    spares = place_spares(wanted, first_rank, offered)
+    spares = place_spares(wanted, first_rank, offered, wish, beside)
     return spares, gpus_for(spares, need, {name: host.gpus for name, host in hosts.items()}, {})
 
 
@@ -331,9 +458,14 @@ def without(
     hosts: Mapping[str, Host], members: Iterable[Member], gpus: Iterable[str] = ()
 ) -> dict[str, Host]:
     """The hosts with these members' slots subtracted, and their ``gpus``."""
-    left, uuids = dict(hosts), iter(gpus)
-    for member in members:
-        left[member.node] = left[member.node].without(next(uuids, ""))
+    left, nodes = dict(hosts), [one.node for one in members]
+    uuids: dict[str, list[str]] = {}
+    for node, uuid in zip(nodes, gpus, strict=False):
+        uuids.setdefault(node, []).extend([uuid] if uuid else [])
+    for node, count in Counter(nodes).items():
+        host = left[node]
+        pool = host.gpus.without(uuids[node]) if host.gpus and node in uuids else host.gpus
+        left[node] = replace(host, free=host.free - count, gpus=pool)
     return left
 
 
@@ -368,17 +500,36 @@ def describe(members: Sequence[Member]) -> str:
     return f"{counted(len(members), 'worker')} on {where}"
 
 
-def _grouped(placement: Placement, affinity: Affinity | None, hosts: Sequence[Host]) -> Placement:
-    if affinity is None:
+def _grouped(
+    placement: Placement, request: Request, chosen: Sequence[Host], hosts: Mapping[str, Host]
+) -> Placement:
+    if request.affinity is None:
         return placement
-    spread, slots = placement.members, {host.node: host.free for host in hosts}
-    nodes = grouped(affinity, [one.node for one in spread], set(placement.joining), slots)
-    incarnations = {host.node: host.incarnation for host in hosts}
+    dealt, slots = (
+        [one.node for one in placement.members],
+        {host.node: host.free for host in chosen},
+    )
+    locations = _locations([*dealt, *slots], hosts)
+    is_new, wish, limits = len(placement.joining) == len(dealt), request.wish, None
+    if wish and wish.spread:
+        domains = {node: one.domain(wish.spread) for node, one in locations.items()}
+        counts, more = Counter(map(domains.__getitem__, dealt)), 0 if is_new else wish.half
+        limits = Limits(domains, {one: max(counts[one], more) for one in domains.values()})
+    nodes = grouped(request.affinity, dealt, set(placement.joining), slots, limits)
+    nodes = in_order(nodes, locations) if is_new else nodes
     members = (
-        one if one.node == node else Member(one.rank, 0, node, incarnations[node])
-        for one, node in zip(spread, nodes, strict=True)
+        one if one.node == node else Member(one.rank, 0, node, hosts[node].incarnation)
+        for one, node in zip(placement.members, nodes, strict=True)
     )
     return replace(placement, members=locally_ranked(members))
+
+
+def _locations(nodes: Iterable[str], hosts: Mapping[str, Host]) -> dict[str, Location]:
+    return {node: hosts[node].location if node in hosts else NOWHERE for node in nodes}
+
+
+def _located(nodes: Iterable[str], hosts: Mapping[str, Host]) -> list[Location]:
+    return [hosts[node].location for node in nodes if node in hosts]
 
 
 def _kept(request: Request, usable: Mapping[str, Host]) -> tuple[Member, ...]:
@@ -395,8 +546,25 @@ def _kept(request: Request, usable: Mapping[str, Host]) -> tuple[Member, ...]:
 
 def _free(hosts: Iterable[Host], kept: Iterable[Member]) -> int:
     """Slots on ``hosts`` other than those of ``kept``."""
-    nodes = [one.node for one in kept]
-    return sum(host.free - nodes.count(host.node) for host in hosts)
+    return sum(_free_by_node(hosts, kept).values())
+
+
+def _free_by_node(hosts: Iterable[Host], kept: Iterable[Member]) -> dict[str, int]:
+    free = {host.node: max(0, host.free) for host in hosts}
+    for one in kept:
+        if free.get(one.node):
+            free[one.node] -= 1
+    return free
+
+
+def _room(
+    wish: Wish | None, some: Sequence[Host], kept: Sequence[Member], hosts: Mapping[str, Host]
+) -> int:
+    """How many newcomers ``some`` of the hosts take."""
+    if wish is None or not wish.capped:
+        return _free(some, kept)
+    free, ranks = _free_by_node(some, kept), _located((one.node for one in kept), hosts)
+    return room(wish, ((host.location, free[host.node]) for host in some), ranks)
 
 
 def _fewest_hosts(
@@ -462,6 +630,15 @@ def _deal(
     return dealt
 
 
+def _ranked(nodes: Sequence[str], incarnations: Mapping[str, int]) -> tuple[Member, ...]:
+    local = dict.fromkeys(incarnations, 0)
+    members = []
+    for rank, node in enumerate(nodes):
+        members.append(Member(rank, local[node], node, incarnations[node]))
+        local[node] += 1
+    return tuple(members)
+
+
 def _numbered(
     kept: Sequence[Member], counts: Mapping[str, int], hosts: Mapping[str, Host], size: int
 ) -> Placement:
@@ -476,11 +653,15 @@ def _numbered(
             renumbered.append(one)
     newcomers = [node for node, count in counts.items() for _ in range(count)]
     gaps = [rank for rank in range(size) if rank not in placed]
-    placed |= dict(zip(gaps, [*(one.node for one in renumbered), *newcomers], strict=True))
+    placed |= zip(gaps, (one.node for one in renumbered), strict=False)
+    locations = _locations([*placed.values(), *counts], hosts)
+    if len(set(locations.values())) > 1:
+        newcomers = (
+            into_gaps(placed, newcomers, locations) if kept else in_order(newcomers, locations)
+        )
+    placed |= zip(gaps[len(renumbered) :], newcomers, strict=True)
     incarnations = {one.node: one.incarnation for one in kept}
-    incarnations |= {node: host.incarnation for node, host in hosts.items()}
-    members = locally_ranked(
-        Member(rank, 0, node, incarnations[node]) for rank, node in placed.items()
-    )
+    incarnations |= {node: hosts[node].incarnation for node in locations if node in hosts}
+    members = _ranked([placed[rank] for rank in range(size)], incarnations)
     former = tuple((rank, one.rank) for rank, one in zip(gaps, renumbered, strict=False))
     return Placement(members, joining=tuple(gaps[len(renumbered) :]), renumbered=former)

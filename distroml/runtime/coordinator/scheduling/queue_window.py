@@ -164,7 +164,7 @@ class _Kinds:
 
 def _kind_of(job: Job) -> Hashable:
     """Equal for jobs of a project of which the later one cannot start while the earlier one waits."""
-    return job.spec.resources, needs_of(job)
+    return job.spec.resources, needs_of(job), job.spec.topology
 
 
 def _without_jobs_at_rest(state: ClusterState, applied_by_all: int) -> ClusterState:

@@ -33,7 +33,6 @@ from distroml.runtime.coordinator.gpu_allocation.pools import GpuNeed, named
 from distroml.runtime.coordinator.gpu_allocation.reasons import out_of_use
 from distroml.runtime.coordinator.monitoring.worker_versions import of_version, shortage
 from distroml.runtime.coordinator.scheduling.capacity import Capacities
-from distroml.runtime.coordinator.scheduling.connectivity import distance, reachable_from
 from distroml.runtime.coordinator.scheduling.fair_share import Tenant, fair_gpu_shares, fair_shares
 from distroml.runtime.coordinator.scheduling.pending_reason import (
     TO_SPREAD,
@@ -54,6 +53,13 @@ from distroml.runtime.coordinator.scheduling.placement import (
     place_with_gpus,
     without,
 )
+from distroml.runtime.coordinator.scheduling.topology.connectivity import distance, reachable_from
+from distroml.runtime.coordinator.scheduling.topology.reasons import (
+    condition,
+    never_fits,
+    scattered,
+)
+from distroml.runtime.coordinator.scheduling.topology.wishes import most_ranks
 
 FOREIGN: Final = "a job of another project"
 """All that a project ever learns about the others."""
@@ -227,6 +233,9 @@ class _Pass:
         """Give the jobs that start their spares, from what all ranks have left."""
         placements: dict[str, Placement] = {}
         for request, placed in self._starting:
+            if not request.spares:
+                placements[request.job_id] = placed
+                continue
             tenant, version = (
                 self.tenants[request.project],
                 self._left[placed.members[0].node].worker_protocol,
@@ -239,7 +248,10 @@ class _Pass:
             alike = {node: host for node, host in alike.items() if node not in request.barred}
             wanted = tenant.spares_allowed(request.spares, gpus=request.gpus)
             alike_gpus = self._need_of_spares(request, placed)
-            spares, gpus = place_gpu_spares(wanted, len(placed.members), alike, alike_gpus)
+            ranks = [self._left[one.node].location for one in placed.members]
+            spares, gpus = place_gpu_spares(
+                wanted, len(ranks), alike, alike_gpus, request.wish, ranks
+            )
             self._left = without(self._left, spares, gpus)
             self.tenants[request.project] = tenant.with_spares(len(spares), gpus=request.gpus)
             placements[request.job_id] = placed.with_spares(spares, gpus)
@@ -338,7 +350,7 @@ class _Pass:
             self._claim(head.request)
         is_short = len(placed.members) < request.workers
         all_new = len(placed.joining) == len(placed.members)
-        moves = request.one_node and bool(request.survivors) and all_new
+        moves = request.moves_as_a_whole and bool(request.survivors) and all_new
         held = request.held or (request.held_if_short if is_short or moves else "")
         self._obstacles[request.job_id] = Obstacle(WaitKind.HELD if held else WaitKind.STARTING)
         if not held:
@@ -352,6 +364,8 @@ class _Pass:
         if request.one_node and capacity.largest_node:
             advice = no_node_holds(request.least, capacity.largest_node)
             return self._short_of_slots(request, self._absent, advice)
+        if request.requirement and capacity.most:
+            return self._short_of_slots(request, self._absent, never_fits(capacity.most))
         if request.one_node or request.least > capacity.slots:
             advice = "" if request.barred_why else remedy(request.least)
             return self._short_of_slots(request, self._absent or advice)
@@ -385,7 +399,10 @@ class _Pass:
         versions = shortage(request.least, hosts)
         apart = distance(request.least, hosts, capacity.groups)
         models = self._of_several_models(request)
-        return self._short_of_slots(request, self._absent, versions, apart, models, request.held)
+        domains = scattered(request.requirement, request.least, hosts)
+        return self._short_of_slots(
+            request, self._absent, domains, versions, apart, models, request.held
+        )
 
     def _of_several_models(self, request: Request) -> str:
         if request.need is None or len(self._capacities.by_model(request)) < 2:
@@ -395,6 +412,7 @@ class _Pass:
     def _short_of_slots(self, request: Request, *more: str) -> str:
         noun = "GPU" if request.need and self._knows_gpus else "slot"
         needs = need(request.least, request.workers, one_node=request.one_node, noun=noun)
+        needs += condition(request.requirement)
         key = (request.barred, request.need)
         if key not in self._offers:
             self._offers[key] = self._offer(request)
@@ -448,10 +466,13 @@ class _Pass:
         capacity = self._capacities.of(request)
         used = self.tenants[request.project].used
         most = used.gpus if request.need and self._knows_gpus else math.inf
-        if not request.one_node:
+        if not request.one_node and request.requirement is None:
             return min(most, self._used_beside(request)) + request.least > capacity.slots
         own = self._ranks_of(request.project)
         hosts = (self._left[one].with_gpus(request.need) for one in capacity.nodes)
+        if wish := request.requirement:
+            left = (replace(one, free=one.slots - int(min(most, own[one.node]))) for one in hosts)
+            return most_ranks(wish, left) < request.least
         return all(
             one.closed or one.slots - min(most, own[one.node]) < request.least for one in hosts
         )

@@ -42,6 +42,7 @@ def within_job(own: JobSpec, job: Welcome) -> JobSpec:
         compression=compression,
         resources=resources,
         hang_limit_s=job.hang_limit_s,
+        topology=job.topology,
     )
 
 

@@ -71,6 +71,7 @@ class Relay:
             distributed=spec.distributed,
             compression=spec.compression,
             hang_limit_s=spec.hang_limit_s,
+            topology=spec.topology,
         )
         self.was_used = False
         """Whether a script has ever come."""

@@ -6,7 +6,7 @@ Pure. It follows from a generation's members and owners by the function that its
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Hashable, Iterable, Mapping, Sequence
 
 from msgspec import Struct
 
@@ -47,8 +47,21 @@ def affinity_of(spec: JobSpec) -> Affinity | None:
     )
 
 
+class Limits(Struct, frozen=True):
+    """For a job that is spread."""
+
+    domains: Mapping[str, Hashable]
+    """Of each node."""
+    ranks: Mapping[Hashable, int]
+    """The most that each domain may have."""
+
+
 def grouped(
-    affinity: Affinity, nodes: Sequence[str], joining: Collection[int], slots: Mapping[str, int]
+    affinity: Affinity,
+    nodes: Sequence[str],
+    joining: Collection[int],
+    slots: Mapping[str, int],
+    limits: Limits | None = None,
 ) -> Sequence[str]:
     """The node of each rank, with newcomers moved to their groups if that fits and leaves enough nodes for the copies.
 
@@ -61,26 +74,32 @@ def grouped(
     staying = {rank: node for rank, node in enumerate(nodes) if rank not in joining}
     for size in affinity.group_sizes:
         groups = [range(first, first + size) for first in range(0, len(nodes), size)]
-        found = _filled(groups, staying, slots)
+        found = _filled(groups, staying, slots, limits)
         if found and len(set(found)) >= min(affinity.copies, len(set(nodes))):
             return found
     return nodes
 
 
 def _filled(
-    groups: list[range], staying: Mapping[int, str], slots: Mapping[str, int]
+    groups: list[range], staying: Mapping[int, str], slots: Mapping[str, int], limits: Limits | None
 ) -> list[str] | None:
     """Complete the groups that have a node, then spread the others without splitting them; None if one does not fit."""
     placed, taken = dict(staying), Counter(staying.values())
+    left = Counter(limits.ranks if limits else {})
+    left.subtract(limits.domains[node] for node in staying.values() if limits)
     for group in sorted(groups, key=staying.keys().isdisjoint):
         missing = [rank for rank in group if rank not in staying]
         if not missing:
             continue
         wanted = {staying[rank] for rank in group if rank in staying} or slots.keys()
         roomy = [node for node in wanted if slots.get(node, 0) - taken[node] >= len(missing)]
+        if limits:
+            roomy = [node for node in roomy if left[limits.domains[node]] >= len(missing)]
         if not roomy:
             return None
         node = min(roomy, key=lambda one: (taken[one], -slots[one], one))
         placed |= dict.fromkeys(missing, node)
         taken[node] += len(missing)
+        if limits:
+            left[limits.domains[node]] -= len(missing)
     return [placed[rank] for rank in sorted(placed)]

@@ -13,7 +13,7 @@ from distroml.model import Generation
 from distroml.model import commands as c
 from distroml.model.reports import Marks, WorkerPhase
 from distroml.runtime.coordinator.decisions import WriteManifest
-from distroml.runtime.coordinator.scheduling.holders import Affinity, grouped
+from distroml.runtime.coordinator.scheduling.topology.holders import Affinity, grouped
 from distroml.spec import Distributed, MeshShape, Resources
 from tests.runtime.coordinator.monitoring.test_worker_versions import drain
 from tests.runtime.coordinator.scenes import Scene, commit, names, only

@@ -1,0 +1,56 @@
+"""What people read about a job that asks to be packed or spread: where it is, and why it waits. Pure."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING, Final
+
+from distroml.model.nodes.locations import PLURALS, Location, domain_text
+from distroml.runtime.coordinator.scheduling.topology.wishes import Wish, most_ranks
+
+if TYPE_CHECKING:
+    from distroml.runtime.coordinator.scheduling.placement import Host
+
+TO_RELAX: Final = "leave out topology.required"
+
+
+def condition(wish: Wish | None) -> str:
+    """What follows ``needs 8 slots``."""
+    if wish is None:
+        return ""
+    within = f" in one {wish.within}" if wish.within else ""
+    return within + (f", at most {wish.half} in each {wish.capped}" if wish.capped else "")
+
+
+def scattered(wish: Wish | None, least: int, hosts: Sequence[Host]) -> str:
+    """Why a job does not start although ``least`` slots are free; empty if they are not, or this is not the cause."""
+    if wish is None or not wish.required:
+        return ""
+    most = most_ranks(wish, hosts)
+    if most >= least or most_ranks(None, hosts) < least:
+        return ""
+    return f"as they lie, it could use {most} of them"
+
+
+def never_fits(most: int) -> str:
+    """Advice for a job that would not fit the domains even if they were empty."""
+    return (
+        f"the nodes hold {most} in that way, so other jobs go first: start more nodes, ask for fewer workers, "
+        f"or {TO_RELAX}"
+    )
+
+
+def whereabouts(wish: Wish | None, ranks: Sequence[Location]) -> str:
+    """Such as ``in zone west, over 3 racks``; it also shows where a preference was not met."""
+    tiers = filter(None, (wish.pack, wish.spread)) if wish else ()
+    return ", ".join(_at_tier(tier, ranks) for tier in tiers)
+
+
+def _at_tier(tier: str, ranks: Iterable[Location]) -> str:
+    counts = Counter(one.domain(tier) for one in ranks)
+    if not any(name for _, name in counts):
+        return f"its nodes have no label {tier}"
+    if len(counts) == 1:
+        return f"in {domain_text(next(iter(counts)), tier)}"
+    return f"over {len(counts)} {PLURALS[tier]} with up to {max(counts.values())} in one"
