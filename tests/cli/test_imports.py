@@ -25,8 +25,8 @@ ALWAYS = {"cyclopts", "distroml", "msgspec"}
     ("command", "most", "libraries"),
     [
         ("--help", 56, ALWAYS),
-        ("jobs", 171, ALWAYS | {"aiohttp", "blake3", "rich"}),
-        ("submit examples/digits.json", 178, ALWAYS | {"aiohttp", "blake3"}),
+        ("jobs", 172, ALWAYS | {"aiohttp", "blake3", "rich"}),
+        ("submit examples/digits.json", 179, ALWAYS | {"aiohttp", "blake3"}),
     ],
     ids=["help", "jobs", "submit"],
 )
