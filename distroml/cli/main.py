@@ -118,6 +118,8 @@ _GROUPS = {
         "cluster:cluster": "Show the leader, the nodes and resource usage.",
         "cluster:nodes": "List the nodes and their resources.",
         "node:node": "Show one node, or remove one that is gone.",
+        "pools:forecast": "Show which kinds of slots are missing or idle.",
+        "pools:pool": "List, show, set and remove pools of hosts that grow and shrink.",
         "gpus:gpus": "List the GPUs with their state, use and jobs.",
         "doctor:doctor": "Check the cluster's health and suggest fixes.",
         "selftest:selftest": "Qualify the cluster's hardware with ordinary jobs.",
@@ -145,6 +147,7 @@ _WITH_COMMANDS = frozenset(
         "certs:certs",
         "voters:voter",
         "node:node",
+        "pools:pool",
     }
 )
 """Commands with subcommands: the library lets only their own module set more than name and help."""

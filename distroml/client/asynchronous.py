@@ -26,6 +26,7 @@ from distroml.client.calls.inspection import InspectionCalls
 from distroml.client.calls.jobs import JobCalls
 from distroml.client.calls.logs import LogCalls
 from distroml.client.calls.pausing import PausingCalls
+from distroml.client.calls.pools import PoolCalls
 from distroml.client.calls.projects import ProjectCalls
 from distroml.client.calls.queue import QueueCalls
 from distroml.client.calls.records import RecordCalls
@@ -57,6 +58,7 @@ class AsyncClient(
     PausingCalls,
     ProjectCalls,
     QueueCalls,
+    PoolCalls,
     RecordCalls,
     RunTableCalls,
     ArchiveCalls,

@@ -24,6 +24,7 @@ from distroml.client.calls.inspection import BlockingInspectionCalls
 from distroml.client.calls.jobs import BlockingJobCalls
 from distroml.client.calls.logs import BlockingLogCalls
 from distroml.client.calls.pausing import BlockingPausingCalls
+from distroml.client.calls.pools import BlockingPoolCalls
 from distroml.client.calls.projects import BlockingProjectCalls
 from distroml.client.calls.queue import BlockingQueueCalls
 from distroml.client.calls.records import BlockingRecordCalls
@@ -59,6 +60,7 @@ class Client(
     BlockingPausingCalls,
     BlockingProjectCalls,
     BlockingQueueCalls,
+    BlockingPoolCalls,
     BlockingRecordCalls,
     BlockingRunTableCalls,
     BlockingArchiveCalls,

@@ -667,6 +667,50 @@ class FieldNames(TypedDict):
     complete: bool
 
 
+Outlook = Literal["coming", "unservable", "waiting"]
+
+
+class MissingSlots(TypedDict):
+    selector: str
+    gpus: bool
+    gpu_model: str
+    outlook: Outlook
+    slots: NotRequired[int]
+    jobs: NotRequired[int]
+    job_id: str
+    reason: NotRequired[str]
+
+
+class IdleSlots(TypedDict):
+    pool: str
+    gpu_model: str
+    slots: NotRequired[int]
+    gpus: NotRequired[int]
+    hosts: NotRequired[int]
+
+
+class HeldJobs(TypedDict):
+    cause: Literal["dependency", "quota", "storage"]
+    jobs: NotRequired[int]
+    slots: NotRequired[int]
+
+
+class PoolForecast(TypedDict):
+    name: str
+    add: int
+    hosts: int
+    unsuited: int
+
+
+class Forecast(TypedDict):
+    index: int
+    missing: list[MissingSlots]
+    idle: list[IdleSlots]
+    held: list[HeldJobs]
+    pools: list[PoolForecast]
+    needed: list[str]
+
+
 class FreedView(TypedDict):
     jobs: list[str]
     size_bytes: int
@@ -1110,6 +1154,46 @@ class OutputView(TypedDict):
     stdout: str
     stderr: str
     exit_code: int | None
+
+
+class PoolSettings(TypedDict):
+    min_hosts: NotRequired[int]
+    max_hosts: NotRequired[int]
+    slots: NotRequired[int]
+    gpus: NotRequired[int]
+    gpu_model: NotRequired[str]
+    labels: NotRequired[dict[str, str]]
+    priority: NotRequired[int]
+    grow_after_s: NotRequired[float]
+    idle_after_s: NotRequired[float]
+    join_timeout_s: NotRequired[float]
+
+
+HostStatus = Literal["DRAINING", "REQUESTED", "RUNNING", "STARTING", "TERMINATED", "TERMINATING"]
+
+
+class PoolHostView(TypedDict):
+    name: str
+    status: HostStatus
+    reason: str
+    changed_at: float
+    provider_id: str
+
+
+class PoolView(TypedDict):
+    name: str
+    settings: PoolSettings
+    hosts: list[PoolHostView]
+    removing: bool
+    backing_off: bool
+    failures: int
+    failure: str
+    trouble: str
+    strays: list[str]
+
+
+class PoolList(TypedDict):
+    pools: list[PoolView]
 
 
 class PreviewField(TypedDict):

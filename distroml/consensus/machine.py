@@ -30,6 +30,7 @@ from distroml.consensus.handlers import (
     jobs,
     nodes,
     pausing,
+    pools,
     priority,
     projects,
     saved_views,
@@ -162,6 +163,7 @@ def _count(state: ClusterState, slug: str) -> ClusterState:
 _HANDLERS: Final[Handlers] = {
     **cluster.HANDLERS,
     **nodes.HANDLERS,
+    **pools.HANDLERS,
     **gpus.HANDLERS,
     **gpu_health.HANDLERS,
     **accounts.HANDLERS,

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from distroml.consensus.audit import Audit
 from distroml.errors import UNDECODABLE
-from distroml.model import ASSIGNED, TERMINAL, Job, JobStatus, Node, levels
+from distroml.model import ADMITTED, ASSIGNED, TERMINAL, Job, JobStatus, Node, levels
 from distroml.model.accounts import Accounts
 from distroml.model.backups import LastBackup, Refounding
 from distroml.model.commands import Outcome
@@ -23,6 +23,7 @@ from distroml.model.datasets.dataset import Catalog
 from distroml.model.datasets.task import DatasetTask
 from distroml.model.jobs.leftovers import Leftover
 from distroml.model.jobs.timesheets import ProjectTotals
+from distroml.model.nodes.pools import Pool
 from distroml.model.nodes.roster import Roster
 from distroml.model.projects import Project, SavedView
 from distroml.model.webhooks import Notifications
@@ -107,6 +108,7 @@ class ClusterState(Struct, frozen=True, kw_only=True):
     """The last ones, the oldest first."""
     saved_views: dict[str, dict[str, SavedView]] = {}
     """By project and name."""
+    pools: dict[str, Pool] = {}
 
     def project(self, name: str) -> Project | None:
         """The project of that name, if there is one."""
@@ -132,6 +134,16 @@ class ClusterState(Struct, frozen=True, kw_only=True):
                 for member in members:
                     used[member.node] = used.get(member.node, 0) + 1
         return used
+
+    def nodes_in_use(self) -> set[str]:
+        """Those with ranks or spares, or where a job that recovers may have survivors."""
+        return {
+            member.node
+            for job in self.jobs.values()
+            if job.status in ADMITTED
+            for generation in filter(None, (job.generation, job.outgoing))
+            for member in generation.places
+        }
 
     def gpus_used(self) -> dict[tuple[str, str], str]:
         """The job whose rank has a GPU, by node and UUID. As with slots, spares and survivors have none."""

@@ -38,6 +38,7 @@ from distroml.model.reports import NodeReport
 from distroml.model.trees import Entry, Tree
 from distroml.runtime.checkpoint.format.manifest import Manifest
 from distroml.runtime.checkpoint.inspection import FileCheck, Survey
+from distroml.runtime.coordinator.autoscaling.forecaster import Forecaster
 from distroml.runtime.coordinator.monitoring.load_history import LoadHistory
 from distroml.runtime.coordinator.scheduling.scheduler import Schedule
 from distroml.runtime.datasets.previews.documents import Preview, Wanted
@@ -317,6 +318,8 @@ class Services(Protocol):
     def tally(self) -> Tally: ...
     @property
     def loads(self) -> LoadHistory: ...
+    @property
+    def forecaster(self) -> Forecaster: ...
     @property
     def groups(self) -> GroupWaits: ...
     @property

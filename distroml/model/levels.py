@@ -112,6 +112,11 @@ COMMANDS: Final[dict[str, int]] = {
     "RemoveView": 13,
     "RemoveNode": 13,
     "LocateNode": 14,
+    "SetPool": 14,
+    "RemovePool": 14,
+    "RequestHosts": 14,
+    "MoveHosts": 14,
+    "NotePool": 14,
 }
 """Commands that are newer than the first level."""
 
@@ -212,6 +217,7 @@ FIELDS: Final[dict[str, int]] = {
     "ProjectTotals.days": 13,
     "Node.location": 14,
     "Generation.locations": 14,
+    "ClusterState.pools": 14,
 }
 """Fields of commands, of the state and of all that is in them that are newer than the first level.
 

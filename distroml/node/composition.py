@@ -31,8 +31,8 @@ from distroml.model.reports import NodeReport, WorkerFact
 from distroml.node.condition import SelfCheck
 from distroml.node.config.checked import (
     NodeConfig,
+    command_of,
     detector_settings,
-    gpu_check_command,
     raft_settings,
     reconciler_settings,
 )
@@ -41,6 +41,7 @@ from distroml.node.disaster_recovery.unlisted import Unlisted
 from distroml.node.divergence import Agreement
 from distroml.node.exits import NodeBroken
 from distroml.node.features.accounts import NodeAccounts
+from distroml.node.features.autoscaling import autoscaler_for
 from distroml.node.features.ecs.export import EcsExport
 from distroml.node.features.gpus import NodeGpus, discovery_for
 from distroml.node.features.isolation import isolate
@@ -163,7 +164,7 @@ class Composition:
             propose=self.proposer.propose,
             environ=without_secrets(os.environ),
             limit_s=settings.gpu_probe_timeout_ms / 1000,
-            site_command=gpu_check_command(settings),
+            site_command=command_of(settings, "gpu_check_command"),
         )
         self.observations = Observations(
             name=config.name,
@@ -395,6 +396,7 @@ class Composition:
                 archive=self.archive,
             )
         )
+        self.autoscaler = autoscaler_for(self.services.parts, self.services.forecaster)
         self.tracking = TrackingService(
             tracking_sources(config, self.services, self.history, clock.now),
             leads=lambda: self.raft.is_leader and self.registration.done,

@@ -25,8 +25,8 @@ ALWAYS = {"cyclopts", "distroml", "msgspec"}
     ("command", "most", "libraries"),
     [
         ("--help", 56, ALWAYS),
-        ("jobs", 172, ALWAYS | {"aiohttp", "blake3", "rich"}),
-        ("submit examples/digits.json", 179, ALWAYS | {"aiohttp", "blake3"}),
+        ("jobs", 173, ALWAYS | {"aiohttp", "blake3", "rich"}),
+        ("submit examples/digits.json", 180, ALWAYS | {"aiohttp", "blake3"}),
     ],
     ids=["help", "jobs", "submit"],
 )

@@ -49,6 +49,7 @@ from tests.consensus.handlers.test_backups import BACKUP_COMMANDS
 from tests.consensus.handlers.test_folders import commit_folder
 from tests.consensus.handlers.test_gpus import GPU_COMMANDS
 from tests.consensus.handlers.test_housekeeping import HOUSEKEEPING_COMMANDS
+from tests.consensus.handlers.test_pools import POOL_COMMANDS
 from tests.consensus.handlers.test_priority import PRIORITY_COMMANDS
 from tests.consensus.handlers.test_projects import PROJECT_COMMANDS
 from tests.consensus.handlers.test_saved_views import SAVED_VIEW_COMMANDS
@@ -904,6 +905,7 @@ COMMANDS = st.one_of(
     SAVED_VIEW_COMMANDS,
     HOUSEKEEPING_COMMANDS,
     PRIORITY_COMMANDS,
+    POOL_COMMANDS,
     WEBHOOK_COMMANDS,
     TRACKING_COMMANDS,
     DATASET_COMMANDS,

@@ -46,6 +46,7 @@ from distroml.model.commands import (
 )
 from distroml.model.reports import NodeReport, WorkerFact, WorkerPhase
 from distroml.node.services.job_files import JobFiles
+from distroml.runtime.coordinator.autoscaling.forecaster import Forecaster
 from distroml.runtime.coordinator.monitoring.load_history import LoadHistory
 from distroml.runtime.coordinator.scheduling.scheduler import Schedule
 from distroml.runtime.history.log_pages import LogPage, LogRequest
@@ -218,6 +219,7 @@ class MemoryNode:
         self.inspection = Inspection()
         self.backups = Backups()
         self.loads = LoadHistory(time.monotonic)
+        self.forecaster = Forecaster(self.state, self.newest_report)
         self.job_files = JobFiles(cast(Any, None))
         """Enough for jobs that have written nothing."""
         self.raft_view = Raft(leader=name)

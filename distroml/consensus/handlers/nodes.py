@@ -14,6 +14,7 @@ from distroml.model.commands.cluster import LocateNode, RemoveNode
 from distroml.model.commands.voters import RemoveVoter
 from distroml.model.nodes.host_failures import HostFailures
 from distroml.model.nodes.locations import NOWHERE
+from distroml.model.nodes.pools import terminating_pool
 
 ROSTER_LEVEL: Final = 7
 
@@ -29,6 +30,7 @@ def _register_node(state: ClusterState, context: Context, command: c.RegisterNod
         proposers = {name: record for name, record in proposers.items() if name != gone}
     # A drain survives a restart: the operator is waiting for the node to be empty.
     drained = known is not None and known.drained
+    drained |= terminating_pool(state.pools, command.name) is not None
     reason = f"incarnation {command.incarnation} registered"
     node = Node(
         name=command.name,
@@ -47,11 +49,12 @@ def _register_node(state: ClusterState, context: Context, command: c.RegisterNod
         location=known.location if known else NOWHERE,
     )
     event = new_event(context, "node", node=node.name, status=node.status.value, reason=node.reason)
-    changed = _with_nodes(replace(state, proposers=proposers), {**nodes, node.name: node})
+    changed = with_nodes(replace(state, proposers=proposers), {**nodes, node.name: node})
     return Change(changed, (event,))
 
 
-def _with_nodes(state: ClusterState, nodes: dict[str, Node]) -> ClusterState:
+def with_nodes(state: ClusterState, nodes: dict[str, Node]) -> ClusterState:
+    """The state with these nodes, and the roster that follows from them."""
     if state.level < ROSTER_LEVEL:
         return replace(state, nodes=nodes)
     # Just after the level was raised the roster is empty, and readers have placed files by the nodes as they were.
@@ -77,10 +80,10 @@ def _current(state: ClusterState, name: str, incarnation: int) -> Node:
 def _remove_voter(state: ClusterState, context: Context, command: RemoveVoter) -> Change:
     """Its proposer's record stays, so that the node does not use an incarnation twice if it comes back."""
     node = state.nodes.get(command.name)
-    if node is None or node.status not in GONE or node.name in _with_ranks(state):
+    if node is None or node.status not in GONE or node.name in with_ranks(state):
         return Change(state)
     others = {name: one for name, one in state.nodes.items() if name != node.name}
-    return Change(_with_nodes(state, others))
+    return Change(with_nodes(state, others))
 
 
 def _remove_node(state: ClusterState, context: Context, command: RemoveNode) -> Change:
@@ -90,16 +93,17 @@ def _remove_node(state: ClusterState, context: Context, command: RemoveNode) -> 
         raise Refused("not-found", f"There is no node '{command.name}'.")
     if node.status not in GONE:
         raise Refused("wrong-status", f"Node '{node.name}' is running. Drain and stop it first.")
-    if node.name in _with_ranks(state):
+    if node.name in with_ranks(state):
         raise Refused(
             "wrong-status",
             f"An active job last ran on node '{node.name}'. Try again once it runs elsewhere or has ended.",
         )
     others = {name: one for name, one in state.nodes.items() if name != node.name}
-    return Change(_with_nodes(state, others))
+    return Change(with_nodes(state, others))
 
 
-def _with_ranks(state: ClusterState) -> set[str]:
+def with_ranks(state: ClusterState) -> set[str]:
+    """The nodes on which active jobs last ran."""
     return {
         member.node
         for job in state.active_jobs()
@@ -110,7 +114,7 @@ def _with_ranks(state: ClusterState) -> set[str]:
 
 def _longest_gone(state: ClusterState) -> str:
     """The node to evict: the one that has been gone for longest and has no rank."""
-    members = _with_ranks(state)
+    members = with_ranks(state)
     gone = [
         node
         for node in state.nodes.values()
@@ -126,6 +130,8 @@ def _longest_gone(state: ClusterState) -> str:
 
 def _set_node_status(state: ClusterState, context: Context, command: c.SetNodeStatus) -> Change:
     node = _current(state, command.name, command.incarnation)
+    if command.drained is False and (pool := terminating_pool(state.pools, node.name)):
+        raise Refused("conflict", f"pool '{pool}' is terminating its host")
     changed = _changed(node, context, command)
     deadlines = [one for one in (node.drain_deadline, command.deadline) if one is not None]
     deadline = min(deadlines, default=None) if changed.drained and state.level >= 10 else None
@@ -141,7 +147,7 @@ def _set_node_status(state: ClusterState, context: Context, command: c.SetNodeSt
     event = new_event(
         context, "node", node=node.name, status=changed.status.value, reason=command.reason
     )
-    return Change(_with_nodes(state, {**state.nodes, node.name: changed}), (event,))
+    return Change(with_nodes(state, {**state.nodes, node.name: changed}), (event,))
 
 
 def _changed(node: Node, context: Context, command: c.SetNodeStatus) -> Node:

@@ -1,4 +1,4 @@
-"""Scales the StatefulSet of learners as ``scaling`` decides."""
+"""Scales the StatefulSet of learners by the cluster's forecast, as ``scaling`` decides."""
 
 from __future__ import annotations
 
@@ -12,11 +12,12 @@ import msgspec
 from distroml.client import Json
 from distroml.deploy.kubernetes import scaling
 from distroml.deploy.kubernetes.clients import Cluster, Kubernetes
-from distroml.errors import DistroMLError, InvalidRequest
+from distroml.errors import DistroMLError, InvalidRequest, NotFound
 
 if TYPE_CHECKING:
     from distroml.client import types
 
+_PREFIX = f"{scaling.STATEFUL_SET}-"
 _log = logging.getLogger(__name__)
 
 
@@ -59,10 +60,27 @@ class Autoscaler:
 
     async def _needed(self, replicas: int, nodes: list[scaling.Node]) -> int:
         bounds = self._bounds
+        with_workers = {worker["node"] for worker in (await self._cluster.workers())["workers"]}
+        try:
+            forecast = await self._cluster.read(
+                "/api/cluster/forecast",
+                node_prefix=_PREFIX,
+                node_slots=str(bounds.learner_slots),
+                max_nodes=str(bounds.max_learners),
+            )
+        except NotFound:
+            return await self._needed_by_demand(replicas, nodes, with_workers)
+        [own] = (pool for pool in forecast["pools"] if pool["name"] == _PREFIX)
+        # Only a learner that runs can report that a secret or a label has been added.
+        for_jobs = max(own["hosts"], min(1, own["unsuited"]))
+        return scaling.replicas_for(bounds, replicas, for_jobs, nodes, with_workers)
+
+    async def _needed_by_demand(
+        self, replicas: int, nodes: list[scaling.Node], with_workers: set[str]
+    ) -> int:
+        bounds = self._bounds
         max_slots = scaling.other_slots(nodes) + bounds.max_learners * bounds.learner_slots
         demand = await self._demand(max_slots)
-        with_workers = {worker["node"] for worker in (await self._cluster.workers())["workers"]}
-        # Only a learner that runs can report that a secret or a label has been added.
         own_slots = max(demand.get("pool_slots", 0), min(1, demand.get("unsuited", 0)))
         one_node = demand.get("one_node", ())
         return scaling.needed(
@@ -73,7 +91,7 @@ class Autoscaler:
         """Asked without the parameters that a node of an earlier version refuses."""
         asked: Json = {
             "node_slots": self._bounds.learner_slots,
-            "node_prefix": f"{scaling.STATEFUL_SET}-",
+            "node_prefix": _PREFIX,
         }
         while True:
             try:

@@ -96,20 +96,37 @@ def needed(
     one_node: Sequence[int] = (),
     own_slots: int = 0,
 ) -> int:
-    """Enough learners for the jobs within the bounds, and at least all up to the last one that is busy or votes.
+    """``replicas_for`` the demand that nodes of an earlier version report, which have no forecast.
 
     Args:
-        with_workers: nodes that have worker processes. Those of a job that recovers use no slot,
-            but hold its state.
         one_node: the slots of each job that waits for them on one node. What several nodes have left is of no use to it.
         own_slots: those that other nodes cannot provide.
     """
     for_jobs = math.ceil(max(slots_wanted - other_slots(nodes), own_slots) / bounds.learner_slots)
+    return replicas_for(
+        bounds, replicas, for_jobs, nodes, with_workers, _to_hold(bounds, one_node, nodes)
+    )
+
+
+def replicas_for(
+    bounds: Bounds,
+    replicas: int,
+    for_jobs: int,
+    nodes: Sequence[Node],
+    with_workers: Set[str],
+    at_least: int = 0,
+) -> int:
+    """Those that give the jobs so many usable learners within the bounds, and at least all up to the last that is busy or votes.
+
+    Args:
+        with_workers: nodes that have worker processes. Those of a job that recovers use no slot,
+            but hold its state.
+    """
     for ordinal in sorted(
         one.ordinal for one in nodes if one.set_aside and one.ordinal is not None
     ):
         for_jobs += ordinal < for_jobs
-    for_jobs = max(for_jobs, _to_hold(bounds, one_node, nodes))
+    for_jobs = max(for_jobs, at_least)
     busy = {node.name for node in nodes if node.slots_used} | with_workers
     kept = (ordinal + 1 for ordinal in range(replicas) if learner_name(ordinal) in busy)
     voters = (one.ordinal + 1 for one in nodes if one.role == "voter" and one.ordinal is not None)

@@ -9,6 +9,7 @@ import asyncio
 import time
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
+from itertools import chain
 
 from prometheus_client import disable_created_metrics, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
@@ -21,6 +22,7 @@ from distroml.http.metrics.gpus import gpu_metrics
 from distroml.http.metrics.host_failures import set_aside
 from distroml.http.metrics.jobs import job_metrics, shown_jobs
 from distroml.http.metrics.nodes import node_metrics
+from distroml.http.metrics.pools import forecast_metrics, pool_metrics
 from distroml.http.metrics.projects import ProjectJobs, quota_metrics
 from distroml.http.metrics.request_counts import RequestCounts
 from distroml.http.metrics.timesheets import node_failures, timesheet_metrics
@@ -46,7 +48,8 @@ class Telemetry:
             [job.job_id for job in jobs], one_of_many=True
         )
         texts = []
-        for family in self._families(services, caller, job_metrics(services, jobs, newest)):
+        families = self._families(services, caller, job_metrics(services, jobs, newest))
+        for family in chain(families, await _scaling(services, caller)):
             texts.append(generate_latest(_Single(family)))
             await asyncio.sleep(0)  # a large cluster has tens of thousands of series
         return b"".join(texts)
@@ -93,6 +96,14 @@ class _Single(Collector):
 
     def collect(self) -> Iterable[Metric]:
         return (self._family,)
+
+
+async def _scaling(services: Services, caller: Caller) -> Iterable[Metric]:
+    """Only on the leader, so that a thousand nodes do not each compute the same forecast."""
+    if services.raft().leader != services.name or not caller.may(Role.READ, ALL_PROJECTS):
+        return ()
+    made = await services.forecaster.get()
+    return chain(forecast_metrics(made.forecast), pool_metrics(services.state().pools))
 
 
 def _has_current_timesheets(services: Services) -> bool:

@@ -15,6 +15,7 @@ from distroml.http.server.limits import Query, Read
 from distroml.http.services import Services
 from distroml.model import GONE, levels
 from distroml.model.commands.voters import AddVoter, RemoveVoter
+from distroml.model.nodes.pools import HostStatus
 
 CHANGE_TIMEOUT_S = 5.0
 """Includes the time that a learner gets to catch up, and a leader to hand over."""
@@ -76,6 +77,12 @@ async def _change(call: Call, command: AddVoter | RemoveVoter) -> web.StreamResp
         raise NotFound(
             f"There is no node '{name[:100]}'; there are: {', '.join(sorted(known)[:20])}. A new one first joins as a "
             "learner: distroml-node --join."
+        )
+    pools = services.state().pools.values()
+    is_kept = all(name not in one.hosts or name in one.having(HostStatus.RUNNING) for one in pools)
+    if type(command) is AddVoter and not is_kept:
+        raise Conflict(
+            f"Node '{name}' is on a host that its pool is starting or giving up; choose another one."
         )
     await services.change_voters(name, votes=type(command) is AddVoter, timeout_s=CHANGE_TIMEOUT_S)
     await proposed(call, command)

@@ -54,6 +54,7 @@ from distroml.model.commands.jobs import (
     SubmitJob,
 )
 from distroml.model.commands.pausing import PausingCommand
+from distroml.model.commands.pools import PoolCommand
 from distroml.model.commands.priority import SetPriority
 from distroml.model.commands.projects import ProjectCommand
 from distroml.model.commands.saved_views import SavedViewCommand
@@ -126,6 +127,7 @@ AnyCommand = (
     | GpuHealthCommand
     | RecordTracking
     | ExecInJob
+    | PoolCommand
 )
 
 

@@ -1,4 +1,4 @@
-"""What a node has that some jobs need. Nodes report it; it never enters the log."""
+"""What a node has that some jobs need. Nodes report it; only a pool's ``Sample`` enters the log."""
 
 from __future__ import annotations
 

@@ -144,7 +144,8 @@ def resolve(settings: NodeSettings) -> NodeConfig:
         )
     _check_timing(settings)
     check_database(settings)
-    gpu_check_command(settings)
+    command_of(settings, "gpu_check_command")
+    command_of(settings, "provider_command")
     _check_endpoint(settings.otlp_endpoint)
     settings = _with_name(settings)
     place = place_of(settings)
@@ -268,19 +269,17 @@ def _with_name(settings: NodeSettings) -> NodeSettings:
     return replace(settings, name=name, data_dir=str(directory))
 
 
-def gpu_check_command(settings: NodeSettings) -> list[str]:
-    """The words of the site's own test of a GPU. A mistake is to show now, and not on the day that a GPU fails."""
+def command_of(settings: NodeSettings, field: str) -> list[str]:
+    """The words of a setting that is a command. A mistake is to show now, and not on the day that it is needed."""
     try:
-        words = shlex.split(settings.gpu_check_command)
+        words = shlex.split(getattr(settings, field))
     except ValueError as error:
-        raise ConfigError(
-            f"gpu_check_command cannot be split into words: {error}.", field="gpu_check_command"
-        ) from None
+        raise ConfigError(f"{field} cannot be split into words: {error}.", field=field) from None
     if words and shutil.which(words[0]) is None:
         raise ConfigError(
-            f"gpu_check_command: there is no program '{words[0]}'. Give its full path and make it executable; "
+            f"{field}: there is no program '{words[0]}'. Give its full path and make it executable; "
             "for a shell's syntax, use sh -c '...'.",
-            field="gpu_check_command",
+            field=field,
         )
     return words
 

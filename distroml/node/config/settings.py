@@ -315,6 +315,15 @@ class NodeSettings(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
             description="ignore Azure events in --notice-file unless they are for this virtual machine (default: use all events)"
         ),
     ] = ""
+    provider_command: Annotated[
+        str,
+        Meta(
+            description="command that creates and terminates the hosts of pools while this node leads; give it to each voter"
+        ),
+    ] = ""
+    provider_timeout_s: Annotated[
+        int, Meta(ge=1, le=3600, description="time limit for one call of --provider-command, s")
+    ] = 120
     orphan_grace_s: Annotated[
         int,
         Meta(

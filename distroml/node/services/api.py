@@ -30,6 +30,7 @@ from distroml.node.services.history_access import HistoryAccess
 from distroml.node.services.history_view import HistoryView
 from distroml.node.services.job_files import JobFiles
 from distroml.node.services.parts import Parts
+from distroml.runtime.coordinator.autoscaling.forecaster import Forecaster
 from distroml.runtime.coordinator.monitoring.load_history import LoadHistory
 from distroml.runtime.coordinator.monitoring.observations import ObservedNode
 from distroml.runtime.coordinator.scheduling.scheduler import Schedule
@@ -42,6 +43,7 @@ class NodeServices:
 
     def __init__(self, parts: Parts) -> None:
         self._parts = parts
+        self.forecaster = Forecaster(self.state, self.newest_report)
         self._started = time.monotonic()
         self._digesting = asyncio.Lock()
         self._digest = (-1, "")
@@ -96,6 +98,10 @@ class NodeServices:
     @property
     def name(self) -> str:
         return self._parts.config.name
+
+    @property
+    def parts(self) -> Parts:
+        return self._parts
 
     def state(self) -> ClusterState:
         return self._parts.replica.state

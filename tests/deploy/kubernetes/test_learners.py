@@ -82,6 +82,13 @@ async def test_what_busy_learners_have_left_is_not_added_up(served: Api) -> None
     assert await scaled(served, 2) == 2
 
 
+async def test_it_goes_by_the_forecast(served: Api) -> None:
+    """By the sum of their slots, five learners would be started for a job that they cannot hold beside the first."""
+    for number in range(2):
+        served.node.submit(f"job-{number}", resources={"workers": 26})
+    assert await scaled(served) == 3
+
+
 async def test_an_elastic_job_wants_no_more_than_a_node(served: Api) -> None:
     submit(served, 32, min_workers=4)
     assert await scaled(served) == 1
@@ -89,6 +96,9 @@ async def test_an_elastic_job_wants_no_more_than_a_node(served: Api) -> None:
 
 async def test_nodes_of_an_earlier_version_are_asked_as_before(served: Api) -> None:
     class Earlier(Cluster):
+        async def read(self, path: str, **params: str) -> Any:
+            return await super().read(path.replace("forecast", "unknown"), **params)
+
         async def demand(
             self,
             max_slots: int | None = None,

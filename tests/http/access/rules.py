@@ -156,6 +156,11 @@ getClusterDemand           401      403  403    403   403  200
 drainNode                  401      403  403    403   403  200
 drainGpu                   401      403  403    403   403  200
 finishUpgrade              401      403  403    403   403  200
+getForecast                401      403  403    403   403  200
+listPools                  401      403  403    403   403  200
+getPool                    401      403  403    403   403  200
+setPool                    401      403  403    403   403  200
+removePool                 401      403  403    403   403  200
 addVoter                   401      403  403    403   403  200
 removeVoter                401      403  403    403   403  200
 getBackup                  401      403  403    403   403  200
@@ -241,6 +246,9 @@ SAMPLES = {
     "createToken": Sample({"name": "ci", "roles": {"vision": "read"}}),
     "transferLeadership": Sample({"node": "a"}),
     "noteBackup": Sample(body={"at": 1.0, "index": 1, "with_files": False}),
+    "getPool": Sample(path={"pool": "burst"}),
+    "setPool": Sample({"max_hosts": 1, "slots": 1}, path={"pool": "burst"}),
+    "removePool": Sample(path={"pool": "burst"}),
     "addVoter": Sample(path={"name": "a"}),
     "removeVoter": Sample(path={"name": "a"}),
     "getNode": Sample(path={"name": "a"}),

@@ -11,9 +11,11 @@ from msgspec.structs import replace
 from distroml.http.handling.table import Route
 from distroml.model import commands as c
 from distroml.model.accounts import Actor, Role
+from distroml.model.commands.pools import SetPool
 from distroml.model.commands.saved_views import SaveView
 from distroml.model.commands.webhooks import AddWebhook, AllowWebhooks, SetWebhookSecret
 from distroml.model.commands.worker_groups import RegisterWorker
+from distroml.model.nodes.pools import PoolPatch
 from distroml.model.webhooks import Webhook, webhook_id_at
 from distroml.model.worker_groups import ExternalWorker
 from distroml.node.services.checkpoint_files import CheckpointFiles
@@ -43,6 +45,7 @@ class Tenants:
         add_project(node, "speech")
         node.submit(OWN_JOB, project="speech")
         node.apply(register(0))
+        node.apply(SetPool(name="burst", patch=PoolPatch(max_hosts=1, slots=1)))
         node.apply(AllowWebhooks(add=("*.example",)))
         self.headers = {
             "nobody": {},

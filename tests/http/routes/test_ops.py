@@ -242,7 +242,13 @@ async def test_a_body_is_required_where_an_empty_one_is_refused(api: Api) -> Non
             reply = await api.call(
                 route.method,
                 route.path.format(
-                    gpu=0, name="a", job_id="job-1", project="default", group="g", exec_id="e"
+                    gpu=0,
+                    name="a",
+                    job_id="job-1",
+                    project="default",
+                    group="g",
+                    exec_id="e",
+                    pool="p",
                 ),
             )
             required = described[route.path][route.method.lower()]["requestBody"]["required"]

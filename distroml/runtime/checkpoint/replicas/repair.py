@@ -80,6 +80,7 @@ class CheckpointRepair(Rounds[_Kept]):
         copies = placement.wanted(replicas, len(staying))
         locations = placement.locations_of(nodes)
         making = []
+        having = {node for holders in held_by.values() for node in holders}
         for file, holders in held_by.items():
             if not holders:
                 _log.error("copies: no node that can be reached has %s", file.path)
@@ -90,11 +91,12 @@ class CheckpointRepair(Rounds[_Kept]):
                 file.path, holders, staying, copies, self._voters, locations
             )
             making += [self._make(checkpoint, file, one) for one in repairs]
+            having.update(one.target for one in repairs)
         lacking -= sum(await asyncio.gather(*making))
         pause_s = (
             RETRY_S if lacking or lost else RECHECK_S * random.SystemRandom().uniform(0.75, 1.25)
         )
-        return Check(nodes, lacking, lost, self._monotonic() + pause_s)
+        return Check(nodes, lacking, lost, self._monotonic() + pause_s, frozenset(having))
 
     async def _holders(self, checkpoint: Checkpoint) -> dict[File, set[str]]:
         manifest = await self._gatherer.manifest(checkpoint, patience_s=0.0)

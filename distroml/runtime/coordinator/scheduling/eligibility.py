@@ -74,6 +74,13 @@ def suits(needs: Needs, name: str, has: Inventory) -> bool:
     return not _unmet_term(needs.selector, name, has) and not any(_missing(needs, has))
 
 
+def why_unsuited(needs: Needs, name: str, has: Inventory) -> str:
+    """The first thing for which ``suits`` is false, with a place for the node's name; empty if it is true."""
+    if term := _unmet_term(needs.selector, name, has):
+        return f"node_selector '{term.text}' does not match {{}}"
+    return next(_missing(needs, has), "")
+
+
 def missing_framework(spec: JobSpec, nodes: Mapping[str, Inventory]) -> str:
     """Why a job is refused: each of these nodes that its selector matches lacks its framework. Empty if one may have it."""
     selector, wanted = selector_text(spec.node_selector), framework_packages(spec)

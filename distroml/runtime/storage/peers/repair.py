@@ -12,10 +12,11 @@ import asyncio
 import logging
 import random
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping
-from typing import Generic, TypeVar
+from collections.abc import Callable, Mapping, Set
+from typing import Any, Generic, TypeVar
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from distroml.common.tasks import cancel_all
 from distroml.consensus.state import ClusterState
@@ -43,6 +44,21 @@ class Check(Struct, frozen=True):
     lost: int
     """Files that no node had."""
     again_s: float
+    holders: frozenset[str] = frozenset()
+    """Nodes that have a part of it, or were asked to."""
+    missed: frozenset[str] = frozenset()
+    """While files are lost: earlier holders that did not show theirs, perhaps only because they were slow."""
+
+    def relies_on(self, nodes: Set[str]) -> set[str]:
+        """Those of these draining nodes without which it may have too few copies."""
+        holders = self.holders.intersection(nodes)
+        counted = {
+            one
+            for one in holders
+            if self.lacking or one not in self.nodes or self.nodes[one].status is NodeStatus.ALIVE
+        }
+        unasked = {one for one in nodes if one not in self.nodes} if self.lost else set()
+        return counted | unasked | self.missed.intersection(nodes)
 
 
 class Rounds(ABC, Generic[_Item]):
@@ -92,6 +108,10 @@ class Rounds(ABC, Generic[_Item]):
         """Files that no node had, as this leader saw last; 0 elsewhere."""
         return sum(check.lost for check in self._checks.values())
 
+    def checks(self) -> dict[str, Check | None]:
+        """Each item that is to have copies, with its last check by this leader."""
+        return {name: self._checks.get(name) for name in self._items(self._state())}
+
     def start(self) -> None:
         """Begin the rounds."""
         self.task = asyncio.create_task(self._run(), name="upkeep")
@@ -123,9 +143,20 @@ class Rounds(ABC, Generic[_Item]):
             return
         nodes = {name: node for name, node in state.nodes.items() if name in reachable}
         due = [name for name in listed if self._is_due(name, nodes, now_s)]
+        draining = {name for name, node in nodes.items() if node.status is NodeStatus.DRAINING}
+        if draining:
+            # While hosts come and go all items stay due, and the first ones would take every round.
+            due.sort(key=lambda name: not self._holds_up(name, draining))
         for name in due[:ITEMS_PER_ROUND]:
             if self._leads():
-                self._checks[name] = await self._repair(listed[name], nodes)
+                check, before = await self._repair(listed[name], nodes), self._checks.get(name)
+                if check.lost and before is not None:
+                    check = replace(check, missed=(before.holders | before.missed) - check.holders)
+                self._checks[name] = check
+
+    def _holds_up(self, name: str, draining: Set[str]) -> bool:
+        check = self._checks.get(name)
+        return check is None or bool(check.relies_on(draining))
 
     def _is_due(self, name: str, nodes: Mapping[str, Node], now_s: float) -> bool:
         check = self._checks.get(name)
@@ -138,6 +169,26 @@ class Rounds(ABC, Generic[_Item]):
     @abstractmethod
     async def _repair(self, item: _Item, nodes: Mapping[str, Node]) -> Check:
         """Find what too few nodes have, and have it copied."""
+
+
+class Evacuation:
+    """Tells which drained nodes may still have copies that count.
+
+    An item that came after a drain has none there, so a stream of new items holds up no node.
+    """
+
+    def __init__(self, rounds: Rounds[Any]) -> None:
+        self._rounds = rounds
+        self._unchecked: dict[str, frozenset[str]] = {}
+        """By node: the items that had no check when it was first seen draining."""
+
+    def still_needed(self, draining: Set[str]) -> set[str]:
+        """Those of all ``draining`` nodes that must not go yet."""
+        checks = self._rounds.checks() if draining else {}
+        unchecked = frozenset(name for name, check in checks.items() if check is None)
+        self._unchecked = {node: self._unchecked.get(node, unchecked) for node in draining}
+        needed = {node for node, old in self._unchecked.items() if not old.isdisjoint(unchecked)}
+        return needed.union(*(check.relies_on(draining) for check in checks.values() if check))
 
 
 class _Absences:

@@ -109,6 +109,35 @@ async def test_what_a_leaving_node_has_is_copied_to_those_that_stay(tmp_path: Pa
         assert ["c" in one for one in care.holders] == [True, True, True], at_leader
 
 
+async def test_a_drained_node_is_needed_until_its_copies_are_elsewhere(tmp_path: Path) -> None:
+    async with World(tmp_path, "a", "lm") as world:
+        care = Care(world, "l")
+        evacuation = repair.Evacuation(care.upkeep)
+        assert evacuation.still_needed({"l", "m"}) == {"l", "m"}, "nothing is known yet"
+        await care.round()
+        world.set_status("l", NodeStatus.DRAINING)
+        assert evacuation.still_needed({"l", "m"}) == {"l"}
+        await care.round()
+        assert care.holders == ["alm"] * 3
+        assert evacuation.still_needed({"l"}) == set()
+        world.set_status("m", NodeStatus.DRAINING)
+        assert evacuation.still_needed({"l", "m"}) == {"m"}
+
+
+async def test_a_drained_node_is_needed_while_its_copy_cannot_be_made(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def fails(*_: object) -> bool:
+        return False
+
+    async with World(tmp_path, "a", "lm") as world:
+        care = Care(world, "l")
+        monkeypatch.setattr(care.upkeep, "_make", fails)
+        world.set_status("l", NodeStatus.DRAINING)
+        await care.round()
+        assert repair.Evacuation(care.upkeep).still_needed({"l"}) == {"l"}
+
+
 @pytest.mark.parametrize("leader", ["b", "c"])
 async def test_a_new_leader_knows_all_it_needs_from_asking(tmp_path: Path, leader: str) -> None:
     async with World(tmp_path) as world:

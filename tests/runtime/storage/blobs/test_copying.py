@@ -14,6 +14,7 @@ from distroml.runtime.storage.blobs import wire
 from distroml.runtime.storage.blobs.uploads import Uploads
 from distroml.runtime.storage.peers import repair, rpc
 from distroml.runtime.storage.peers.messages import CHUNK_BYTES
+from distroml.runtime.storage.peers.repair import Evacuation
 from tests.runtime.checkpoint.replicas.world import until, within
 from tests.runtime.storage.blobs.world import FILES, LARGE, BlobWorld, tree_with
 
@@ -158,8 +159,10 @@ async def test_what_a_draining_node_has_is_copied(tmp_path: Path) -> None:
         world.commit_folder(world.write("bc", FILES))
         world.set_status("b", NodeStatus.DRAINING)
         assert world.blobs["a"].upkeep.lacking, "it would seem safe to stop the node"
+        evacuation = Evacuation(world.blobs["a"].upkeep)
+        assert evacuation.still_needed({"b"}) == {"b"}
         await world.blobs["a"].upkeep.round()
-        assert world.having(*ALL) == "abc"
+        assert (world.having(*ALL), evacuation.still_needed({"b"})) == ("abc", set())
 
 
 @pytest.mark.parametrize(("gone_at_c", "lost"), [(LARGE, 0), (SMALL, 1)], ids=["other", "same"])

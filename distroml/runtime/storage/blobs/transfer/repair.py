@@ -67,7 +67,8 @@ class TreeRepair(Rounds[Root]):
             placement.lacking(holders, staying, copies, self._voters, locations) if holders else 0
         )
         pause_s = RETRY_S if lacking else RECHECK_S * random.SystemRandom().uniform(0.75, 1.25)
-        return Check(nodes, lacking, int(not holders), self._monotonic() + pause_s)
+        again_s = self._monotonic() + pause_s
+        return Check(nodes, lacking, int(not holders), again_s, frozenset(holders))
 
     async def _has(self, node: str, tree: str) -> bool:
         if node != self._node:

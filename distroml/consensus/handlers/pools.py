@@ -1,0 +1,203 @@
+"""Pools are set and removed, and their hosts go from being requested to being forgotten."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from msgspec import UNSET
+from msgspec.structs import asdict, replace
+
+from distroml.consensus.handlers.change import Change, Context, Handlers, Refused, new_event
+from distroml.consensus.handlers.nodes import with_nodes, with_ranks
+from distroml.consensus.state import ClusterState
+from distroml.model import GONE, Node, NodeStatus
+from distroml.model.commands.pools import MoveHosts, NotePool, RemovePool, RequestHosts, SetPool
+from distroml.model.nodes.pools import (
+    COMING,
+    MAX_FORMER,
+    MAX_POOLS,
+    TRANSITIONS,
+    HostStatus,
+    Pool,
+    PoolHost,
+    PoolSettings,
+)
+from distroml.model.projects import patched
+
+_LEAVING: Final = (HostStatus.DRAINING, HostStatus.TERMINATING)
+
+
+def _find(state: ClusterState, name: str) -> Pool:
+    if name not in state.pools:
+        raise Refused("not-found", f"There is no pool '{name}'.")
+    return state.pools[name]
+
+
+def _with_pool(state: ClusterState, pool: Pool) -> ClusterState:
+    pools = {**state.pools, pool.name: pool}
+    if pool.removing and not pool.hosts:
+        del pools[pool.name]
+    return replace(state, pools=pools)
+
+
+def _set_pool(state: ClusterState, context: Context, command: SetPool) -> Change:
+    name, patch = command.name, command.patch
+    pool = state.pools.get(name)
+    if pool is None:
+        if patch.max_hosts is UNSET or patch.slots is UNSET:
+            raise Refused(
+                "invalid-request",
+                f"There is no pool '{name}' yet; a new one needs max_hosts (--max) and slots (--slots).",
+            )
+        if len(state.pools) >= MAX_POOLS:
+            raise Refused("conflict", f"A cluster has at most {MAX_POOLS} pools; remove one first.")
+        pool = Pool(name=name, settings=PoolSettings())
+    settings = patched(pool.settings, patch)
+    if settings.min_hosts > settings.max_hosts:
+        raise Refused(
+            "invalid-request",
+            f"min_hosts ({settings.min_hosts}) must not exceed max_hosts ({settings.max_hosts}).",
+        )
+    if settings.gpu_model and not settings.gpus:
+        raise Refused("invalid-request", "gpu_model is for pools with GPUs; set gpus (--gpus) too.")
+    changed = replace(
+        pool,
+        settings=settings,
+        set_index=context.index,
+        changed_index=context.index,
+        shaped_index=pool.shaped_index if settings.shape == pool.settings.shape else context.index,
+        sample=None,
+        failures=0,
+        failure="",
+        backing_off=False,
+        removing=False,
+    )
+    return Change(_with_pool(state, changed))
+
+
+def _remove_pool(state: ClusterState, context: Context, command: RemovePool) -> Change:
+    pool = replace(_find(state, command.name), removing=True, changed_index=context.index)
+    return Change(_with_pool(state, replace(pool, hosts={}) if command.force else pool))
+
+
+def _request_hosts(state: ClusterState, context: Context, command: RequestHosts) -> Change:
+    if any(pool.changed_index > command.as_of for pool in state.pools.values()):
+        raise Refused("wrong-status", "a pool has changed since these hosts were found missing")
+    host = PoolHost(
+        changed_at=context.at, changed_index=context.index, requested_index=context.index
+    )
+    for name, hosts in command.hosts.items():
+        pool = _find(state, name)
+        if pool.size + len(hosts) > pool.limits[1]:
+            raise Refused("conflict", f"pool '{name}' may have {pool.limits[1]} hosts")
+        for one in hosts:
+            if one in state.nodes or one in pool.hosts or one in pool.former:
+                raise Refused("conflict", f"the name '{one}' is taken")
+        more = pool.hosts | dict.fromkeys(hosts, host)
+        state = _with_pool(state, replace(pool, hosts=more, changed_index=context.index))
+    return Change(state)
+
+
+def _move_hosts(state: ClusterState, context: Context, command: MoveHosts) -> Change:
+    pool, was, status = _find(state, command.pool), command.was, command.status
+    if not _may_follow(was, status):
+        raise Refused("wrong-status", f"a host cannot go from {was} to {status}")
+    if was is None:
+        names = [one for one in command.hosts if one in pool.former and one not in pool.hosts]
+    else:
+        present = set(pool.having(was))
+        names = [one for one in command.hosts if one in present]
+    if status is None:
+        return _forget(state, pool, names)
+    if status in _LEAVING and status is not was:
+        in_use = state.nodes_in_use()
+        names = [one for one in names if _may_leave(state.nodes.get(one), status, one in in_use)]
+    if not names:
+        return Change(state)
+    moved = {
+        one: _moved(pool.hosts.get(one), context, command, command.provider_ids.get(one))
+        for one in names
+    }
+    pool = replace(pool, hosts=pool.hosts | moved)
+    if command.failed:
+        # Hosts that fail together count once.
+        failures = pool.failures + (not pool.backing_off)
+        pool = replace(pool, failures=failures, failure=command.reason, backing_off=True)
+    elif was in COMING and status is HostStatus.RUNNING and not pool.backing_off:
+        pool = replace(pool, failures=0, failure="")
+    state = _with_pool(state, pool)
+    if status is was or not (status in _LEAVING or was is HostStatus.DRAINING):
+        return Change(state)
+    reason = f"pool {pool.name}: {command.reason}"
+    return _drain(state, context, names, reason, drained=status in _LEAVING)
+
+
+def _may_follow(was: HostStatus | None, status: HostStatus | None) -> bool:
+    if was is None:
+        return status is HostStatus.TERMINATING
+    if status is None:
+        return was is HostStatus.TERMINATED
+    return status is was or status in TRANSITIONS[was]
+
+
+def _may_leave(node: Node | None, status: HostStatus | None, in_use: bool) -> bool:
+    """Decided here, since a job may have started, or the node may have come back, after the leader looked."""
+    if node is None or node.status in GONE:
+        return True
+    return not in_use and (status is HostStatus.DRAINING or node.drained)
+
+
+def _moved(
+    host: PoolHost | None, context: Context, command: MoveHosts, provider_id: str | None
+) -> PoolHost:
+    assert command.status is not None
+    host = host or PoolHost()
+    host = replace(host, reason=command.reason, provider_id=provider_id or host.provider_id)
+    if host.status is command.status:
+        return host
+    return replace(host, status=command.status, changed_at=context.at, changed_index=context.index)
+
+
+def _drain(
+    state: ClusterState, context: Context, names: list[str], reason: str, *, drained: bool
+) -> Change:
+    status = NodeStatus.DRAINING if drained else NodeStatus.ALIVE
+    nodes, events = dict(state.nodes), []
+    for name in names:
+        if name not in nodes or nodes[name].drained == drained:
+            continue
+        node = replace(nodes[name], drained=drained, drain_deadline=None)
+        if node.status not in GONE:
+            node = replace(node, status=status, reason=reason, changed_at=context.at)
+            events.append(new_event(context, "node", node=name, status=status.value, reason=reason))
+        nodes[name] = node
+    return Change(with_nodes(state, nodes), tuple(events))
+
+
+def _forget(state: ClusterState, pool: Pool, names: list[str]) -> Change:
+    """With their proposers' records: names are not used again, so those would pile up."""
+    kept = with_ranks(state) | {name for name, one in state.nodes.items() if one.status not in GONE}
+    gone = dict.fromkeys(one for one in names if one not in kept or one not in state.nodes)
+    pool = replace(
+        pool,
+        hosts={name: host for name, host in pool.hosts.items() if name not in gone},
+        former=(*(one for one in pool.former if one not in gone), *gone)[-MAX_FORMER:],
+    )
+    proposers = {name: one for name, one in state.proposers.items() if name not in gone}
+    nodes = {name: one for name, one in state.nodes.items() if name not in gone}
+    return Change(with_nodes(replace(_with_pool(state, pool), proposers=proposers), nodes))
+
+
+def _note_pool(state: ClusterState, context: Context, command: NotePool) -> Change:
+    noted = {name: one for name, one in asdict(command).items() if one is not UNSET}
+    pool = _find(state, noted.pop("pool"))
+    return Change(_with_pool(state, replace(pool, **noted)))
+
+
+HANDLERS: Final[Handlers] = {
+    SetPool: _set_pool,
+    RemovePool: _remove_pool,
+    RequestHosts: _request_hosts,
+    MoveHosts: _move_hosts,
+    NotePool: _note_pool,
+}

@@ -1,0 +1,182 @@
+"""A provider whose hosts are nodes on this machine: for trying pools out, and as a model for other providers.
+
+Each host is a directory. Its node holds a lock on a file there for as long as it runs, so a repeated call starts no
+second node, and no signal goes to a process that has merely inherited its id.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import fcntl
+import os
+import re
+import shlex
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final, get_args
+
+import msgspec
+
+from distroml.common.files import try_lock
+from distroml.errors import UNDECODABLE
+from distroml.model.nodes.provider_calls import (
+    VERSION,
+    Action,
+    Answer,
+    Call,
+    HostAnswer,
+    HostRequest,
+)
+
+STOP_LIMIT_S: Final = 45.0
+"""A node exits within 42 s of SIGTERM."""
+KILL_LIMIT_S: Final = 5.0
+POLL_S: Final = 0.05
+_LOCK: Final = "node.pid"
+_FILE_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]*")
+
+
+class LocalHosts:
+    """The hosts of one pool."""
+
+    def __init__(self, directory: Path, node_flags: Sequence[str], capacity: int | None) -> None:
+        self._directory, self._node_flags, self._capacity = directory, node_flags, capacity
+
+    def names(self) -> list[str]:
+        return sorted(one.name for one in self._directory.iterdir() if one.is_dir())
+
+    def create(self, host: HostRequest) -> HostAnswer:
+        """Start its node, unless that runs."""
+        home = self._directory / host.name
+        if not home.exists() and self._capacity is not None and len(self.names()) >= self._capacity:
+            message = f"--capacity is {self._capacity}"
+            return HostAnswer(name=host.name, state="no_capacity", message=message)
+        home.mkdir(exist_ok=True)
+        with (home / _LOCK).open("ab") as lock, (home / "node.log").open("ab") as log:
+            if try_lock(lock.fileno()):
+                lock.truncate(0)
+                self._start(host, home, lock.fileno(), log.fileno())
+        return HostAnswer(name=host.name, state="exists", id=f"pid {_pid_in(home)}")
+
+    def terminate(self, names: Sequence[str]) -> list[HostAnswer]:
+        """Stop their nodes, and delete their directories."""
+        homes = [self._directory / name for name in names]
+        for number, limit_s in ((signal.SIGTERM, STOP_LIMIT_S), (signal.SIGKILL, KILL_LIMIT_S)):
+            for home in filter(_runs, homes):
+                with contextlib.suppress(ProcessLookupError, ValueError):
+                    os.kill(int(_pid_in(home)), number)
+            deadline_s = time.monotonic() + limit_s
+            while any(map(_runs, homes)) and time.monotonic() < deadline_s:
+                time.sleep(POLL_S)
+        return [_delete(home) for home in homes]
+
+    def _start(self, host: HostRequest, home: Path, lock: int, log: int) -> None:
+        peers, http = _free_addresses()
+        flags = ["--data-dir", str(home / "data"), "--listen", peers, "--http", http]
+        # The leader's own settings are among the variables, and are not for this node.
+        inherited = {
+            name: value
+            for name, value in os.environ.items()
+            if not name.startswith("DISTROML_") or name.startswith("DISTROML_SECRET_")
+        }
+        subprocess.Popen(
+            [sys.executable, "-m", "distroml.node", *flags, *self._node_flags],
+            stdin=subprocess.DEVNULL,
+            stdout=log,
+            stderr=log,
+            env=inherited | host.environment,
+            start_new_session=True,
+            pass_fds=(lock,),
+            # By the child, so that the id is there even if this process is killed now.
+            preexec_fn=lambda: os.write(lock, b"%d" % os.getpid()),
+        )
+
+
+def _pid_in(home: Path) -> str:
+    return (home / _LOCK).read_text()
+
+
+def _runs(home: Path) -> bool:
+    try:
+        with (home / _LOCK).open("rb") as lock:
+            return not try_lock(lock.fileno())
+    except FileNotFoundError:
+        return False
+
+
+def _delete(home: Path) -> HostAnswer:
+    if _runs(home):
+        return HostAnswer(name=home.name, state="failed", message="its node does not end")
+    try:
+        if home.exists():
+            shutil.rmtree(home)
+    except OSError as error:
+        return HostAnswer(name=home.name, state="failed", message=str(error))
+    return HostAnswer(name=home.name, state="gone")
+
+
+def _free_addresses() -> list[str]:
+    with socket.socket() as one, socket.socket() as other:
+        for probe in (one, other):
+            probe.bind(("127.0.0.1", 0))
+        return [f"127.0.0.1:{probe.getsockname()[1]}" for probe in (one, other)]
+
+
+def answer(call: Call, directory: Path, node_flags: Sequence[str], capacity: int | None) -> Answer:
+    """Carry out a call; those for one pool take turns."""
+    directory = directory / call.cluster_id / call.pool.name
+    directory.mkdir(parents=True, exist_ok=True)
+    hosts = LocalHosts(directory, node_flags, capacity)
+    with (directory / "lock").open("ab") as turn:
+        fcntl.flock(turn, fcntl.LOCK_EX)
+        if call.action == "create":
+            return Answer(hosts=tuple(map(hosts.create, call.hosts)))
+        if call.action == "terminate":
+            return Answer(hosts=tuple(hosts.terminate([one.name for one in call.hosts])))
+        return Answer(hosts=tuple(HostAnswer(name=one, state="exists") for one in hosts.names()))
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(
+        prog="python -m distroml.deploy.local_provider",
+        description="A --provider-command that starts nodes on this machine. It reads a call from standard input.",
+    )
+    parser.add_argument(
+        "--directory", type=Path, required=True, help="for the nodes' data and logs"
+    )
+    parser.add_argument("--capacity", type=int, help="the most hosts that it gives each pool")
+    parser.add_argument(
+        "--node-flags",
+        type=shlex.split,
+        default=[],
+        help="for each node, such as --node-flags='--cluster-key-file /etc/distroml/key'",
+    )
+    parser.add_argument("action", choices=get_args(Action))
+    given = parser.parse_args()
+    try:
+        call = msgspec.json.decode(sys.stdin.buffer.read(), type=Call)
+    except UNDECODABLE as error:
+        parser.error(f"standard input is not a call: {error}")
+    if (call.version, call.action) != (VERSION, given.action):
+        parser.error(f"standard input is not a call to {given.action} of version {VERSION}")
+    for name in (call.cluster_id, call.pool.name, *(one.name for one in call.hosts)):
+        if not _FILE_NAME.fullmatch(name):
+            parser.error(f"{name!r} cannot name a directory")
+    try:
+        done = answer(
+            call, given.directory.expanduser().absolute(), given.node_flags, given.capacity
+        )
+    except OSError as error:
+        sys.exit(str(error))
+    sys.stdout.buffer.write(msgspec.json.encode(done))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,58 @@
+"""Metrics of missing and idle slots, and of pools. Pure."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Mapping
+
+from prometheus_client.core import GaugeMetricFamily, Metric
+
+from distroml.model.nodes.pools import HostStatus, Pool
+from distroml.runtime.coordinator.autoscaling.forecast import Forecast
+
+
+def forecast_metrics(forecast: Forecast) -> Iterator[Metric]:
+    """The figures of ``distroml forecast``."""
+    missing = GaugeMetricFamily(
+        "distroml_slots_missing",
+        "Slots that jobs would use and no running node has free.",
+        labels=("selector", "gpus", "gpu_model", "outlook"),
+    )
+    for one in forecast.missing:
+        kind = (one.selector, str(one.gpus).lower(), one.gpu_model, one.outlook.value)
+        missing.add_metric(kind, one.slots)
+    idle = GaugeMetricFamily(
+        "distroml_slots_idle",
+        "Free slots that no waiting job will take.",
+        labels=("pool", "gpu_model"),
+    )
+    for free in forecast.idle:
+        idle.add_metric((free.pool, free.gpu_model), free.slots)
+    held = GaugeMetricFamily(
+        "distroml_slots_held",
+        "Slots of queued jobs that more hosts would not start.",
+        labels=("cause",),
+    )
+    for jobs in forecast.held:
+        held.add_metric((jobs.cause,), jobs.slots)
+    yield from (missing, idle, held)
+
+
+def pool_metrics(pools: Mapping[str, Pool]) -> Iterator[Metric]:
+    """The figures of ``distroml pool ls``."""
+    hosts = GaugeMetricFamily("distroml_pool_hosts", "Hosts of a pool.", labels=("pool", "status"))
+    limit = GaugeMetricFamily(
+        "distroml_pool_max_hosts", "The most hosts that a pool may have.", labels=("pool",)
+    )
+    failing = GaugeMetricFamily(
+        "distroml_pool_failing",
+        "1 while a pool's provider fails, or since its last hosts did not come.",
+        labels=("pool",),
+    )
+    for name, pool in pools.items():
+        counts = Counter(one.status for one in pool.hosts.values())
+        for status in HostStatus:
+            hosts.add_metric((name, status.value), counts[status])
+        limit.add_metric((name,), pool.limits[1])
+        failing.add_metric((name,), bool(pool.trouble or pool.failures))
+    yield from (hosts, limit, failing)

@@ -1,0 +1,187 @@
+"""Autoscaling: the forecast of missing and idle slots, and the pools that grow and shrink by it."""
+
+from __future__ import annotations
+
+import re
+from typing import Annotated
+
+from aiohttp import web
+from msgspec import UNSET, Meta
+
+from distroml.common.text.quantities import first_of
+from distroml.errors import ConfigError, Conflict, InvalidRequest, NotBuilt, NotFound
+from distroml.http.handling.table import Access, Call, ResponseSpec, Route, json_response
+from distroml.http.handling.writes import body_as, proposed, replayed, write_fields
+from distroml.http.server import limits
+from distroml.http.server.limits import Query, Read
+from distroml.http.views.pools import PoolList, PoolView, pool_view
+from distroml.model.commands.pools import RemovePool, SetPool
+from distroml.model.nodes.pools import MAX_HOSTS, NAME_PATTERN, POOL_LABEL, Pool, PoolPatch
+from distroml.runtime.coordinator.autoscaling.forecast import Forecast
+from distroml.runtime.coordinator.autoscaling.supply import ExternalPool
+from distroml.spec.node_labels import parse_labels
+
+MAX_NAMED = 20
+
+
+class ForecastQuery(Read, frozen=True, kw_only=True):
+    """Nodes that the caller scales itself. They are then listed like a pool, under their prefix."""
+
+    node_prefix: (
+        Annotated[str, Meta(min_length=1, max_length=63, description="how their names begin")]
+        | None
+    ) = None
+    node_slots: Annotated[int, Meta(ge=1, le=1024, description="those of a new one")] | None = None
+    max_nodes: Annotated[int, Meta(ge=0, le=10 * MAX_HOSTS)] | None = None
+
+
+class RemovalQuery(Query, frozen=True, kw_only=True):
+    """How to remove a pool."""
+
+    force: Annotated[
+        bool, Meta(description="at once; its hosts are not terminated, and become ordinary nodes")
+    ] = False
+
+
+async def get_forecast(call: Call, query: ForecastQuery) -> web.StreamResponse:
+    """Which slots are missing or idle. In a large cluster it may be some seconds old, unless the read is linearizable."""
+    fresh = query.consistency == "linearizable"
+    made = await call.services.forecaster.get(_external(call, query), fresh=fresh)
+    return json_response(made.forecast)
+
+
+def _external(call: Call, query: ForecastQuery) -> ExternalPool | None:
+    prefix, slots, most = query.node_prefix, query.node_slots, query.max_nodes
+    if prefix is None and slots is None and most is None:
+        return None
+    if prefix is None or slots is None or most is None:
+        field = "node_prefix" if prefix is None else "node_slots" if slots is None else "max_nodes"
+        raise InvalidRequest(
+            f"{field} is missing: node_prefix, node_slots and max_nodes go together.", field=field
+        )
+    if prefix in call.services.state().pools:
+        raise InvalidRequest(
+            f"node_prefix: '{prefix}' is a pool, which the cluster scales itself.",
+            field="node_prefix",
+        )
+    return ExternalPool(prefix, slots, most)
+
+
+async def list_pools(call: Call, query: Read) -> web.StreamResponse:
+    """All pools."""
+    pools = call.services.state().pools
+    return json_response(PoolList([pool_view(pools[name]) for name in sorted(pools)]))
+
+
+async def get_pool(call: Call, query: Read) -> web.StreamResponse:
+    """One pool."""
+    return json_response(pool_view(_pool(call)))
+
+
+async def set_pool(call: Call, query: Query) -> web.StreamResponse:
+    """Create a pool, or change the settings that the body names."""
+    patch, name = await body_as(call, PoolPatch), call.request.match_info["pool"]
+    if not re.fullmatch(NAME_PATTERN, name):
+        raise InvalidRequest(
+            f"'{name[:100]}' cannot name a pool: use up to 32 lowercase letters, digits and '-', beginning with a letter.",
+            field="pool",
+        )
+    if patch.labels is not UNSET:
+        _check_labels(name, patch.labels)
+    outcome = await proposed(call, SetPool(**write_fields(call, patch), name=name, patch=patch))
+    response = json_response(pool_view(_pool(call)))
+    response.headers.update(replayed(outcome))
+    return response
+
+
+async def remove_pool(call: Call, query: RemovalQuery) -> web.StreamResponse:
+    """Remove a pool. Its hosts are terminated as they become idle, and it is listed until then."""
+    await limits.read_nothing(call.request, call.settings)
+    name = call.request.match_info["pool"][:100]
+    outcome = await proposed(call, RemovePool(**write_fields(call), name=name, force=query.force))
+    response = await list_pools(call, Read())
+    response.headers.update(replayed(outcome))
+    return response
+
+
+def _pool(call: Call) -> Pool:
+    name, pools = call.request.match_info["pool"], call.services.state().pools
+    if name not in pools:
+        known = first_of(sorted(pools), MAX_NAMED) or "none"
+        raise NotFound(f"There is no pool '{name[:100]}'; there are: {known}.")
+    return pools[name]
+
+
+def _check_labels(name: str, labels: dict[str, str]) -> None:
+    if POOL_LABEL in labels:
+        raise InvalidRequest(
+            f"labels: '{POOL_LABEL}' cannot be set; it is always the pool's name.", field="labels"
+        )
+    try:
+        parse_labels({POOL_LABEL: name, **labels})
+    except ConfigError as error:
+        raise InvalidRequest(error.detail, field="labels") from None
+
+
+ROUTES = (
+    Route(
+        method="GET",
+        path="/api/cluster/forecast",
+        name="getForecast",
+        summary="Which kinds of slots are missing or idle, and what pools should add",
+        tag="cluster",
+        access=Access.CLUSTER_ADMIN,
+        handler=get_forecast,
+        query=ForecastQuery,
+        responses=(ResponseSpec(200, "The forecast", Forecast),),
+    ),
+    Route(
+        method="GET",
+        path="/api/cluster/pools",
+        name="listPools",
+        summary="The pools of hosts that grow and shrink",
+        tag="cluster",
+        access=Access.CLUSTER_ADMIN,
+        handler=list_pools,
+        query=Read,
+        responses=(ResponseSpec(200, "The pools", PoolList),),
+    ),
+    Route(
+        method="GET",
+        path="/api/cluster/pools/{pool}",
+        name="getPool",
+        summary="One pool with its hosts",
+        tag="cluster",
+        access=Access.CLUSTER_ADMIN,
+        handler=get_pool,
+        query=Read,
+        responses=(ResponseSpec(200, "The pool", PoolView),),
+        errors=(NotFound,),
+    ),
+    Route(
+        method="PUT",
+        path="/api/cluster/pools/{pool}",
+        name="setPool",
+        summary="Create a pool, or change some of its settings",
+        tag="cluster",
+        access=Access.CLUSTER_ADMIN,
+        handler=set_pool,
+        body=PoolPatch,
+        write=True,
+        responses=(ResponseSpec(200, "The pool", PoolView),),
+        errors=(NotFound, Conflict, NotBuilt),
+    ),
+    Route(
+        method="DELETE",
+        path="/api/cluster/pools/{pool}",
+        name="removePool",
+        summary="Remove a pool once its hosts are idle and terminated",
+        tag="cluster",
+        access=Access.CLUSTER_ADMIN,
+        handler=remove_pool,
+        query=RemovalQuery,
+        write=True,
+        responses=(ResponseSpec(200, "The pools, with this one while it has hosts", PoolList),),
+        errors=(NotFound, NotBuilt),
+    ),
+)

@@ -1,0 +1,65 @@
+"""Pools and their hosts, as the API shows them. Pure."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+from msgspec import Meta, Struct
+
+from distroml.model.nodes.pools import HostStatus, Pool, PoolSettings
+
+
+class PoolHostView(Struct, frozen=True, kw_only=True):
+    """A host of a pool. Its node has the same name."""
+
+    name: str
+    status: HostStatus
+    reason: str
+    changed_at: float
+    provider_id: str
+
+
+class PoolView(Struct, frozen=True, kw_only=True):
+    """A pool with its hosts, the oldest first."""
+
+    name: str
+    settings: PoolSettings
+    hosts: list[PoolHostView]
+    removing: Annotated[bool, Meta(description="it is removed once its hosts are terminated")]
+    backing_off: Annotated[bool, Meta(description="it requests no hosts for a while")]
+    failures: Annotated[int, Meta(description="how often hosts did not come since one did")]
+    failure: Annotated[str, Meta(description="why, the last time")]
+    trouble: Annotated[str, Meta(description="why the provider cannot be called, or fails")]
+    strays: Annotated[
+        tuple[str, ...],
+        Meta(description="hosts that only the provider knows; they are never terminated"),
+    ]
+
+
+class PoolList(Struct, frozen=True):
+    """All pools, by name."""
+
+    pools: list[PoolView]
+
+
+def pool_view(pool: Pool) -> PoolView:
+    return PoolView(
+        name=pool.name,
+        settings=pool.settings,
+        hosts=[
+            PoolHostView(
+                name=name,
+                status=host.status,
+                reason=host.reason,
+                changed_at=host.changed_at,
+                provider_id=host.provider_id,
+            )
+            for name, host in pool.hosts.items()
+        ],
+        removing=pool.removing,
+        backing_off=pool.backing_off,
+        failures=pool.failures,
+        failure=pool.failure,
+        trouble=pool.trouble,
+        strays=pool.strays,
+    )

@@ -1,0 +1,174 @@
+"""Pools: hosts of one kind that the leader has a provider create and terminate."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from enum import StrEnum
+from typing import Annotated, Final
+
+from msgspec import UNSET, Meta, Struct, UnsetType
+
+from distroml.model.nodes.gpus import MAX_GPUS
+from distroml.model.nodes.inventory import Inventory
+
+POOL_LABEL: Final = "pool"
+"""Every host of a pool has it, with the pool's name."""
+NAME_PATTERN: Final = r"[a-z]([a-z0-9-]{0,30}[a-z0-9])?"
+"""With a host's suffix, still a name for a machine in any cloud."""
+MAX_POOLS: Final = 64
+MAX_HOSTS: Final = 1000
+"""Of one pool."""
+MAX_FORMER: Final = 256
+"""Names of terminated hosts that a pool remembers."""
+
+
+class HostStatus(StrEnum):
+    """How far a host has come.
+
+    REQUESTED: the provider has not confirmed it. STARTING: its node is not ready yet. DRAINING: it gets no ranks, and what it
+    stores is copied. TERMINATING: there is no way back. TERMINATED: its node is yet to be removed.
+    """
+
+    REQUESTED = "REQUESTED"
+    STARTING = "STARTING"
+    RUNNING = "RUNNING"
+    DRAINING = "DRAINING"
+    TERMINATING = "TERMINATING"
+    TERMINATED = "TERMINATED"
+
+
+_S = HostStatus
+COMING: Final = frozenset({_S.REQUESTED, _S.STARTING})
+GOING: Final = frozenset({_S.TERMINATING, _S.TERMINATED})
+TRANSITIONS: Final[dict[HostStatus, frozenset[HostStatus]]] = {
+    _S.REQUESTED: frozenset({_S.STARTING, _S.RUNNING, _S.DRAINING, _S.TERMINATING}),
+    _S.STARTING: frozenset({_S.RUNNING, _S.DRAINING, _S.TERMINATING}),
+    _S.RUNNING: frozenset({_S.DRAINING, _S.TERMINATING}),
+    _S.DRAINING: frozenset({_S.RUNNING, _S.TERMINATING}),
+    _S.TERMINATING: frozenset({_S.TERMINATED}),
+    _S.TERMINATED: frozenset({_S.TERMINATING}),
+}
+
+
+class PoolHost(Struct, frozen=True, gc=False, kw_only=True):
+    """A host that a pool has asked for. Its node has the same name."""
+
+    status: HostStatus = HostStatus.REQUESTED
+    reason: str = ""
+    changed_at: float = 0.0
+    changed_index: int = 0
+    """Both of its status."""
+    requested_index: int = 0
+    provider_id: str = ""
+
+
+class PoolSettings(Struct, frozen=True, gc=False, kw_only=True):
+    """What administrators choose; ``PoolPatch`` describes it."""
+
+    min_hosts: int = 0
+    max_hosts: int = 0
+    slots: int = 1
+    gpus: int = 0
+    gpu_model: str = ""
+    labels: dict[str, str] = {}
+    priority: int = 0
+    grow_after_s: float = 10.0
+    idle_after_s: float = 300.0
+    join_timeout_s: float = 900.0
+
+    @property
+    def shape(self) -> tuple[object, ...]:
+        return self.slots, self.gpus, self.gpu_model, self.labels
+
+
+class PoolPatch(Struct, frozen=True, gc=False, kw_only=True, forbid_unknown_fields=True):
+    """Settings of a pool to change. What is left out stays; a new pool needs max_hosts and slots."""
+
+    min_hosts: Annotated[int, Meta(ge=0, le=MAX_HOSTS)] | UnsetType = UNSET
+    max_hosts: Annotated[int, Meta(ge=0, le=MAX_HOSTS)] | UnsetType = UNSET
+    slots: Annotated[int, Meta(ge=1, le=1024, description="of each host")] | UnsetType = UNSET
+    gpus: Annotated[int, Meta(ge=0, le=MAX_GPUS, description="of each host")] | UnsetType = UNSET
+    gpu_model: Annotated[str, Meta(max_length=100)] | UnsetType = UNSET
+    labels: dict[str, str] | UnsetType = UNSET
+    priority: (
+        Annotated[int, Meta(ge=-1000, le=1000, description="higher pools grow first")] | UnsetType
+    ) = UNSET
+    grow_after_s: (
+        Annotated[float, Meta(ge=0, le=86_400, description="how long slots must be missing")]
+        | UnsetType
+    ) = UNSET
+    idle_after_s: (
+        Annotated[float, Meta(ge=1, le=30 * 86_400, description="how long a host must be idle")]
+        | UnsetType
+    ) = UNSET
+    join_timeout_s: (
+        Annotated[
+            float, Meta(ge=1, le=86_400, description="how long a new or lost host is waited for")
+        ]
+        | UnsetType
+    ) = UNSET
+
+
+class Sample(Struct, frozen=True, gc=False, kw_only=True):
+    """What a host of a pool turned out to have. Without it, an empty pool would grow again and again for a job that its hosts do not suit."""
+
+    slots: int
+    gpus: int
+    gpu_model: str
+    inventory: Inventory
+
+
+class Pool(Struct, frozen=True, gc=False, kw_only=True):
+    """A pool with its hosts."""
+
+    name: str
+    settings: PoolSettings
+    hosts: dict[str, PoolHost] = {}
+    former: tuple[str, ...] = ()
+    """Terminated hosts, the oldest first. A call that was delayed may still create one."""
+    set_index: int = 0
+    """When it was last set."""
+    changed_index: int = 0
+    """When it was last set or asked for hosts."""
+    shaped_index: int = 0
+    """Hosts that were requested before may be of another shape."""
+    sample: Sample | None = None
+    failures: int = 0
+    """How often hosts did not come since one did."""
+    failure: str = ""
+    """Why, the last time."""
+    backing_off: bool = False
+    trouble: str = ""
+    """Why calls of the provider fail."""
+    strays: tuple[str, ...] = ()
+    """Some hosts that the provider lists and the pool does not know. They are left alone."""
+    removing: bool = False
+    """It is removed once it has no hosts."""
+
+    @property
+    def size(self) -> int:
+        """The hosts that may exist, and so count against its limit."""
+        return sum(one.status is not HostStatus.TERMINATED for one in self.hosts.values())
+
+    @property
+    def limits(self) -> tuple[int, int]:
+        """The fewest and the most hosts that it is to have."""
+        return (0, 0) if self.removing else (self.settings.min_hosts, self.settings.max_hosts)
+
+    @property
+    def labels(self) -> dict[str, str]:
+        """Those that its hosts are started with."""
+        return {POOL_LABEL: self.name, **self.settings.labels}
+
+    def having(self, *statuses: HostStatus) -> list[str]:
+        """Its hosts with one of these statuses, the oldest first."""
+        return [name for name, host in self.hosts.items() if host.status in statuses]
+
+
+def terminating_pool(pools: Mapping[str, Pool], node: str) -> str | None:
+    """The pool that has given up this node's host for good, if any."""
+    pool = pools.get(node.rpartition("-")[0])
+    if pool is None:
+        return None
+    host = pool.hosts.get(node)
+    return pool.name if (host.status in GOING if host else node in pool.former) else None

@@ -1,0 +1,72 @@
+"""Gives the autoscaler what it needs of a node."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Set
+
+from distroml.consensus.state import ClusterState
+from distroml.model.commands import AnyCommand, Outcome
+from distroml.model.reports import NodeReport
+from distroml.node.config.checked import command_of
+from distroml.node.services.parts import Parts
+from distroml.runtime.coordinator.autoscaling.autoscaler import Autoscaler
+from distroml.runtime.coordinator.autoscaling.forecaster import Forecaster
+from distroml.runtime.coordinator.autoscaling.provider import Provider
+from distroml.runtime.storage.peers.repair import Evacuation
+
+
+def autoscaler_for(parts: Parts, forecaster: Forecaster) -> Autoscaler:
+    settings = parts.config.settings
+    words = command_of(settings, "provider_command")
+    provider = Provider(words, os.environ, settings.provider_timeout_s) if words else None
+    return Autoscaler(_Leader(parts), forecaster, provider)
+
+
+class _Leader:
+    def __init__(self, parts: Parts) -> None:
+        self._parts = parts
+        self.name, self.cluster_id = parts.config.name, parts.config.settings.cluster_id
+        self._evacuations: dict[str, Evacuation] = {}
+        self._evacuations_term = 0
+
+    def term(self) -> int | None:
+        parts = self._parts
+        may_decide = parts.proposer.registered and not parts.agreement.doubt
+        return parts.raft.term if parts.raft.is_leader and may_decide else None
+
+    def state(self) -> ClusterState:
+        return self._parts.replica.state
+
+    def report(self, node: str) -> NodeReport | None:
+        report, known = self._parts.observations.report(node), self.state().nodes.get(node)
+        return report if report and known and report.incarnation == known.incarnation else None
+
+    def voters(self) -> dict[str, str]:
+        parts = self._parts
+        if parts.config.listen is None:
+            return {self.name: ""}
+        return {name: parts.links.voter(name).address for name in parts.raft.voters}
+
+    def only_there(self, draining: Set[str]) -> Callable[[str], str]:
+        parts = self._parts
+        if self._evacuations_term != parts.raft.term:  # its checks may have been dropped since
+            self._evacuations_term = parts.raft.term
+            self._evacuations = {
+                "checkpoints": Evacuation(parts.copies.upkeep),
+                "code and files": Evacuation(parts.blobs.upkeep),
+            }
+        needed = {what: one.still_needed(draining) for what, one in self._evacuations.items()}
+
+        def of(node: str) -> str:
+            left = [what for what, nodes in needed.items() if node in nodes]
+            left += [] if parts.replicator.is_handed_over(node) else ["history"]
+            return ", ".join(left)
+
+        return of
+
+    def files_lost(self) -> bool:
+        return bool(self._parts.copies.upkeep.lost or self._parts.blobs.upkeep.lost)
+
+    async def propose(self, command: AnyCommand, timeout_s: float, *, term: int) -> Outcome:
+        return await self._parts.proposer.propose(command, timeout_s, term=term)

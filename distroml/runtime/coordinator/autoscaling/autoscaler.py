@@ -1,0 +1,249 @@
+"""The leader's loop for pools: it proposes what ``plans`` decides, and calls the provider for what the log then says.
+
+A host is in the log, under its name, before the provider hears of it, and each call may be repeated. So a new leader
+only carries on: it creates those that are REQUESTED and terminates those that are TERMINATING.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import secrets
+import time
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterable, Set
+from dataclasses import dataclass, field
+from typing import Final, Protocol
+
+from distroml.common.tasks import cancel_all
+from distroml.consensus.handlers.nodes import with_ranks
+from distroml.consensus.state import ClusterState
+from distroml.errors import DistroMLError
+from distroml.model import GONE
+from distroml.model.commands import AnyCommand, Outcome
+from distroml.model.commands.pools import MoveHosts, NotePool, RequestHosts
+from distroml.model.nodes.pools import HostStatus, Pool
+from distroml.model.nodes.provider_calls import Action, Answer, Call
+from distroml.model.reports import NodeReport
+from distroml.runtime.coordinator.autoscaling.answers import call_of, outcome_of
+from distroml.runtime.coordinator.autoscaling.forecaster import Forecaster
+from distroml.runtime.coordinator.autoscaling.plans import BACKOFF, Patience, Situation, plan
+from distroml.runtime.coordinator.autoscaling.provider import ProviderError
+
+TURN_S: Final = 1.0
+LIST_S: Final = 60.0
+PROPOSE_TIMEOUT_S: Final = 5.0
+MAX_CALLS: Final = 8
+"""Under way at a time, each for another pool."""
+_ACTIONS: Final[tuple[Action, ...]] = ("terminate", "create", "list")
+
+_log = logging.getLogger(__name__)
+
+
+class Leader(Protocol):
+    """The node, as the autoscaler sees it."""
+
+    @property
+    def name(self) -> str: ...
+    @property
+    def cluster_id(self) -> str: ...
+    def term(self) -> int | None:
+        """None unless it leads and may decide."""
+        ...
+
+    def state(self) -> ClusterState: ...
+    def report(self, node: str) -> NodeReport | None: ...
+    def voters(self) -> dict[str, str]:
+        """With their addresses; empty for one that does not listen."""
+        ...
+
+    def only_there(self, draining: Set[str]) -> Callable[[str], str]:
+        """For one turn: see ``Situation.only_there``."""
+        ...
+
+    def files_lost(self) -> bool: ...
+    async def propose(self, command: AnyCommand, timeout_s: float, *, term: int) -> Outcome: ...
+
+
+@dataclass
+class _Calls:
+    """What a leader remembers of its calls for one pool. Each action has its own pause, so one that fails holds up no other."""
+
+    set_index: int
+    task: asyncio.Task[None] | None = None
+    failures: Counter[Action] = field(default_factory=Counter)
+    due_s: dict[Action, float] = field(default_factory=dict)
+    last_s: dict[Action, float] = field(default_factory=dict)
+    trouble: dict[Action, str] = field(default_factory=dict)
+    vanished: frozenset[str] = frozenset()
+
+
+class Autoscaler:
+    """Runs on every node, and acts on the leader while there are pools."""
+
+    def __init__(
+        self,
+        node: Leader,
+        forecaster: Forecaster,
+        provider: Callable[[Call], Awaitable[Answer]] | None,
+        monotonic: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self._node, self._forecaster, self._provider = node, forecaster, provider
+        self._monotonic = monotonic
+        self._term: int | None = None
+        self._patience = Patience()
+        self._calls: dict[str, _Calls] = {}
+
+    async def run(self) -> None:
+        """Until it is cancelled."""
+        try:
+            while True:
+                await asyncio.sleep(TURN_S)
+                try:
+                    await self.turn()
+                except DistroMLError as error:
+                    _log.warning("pools: a decision could not be proposed: %s", error)
+                except Exception:  # a defect in one turn must not end the node
+                    _log.exception("a turn of the autoscaler failed")
+        finally:
+            await cancel_all(self.under_way)
+
+    @property
+    def under_way(self) -> list[asyncio.Task[None]]:
+        """The calls of the provider."""
+        return [one.task for one in self._calls.values() if one.task and not one.task.done()]
+
+    async def turn(self) -> None:
+        """Decide once, and begin the calls that are due."""
+        term = self._node.term() if self._node.state().pools else None
+        if term != self._term:
+            await cancel_all(self.under_way)
+            self._term, self._patience, self._calls = term, Patience(), {}
+        if term is None:
+            return
+        if obstacle := self._obstacle():
+            for pool in self._node.state().pools.values():
+                await self._note_trouble(pool.name, obstacle, term)
+            return
+        await self._decide(term)
+        pools = self._node.state().pools
+        removed = [self._calls.pop(name).task for name in self._calls.keys() - pools.keys()]
+        await cancel_all(list(filter(None, removed)))
+        for pool in pools.values():
+            self._begin_call(pool, term)
+
+    def _obstacle(self) -> str:
+        if self._provider is None:
+            return (
+                f"the leader, {self._node.name}, has no --provider-command; give it to each voter"
+            )
+        if not all(self._node.voters().values()):
+            return "no host can join, since the leader listens for no peers; start it with --peers"
+        return ""
+
+    async def _decide(self, term: int) -> None:
+        made = await self._forecaster.get()
+        state = self._node.state()
+        # An older forecast does not know of the hosts that were requested since.
+        if any(pool.changed_index > made.state.index for pool in state.pools.values()):
+            made = await self._forecaster.get(fresh=True)
+            state = made.state
+        pools = state.pools.values()
+        draining = {name for pool in pools for name in pool.having(HostStatus.DRAINING)}
+        has_terminated = any(pool.having(HostStatus.TERMINATED) for pool in pools)
+        now = Situation(
+            state=state,
+            forecast=made.forecast,
+            in_use=state.nodes_in_use(),
+            with_ranks=with_ranks(state) if has_terminated else frozenset(),
+            voters=self._node.voters().keys(),
+            report=self._node.report,
+            only_there=self._node.only_there(draining),
+            files_lost=self._node.files_lost(),
+            vanished={name for one in self._calls.values() for name in one.vanished},
+        )
+        self._patience.turn(self._monotonic())
+        plans = {pool.name: plan(pool, now, self._patience) for pool in pools}
+        hosts = {name: _new_names(name, one.add) for name, one in plans.items() if one.add}
+        if hosts:
+            await self._propose([RequestHosts(hosts=hosts, as_of=made.state.index)], term)
+        await self._propose((command for one in plans.values() for command in one.commands), term)
+
+    def _begin_call(self, pool: Pool, term: int) -> None:
+        calls = self._calls.setdefault(pool.name, _Calls(pool.set_index))
+        if (calls.task and not calls.task.done()) or len(self.under_way) >= MAX_CALLS:
+            return
+        if calls.set_index != pool.set_index:
+            calls.set_index, calls.due_s = pool.set_index, {}
+        voters, now_s = self._node.voters(), self._monotonic()
+        for action in sorted(_ACTIONS, key=lambda one: calls.last_s.get(one, -math.inf)):
+            call = call_of(
+                action,
+                pool,
+                cluster_id=self._node.cluster_id,
+                join=",".join(f"{name}={address}" for name, address in voters.items()),
+                voters=voters.keys(),
+                turn=calls.failures[action],
+            )
+            if call is None:
+                calls.trouble.pop(action, None)
+            elif now_s >= calls.due_s.get(action, now_s):
+                calls.last_s[action] = now_s
+                calls.task = asyncio.create_task(self._call(pool, call, calls, term))
+                return
+
+    async def _call(self, pool: Pool, call: Call, calls: _Calls, term: int) -> None:
+        assert self._provider is not None
+        action, nodes = call.action, self._node.state().nodes
+        gone = {name for name in pool.hosts if name not in nodes or nodes[name].status in GONE}
+        gone.intersection_update(pool.having(HostStatus.RUNNING, HostStatus.DRAINING))
+        commands: list[MoveHosts | NotePool] = []
+        try:
+            answer = await self._provider(call)
+            commands, trouble = outcome_of(pool, call, answer)
+            if action == "list":
+                listed = {one.name for one in answer.hosts if one.state == "exists"}
+                calls.vanished = frozenset(gone - listed)
+        except ProviderError as error:
+            trouble = str(error)
+        calls.failures[action] = calls.failures[action] + 1 if trouble else 0
+        pause_s = LIST_S if action == "list" else 0.0
+        if trouble:
+            pause_s = BACKOFF.pause_s(calls.failures[action])
+            _log.warning("pool %s: %s; next try in %g s", pool.name, trouble, pause_s)
+        calls.due_s[action], calls.trouble[action] = self._monotonic() + pause_s, trouble
+        try:
+            await self._propose(commands, term)
+            troubles = (calls.trouble.get(one) for one in _ACTIONS)
+            await self._note_trouble(pool.name, next(filter(None, troubles), ""), term)
+        except DistroMLError as error:  # the call is repeated, here or by the next leader
+            _log.warning("pool %s: the provider's answer is not recorded: %s", pool.name, error)
+
+    async def _note_trouble(self, name: str, trouble: str, term: int) -> None:
+        pool = self._node.state().pools.get(name)
+        if pool is not None and pool.trouble != trouble:
+            await self._propose([NotePool(pool=name, trouble=trouble)], term)
+
+    async def _propose(self, commands: Iterable[AnyCommand], term: int) -> None:
+        for command in commands:
+            if told := _for_the_log(command):
+                _log.info("%s", told)
+            outcome = await self._node.propose(command, PROPOSE_TIMEOUT_S, term=term)
+            if outcome.error:
+                _log.warning("pools: %s was refused: %s", type(command).__name__, outcome.detail)
+
+
+def _new_names(pool: str, count: int) -> tuple[str, ...]:
+    return tuple(dict.fromkeys(f"{pool}-{secrets.token_hex(4)}" for _ in range(count)))
+
+
+def _for_the_log(command: AnyCommand) -> str:
+    if isinstance(command, RequestHosts):
+        return "; ".join(
+            f"pool {name}: requests {', '.join(one)}" for name, one in command.hosts.items()
+        )
+    if isinstance(command, MoveHosts):
+        what = f"pool {command.pool}: {', '.join(command.hosts)}: {command.status or 'removed'}"
+        return f"{what} ({command.reason})" if command.reason else what
+    return ""

@@ -1,0 +1,306 @@
+"""Which kinds of slots are missing or idle, and how many hosts each pool should add. Pure."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from typing import Annotated, Final, Literal
+
+from msgspec import Meta, Struct
+
+from distroml.consensus.accounting.usage import Usage, exceeded, of_workers, workers_allowed
+from distroml.consensus.state import ClusterState
+from distroml.model import ADMITTED, LIMITABLE, Job, JobStatus, NodeStatus
+from distroml.runtime.coordinator.autoscaling.packing import Gang, Lack, Outlook, Packing
+from distroml.runtime.coordinator.autoscaling.supply import (
+    ExternalPool,
+    Group,
+    Heard,
+    Supply,
+    Tier,
+    supply_of,
+)
+from distroml.runtime.coordinator.checkpoints.storage_quota import full_projects
+from distroml.runtime.coordinator.scheduling.fair_share import Tenant, tenants_of
+from distroml.runtime.coordinator.scheduling.needs import needs_of
+from distroml.runtime.coordinator.scheduling.queue_window import present_part, queue_order
+from distroml.runtime.coordinator.scheduling.topology.wishes import wish_of
+
+MAX_KINDS: Final = 64
+"""Of missing slots. Further ones are added up under the selector ``OTHERS``."""
+OTHERS: Final = "(others)"
+
+Hold = Literal["quota", "storage", "dependency"]
+
+
+class MissingSlots(Struct, kw_only=True):
+    """Slots of one kind that jobs would use and no running node has free."""
+
+    selector: Annotated[str, Meta(description="the jobs' node_selector")]
+    gpus: Annotated[bool, Meta(description="whether each slot needs a GPU")]
+    gpu_model: str
+    outlook: Outlook
+    slots: int = 0
+    jobs: int = 0
+    job_id: Annotated[str, Meta(description="the first of them")]
+    reason: Annotated[str, Meta(description="why that one is unservable")] = ""
+
+
+class IdleSlots(Struct, kw_only=True):
+    """Slots of one kind that are free, and that no waiting job will take."""
+
+    pool: Annotated[str, Meta(description="empty for nodes outside of pools")]
+    gpu_model: str
+    slots: int = 0
+    gpus: int = 0
+    hosts: Annotated[int, Meta(description="those that are idle as a whole")] = 0
+
+
+class HeldJobs(Struct, kw_only=True):
+    """Queued jobs that more hosts would not start."""
+
+    cause: Hold
+    jobs: int = 0
+    slots: int = 0
+
+
+class PoolForecast(Struct, frozen=True, kw_only=True):
+    """What the jobs want of one pool, whatever its patience and its minimum."""
+
+    name: str
+    add: Annotated[int, Meta(description="hosts beyond those that run or are starting")]
+    hosts: Annotated[int, Meta(description="all that would be in use then")]
+    unsuited: Annotated[int, Meta(description="unservable jobs that its new hosts do not suit")]
+
+
+class Forecast(Struct, frozen=True, kw_only=True):
+    """What would be missing or idle if each job that may start were placed now."""
+
+    index: Annotated[int, Meta(description="of the log entry that it is as of")]
+    missing: list[MissingSlots]
+    idle: list[IdleSlots]
+    held: list[HeldJobs]
+    pools: list[PoolForecast]
+    needed: Annotated[
+        frozenset[str], Meta(description="hosts of pools that waiting jobs are counting on")
+    ]
+
+
+class Gangs:
+    """Remembers what each queued job needs, since finding that out is most of a forecast's work."""
+
+    def __init__(self) -> None:
+        self._known: dict[tuple[int, str], Gang] = {}
+
+    def of(self, jobs: Iterable[Job]) -> list[Gang]:
+        known, self._known = self._known, {}
+        gangs = []
+        for job in jobs:
+            key = (job.submit_index, job.job_id)
+            gang = known.get(key) if job.generation is None else None
+            if gang is None:
+                gang = _gang_of(job)
+            self._known[key] = gang
+            gangs.append(gang)
+        return gangs
+
+
+def _gang_of(job: Job) -> Gang:
+    resources = job.spec.resources
+    is_bound = job.spec.topology.required and not resources.one_node
+    wish = wish_of(job.spec) if is_bound else None
+    return Gang(needs_of(job), resources.fewest, resources.one_node, wish)
+
+
+def forecast(
+    state: ClusterState,
+    heard: Mapping[str, Heard],
+    external: ExternalPool | None = None,
+    gangs: Gangs | None = None,
+    paced: Callable[[Sequence[Job]], Iterable[Job]] = iter,
+) -> Forecast:
+    """In the scheduler's order: jobs recover, leave drained nodes and start; then they grow and get their spares.
+
+    Args:
+        paced: iterates over jobs; a thread may pause in between.
+    """
+    admitted = [job for job in state.jobs.values() if job.status in ADMITTED]
+    queued = [job for job in state.jobs.values() if job.status is JobStatus.QUEUED]
+    active = [*admitted, *sorted(queued, key=queue_order)]
+    wanted = (gangs or Gangs()).of(paced(active))
+    supply = supply_of(state, heard, admitted, {one.needs for one in wanted}, external)
+    one_of_each = {gang.needs.project: job for job, gang in zip(active, wanted, strict=True)}
+    present = admitted + [job for job in one_of_each.values() if job.status not in ADMITTED]
+    tally = _Tally(Packing(supply), tenants_of(state, present, _full(state)))
+    for job, gang in zip(paced(active), wanted, strict=True):
+        if job.status is JobStatus.QUEUED:
+            tally.queued(job, gang)
+        elif job.status in LIMITABLE:
+            tally.admitted(job, gang, _to_move(state, job))
+    tally.grow()
+    return tally.result(state, supply)
+
+
+def _full(state: ClusterState) -> frozenset[str]:
+    if all(one.quota.stored_bytes is None for one in state.projects.values()):
+        return frozenset()
+    return full_projects(state, present_part(state, state.index))
+
+
+def _to_move(state: ClusterState, job: Job) -> int:
+    nodes = (state.nodes.get(one.node) for one in job.generation.members) if job.generation else ()
+    return sum(node is not None and node.status is NodeStatus.DRAINING for node in nodes)
+
+
+class _Tally:
+    """Holds jobs to their quotas, places the others, and adds up what they lack."""
+
+    def __init__(self, packing: Packing, tenants: Mapping[str, Tenant]) -> None:
+        self._packing, self._tenants = packing, tenants
+        self._used = {name: one.used + one.spares for name, one in tenants.items()}
+        self._at_quota: set[str] = set()
+        self._growing: list[tuple[Job, Gang, int]] = []
+        self._missing: dict[tuple[str, bool, str, Outlook], MissingSlots] = {}
+        self._counted: set[tuple[str, Outlook]] = set()
+        self._held: dict[Hold, HeldJobs] = {}
+        self._unservable: Counter[Gang] = Counter()
+
+    def admitted(self, job: Job, gang: Gang, to_move: int) -> None:
+        assert job.generation is not None  # it was admitted with one
+        slots = len(job.generation.places)
+        if job.status is JobStatus.RECOVERING:
+            slots = gang.workers
+            more = len(job.generation.places) - slots
+            self._used[job.project] -= _usage(gang, more)
+            if not self._start(job, gang):
+                return
+        elif to_move and gang.is_confined:
+            self._start(job, gang)
+        elif to_move:
+            self._note(job, gang, *self._packing.extend(gang, to_move))
+        self._may_grow(job, gang, slots)
+
+    def queued(self, job: Job, gang: Gang) -> None:
+        if cause := self._hold_of(job, gang):
+            held = self._held.get(cause) or self._held.setdefault(cause, HeldJobs(cause=cause))
+            held.jobs += 1
+            held.slots += gang.workers
+        elif self._start(job, gang):
+            self._may_grow(job, gang, gang.workers)
+
+    def grow(self) -> None:
+        for job, gang, more in self._growing:
+            project = gang.needs.project
+            quota, used = self._tenants[project].quota, self._used[project]
+            if more := workers_allowed(quota, used, more, gpus=_takes_gpus(gang)):
+                self._used[project] += _usage(gang, more)
+                self._note(job, gang, *self._packing.extend(gang, more))
+
+    def _hold_of(self, job: Job, gang: Gang) -> Hold | None:
+        project = gang.needs.project
+        tenant = self._tenants[project]
+        if job.awaits:
+            return "dependency"
+        if tenant.full:
+            return "storage"
+        quota = tenant.quota
+        if quota.slots is None and quota.gpus is None and quota.running_jobs is None:
+            return None
+        least = _usage(gang, gang.workers, jobs=1)
+        if project in self._at_quota or exceeded(quota, least):
+            return "quota"
+        if not self._packing.could_hold(gang):
+            return None  # the scheduler passes over it
+        if exceeded(quota, least, self._used[project]):
+            self._at_quota.add(project)
+            return "quota"
+        self._used[project] += least
+        return None
+
+    def _start(self, job: Job, gang: Gang) -> bool:
+        lack = self._packing.start(gang)
+        self._note(job, gang, lack)
+        if lack.outlook is Outlook.UNSERVABLE:
+            self._unservable[gang] += 1
+        return lack.outlook is Outlook.COMING
+
+    def _may_grow(self, job: Job, gang: Gang, slots: int) -> None:
+        """A script keeps the size that it starts with, and a new host may not be where a confined job is."""
+        more = job.spec.resources.workers + job.spec.resources.spares - slots
+        if more > 0 and job.spec.script is None and not gang.is_confined:
+            self._growing.append((job, gang, more))
+
+    def _note(self, job: Job, gang: Gang, *lacks: Lack) -> None:
+        for outlook, slots in lacks:
+            if not slots:
+                continue
+            need = gang.needs.gpus
+            model = need.model or need.words if need else ""
+            key = (gang.needs.selector, need is not None, model, outlook)
+            if key not in self._missing and len(self._missing) >= MAX_KINDS:
+                key = (OTHERS, False, "", outlook)
+            if key not in self._missing:
+                is_unservable = outlook is Outlook.UNSERVABLE
+                self._missing[key] = MissingSlots(
+                    selector=key[0],
+                    gpus=key[1],
+                    gpu_model=key[2],
+                    outlook=outlook,
+                    job_id=job.job_id,
+                    reason=self._packing.why_unservable(gang) if is_unservable else "",
+                )
+            self._missing[key].slots += slots
+            self._missing[key].jobs += (job.job_id, outlook) not in self._counted
+            self._counted.add((job.job_id, outlook))
+
+    def result(self, state: ClusterState, supply: Supply) -> Forecast:
+        for group in self._packing.awaited:
+            for room in group.rooms:
+                room.needed = True
+        in_use = state.nodes_in_use()
+        used: Counter[str] = Counter()
+        needed: set[str] = set()
+        for group in (one for one in supply.groups if one.pool):
+            used[group.pool] += sum(one.needed or one.name in in_use for one in group.rooms)
+            needed.update(one.name for one in group.rooms if one.needed and one.name)
+        unsuited: defaultdict[str, int] = defaultdict(int)
+        for gang, jobs in self._unservable.items():
+            for name in self._packing.unsuited(gang.needs):
+                unsuited[name] += jobs
+        free = (one for one in supply.groups if one not in self._packing.awaited)
+        return Forecast(
+            index=state.index,
+            missing=list(self._missing.values()),
+            idle=_idle(free, in_use),
+            held=list(self._held.values()),
+            pools=[
+                PoolForecast(
+                    name=one.name,
+                    add=len(one.new.rooms),
+                    hosts=used[one.name],
+                    unsuited=unsuited[one.name],
+                )
+                for one in supply.sources
+            ],
+            needed=frozenset(needed),
+        )
+
+
+def _idle(groups: Iterator[Group], in_use: set[str]) -> list[IdleSlots]:
+    kinds: dict[tuple[str, str], IdleSlots] = {}
+    for group in groups:
+        if group.tier < Tier.DRAINING and group.free(gpus=False):
+            pool, model = group.pool, group.kind.gpu_model
+            idle = kinds.setdefault((pool, model), IdleSlots(pool=pool, gpu_model=model))
+            idle.slots += group.free(gpus=False)
+            idle.gpus += group.free(gpus=True) if model else 0
+            idle.hosts += sum(not one.needed and one.name not in in_use for one in group.rooms)
+    return [kinds[key] for key in sorted(kinds)]
+
+
+def _takes_gpus(gang: Gang) -> bool:
+    return gang.needs.gpu or gang.needs.gpu_if_any
+
+
+def _usage(gang: Gang, workers: int, jobs: int = 0) -> Usage:
+    return of_workers(workers, gpus=_takes_gpus(gang), jobs=jobs)

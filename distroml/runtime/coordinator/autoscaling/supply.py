@@ -1,0 +1,322 @@
+"""The hosts that a forecast can place jobs on: those that run, those that are coming, and those that pools could add. Pure.
+
+Hosts that no job can tell apart form one ``Group``, so a job is compared with a few groups and not with a thousand hosts.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Hashable, Iterable, Mapping
+from dataclasses import dataclass, field
+from enum import IntEnum
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from distroml.consensus.state import ClusterState
+from distroml.model import ASSIGNED, GONE, Job, Node, NodeStatus
+from distroml.model.accounts import ALL_PROJECTS
+from distroml.model.nodes.inventory import Inventory
+from distroml.model.nodes.locations import Domain, location_of
+from distroml.model.nodes.pools import COMING, HostStatus, Pool, Sample
+from distroml.model.reports import NodeReport
+from distroml.runtime.coordinator.scheduling.eligibility import why_unsuited
+from distroml.runtime.coordinator.scheduling.needs import Needs
+from distroml.spec.gpus import is_model
+from distroml.spec.node_labels import NAME_LABEL, terms_of
+
+
+class Heard(Struct, frozen=True, gc=False):
+    """The part of a node's report that a forecast depends on. It seldom changes."""
+
+    inventory: Inventory = Inventory()
+    closed: bool = False
+    """It is shutting down, or cannot start workers."""
+
+
+def heard_in(report: NodeReport) -> Heard:
+    return Heard(report.inventory, report.draining or bool(report.unfit or report.broken))
+
+
+class ExternalPool(Struct, frozen=True, gc=False):
+    """Nodes that somebody else scales, such as the operator. New ones are like those that are up; while none is, they suit any job."""
+
+    prefix: str
+    slots: int
+    max_hosts: int
+
+
+class Tier(IntEnum):
+    """The order in which hosts are filled, which leaves as many of a pool's as possible unneeded."""
+
+    FIXED = 0
+    BUSY = 1
+    IDLE = 2
+    DRAINING = 3
+    COMING = 4
+    NEW = 5
+
+
+class Kind(Struct, frozen=True, kw_only=True):
+    """What a host has, whatever runs there."""
+
+    name: str
+    slots: int
+    gpus: int
+    gpu_model: str = ""
+    """Empty if it is not known."""
+    mig: bool = False
+    inventory: Inventory | None = None
+    """None: it suits any job."""
+    aside_for: tuple[str, ...] = ()
+
+    def size(self, *, gpus: bool) -> int:
+        """The workers that it holds."""
+        return min(self.slots, self.gpus) if gpus else self.slots
+
+    def domain(self, tier: str) -> Domain | None:
+        """Its zone, rack or switch; None if it may be in any."""
+        return None if self.inventory is None else location_of(self.inventory.labels).domain(tier)
+
+    def lack(self, needs: Needs) -> str:
+        """Why it does not suit a job, with ``{}`` in place of its name; empty if it does."""
+        if self.inventory is None:
+            return ""
+        if why := why_unsuited(needs, self.name, self.inventory):
+            return why
+        if needs.project in self.aside_for or ALL_PROJECTS in self.aside_for:
+            return "{} is set aside"
+        if (need := needs.gpus) is None:
+            return ""
+        if not self.gpus or (need.whole and self.mig):
+            return "no usable GPU on {}"
+        is_other = need.model not in ("", self.gpu_model) or not is_model(
+            need.words, self.gpu_model
+        )
+        return f"{{}} has {self.gpu_model}" if self.gpu_model and is_other else ""
+
+
+@dataclass(slots=True)
+class Room:
+    """What is free on one host."""
+
+    name: str
+    slots: int
+    gpus: int
+    needed: bool = False
+
+    def free(self, *, gpus: bool) -> int:
+        return min(self.slots, self.gpus) if gpus else self.slots
+
+
+@dataclass(slots=True, eq=False)
+class Group:
+    """Hosts that suit the same jobs."""
+
+    kind: Kind
+    tier: Tier
+    pool: str
+    rooms: list[Room] = field(default_factory=list)
+    _open: list[Room] = field(default_factory=list)
+    _free: Counter[bool] = field(default_factory=Counter)
+
+    def add(self, room: Room) -> None:
+        self.rooms.append(room)
+        if room.slots:
+            self._open.append(room)
+            self._count(room, 1)
+
+    def size(self, *, gpus: bool) -> int:
+        return len(self.rooms) * self.kind.size(gpus=gpus)
+
+    def free(self, *, gpus: bool) -> int:
+        return self._free[gpus]
+
+    def first_with(self, workers: int, *, gpus: bool) -> Room | None:
+        if self._free[gpus] < workers:
+            return None
+        return next((one for one in self._open if one.free(gpus=gpus) >= workers), None)
+
+    def take(self, room: Room, workers: int, *, gpus: bool) -> int:
+        """Place up to so many on a host, and return how many that were."""
+        workers = min(workers, room.free(gpus=gpus))
+        self._count(room, -1)
+        room.slots -= workers
+        room.gpus -= workers if gpus else 0
+        room.needed = True
+        self._count(room, 1)
+        if not room.slots:
+            del self._open[next(at for at, one in enumerate(self._open) if one is room)]
+        return workers
+
+    def _count(self, room: Room, sign: int) -> None:
+        for gpus in (False, True):
+            self._free[gpus] += sign * room.free(gpus=gpus)
+
+
+@dataclass(slots=True, eq=False)
+class Source:
+    """A pool as a source of hosts."""
+
+    name: str
+    new: Group
+    """The hosts that the forecast has added."""
+    priority: int
+    most: int
+    """How many it could add once its useless hosts are replaced and its provider delivers."""
+    left: int
+    """How many more it can add now."""
+
+    def add(self) -> Room:
+        room = Room("", self.new.kind.slots, self.new.kind.gpus)
+        self.new.add(room)
+        self.left -= 1
+        return room
+
+
+class Supply(Struct, frozen=True):
+    groups: list[Group]
+    """In the order of their tiers."""
+    sources: list[Source]
+
+
+def sample_of(node: Node, inventory: Inventory) -> Sample:
+    """What a node has. Its broken GPUs count, since another host of its kind has sound ones."""
+    if node.gpus is None:
+        gpus = node.slots if inventory.gpus is None else inventory.gpus
+        return Sample(slots=node.slots, gpus=gpus, gpu_model="", inventory=inventory)
+    model = node.gpus[0].device.model if node.gpus else ""
+    return Sample(slots=node.slots, gpus=len(node.gpus), gpu_model=model, inventory=inventory)
+
+
+def supply_of(
+    state: ClusterState,
+    heard: Mapping[str, Heard],
+    active: Iterable[Job],
+    needs: Collection[Needs],
+    external: ExternalPool | None,
+) -> Supply:
+    """The hosts with what the ``active`` jobs leave of them, grouped as finely as these ``needs`` tell them apart."""
+    grouping = _Grouping(active, needs)
+    owners = {name: pool for pool in state.pools.values() for name in pool.hosts}
+    templates = {name: _template(pool) for name, pool in state.pools.items()}
+    like: Node | None = None
+    up = 0
+    # By length first, so that numbered hosts are filled from the lowest.
+    for name in sorted(state.nodes.keys() | owners.keys(), key=lambda name: (len(name), name)):
+        node, told, pool = state.nodes.get(name), heard.get(name, Heard()), owners.get(name)
+        status = pool.hosts[name].status if pool else None
+        if pool and status in COMING:
+            grouping.add(name, templates[pool.name], Tier.COMING, pool.name)
+            continue
+        if node is None or node.status in GONE or not node.slots:
+            continue
+        owner, may_return = (pool.name if pool else ""), status is HostStatus.DRAINING
+        if external and not pool and name.startswith(external.prefix):
+            owner, may_return, like, up = external.prefix, True, like or node, up + 1
+        is_drained = node.status is NodeStatus.DRAINING
+        if told.closed or (is_drained and not may_return):
+            continue
+        tier = Tier.BUSY if name in grouping.slots_used else Tier.IDLE
+        tier = Tier.DRAINING if is_drained else tier if owner else Tier.FIXED
+        grouping.add(name, _kind_of(node, told.inventory), tier, owner)
+    groups = sorted(grouping.groups.values(), key=lambda group: group.tier)
+    usable: Counter[str] = Counter()
+    for group in groups:
+        usable[group.pool] += len(group.rooms)
+    sources = [_source(one, templates[name], usable[name]) for name, one in state.pools.items()]
+    if external:
+        sources.append(_external_source(external, like, heard, up))
+    return Supply(groups + [one.new for one in sources], sources)
+
+
+class _Grouping:
+    def __init__(self, active: Iterable[Job], needs: Collection[Needs]) -> None:
+        self.groups: dict[Hashable, Group] = {}
+        self.slots_used: Counter[str] = Counter()
+        self._gpus_used: Counter[str] = Counter()
+        for job in active:
+            if job.status in ASSIGNED and job.generation is not None:
+                nodes = [one.node for one in job.generation.places]
+                self.slots_used.update(nodes)
+                self._gpus_used.update(nodes if job.spec.is_given_gpus else ())
+        selectors = {one.selector for one in needs}
+        terms = [term for selector in selectors for term in terms_of(selector)]
+        self._by_location = any(one.tiers for one in needs)
+        self._labels = sorted({term.name for term in terms})
+        self._named = {
+            name for term in terms if term.name == NAME_LABEL for name in term.values or ()
+        }
+
+    def add(self, name: str, kind: Kind, tier: Tier, pool: str) -> None:
+        has = kind.inventory or Inventory()
+        key = (
+            (tier, pool, kind.slots, kind.gpus, kind.gpu_model, kind.mig, kind.aside_for),
+            name if name in self._named else "",
+            location_of(has.labels) if self._by_location else None,
+            tuple(map(has.labels.get, self._labels)),
+            None if has.secrets is None else tuple(has.secrets.items()),
+            (tuple(has.packages.items()), has.gpus, has.projects),
+        )
+        if key not in self.groups:
+            self.groups[key] = Group(kind, tier, pool)
+        slots, gpus = kind.slots - self.slots_used[name], kind.gpus - self._gpus_used[name]
+        self.groups[key].add(Room(name, max(0, slots), max(0, gpus)))
+
+
+def _kind_of(node: Node, inventory: Inventory) -> Kind:
+    """Of a node with several models of GPUs, the commonest one counts."""
+    gpus, model, mig = sample_of(node, inventory).gpus, "", False
+    if node.gpus is not None:
+        usable = Counter((one.device.model, one.device.mig) for one in node.gpus if one.is_usable)
+        (model, mig), gpus = usable.most_common(1)[0] if usable else (("", False), 0)
+        inventory = replace(inventory, gpus=len(node.gpus))
+    return Kind(
+        name=node.name,
+        slots=node.slots,
+        gpus=gpus,
+        gpu_model=model,
+        mig=mig,
+        inventory=inventory,
+        aside_for=node.failures.aside_for,
+    )
+
+
+def _template(pool: Pool) -> Kind:
+    said = pool.settings
+    sample = pool.sample or Sample(
+        slots=said.slots, gpus=said.gpus, gpu_model=said.gpu_model, inventory=Inventory()
+    )
+    gpus = min(sample.gpus, said.gpus) if sample.inventory.gpus is None else sample.gpus
+    return Kind(
+        name=f"{pool.name}-",
+        slots=sample.slots,
+        gpus=gpus,
+        gpu_model=sample.gpu_model or said.gpu_model,
+        inventory=replace(
+            sample.inventory, labels=pool.labels | sample.inventory.labels, gpus=gpus
+        ),
+    )
+
+
+def _source(pool: Pool, kind: Kind, usable: int) -> Source:
+    limit = pool.limits[1]
+    return Source(
+        pool.name,
+        Group(kind, Tier.NEW, pool.name),
+        pool.settings.priority,
+        most=max(0, limit - usable),
+        left=0 if pool.backing_off else max(0, limit - pool.size),
+    )
+
+
+def _external_source(
+    pool: ExternalPool, like: Node | None, heard: Mapping[str, Heard], up: int
+) -> Source:
+    kind = Kind(name=pool.prefix, slots=pool.slots, gpus=pool.slots)
+    if like is not None:
+        inventory = heard.get(like.name, Heard()).inventory
+        sample = sample_of(like, inventory)
+        kind = replace(kind, gpus=sample.gpus, gpu_model=sample.gpu_model, inventory=inventory)
+    left = max(0, pool.max_hosts - up)
+    return Source(pool.prefix, Group(kind, Tier.NEW, pool.prefix), 0, most=left, left=left)

@@ -1,0 +1,98 @@
+"""A pool of real nodes grows for a queue, over a change of leader, and shrinks without the loss of a step."""
+
+from __future__ import annotations
+
+import shlex
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from distroml.deploy.local_provider import LocalHosts
+from tests.integration.conftest import StartCluster
+from tests.integration.jobs import endless_spec, long_spec, until_status, until_step
+
+pytestmark = pytest.mark.slow
+
+WAIT_S = 300.0
+_SLOW_TO_ANSWER = """
+{python} -m distroml.deploy.local_provider --directory {directory} "$1" > {directory}/answer-$$ || exit
+while [ "$1" = create ] && [ -e {directory}/hold ]; do sleep 0.1; done
+cat {directory}/answer-$$
+"""
+
+
+@pytest.fixture
+def hosts(tmp_path: Path) -> Iterator[LocalHosts]:
+    (directory := tmp_path / "distroml" / "burst").mkdir(parents=True)
+    hosts = LocalHosts(directory, (), None)
+    yield hosts
+    (tmp_path / "hold").unlink(missing_ok=True)
+    for name in hosts.names():
+        print((directory / name / "node.log").read_text()[-3000:])
+    hosts.terminate(hosts.names())
+
+
+async def test_a_pool_grows_and_shrinks(
+    start_cluster: StartCluster, hosts: LocalHosts, tmp_path: Path
+) -> None:
+    script = _SLOW_TO_ANSWER.format(directory=tmp_path, python=sys.executable)
+    command = shlex.join(["sh", "-c", script, "sh"])
+    (tmp_path / "hold").touch()
+    async with (
+        start_cluster(nodes=3, slots=0, arguments=["--provider-command", command]) as cluster,
+        cluster.client() as client,
+    ):
+
+        async def until_hosts(count: int, status: str) -> list[str]:
+            async def both() -> tuple[Any, list[str]]:
+                return (await client.pool("burst"))["hosts"], hosts.names()
+
+            def holds(seen: tuple[Any, list[str]]) -> bool:
+                wanted = dict.fromkeys(seen[1], status)
+                return len(wanted) == count and {h["name"]: h["status"] for h in seen[0]} == wanted
+
+            seen = await cluster.until(both, holds, f"{count} hosts {status}", timeout_s=WAIT_S)
+            return list(seen[1])
+
+        async def steps_of(job_id: str) -> list[int]:
+            found = await client.metrics(job_id, name="loss", max_points=5000)
+            return list(found["series"][0]["steps"])
+
+        short = (await client.submit(long_spec(steps=40, workers=2, every=10)))["job_id"]
+        long = (await client.submit(endless_spec(workers=1)))["job_id"]
+        await client.submit(long_spec(steps=1, workers=5))
+        await client.set_pool("burst", max_hosts=4, slots=1, grow_after_s=1, idle_after_s=3)
+
+        # The leader dies after the provider has acted, and before it hears of that.
+        requested = await until_hosts(3, "REQUESTED")
+        cluster.nodes[await cluster.leader()].kill()
+        (tmp_path / "hold").unlink()
+        await until_step(cluster, client, long, 5, WAIT_S)
+        await until_status(cluster, client, short, "COMPLETED", timeout_s=WAIT_S)
+
+        [kept] = await until_hosts(1, "RUNNING")
+        assert kept in requested
+        job = await client.job(long)
+        assert (job["generation"], job["workers"][0]["node"]) == (1, kept)
+
+        # A drained host is replaced, and its rank moves at a step boundary.
+        await client.drain(kept)
+        await cluster.until(
+            lambda: client.job(long), lambda job: job["generation"] == 2, "a move", timeout_s=WAIT_S
+        )
+        assert await until_hosts(1, "RUNNING") != [kept]
+        await client.stop(long)
+        job = await until_status(cluster, client, long, "CANCELLED", timeout_s=WAIT_S)
+        incidents = (await client.incidents(long))["incidents"]
+        assert (job["restarts"], [one["steps_lost"] for one in incidents]) == (0, [0])
+
+        await until_hosts(0, "RUNNING")
+        assert [one["name"] for one in (await client.nodes())["nodes"]] == ["a", "b", "c"]
+        for job_id, steps in ((short, 40), (long, job["step"])):
+            assert (await client.verify_checkpoint(job_id, steps))["ok"]
+            assert await steps_of(job_id) == list(range(1, steps + 1))
+        [missing] = (await client.forecast())["missing"]
+        assert (missing["outlook"], missing["slots"]) == ("unservable", 5)
