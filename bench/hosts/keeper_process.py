@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import gc
-import sys
 import time
 from collections.abc import Sequence
 from typing import Any
@@ -13,9 +11,8 @@ import msgspec
 from msgspec.structs import replace
 
 from bench.hosts.records import job_id, key_of, log_lines, metrics
-from bench.players import take_orders
+from bench.hosts.voter_process import main
 from bench.processes import Broken, until
-from distroml.common.host import open_files
 from distroml.consensus.transport.frames import HEADER_BYTES, Channel
 from distroml.model import Generation, Job, JobStatus, Member, Result
 from distroml.model.commands import (
@@ -26,9 +23,7 @@ from distroml.model.commands import (
     RegisterNode,
     SubmitJob,
 )
-from distroml.node.config.checked import load
 from distroml.node.lifecycle import Node
-from distroml.node.process import GC_OBJECTS
 from distroml.spec import JobSpec
 
 WAIT_S = 120.0
@@ -145,17 +140,5 @@ class Orders:
             raise Broken(f"{type(command).__name__} was refused: {outcome.detail}")
 
 
-async def _main(argv: Sequence[str]) -> None:
-    node = Node(load(argv, {}), 1)
-    orders = Orders(node)
-    named = {name: getattr(orders, name) for name in vars(Orders) if not name.startswith("_")}
-    running = asyncio.create_task(node.run(asyncio.Event()))
-    obeying = asyncio.create_task(take_orders(named))
-    done, _ = await asyncio.wait({running, obeying}, return_when=asyncio.FIRST_COMPLETED)
-    done.pop().result()
-
-
 if __name__ == "__main__":
-    open_files.raise_limit()
-    gc.set_threshold(GC_OBJECTS)
-    asyncio.run(_main(sys.argv[1:]))
+    main(Orders)

@@ -6,7 +6,7 @@ import asyncio
 import gc
 import sys
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 import msgspec
@@ -120,17 +120,22 @@ class Orders:
                     raise Broken(outcome.detail)
 
 
-async def _main(argv: Sequence[str]) -> None:
+async def _obey(argv: Sequence[str], orders_for: Callable[[Node], object]) -> None:
     node, stop = Node(load(argv, {}), 1), asyncio.Event()
-    orders = Orders(node)
-    named = {name: getattr(orders, name) for name in vars(Orders) if not name.startswith("_")}
+    orders = orders_for(node)
+    named = {name: getattr(orders, name) for name in vars(type(orders)) if name[0] != "_"}
     running = asyncio.create_task(node.run(stop))
     obeying = asyncio.create_task(take_orders(named))
     done, _ = await asyncio.wait({running, obeying}, return_when=asyncio.FIRST_COMPLETED)
     done.pop().result()
 
 
-if __name__ == "__main__":
+def main(orders_for: Callable[[Node], object]) -> None:
+    """Run a node, and take the public methods of an object as orders."""
     open_files.raise_limit()
     gc.set_threshold(GC_OBJECTS)
-    asyncio.run(_main(sys.argv[1:]))
+    asyncio.run(_obey(sys.argv[1:], orders_for))
+
+
+if __name__ == "__main__":
+    main(Orders)
