@@ -1176,7 +1176,7 @@ class PoolHostView(TypedDict):
     name: str
     status: HostStatus
     reason: str
-    changed_at: float
+    changed_at: str
     provider_id: str
 
 

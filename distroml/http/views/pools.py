@@ -6,6 +6,7 @@ from typing import Annotated
 
 from msgspec import Meta, Struct
 
+from distroml.http.views.jobs import Timestamp, timestamp
 from distroml.model.nodes.pools import HostStatus, Pool, PoolSettings
 
 
@@ -15,7 +16,7 @@ class PoolHostView(Struct, frozen=True, kw_only=True):
     name: str
     status: HostStatus
     reason: str
-    changed_at: float
+    changed_at: Timestamp
     provider_id: str
 
 
@@ -51,7 +52,7 @@ def pool_view(pool: Pool) -> PoolView:
                 name=name,
                 status=host.status,
                 reason=host.reason,
-                changed_at=host.changed_at,
+                changed_at=timestamp(host.changed_at),
                 provider_id=host.provider_id,
             )
             for name, host in pool.hosts.items()

@@ -54,6 +54,8 @@ class NotePool(Command, frozen=True, gc=False, kw_only=True):
 
     pool: str
     backing_off: bool | UnsetType = UNSET
+    failures: int | UnsetType = UNSET
+    failure: str | UnsetType = UNSET
     trouble: str | UnsetType = UNSET
     strays: tuple[str, ...] | UnsetType = UNSET
     sample: Sample | UnsetType = UNSET

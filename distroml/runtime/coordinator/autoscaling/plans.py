@@ -23,6 +23,8 @@ from distroml.runtime.coordinator.autoscaling.supply import sample_of
 from distroml.runtime.coordinator.scheduling.occupancy import is_alive
 
 BACKOFF: Final = Backoff(first_s=5.0, limit_s=300.0)
+FORGET_FAILURES_S: Final = 600.0
+"""After so long without a request, a pool's failures no longer count."""
 VOTES: Final = "it is a voter, so it stays"
 _S = HostStatus
 
@@ -91,6 +93,9 @@ def plan(pool: Pool, now: Situation, patience: Patience) -> Plan:
     pause_s = BACKOFF.pause_s(pool.failures)
     if pool.backing_off and patience.lasted(pause_s, pool.name, "backoff", pool.failures):
         commands.append(NotePool(pool=pool.name, backing_off=False))
+    is_past = pool.failures and not pool.backing_off and not pool.having(*COMING)
+    if is_past and patience.lasted(FORGET_FAILURES_S, pool.name, "failed"):
+        commands.append(NotePool(pool=pool.name, failures=0, failure=""))
     if (sample := _sample(pool, now)) and sample != pool.sample:
         commands.append(NotePool(pool=pool.name, sample=sample))
     return Plan(_to_add(pool, now, patience), commands)

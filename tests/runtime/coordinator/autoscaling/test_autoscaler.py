@@ -106,6 +106,8 @@ async def test_without_capacity_it_backs_off_says_why_and_the_next_pool_grows() 
     world.log.ok(set_pool("dear"))
     await world.run(30)
     assert [name.partition("-")[0] for name in world.cloud] == ["dear"]
+    await world.run(1000, step_s=50)
+    assert (world.pool.failures, world.pool.failure) == (0, "")
 
 
 async def test_a_host_that_never_joins_is_replaced_also_at_the_minimum() -> None:
