@@ -35,6 +35,7 @@ BENCHMARKS = {
     "barrier": "100 and 1,000 workers that meet in the control plane, beside bare asyncio",
     "consensus": "writes per second and their latency on three nodes with fsync, beside etcd",
     "failover": "SIGKILL of the leader to the next acknowledged write, and that none is lost, beside etcd",
+    "distance": "voters 50 to 150 ms apart: a write in round trips, and the loss of the leader to the next write",
     "recovery": "from a killed worker, node or leader to the next step, and what being able to costs, beside torchrun and torchft",
     "strategies": "memory, bytes, CPU time and recovery of sharded jobs, beside FSDP2, ZeRO, DDP and torchft; bf16 on a slow link",
     "memory": "what a worker of each strategy needs, with checkpoints and after recoveries, beside the manual's formula and FSDP2",

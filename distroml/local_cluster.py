@@ -61,6 +61,8 @@ class LocalNode:
         """Its flags at the next start."""
         self.own_environ: dict[str, str] = {}
         """Variables that it has at the next start, whatever the others are."""
+        self.launcher: list[str] = []
+        """What goes before its command, such as ``nsenter``; it must replace itself with the node."""
         self._module = module
         self._environ: Mapping[str, str] = os.environ
         self._process: subprocess.Popen[bytes] | None = None
@@ -84,7 +86,7 @@ class LocalNode:
         if self.running:
             raise RuntimeError(f"node {self.name} runs already")
         self._environ = environ or self._environ
-        command = [sys.executable, "-m", self._module, *self.arguments]
+        command = [*self.launcher, sys.executable, "-m", self._module, *self.arguments]
         with self.log_path.open("ab") as log:
             self._process = _launch(command, log.fileno(), {**self._environ, **self.own_environ})
 

@@ -101,6 +101,7 @@ class Proposer:
         refusal: exception class(es) that ``raft.append`` raises when it cannot take an entry now.
         level: the cluster's level, as far as this node has applied the log.
         trouble: why this node's log stands still, if it does.
+        round_trip_s: to the leader. An entry takes two to come back, and is not sent again within three.
     """
 
     def __init__(
@@ -115,7 +116,9 @@ class Proposer:
         clock: Callable[[], float] = time.time,
         reserve: Reserve | None = None,
         trouble: Callable[[], str] = lambda: "",
+        round_trip_s: float = 0.0,
     ) -> None:
+        self._least_pause_s = 3 * round_trip_s
         self._reserve = reserve
         self._trouble = trouble
         self._name = name
@@ -244,7 +247,7 @@ class Proposer:
         taken = self._offer(proposal.data)
         proposal.offered = proposal.offered or taken
         here = taken and self._raft.is_leader
-        wait_s = RETRY.limit_s if here else proposal.pause_s
+        wait_s = RETRY.limit_s if here else max(proposal.pause_s, self._least_pause_s)
         proposal.due_s = min(now_s + wait_s, proposal.deadline)
         proposal.pause_s = RETRY.after(proposal.pause_s)
         self._wake_by(proposal.due_s)

@@ -321,6 +321,25 @@ class CredentialFact(Struct, frozen=True, gc=False, kw_only=True):
     """Why what the files hold is not used; empty if it is."""
 
 
+class TooFar(Struct, frozen=True, gc=False, kw_only=True):
+    """The voter that is farthest from a node, if the node's settings do not allow for that."""
+
+    voter: str
+    round_trip_ms: int
+    allowed_ms: int
+    flags: str
+    """With which it would fit; empty if there are none."""
+
+    @property
+    def problem(self) -> str:
+        return f"a round trip to voter {self.voter} takes {self.round_trip_ms} ms, and its timeouts allow for {self.allowed_ms} ms"
+
+    @property
+    def advice(self) -> str:
+        what = f"Restart all nodes with {self.flags}" if self.flags else "Move them closer together"
+        return f"{what}; see docs/operations/distance.md."
+
+
 class Condition(Struct, frozen=True, gc=False, kw_only=True):
     """What a node has found out about itself, for metrics and ``distroml doctor``."""
 
@@ -330,6 +349,7 @@ class Condition(Struct, frozen=True, gc=False, kw_only=True):
     """How far its host's clock is ahead of the one in ``NodeReport.at``, which is never set."""
     unlinked: tuple[str, ...] = ()
     """Peers with which it has no link."""
+    too_far: TooFar | None = None
     awaits: str = ""
     """What must happen before its vote counts; empty if it does, and on a learner."""
     snapshot_error: str = ""

@@ -143,6 +143,7 @@ class Composition:
             links=self.links,
             reserve=disk.reserve,
             trouble=lambda: self.raft.trouble,
+            round_trip_s=settings.round_trip_ms / 1000,
             refusal=(NotLeader, Overloaded, EntryTooLarge),
             level=lambda: self.replica.state.level,
             clock=clock.now,

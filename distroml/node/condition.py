@@ -14,8 +14,9 @@ from msgspec.structs import replace
 from distroml.common.host.reserve import Reserve
 from distroml.consensus.raft.driver import RaftNode
 from distroml.consensus.transport.peers import PeerLinks
-from distroml.model.reports import Condition
+from distroml.model.reports import Condition, TooFar
 from distroml.node.config.checked import NodeConfig
+from distroml.node.config.distance import too_far
 from distroml.node.disk_watch import DiskWatch
 from distroml.runtime.agent.identity import STORE_MARK
 from distroml.runtime.checkpoint.replicas.service import Copies
@@ -24,6 +25,7 @@ from distroml.runtime.storage.blobs.service import Blobs
 from distroml.security.renewal import ClusterKeyFile, Renewable, keep_current
 
 MEASURE_S: Final = 0.5
+ROUND_TRIPS_S: Final = 5.0
 LOG_STALL_S: Final = 3.0
 """One slow sync is no reason to move ranks."""
 MAX_UNLINKED: Final = 16
@@ -60,6 +62,9 @@ class SelfCheck:
             self._of_links["cluster key"] = ClusterKeyFile(keys, keys.path)
         self._credentials = [*self._of_links.values(), *filter(None, [config.certificate])]
         self._due_s = 0.0
+        self._settings = config.settings
+        self._round_trips_due_s = 0.0
+        self._too_far: TooFar | None = None
         self._log_fails_since_s: float | None = None
         self._found = ("", Condition())
 
@@ -81,6 +86,9 @@ class SelfCheck:
         now_s = time.monotonic()
         if now_s >= self._due_s:
             self._due_s = now_s + MEASURE_S
+            if now_s >= self._round_trips_due_s:
+                self._round_trips_due_s = now_s + ROUND_TRIPS_S
+                self._measure_round_trips()
             log_trouble = self._log_trouble(now_s)
             condition = self._condition(log_trouble)
             troubles = (*(disk.trouble for disk in condition.disks), log_trouble)
@@ -90,6 +98,13 @@ class SelfCheck:
                 _log.warning("this node %s", said)
             self._found = (broken, condition)
         return self._found
+
+    def _measure_round_trips(self) -> None:
+        measured = {voter: self._links.round_trip_s(voter) for voter in self._raft.voters}
+        found = too_far(self._settings, measured)
+        if found and not self._too_far:
+            _log.warning("%s. %s", found.problem, found.advice)
+        self._too_far = found
 
     def _log_trouble(self, now_s: float) -> str:
         trouble = self._raft.trouble
@@ -112,6 +127,7 @@ class SelfCheck:
             ),
             clock_set_s=round(time.time() - host_time(), 1),
             unlinked=tuple(sorted(unlinked)[:MAX_UNLINKED]),
+            too_far=self._too_far,
             awaits=log_trouble or raft.awaits,
             snapshot_error=raft.snapshot_error,
             copies_missing=sum(one.lacking for one in leads),

@@ -78,7 +78,7 @@ class World:
         self.proposer = self.restarted(1)
         self.tasks: list[asyncio.Task[Outcome]] = []
 
-    def restarted(self, incarnation: int) -> Proposer:
+    def restarted(self, incarnation: int, round_trip_s: float = 0.0) -> Proposer:
         made = Proposer(
             name="a",
             incarnation=incarnation,
@@ -87,6 +87,7 @@ class World:
             refusal=(Full,),
             level=lambda: self.level,
             clock=lambda: 7.0,
+            round_trip_s=round_trip_s,
         )
         made.registered = True
         return made
@@ -188,6 +189,17 @@ async def test_an_entry_that_nobody_answers_is_offered_again(
     world.apply(world.entries()[0])
     await task
     world.apply(world.entries()[0])  # the repeats are applied too, and harm nobody
+
+
+async def test_an_entry_is_not_sent_again_while_it_travels_to_a_distant_leader(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(module, "RETRY", replace(module.RETRY, first_s=0.001))
+    world.proposer = world.restarted(2, round_trip_s=60.0)
+    world.lead("b")
+    with pytest.raises(OutcomeUnknown):
+        await world.propose(submit("x"), timeout_s=0.05)
+    assert len(world.links.sent) == 1
 
 
 async def test_an_entry_that_was_sent_away_is_sent_again_sooner_than_one_that_is_in_the_log(

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from distroml.consensus.raft.snapshot import STALL_S
 from tests.sim.cluster import Cluster, Config
 from tests.sim.process import Process
 from tests.sim.workload import Workload
@@ -54,5 +53,5 @@ def test_lost_and_overtaken_chunks_do_not_cost_a_stall_each(seed: int) -> None:
     chunks = len(snapshot.blob) // config.snapshot_chunk_bytes
     assert chunks > 200
     windows = chunks / cluster.settings.snapshot_window_chunks
-    limit_s = windows * STALL_S / 3
+    limit_s = windows * cluster.settings.snapshot_stall_s / 3
     assert cluster.world.run_until(lambda: _has_a_snapshot(process), limit_s), cluster.describe()

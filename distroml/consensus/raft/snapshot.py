@@ -10,6 +10,7 @@ from __future__ import annotations
 import hashlib
 import struct
 import zlib
+from collections import Counter
 from typing import Final
 
 import msgspec
@@ -23,8 +24,6 @@ FORMAT: Final = 1
 _MAGIC: Final = b"DMLSNAP\x01"
 _LENGTHS: Final = struct.Struct("<II")
 _MAX_HEADER_BYTES: Final = 64 * 1024
-STALL_S: Final = 0.5
-"""Without progress for this long, the chunks in flight are considered lost and sent again."""
 ABANDONED_S: Final = 5.0
 """A transfer without progress for this long no longer keeps entries from being compacted."""
 
@@ -117,6 +116,8 @@ class OutgoingSnapshot:
         self._acked = 0
         self._sent = 0
         self._patient = False
+        self._keepalives: Counter[int] = Counter()
+        """Those in flight, by offset. Their replies repeat a request although nothing was lost."""
         self._progress_at = self._rewound_at = now
 
     def acknowledged(self, next_offset: int, now: float) -> None:
@@ -133,6 +134,8 @@ class OutgoingSnapshot:
         self._sent = max(self._sent, next_offset)
         if progress:
             self._progress_at, self._patient = now, False
+        elif repeated and self._keepalives[next_offset]:
+            self._keepalives[next_offset] -= 1
         elif repeated and not self._patient:
             self.rewind(now)
         else:
@@ -145,9 +148,10 @@ class OutgoingSnapshot:
     def rewind(self, now: float) -> None:
         """Treat all unacknowledged chunks as lost."""
         self._sent, self._rewound_at, self._patient = self._acked, now, True
+        self._keepalives.clear()
 
-    def rewind_if_stalled(self, now: float) -> None:
-        if now - max(self._progress_at, self._rewound_at) > STALL_S:
+    def rewind_if_stalled(self, now: float, stall_s: float) -> None:
+        if now - max(self._progress_at, self._rewound_at) > stall_s:
             self.rewind(now)
 
     def next_chunk(self, term: int) -> SnapshotChunk | None:
@@ -161,7 +165,9 @@ class OutgoingSnapshot:
 
     def keepalive(self, term: int) -> SnapshotChunk:
         """A chunk without data: keeps the follower loyal, asks what it needs, ends an empty blob."""
-        return self._chunk(term, min(self._sent, len(self.snapshot.blob)), b"")
+        offset = min(self._sent, len(self.snapshot.blob))
+        self._keepalives[offset] += 1
+        return self._chunk(term, offset, b"")
 
     def _chunk(self, term: int, offset: int, data: bytes) -> SnapshotChunk:
         return SnapshotChunk(

@@ -124,6 +124,8 @@ class RaftSettings(msgspec.Struct, frozen=True, kw_only=True):
     election timeout: with the defaults that takes 2 Mbit/s."""
     snapshot_window_chunks: int = 32
     """Snapshot chunks sent to a follower and not yet acknowledged, at most."""
+    snapshot_stall_s: float = 0.5
+    """Without progress for this long, the chunks in flight are considered lost and sent again."""
 
     def __post_init__(self) -> None:
         if self.heartbeat_s <= 0:
@@ -147,6 +149,7 @@ class RaftSettings(msgspec.Struct, frozen=True, kw_only=True):
             "inflight_entries",
             "snapshot_chunk_bytes",
             "snapshot_window_chunks",
+            "snapshot_stall_s",
         )
         for field in positive:
             if getattr(self, field) <= 0:

@@ -11,6 +11,8 @@ from __future__ import annotations
 import asyncio
 import logging
 import socket
+import struct
+import sys
 from typing import Final, Protocol, cast
 
 import msgspec
@@ -57,6 +59,9 @@ from distroml.consensus.transport.tls import TlsEndpoint
 from distroml.model import levels
 
 logger = logging.getLogger(__name__)
+
+_MIN_RTT: Final = struct.Struct("148xI")
+"""``tcpi_min_rtt`` in Linux's ``tcp_info``, in microseconds; all ones until there is a sample."""
 
 _REFUSALS: Final = {
     "wrong_key": "it reports that this node does not have its cluster's key",
@@ -373,6 +378,18 @@ class Outbound(_Connection):
             self.write(channel, body)
         self._idle = False
         return True
+
+    def round_trip_s(self) -> float | None:
+        """The shortest of the last minutes, as the kernel has measured it: a busy process does not lengthen that."""
+        sock = self.transport.get_extra_info("socket") if self.transport else None
+        if sys.platform != "linux" or sock is None:
+            return None
+        try:
+            info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _MIN_RTT.size)
+            microseconds: int = _MIN_RTT.unpack(info)[0]
+        except (OSError, struct.error):
+            return None
+        return None if microseconds == 2**32 - 1 else microseconds / 1e6
 
     def ping(self) -> None:
         """Send a ping if nothing was sent since the last call."""

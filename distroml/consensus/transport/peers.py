@@ -144,6 +144,11 @@ class PeerLinks:
         """Names of the peers that are connected now, in order."""
         return sorted(self._up)
 
+    def round_trip_s(self, peer: str) -> float | None:
+        """None without a connection, and where the system does not tell."""
+        connection = self._outbound.get((peer, Lane.CONTROL))
+        return None if connection is None else connection.round_trip_s()
+
     def addresses_here(self) -> list[str]:
         """The local addresses that peers are connected to, the most used first."""
         ends = [connection.local_host for connection in self._inbound.values()]

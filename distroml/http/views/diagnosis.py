@@ -256,6 +256,8 @@ def _links(facts: _Facts) -> Iterator[Finding]:
                 f"it has no link with {', '.join(unlinked)}",
                 "Let them reach each other's peer port. If one refuses the other, their logs say why.",
             )
+        if far := condition.too_far:
+            yield Finding("warning", name, far.problem, far.advice)
         if apart := seen.report.reach.apart:
             others = "any other node" if ALL_NODES in apart else ", ".join(apart)
             yield Finding(

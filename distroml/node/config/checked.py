@@ -31,6 +31,7 @@ from distroml.errors import ConfigError, InvalidSpec
 from distroml.node.config.addresses import check_loopback, http_url_of, parse_address, place_of
 from distroml.node.config.api_security import certificate_of, check_guarded, oidc_of
 from distroml.node.config.database import check_database
+from distroml.node.config.distance import check_round_trip
 from distroml.node.config.own_name import host_name, name_for, usual_directory
 from distroml.node.config.settings import ENV_PREFIX, NodeSettings
 from distroml.node.config.sources import JSON_FORMATS, read
@@ -143,6 +144,7 @@ def resolve(settings: NodeSettings) -> NodeConfig:
             field="slots",
         )
     _check_timing(settings)
+    check_round_trip(settings)
     check_database(settings)
     command_of(settings, "gpu_check_command")
     command_of(settings, "provider_command")
@@ -195,13 +197,18 @@ def resolve(settings: NodeSettings) -> NodeConfig:
 
 
 def raft_settings(settings: NodeSettings) -> RaftSettings:
-    """Timing of consensus: all follows from the shortest election timeout and the heartbeat."""
-    election_s = settings.election_timeout_ms / 1000
+    """Timing of consensus: all follows from the shortest election timeout, the heartbeat and the round trip."""
+    election_s, round_trip_s = settings.election_timeout_ms / 1000, settings.round_trip_ms / 1000
+    usual = RaftSettings()
     return RaftSettings(
         election_min_s=election_s,
         election_max_s=election_s * 2,
         heartbeat_s=settings.heartbeat_ms / 1000,
-        check_quorum_s=max(RaftSettings().check_quorum_s, election_s),
+        check_quorum_s=max(usual.check_quorum_s, election_s),
+        # Half of it is how long a voter leaves the election to another, whose request for votes comes a round trip later.
+        pre_vote_retry_s=max(usual.pre_vote_retry_s, 2 * round_trip_s),
+        # After a pause TCP starts slowly, and takes three round trips for one chunk.
+        snapshot_stall_s=max(usual.snapshot_stall_s, 6 * round_trip_s),
         alone_wait_s=2 * LinkLimits().backoff_max_s if settings.peers else 0.0,
         compaction_entries=settings.snapshot_entries,
         entry_max_bytes=MAX_DECISION_BYTES,
@@ -213,7 +220,8 @@ def detector_settings(settings: NodeSettings) -> DetectorSettings:
     interval_s, silence_s = settings.report_interval_ms / 1000, settings.node_timeout_ms / 1000
     usual = DetectorSettings()
     return DetectorSettings(
-        closed_silence_s=usual.closed_silence_s,
+        # A node whose connection was reset is back after the handshakes of TCP, TLS and the link, and one report.
+        closed_silence_s=usual.closed_silence_s + 4 * settings.round_trip_ms / 1000,
         silence_s=silence_s,
         suspect_silence_s=min(silence_s, max(usual.suspect_silence_s, 2 * interval_s)),
         first_word_s=max(usual.first_word_s, REPORTS_PER_TIMEOUT * interval_s),

@@ -32,6 +32,8 @@ OTHER_VARIABLES = frozenset(
 )
 """Variables with our prefix that are not settings: the settings file, what the command line
 talks to, and as whom, the cache and memory of programs that read datasets, and what scripts inherit."""
+MAX_ROUND_TRIP_MS = 400
+"""Handing leadership over and leaving the cluster take up to four round trips, and have two seconds."""
 
 
 class NodeSettings(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -238,6 +240,15 @@ class NodeSettings(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     heartbeat_ms: Annotated[
         int, Meta(ge=10, le=10_000, description="interval between the leader's heartbeats, ms")
     ] = 60
+    round_trip_ms: Annotated[
+        int,
+        Meta(
+            ge=0,
+            le=MAX_ROUND_TRIP_MS,
+            description="longest round trip between a node and a voter, ms, if it is over 50; retries and the wait for a "
+            "broken connection follow it, and --election-timeout-ms must be six times as long",
+        ),
+    ] = 0
     snapshot_entries: Annotated[
         int, Meta(ge=100, le=10_000_000, description="most log entries between snapshots")
     ] = 10_000

@@ -20,7 +20,6 @@ from distroml.consensus.raft.log import (
 )
 from distroml.consensus.raft.messages import SnapshotChunk
 from distroml.consensus.raft.snapshot import (
-    STALL_S,
     IncomingSnapshot,
     OutgoingSnapshot,
     Snapshot,
@@ -35,12 +34,13 @@ from distroml.consensus.raft.storage.directory import (
 )
 from distroml.consensus.raft.storage.disk import RealDisk
 from distroml.consensus.raft.storage.wal import Identity, segment_name
-from distroml.consensus.raft.types import StorageCorrupt, StorageInUse
+from distroml.consensus.raft.types import RaftSettings, StorageCorrupt, StorageInUse
 from distroml.consensus.raft.voter_proofs import proof
 from tests.consensus.faulty_disk import EIO, ENOSPC, FaultyDisk
 
 IDENTITY = Identity("cluster", "a")
 VOTERS = ["a", "b", "c"]
+STALL_S = RaftSettings().snapshot_stall_s
 
 
 def snapshot(index: int = 10, term: int = 2, blob: bytes = b"state") -> Snapshot:
@@ -88,7 +88,7 @@ def test_a_transfer_arrives_whole_through_loss_and_disorder(blob: bytes, seed: i
                 return
             outgoing.acknowledged(incoming.next_offset, now)
         now += STALL_S
-        outgoing.rewind_if_stalled(now)
+        outgoing.rewind_if_stalled(now, STALL_S)
     raise AssertionError("the transfer never ended")
 
 
@@ -99,6 +99,21 @@ def test_the_window_bounds_what_is_in_flight() -> None:
     assert len(list(iter(lambda: outgoing.next_chunk(1), None))) == 4
     outgoing.acknowledged(20, 0.0)
     assert len(list(iter(lambda: outgoing.next_chunk(1), None))) == 2
+
+
+def test_replies_to_keepalives_that_wait_behind_a_window_cause_no_repeats() -> None:
+    """On a long or slow link, heartbeats are due while a window travels."""
+    source = snapshot(blob=bytes(1000))
+    outgoing = OutgoingSnapshot(source, chunk_bytes=10, window_chunks=4, now=0.0)
+    incoming, link, sent_bytes = IncomingSnapshot(), [], 0
+    for turn in range(1000):
+        link += list(iter(lambda: outgoing.next_chunk(1), None))
+        link += [outgoing.keepalive(1)] if turn % 3 == 0 else []
+        sent_bytes += len(link[0].data)
+        if incoming.receive(link.pop(0), VOTERS):
+            break
+        outgoing.acknowledged(incoming.next_offset, 0.0)
+    assert sent_bytes == len(source.blob)
 
 
 def chunk_of(source: Snapshot, offset: int, data: bytes) -> SnapshotChunk:
@@ -135,8 +150,8 @@ def test_a_follower_that_cannot_use_a_snapshot_is_not_flooded_with_it() -> None:
         for _ in range(10):
             outgoing.acknowledged(0, 0.0)
         assert len(list(iter(lambda: outgoing.next_chunk(1), None))) == sent_again
-    outgoing.rewind_if_stalled(0.0)
-    outgoing.rewind_if_stalled(STALL_S * 1.1)
+    outgoing.rewind_if_stalled(0.0, STALL_S)
+    outgoing.rewind_if_stalled(STALL_S * 1.1, STALL_S)
     assert outgoing.next_chunk(1) is not None
 
 

@@ -16,7 +16,7 @@ from distroml.model.backups import LastBackup
 from distroml.model.nodes.gpus import Gpu, GpuDevice, GpuReadings, GpuSample, GpuState
 from distroml.model.nodes.host_failures import HostFailures
 from distroml.model.nodes.inventory import Inventory
-from distroml.model.reports import Condition, CredentialFact, DiskFact, NodeReport, Reach
+from distroml.model.reports import Condition, CredentialFact, DiskFact, NodeReport, Reach, TooFar
 from tests.fake_nodes import fake_nodes, says
 from tests.http.node import MemoryNode, Observed, Raft, served
 
@@ -123,6 +123,10 @@ def found(*harms: Harm) -> list[str]:
         (reports("b", inventory=Inventory(gpus=8)), "warning gpus b: it finds no nvidia-smi"),
         (lambda node: [gpus(name)(node) for name in "bc"], "warning gpus c: it offers GPUs that b"),
         (finds("b", unlinked=("c", "gone")), "error links b: it has no link with c"),
+        (
+            finds("d", too_far=TooFar(voter="c", round_trip_ms=180, allowed_ms=50, flags="")),
+            "warning links d: a round trip to voter c takes 180 ms, and its timeouts allow for 50",
+        ),
         (reports("b", reach=Reach(apart=("c",))), "warning links b: its ranks cannot connect"),
         (disks(free_bytes=2**26), "warning disks b: its data disk has 64.0 MiB of 1.0 GiB free"),
         (disks(free_inodes=99), "warning disks b: its data disk has 99 of 1,000 inodes free"),

@@ -232,7 +232,7 @@ class Replication(Rollbacks):
                 self.settings.snapshot_window_chunks,
                 self.now,
             )
-        transfer.rewind_if_stalled(self.now)
+        transfer.rewind_if_stalled(self.now, self.settings.snapshot_stall_s)
         sent = False
         while (chunk := transfer.next_chunk(self.term)) is not None:
             self.emit(node, chunk)
