@@ -47,6 +47,7 @@ BENCHMARKS = {
     "dashboard": "each view in Chromium with 20,000 jobs, 500 nodes, 1,000 metrics and a million log lines, beside a page without data",
     "scale": "how costs grow with steps, jobs and ranks, beside an earlier version",
     "hosts": "up to 1,000 simulated hosts and 64 real nodes: the leader at rest, a job of 1,024 ranks, history, restarts",
+    "placement": "CPU time of placing 10,000 slots: packed, spread, after the loss of a rack, and backfill",
     "elections": "leader changes that nobody needed while a job trains on all slots",
     "compare": "COMMIT: the headline figures of this checkout beside those of a commit; names what got worse",
 }

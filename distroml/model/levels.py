@@ -218,6 +218,8 @@ FIELDS: Final[dict[str, int]] = {
     "Node.location": 14,
     "Generation.locations": 14,
     "ClusterState.pools": 14,
+    "FormGeneration.out_of_turn": 14,
+    "Job.out_of_turn": 14,
 }
 """Fields of commands, of the state and of all that is in them that are newer than the first level.
 

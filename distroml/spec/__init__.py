@@ -582,6 +582,18 @@ class JobSpec(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only
     ] = False
     huggingface: Annotated[HuggingFace | None, Since(12)] = None
     topology: Annotated[Topology, Since(14), Scope.BOTH] = Topology()
+    backfill: Annotated[
+        Annotated[
+            bool,
+            Meta(
+                description="whether it may start out of turn if time_limit_s ends it before the jobs ahead can start; "
+                "null: in a cluster whose nodes have the label zone, rack or switch"
+            ),
+        ]
+        | None,
+        Since(14),
+        Scope.BOTH,
+    ] = None
 
     @property
     def backend(self) -> str:

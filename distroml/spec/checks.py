@@ -132,6 +132,7 @@ def check(spec: JobSpec) -> None:
     check_gpus(spec)
     _check_choices(spec)
     check_topology(spec.topology, one_node=spec.resources.one_node)
+    _check_backfill(spec)
     _check_framework(spec)
     check_dataset(spec)
     check_strategy(spec)
@@ -269,6 +270,14 @@ def _check_choices(spec: JobSpec) -> None:
         if value is None or value in available or is_free:
             continue
         _refuse_choice(path, value, available, planned)
+
+
+def _check_backfill(spec: JobSpec) -> None:
+    if spec.backfill and spec.time_limit_s is None:
+        raise InvalidSpec(
+            "backfill needs time_limit_s (--time-limit): nothing else tells that the job ends in time.",
+            field="backfill",
+        )
 
 
 def _check_backend(spec: JobSpec) -> None:

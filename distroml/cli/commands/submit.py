@@ -61,6 +61,8 @@ class Options:
         on_restart: arguments that are added once the script has saved something, such as --resume.
         in_place: a script of Trainer, Lightning or Accelerate loses no step in a failure: survivors keep their processes.
         max_restarts: consecutive failures without progress before the job fails.
+        time_limit: time after which the job is asked to end, such as 2h.
+        backfill: start out of turn if the time limit ends it before the jobs ahead can start; default: if nodes have a zone, rack or switch.
         hang_limit: time without progress after which the job restarts, such as 30m; default: the nodes decide.
         after: id, id prefix or name of a job that has to complete first; a script starts with its files.
         keep: pattern of the output files that survive the loss of their node; may be repeated; default: all.
@@ -98,6 +100,8 @@ class Options:
     on_restart: Annotated[str | None, Parameter(allow_leading_hyphen=True)] = None
     in_place: Annotated[bool | None, Parameter(negative="--no-in-place")] = None
     max_restarts: int | None = None
+    time_limit: str | None = None
+    backfill: Annotated[bool | None, Parameter(negative="--no-backfill")] = None
     hang_limit: str | None = None
     after: str | None = None
     keep: Repeated = None
@@ -132,6 +136,8 @@ class Options:
             "on_restart": self.on_restart,
             "in_place": self.in_place,
             "max_restarts": self.max_restarts,
+            "time_limit_s": _whole_seconds(self.time_limit),
+            "backfill": self.backfill,
             "hang_limit_s": _seconds(self.hang_limit),
             "after": self.after,
             "keep": self.keep,
@@ -226,6 +232,10 @@ def _variables(given: Sequence[str]) -> Json:
 
 def _seconds(hang_limit: str | None) -> float | None:
     return None if hang_limit is None else parse_duration(hang_limit, "--hang-limit")
+
+
+def _whole_seconds(time_limit: str | None) -> int | None:
+    return None if time_limit is None else round(parse_duration(time_limit, "--time-limit"))
 
 
 def _memory_bytes(text: str | None) -> int | None:

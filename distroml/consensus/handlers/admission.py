@@ -118,8 +118,10 @@ def charged(state: ClusterState, job: Job, ranks: int) -> ClusterState:
     """
     if not state.projects:
         return state
+    claims = {name: one for name, one in state.claims.items() if one != job.job_id}
+    if job.out_of_turn:
+        return replace(state, claims=claims)
     paid = state.start_debts.get(job.project, 0.0)
     debts = {name: debt - paid for name, debt in state.start_debts.items() if debt > paid}
     debts[job.project] = ranks / find_project(state, job.project).weight
-    claims = {name: one for name, one in state.claims.items() if one != job.job_id}
     return replace(state, start_debts=debts, claims=claims)

@@ -65,6 +65,7 @@ def _form_generation(state: ClusterState, context: Context, command: c.FormGener
         job = replace(job, arithmetic=3 if has_gpus and state.level >= 11 else 2)
     incidents = job.incidents
     if job.status is S.QUEUED:
+        job = replace(job, out_of_turn=command.out_of_turn)
         state = charged(state, job, len(generation.members))
         release = job.release and replace(job.release, resumed_at=context.at)
         job = replace(job, preempted=None, release=release)

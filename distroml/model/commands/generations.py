@@ -18,6 +18,8 @@ class FormGeneration(Command, frozen=True, gc=False, kw_only=True):
 
     job_id: str
     generation: Generation
+    out_of_turn: bool = False
+    """A QUEUED job fills a gap; see ``Job.out_of_turn``."""
 
 
 class MarkRunning(Command, frozen=True, gc=False, kw_only=True):

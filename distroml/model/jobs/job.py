@@ -164,6 +164,8 @@ class Job(Struct, frozen=True, gc=False, kw_only=True):
     """That of the GPUs which it was given first, if they had one. It gets no other, which would compute other bits."""
     timeline: Timeline | None = None
     """What it did when; None until that first changes."""
+    out_of_turn: bool = False
+    """It last left the queue by backfill, which does not count in the order of its project's turns."""
 
     @property
     def needs(self) -> str | None:

@@ -43,7 +43,8 @@ def by_rank(locations: Mapping[str, Location], nodes: Iterable[str]) -> tuple[Lo
 
 
 def domains_of(locations: Iterable[Location], tier: str) -> set[Domain]:
-    return {one.domain(tier) for one in locations}
+    at = TIERS.index(tier)
+    return {(one.zone, one[at]) for one in locations}
 
 
 def outermost_first(locations: Iterable[Location]) -> tuple[str, ...]:
@@ -64,8 +65,8 @@ def dividing_tiers(locations: Iterable[Location]) -> list[str]:
 
 def paths_of(locations: Collection[Location]) -> dict[Location, tuple[str, ...]]:
     """For each location its names, the outermost first. Sorted by these, the nodes of each domain are adjacent."""
-    tiers = outermost_first(locations)
-    return {one: tuple(getattr(one, tier) for tier in tiers) for one in set(locations)}
+    order = [TIERS.index(tier) for tier in outermost_first(locations)]
+    return {one: tuple([one[at] for at in order]) for one in set(locations)}
 
 
 def domain_text(domain: Domain, tier: str) -> str:

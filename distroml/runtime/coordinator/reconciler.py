@@ -14,6 +14,7 @@ module: ``node_survey`` (who is gone, who may get work), ``evidence`` (why a gen
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterable
 from typing import Final
 
@@ -92,6 +93,7 @@ from distroml.runtime.coordinator.monitoring.facts import (
     sighting_of,
 )
 from distroml.runtime.coordinator.monitoring.gpu_errors import settlement
+from distroml.runtime.coordinator.scheduling.backfill import tenures_of
 from distroml.runtime.coordinator.scheduling.fair_share import tenants_of
 from distroml.runtime.coordinator.scheduling.node_survey import survey
 from distroml.runtime.coordinator.scheduling.pending_reason import Obstacle, WaitKind
@@ -190,12 +192,14 @@ def _turn(state: ClusterState, facts: Facts, now: Now, settings: ReconcilerSetti
             obstacles=dict.fromkeys(job_ids, Obstacle(WaitKind.NODES)),
         )
     else:
+        may_pass = any(request.backfill_s < math.inf for request in requests)
         plan = schedule(
             requests,
             seen.hosts,
             tenants_of(state, active, facts.full),
             returning_slots=seen.returning_slots,
             unfit=seen.without_slots,
+            tenures=tenures_of(active, facts, now) if may_pass else (),
         )
     turn = Turn(
         active=active,

@@ -54,6 +54,7 @@ _FUNCTION_FIRST = frozenset(
         "gpu_model",
         "in_place",
         "topology",
+        "backfill",
     }
 )
 """Options that are arguments wherever the function takes them, as they were before jobs had such options."""
@@ -82,6 +83,7 @@ class Options(TypedDict, total=False):
     """Such as ``{"pack": "rack", "required": True}``."""
     max_restarts: int
     time_limit_s: int
+    backfill: bool
     hang_limit_s: float
     after: Job[Any] | str
     """The job that has to complete first, and whose files this one begins with; or its id, a prefix of that, or its name."""
@@ -118,7 +120,7 @@ def submit(target: Script | Callable[..., Any], /, *args: Any, **options: Any) -
         args: its arguments.
         options: workers, min_workers, nodes, name, code, env, secrets, environment, on_restart,
             keep, standby, max_restarts, time_limit_s, priority, url and quiet are about the job.
-            So are project, tags, notes, group, webhook, tracking, after, hang_limit_s, gpus_per_worker, gpu_model, in_place and topology,
+            So are project, tags, notes, group, webhook, tracking, after, hang_limit_s, gpus_per_worker, gpu_model, in_place, topology and backfill,
             unless the function takes them.
             Other keywords are arguments of the function.
 

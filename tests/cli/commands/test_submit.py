@@ -55,6 +55,14 @@ def sent(cli: Cli, node: FakeNode) -> Sent:
     return submit
 
 
+def test_the_options_of_placement_become_fields(sent: Sent) -> None:
+    spec, _ = sent(
+        "--pack zone --spread rack --require-topology --time-limit 2h --backfill -- python train.py"
+    )
+    assert spec["topology"] == {"pack": "zone", "spread": "rack", "required": True}
+    assert (spec["time_limit_s"], spec["backfill"]) == (7200, True)
+
+
 def test_a_dry_run_prints_the_specification_and_sends_nothing(cli: Cli, node: FakeNode) -> None:
     result = cli("--url", node.url, "submit", "--dry-run", "--", "python", "train.py")
     assert json.loads(result.out) == {"script": "python train.py", "name": "train"}
@@ -174,6 +182,7 @@ def test_mistakes_are_told_before_anything_is_sent(
         ({"node_selector": "gpu=a100", "secrets": ["KEY"]}, ""),
         ({"node_selector": "gpu=a10,node=a"}, "none matches 'gpu=a10'"),
         ({"secrets": ["KYE"]}, "none has the secret KYE"),
+        ({"topology": {"pack": "rack", "required": True}}, "none has the label rack"),
         (
             {"node_selector": "node=b", "secrets": ["KEY"]},
             "none has all of: 'node=b', the secret KEY",

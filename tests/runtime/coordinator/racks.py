@@ -35,6 +35,10 @@ class Racks(Shared):
             self.lose(name)
             self.cut_off.add(name)
 
+    def waits(self, job_id: str) -> bool:
+        self.settle()
+        return self.job(job_id).generation is None
+
     def nodes_of(self, job_id: str) -> list[str]:
         """By rank."""
         return [one.node for one in self.job(job_id).generation.members]

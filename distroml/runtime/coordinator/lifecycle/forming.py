@@ -40,6 +40,7 @@ from distroml.runtime.coordinator.monitoring.facts import (
     workers_of,
 )
 from distroml.runtime.coordinator.monitoring.gpu_errors import awaited_probe
+from distroml.runtime.coordinator.scheduling.backfill import ending_s, may_backfill, time_left_s
 from distroml.runtime.coordinator.scheduling.eligibility import barred_for
 from distroml.runtime.coordinator.scheduling.node_survey import Survey
 from distroml.runtime.coordinator.scheduling.occupancy import may_go_on
@@ -59,6 +60,7 @@ from distroml.runtime.coordinator.scheduling.topology.reasons import whereabouts
 from distroml.runtime.coordinator.scheduling.topology.wishes import wish_of
 
 MAX_NAMED_NODES = 8
+OUT_OF_TURN = "out of turn, since its time limit ends it before the jobs ahead can start"
 
 # --- waiting for slots -----------------------------------------------------------------------------------------
 
@@ -99,6 +101,10 @@ def request_of(
         avoided=avoided,
         leaves=recovering and should_leave(job) and not _has_state_on(job, left, avoided[0]),
     )
+    if job.spec.time_limit_s is not None:
+        request = replace(request, left_s=time_left_s(job, facts, now))
+        if not recovering and may_backfill(job, has_topology=bool(seen.locations)):
+            request = replace(request, backfill_s=request.left_s + ending_s(settings))
     need = need_of(job)
     return request if need is None else _with_gpus(request, need, job, left, seen)
 
@@ -307,7 +313,10 @@ def _form(turn: Turn, job: Job, placement: Placement, done: int | None) -> Decis
         gpus=_assigned(placement.gpus),
         locations=_locations(turn, placement),
     )
-    return Decision(action=FormGeneration(job_id=job.job_id, generation=generation), reason=reason)
+    command = FormGeneration(
+        job_id=job.job_id, generation=generation, out_of_turn=placement.out_of_turn
+    )
+    return Decision(action=command, reason=reason)
 
 
 def _locations(turn: Turn, placement: Placement) -> dict[str, Location]:
@@ -355,7 +364,8 @@ def _remarks(turn: Turn, job: Job, owned: Ownership) -> str:
     moves = owned.reason if job.datasets else ""  # other jobs have no files to fetch anew
     wish = wish_of(job.spec)
     where = whereabouts(wish, [turn.survey.location(node) for node in nodes]) if wish else ""
-    remarks = (where, moves, layout.warning(saves=job.spec.saves))
+    passes = OUT_OF_TURN if owned.placement.out_of_turn else ""
+    remarks = (where, passes, moves, layout.warning(saves=job.spec.saves))
     return "".join(f"; {one}" for one in remarks if one)
 
 

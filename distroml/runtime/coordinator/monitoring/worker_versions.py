@@ -33,10 +33,11 @@ UNFIT: Final = "no-worker-can-start"
 
 def by_version(hosts: Iterable[Host]) -> dict[int, list[Host]]:
     """The hosts by the version of their workers, the newest first."""
-    found: dict[int, list[Host]] = {}
-    for host in sorted(hosts, key=lambda host: -host.worker_protocol):
-        found.setdefault(host.worker_protocol, []).append(host)
-    return found
+    hosts = list(hosts)
+    versions = sorted({host.worker_protocol for host in hosts}, reverse=True)
+    if len(versions) == 1:
+        return {versions[0]: hosts}
+    return {one: [host for host in hosts if host.worker_protocol == one] for one in versions}
 
 
 def free_slots(hosts: Iterable[Host]) -> dict[int, int]:

@@ -41,7 +41,15 @@ class Tenant(Struct, frozen=True, kw_only=True):
     claim_place: int = 0
     """How many claims are older."""
     gangs: tuple[tuple[Member, ...], ...] = ()
-    """Where its ranks are."""
+    """Where the ranks are of its jobs that started in turn."""
+    backfill: Usage = Usage()
+    """The part of ``used`` that the others have."""
+    filled: frozenset[str] = frozenset()
+    """Their nodes."""
+
+    @property
+    def used_in_turn(self) -> Usage:
+        return self.used - self.backfill if self.filled else self.used
 
     @property
     def quota(self) -> Quota:
@@ -72,6 +80,7 @@ def tenants_of(state: ClusterState, active: Iterable[Job], full: Set[str]) -> di
     admitted: defaultdict[str, list[Job]] = defaultdict(list)
     for job in active:
         admitted[job.project] += [job] if job.status in ADMITTED else []
+    passed = {name: [job for job in jobs if job.out_of_turn] for name, jobs in admitted.items()}
     places = {name: place for place, name in enumerate(state.claims)}
     return {
         name: Tenant(
@@ -83,7 +92,13 @@ def tenants_of(state: ClusterState, active: Iterable[Job], full: Set[str]) -> di
             releasing=any(job.is_to_release for job in jobs),
             claim=state.claims.get(name, ""),
             claim_place=places.get(name, 0),
-            gangs=tuple([job.generation.members for job in jobs if job.generation]),
+            gangs=tuple(
+                [job.generation.members for job in jobs if job.generation and not job.out_of_turn]
+            ),
+            backfill=sum(map(usage_of, passed[name]), Usage()),
+            filled=frozenset(
+                one.node for job in passed[name] if job.generation for one in job.generation.members
+            ),
         )
         for name, jobs in admitted.items()
     }

@@ -15,10 +15,10 @@ Where nodes have zones, racks or switches, ranks are numbered along them, and a 
 
 from __future__ import annotations
 
-import heapq
 import math
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence, Set
+from operator import attrgetter
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -31,7 +31,7 @@ from distroml.runtime.coordinator.gpu_allocation.pools import GpuNeed, GpuPool
 from distroml.runtime.coordinator.gpu_allocation.ranks import gpus_for
 from distroml.runtime.coordinator.monitoring.worker_versions import by_version
 from distroml.runtime.coordinator.scheduling.pending_reason import counted
-from distroml.runtime.coordinator.scheduling.topology.choice import Share, packed, spread
+from distroml.runtime.coordinator.scheduling.topology.choice import Share, shares_of
 from distroml.runtime.coordinator.scheduling.topology.holders import Affinity, Limits, grouped
 from distroml.runtime.coordinator.scheduling.topology.rank_order import in_order, into_gaps
 from distroml.runtime.coordinator.scheduling.topology.wishes import Wish, by_domain, outside, room
@@ -120,6 +120,10 @@ class Request(Struct, frozen=True, kw_only=True):
     packed: bool = False
     """It takes the fullest ``nodes`` that hold it, which leaves whole nodes for large jobs."""
     wish: Wish | None = None
+    left_s: float = math.inf
+    """Of its time limit."""
+    backfill_s: float = math.inf
+    """For how long it could keep its slots, if it may start out of turn."""
 
     @property
     def requirement(self) -> Wish | None:
@@ -153,6 +157,7 @@ class Placement(Struct, frozen=True):
     """Survivors that could not keep their ranks: the new one and the former."""
     gpus: tuple[str, ...] = ()
     """Those of the members, then those of the spares, as in ``Generation``."""
+    out_of_turn: bool = False
 
     def keeps_ranks_of(self, generation: Generation) -> bool:
         """Whether only spares differ. A rank that moves to another GPU of its node is the same member, but joins."""
@@ -330,38 +335,18 @@ def _completed(
     if wish and wanted:
         ranks, spares = _located((one.node for one in kept), hosts), _located(prepared, hosts)
         unit, free = _in_units(request, size, open_hosts, kept)
-        shares = _shares(wish, wanted, open_hosts, free, ranks, spares, unit)
+        shares = shares_of(wish, wanted, open_hosts, free, ranks, spares, unit)
     counts: dict[str, int] = {}
     chosen: list[Host] = []
     for some, count in shares:
         if request.nodes is not None:
-            least, beside = (
-                math.ceil(request.nodes / len(shares)),
-                prepared if request.packed else None,
-            )
+            least = math.ceil(request.nodes / len(shares))
+            beside = prepared if request.packed else None
             some = _fewest_hosts(count, least, some, kept, beside)
         counts |= _deal(len(kept) + count, some, kept, prepared)
         chosen += some
     placement = _numbered(kept, counts, hosts, size)
     return placement if prepared else _grouped(placement, request, chosen, hosts)
-
-
-def _shares(
-    wish: Wish,
-    wanted: int,
-    hosts: Sequence[Host],
-    free: Mapping[str, int],
-    ranks: Sequence[Location],
-    spares: Sequence[Location] = (),
-    unit: int = 1,
-) -> list[Share]:
-    if wish.pack and not wish.required:
-        hosts = packed(wish.pack, wanted, hosts, free, ranks, spares)
-    if not wish.spread:
-        return [Share(hosts, wanted)]
-    if unit > 1:
-        hosts = [replace(host, free=free[host.node]) for host in hosts]
-    return spread(wish, wanted, hosts, free, ranks, spares, unit)
 
 
 def _in_units(
@@ -426,7 +411,7 @@ def place_spares(
     wanted = min(wanted, _free(open_hosts, ()))
     shares = [Share(open_hosts, wanted)]
     if wish and wanted:
-        shares = _shares(wish, wanted, open_hosts, _free_by_node(open_hosts, ()), beside)
+        shares = shares_of(wish, wanted, open_hosts, _free_by_node(open_hosts, ()), beside)
     counts: dict[str, int] = {}
     for some, count in shares:
         counts |= _deal(count, some, (), ())
@@ -544,13 +529,15 @@ def _kept(request: Request, usable: Mapping[str, Host]) -> tuple[Member, ...]:
     return tuple(kept[: request.workers])
 
 
-def _free(hosts: Iterable[Host], kept: Iterable[Member]) -> int:
+def _free(hosts: Iterable[Host], kept: Sequence[Member]) -> int:
     """Slots on ``hosts`` other than those of ``kept``."""
+    if not kept:
+        return sum([host.free for host in hosts if host.free > 0])
     return sum(_free_by_node(hosts, kept).values())
 
 
 def _free_by_node(hosts: Iterable[Host], kept: Iterable[Member]) -> dict[str, int]:
-    free = {host.node: max(0, host.free) for host in hosts}
+    free = {host.node: host.free if host.free > 0 else 0 for host in hosts}
     for one in kept:
         if free.get(one.node):
             free[one.node] -= 1
@@ -598,36 +585,27 @@ def _by_room(host: Host, fit: int | None) -> tuple[bool, int, str]:
 
 
 def _deal(
-    size: int, hosts: Sequence[Host], kept: Iterable[Member], prepared: Iterable[str]
+    size: int, hosts: Sequence[Host], kept: Sequence[Member], prepared: Sequence[str]
 ) -> dict[str, int]:
     """How many newcomers each host takes until there are ``size`` ranks; hosts in the order they were dealt to."""
-    ranks: dict[str, int] = {}
-    for one in kept:
-        ranks[one.node] = ranks.get(one.node, 0) + 1
-    missing = size - sum(ranks.values())
-    free = {host.node: host.free - ranks.get(host.node, 0) for host in hosts}
-    dealt: dict[str, int] = {}
-
-    def deal(node: str) -> None:
-        free[node] -= 1
-        dealt[node] = dealt.get(node, 0) + 1
-
+    ranks: dict[str, int] = Counter([one.node for one in kept]) if kept or prepared else {}
+    missing = size - len(kept)
+    dealt: list[str] = []
+    free = {host.node: host.free for host in hosts} if prepared else {}
     for node in prepared:
-        if missing > 0 and free.get(node, 0) > 0:
-            deal(node)
-            missing -= 1
-    line = [
-        (ranks.get(host.node, 0) + dealt.get(host.node, 0), -host.free, host.node)
-        for host in hosts
-        if free[host.node] > 0
-    ]
-    heapq.heapify(line)
-    for _ in range(missing):
-        count, order, node = heapq.heappop(line)
-        deal(node)
-        if free[node] > 0:
-            heapq.heappush(line, (count + 1, order, node))
-    return dealt
+        if len(dealt) < missing and ranks[node] < free.get(node, 0):
+            ranks[node] += 1
+            dealt.append(node)
+    line = sorted(sorted(hosts, key=attrgetter("node")), key=attrgetter("free"), reverse=True)
+    # Round by round, not rank by rank: each host that has so many gets one more.
+    for has in range(line[0].free if line else 0):
+        if len(dealt) >= missing:
+            break
+        if ranks:
+            dealt += [one.node for one in line if ranks.get(one.node, 0) <= has < one.free]
+        else:
+            dealt += [one.node for one in line[:missing] if has < one.free]
+    return Counter(dealt[:missing])
 
 
 def _ranked(nodes: Sequence[str], incarnations: Mapping[str, int]) -> tuple[Member, ...]:
@@ -651,14 +629,14 @@ def _numbered(
             placed[one.rank] = one.node
         else:
             renumbered.append(one)
-    newcomers = [node for node, count in counts.items() for _ in range(count)]
     gaps = [rank for rank in range(size) if rank not in placed]
     placed |= zip(gaps, (one.node for one in renumbered), strict=False)
     locations = _locations([*placed.values(), *counts], hosts)
-    if len(set(locations.values())) > 1:
-        newcomers = (
-            into_gaps(placed, newcomers, locations) if kept else in_order(newcomers, locations)
-        )
+    is_scattered = len(set(locations.values())) > 1
+    order = in_order(list(counts), locations) if is_scattered and not kept else counts
+    newcomers = [node for node in order for _ in range(counts[node])]
+    if is_scattered and kept:
+        newcomers = into_gaps(placed, newcomers, locations)
     placed |= zip(gaps[len(renumbered) :], newcomers, strict=True)
     incarnations = {one.node: one.incarnation for one in kept}
     incarnations |= {node: hosts[node].incarnation for node in locations if node in hosts}

@@ -164,7 +164,8 @@ class _Kinds:
 
 def _kind_of(job: Job) -> Hashable:
     """Equal for jobs of a project of which the later one cannot start while the earlier one waits."""
-    return job.spec.resources, needs_of(job), job.spec.topology
+    spec = job.spec
+    return spec.resources, needs_of(job), spec.topology, spec.time_limit_s, spec.backfill
 
 
 def _without_jobs_at_rest(state: ClusterState, applied_by_all: int) -> ClusterState:

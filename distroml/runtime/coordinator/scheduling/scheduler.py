@@ -13,6 +13,9 @@ One that waits for GPUs keeps only a slot for each free GPU from jobs without GP
 
 One that waits for jobs of its own project to end, as under a quota, blocks only its own line. One that is larger than
 its ``Capacity`` or its quota is skipped, since waiting for it would be for nothing.
+
+At the end, jobs with a time limit fill what is left where that delays none of those that wait (``backfill``). They count
+against quotas, but not in the order of turns, which so stays what it would be without them.
 """
 
 from __future__ import annotations
@@ -32,6 +35,12 @@ from distroml.model.projects import Project
 from distroml.runtime.coordinator.gpu_allocation.pools import GpuNeed, named
 from distroml.runtime.coordinator.gpu_allocation.reasons import out_of_use
 from distroml.runtime.coordinator.monitoring.worker_versions import of_version, shortage
+from distroml.runtime.coordinator.scheduling.backfill import (
+    MAX_ATTEMPTS,
+    MAX_WAITERS,
+    Outlook,
+    Tenure,
+)
 from distroml.runtime.coordinator.scheduling.capacity import Capacities
 from distroml.runtime.coordinator.scheduling.fair_share import Tenant, fair_gpu_shares, fair_shares
 from distroml.runtime.coordinator.scheduling.pending_reason import (
@@ -112,12 +121,13 @@ def schedule(
     *,
     returning_slots: int = 0,
     unfit: Sequence[str] = (),
+    tenures: Sequence[Tenure] = (),
 ) -> Schedule:
     """Place gangs in queue order; ``hosts`` and ``requests`` may come in any order.
 
     A project that is not among ``tenants`` has no quota and uses nothing. ``returning_slots`` are slots of
     nodes lost a moment ago. Nothing is placed on them, but a job that fits only with them keeps its place in
-    the line. ``unfit`` gives the reason for each node that offers none.
+    the line. ``unfit`` gives the reason for each node that offers none. ``tenures`` say for how long running jobs keep their slots.
     """
     lines: defaultdict[str, deque[Request]] = defaultdict(deque)
     queue = sorted(requests, key=line_order)
@@ -128,7 +138,7 @@ def schedule(
     for request in queue:
         lines[request.project].append(request)
     known = {name: Tenant(project=Project(name=name)) for name in lines} | dict(tenants or {})
-    serving = _Pass(hosts, known, lines, returning_slots, unfit)
+    serving = _Pass(hosts, known, lines, returning_slots, unfit, tenures)
     turns: list[_TurnOrder] = []
 
     def line_up(line: deque[Request]) -> None:
@@ -144,6 +154,7 @@ def schedule(
         line = lines[heapq.heappop(turns)[-1]]
         serving.serve(line.popleft())
         line_up(line)
+    serving.fill_gaps()
     return serving.finish()
 
 
@@ -167,6 +178,7 @@ class _Pass:
         lines: Mapping[str, Sequence[Request]],
         returning_slots: int,
         unfit: Sequence[str],
+        tenures: Sequence[Tenure],
     ) -> None:
         self.tenants = dict(tenants)
         self._left = {host.node: host for host in hosts}
@@ -198,6 +210,14 @@ class _Pass:
         self._gpus_awaited: frozenset[str] = frozenset()
         self._slots_awaited: frozenset[str] = frozenset()
         """The nodes on which jobs of any project wait for GPUs, and those on which they wait for slots."""
+        self._returning_slots, self._tenures = returning_slots, tenures
+        self._placed: list[tuple[Request, Placement]] = []
+        """Those that start, and those whose slots are kept."""
+        self._waiters: list[tuple[Request, frozenset[str]]] = []
+        """Jobs that found too few slots, with the nodes on which it was their turn."""
+        self._outlooks: dict[str, Outlook] = {}
+        self._candidates: list[Request] = []
+        """Jobs that wait behind others, and may start out of turn."""
 
     def passes_over(self, request: Request) -> bool:
         """Whether the job could not start even if it had the cluster to itself."""
@@ -228,6 +248,32 @@ class _Pass:
         )
         if reason:
             self._waiting[request.job_id] = reason
+            is_behind = self._obstacles[request.job_id].kind is WaitKind.BEHIND
+            if is_behind and request.backfill_s < math.inf:
+                self._candidates.append(request)
+
+    def fill_gaps(self) -> None:
+        """Start the jobs that will have ended before those ahead of them can start."""
+        attempts, free = MAX_ATTEMPTS, self._free_nodes() if self._candidates else {}
+        for request in self._candidates:
+            if attempts <= 0 or not free:
+                return
+            head, tenant = self._heads.get(request.project), self._after_waiters(request)
+            over_quota = exceeded(tenant.quota, request.usage(request.least), tenant.used)
+            if over_quota or (head and head.by_quota):
+                continue
+            nodes = self._gap_for(request, frozenset(free))
+            if sum(free[node] for node in nodes) < request.least:
+                continue
+            hosts = [host for host in self._left.values() if host.node in nodes]
+            placed = self._among(self._capped(request, tenant), hosts)
+            if placed is None:
+                attempts -= 1
+            elif not self._take(request, replace(placed, out_of_turn=True)):
+                del self._waiting[request.job_id]
+                if head and head.request is request:
+                    del self._heads[request.project]
+            free = self._free_nodes()
 
     def finish(self) -> Schedule:
         """Give the jobs that start their spares, from what all ranks have left."""
@@ -322,19 +368,30 @@ class _Pass:
 
     def _place(self, request: Request) -> str:
         capacity = self._capacities.of(request)
-        nodes = capacity.nodes - self._blocked - self._blocked_lines[request.project]
+        blocked = self._blocked | self._blocked_lines[request.project]
+        nodes = capacity.nodes - blocked if blocked else capacity.nodes
         placed = None
         beside = self._beside_gpu_jobs(request) - nodes
         if (nodes or beside) and request.least <= self._slots:
             hosts = [host for host in self._left.values() if host.node in nodes]
             hosts += (_without_gpu_slots(self._left[node]) for node in sorted(beside))
-            if request.need is None:
-                placed = place_alike(self._capped(request), hosts, capacity.groups)
-            else:
-                needs = self._capacities.by_model(request)
-                placed = place_with_gpus(self._capped(request), hosts, capacity.groups, needs)
-        if placed is None:
-            return self._too_large(request) or self._wait_for_slots(request)
+            placed = self._among(self._capped(request, self._after_head(request)), hosts)
+        if placed is not None:
+            return self._take(request, placed)
+        if too_large := self._too_large(request):
+            return too_large
+        if nodes or beside:
+            self._waiters.append((request, nodes | beside))
+        return self._wait_for_slots(request)
+
+    def _among(self, request: Request, hosts: Sequence[Host]) -> Placement | None:
+        groups = self._capacities.of(request).groups
+        if request.need is None:
+            return place_alike(request, hosts, groups)
+        return place_with_gpus(request, hosts, groups, self._capacities.by_model(request))
+
+    def _take(self, request: Request, placed: Placement) -> str:
+        self._placed.append((request, placed))
         self._left = without(self._left, placed.members, placed.gpus)
         for node in {one.node for one in placed.members} if request.named_gpus else ():
             if (pool := self._left[node].gpus) is not None:
@@ -346,7 +403,8 @@ class _Pass:
         self._ranks_of(request.project).update(one.node for one in placed.members)
         head = self._heads.get(request.project)
         # Each start costs the project a turn, so a head that is passed by its own line would never have one.
-        if head and not head.by_quota and self._contested and not self._used_beside(head.request):
+        is_passed = self._contested and not placed.out_of_turn
+        if head and is_passed and not head.by_quota and not self._used_beside(head.request):
             self._claim(head.request)
         is_short = len(placed.members) < request.workers
         all_new = len(placed.joining) == len(placed.members)
@@ -442,7 +500,9 @@ class _Pass:
         is_due = request.recovering or (request.nominated and tenant.releasing)
         if is_due or not (by_quota or self._waits_for_own(request)):
             first = (self._left[node].with_gpus(request.need) for node in nodes - self._blocked)
-            free = frozenset(host.node for host in first if host.free > 0 and not host.closed)
+            filled = {node for one in self.tenants.values() for node in one.filled}
+            kept = (host for host in first if host.free > 0 or host.node in filled)
+            free = frozenset(host.node for host in kept if not host.closed)
             self._keeping += [(request, free)] if free else []
             self._blocked |= nodes
             self._blockers[request.job_id] = nodes
@@ -464,7 +524,7 @@ class _Pass:
 
     def _waits_for_own(self, request: Request) -> bool:
         capacity = self._capacities.of(request)
-        used = self.tenants[request.project].used
+        used = self.tenants[request.project].used_in_turn
         most = used.gpus if request.need and self._knows_gpus else math.inf
         if not request.one_node and request.requirement is None:
             return min(most, self._used_beside(request)) + request.least > capacity.slots
@@ -476,6 +536,59 @@ class _Pass:
         return all(
             one.closed or one.slots - min(most, own[one.node]) < request.least for one in hosts
         )
+
+    # Starting out of turn.
+
+    def _free_nodes(self) -> dict[str, int]:
+        return {
+            one.node: one.free for one in self._left.values() if one.free > 0 and not one.closed
+        }
+
+    def _gap_for(self, request: Request, free: frozenset[str]) -> frozenset[str]:
+        """Those of the ``free`` nodes that no job needs before this one has ended."""
+        nodes = free & self._capacities.of(request).nodes
+        for place, (waiter, awaited) in enumerate(self._waiters):
+            if waiter is request or nodes.isdisjoint(awaited):
+                continue
+            if place >= MAX_WAITERS or not self._outlook(waiter).leaves(request.backfill_s):
+                nodes -= awaited
+        return nodes
+
+    def _outlook(self, waiter: Request) -> Outlook:
+        if waiter.job_id not in self._outlooks:
+            starting = (
+                Tenure(
+                    project=request.project,
+                    priority=request.priority,
+                    nodes=[one.node for one in placed.members],
+                    gpus=placed.gpus,
+                    left_s=request.left_s,
+                )
+                for request, placed in self._placed
+            )
+            safe = (one for one in (*self._tenures, *starting) if not self._may_yield(one, waiter))
+            hosts = (self._left[node] for node in self._capacities.of(waiter).nodes)
+            self._outlooks[waiter.job_id] = Outlook(waiter, hosts, safe, self._returning_slots)
+        return self._outlooks[waiter.job_id]
+
+    def _may_yield(self, running: Tenure, waiter: Request) -> bool:
+        """Whether it could be preempted for the waiter before its time limit."""
+        tenant = self.tenants[running.project]
+        if running.project == waiter.project:
+            return tenant.project.preemption.by_priority and running.priority < waiter.priority
+        gpu_share = self._gpu_shares.get(running.project, math.inf)
+        is_above = tenant.used.slots > self._shares[running.project] or tenant.used.gpus > gpu_share
+        return tenant.project.preemption.over_share and is_above
+
+    def _after_waiters(self, request: Request) -> Tenant:
+        """Its project once the other jobs have started whose turn it is."""
+        head = self._heads.get(request.project)
+        ahead = [*(waiter for waiter, _ in self._waiters), *([head.request] if head else [])]
+        tenant = self.tenants[request.project]
+        for one in {one.job_id: one for one in ahead if one is not request}.values():
+            if one.project == request.project and one.job_id in self._waiting:
+                tenant = tenant.using(one.usage(one.least))
+        return tenant
 
     # What there is for a job.
 
@@ -494,7 +607,8 @@ class _Pass:
 
     def _used_beside(self, request: Request) -> int:
         """The slots of its project, without those on nodes that it cannot use."""
-        used, others = self.tenants[request.project].used.slots, self._capacities.of(request).others
+        used = self.tenants[request.project].used_in_turn.slots
+        others = self._capacities.of(request).others
         if not others:
             return used
         own = self._ranks_of(request.project)
@@ -504,7 +618,7 @@ class _Pass:
         used = self._used_beside(request)
         if request.need is None or not self._gpus:
             return used
-        return max(used, self.tenants[request.project].used.gpus * self._slots / self._gpus)
+        return max(used, self.tenants[request.project].used_in_turn.gpus * self._slots / self._gpus)
 
     def _ranks_of(self, project: str) -> Counter[str]:
         """By node, with those of the jobs that start now."""
@@ -520,9 +634,8 @@ class _Pass:
             return tenant
         return tenant.using(head.request.usage(head.request.least))
 
-    def _capped(self, request: Request) -> Request:
+    def _capped(self, request: Request, tenant: Tenant) -> Request:
         """An elastic job starts within its quota and, while other projects wait, within its fair share."""
-        tenant = self._after_head(request)
         most = tenant.ranks_allowed(request)
         if self._contested and not request.recovering:
             most = min(most, int(self._shares[request.project]) - tenant.used.slots)

@@ -7,7 +7,9 @@ from collections import Counter
 from collections.abc import Mapping, Sequence, Set
 from typing import TYPE_CHECKING, NamedTuple
 
-from distroml.model.nodes.locations import Domain, Location, outermost_first
+from msgspec.structs import replace
+
+from distroml.model.nodes.locations import Location, outermost_first
 from distroml.runtime.coordinator.scheduling.topology.wishes import Wish, by_domain
 
 if TYPE_CHECKING:
@@ -28,6 +30,25 @@ class _Cell(NamedTuple):
     """Its name after those of the domains around it."""
     hosts: list[Host]
     free: int
+
+
+def shares_of(
+    wish: Wish,
+    wanted: int,
+    hosts: Sequence[Host],
+    free: Mapping[str, int],
+    ranks: Sequence[Location],
+    spares: Sequence[Location] = (),
+    unit: int = 1,
+) -> list[Share]:
+    """Where ``wanted`` newcomers go; the arguments are those of ``packed`` and ``spread``. ``hosts`` are in one of the ``parts``."""
+    if wish.pack and not wish.required:
+        hosts = packed(wish.pack, wanted, hosts, free, ranks, spares)
+    if not wish.spread:
+        return [Share(hosts, wanted)]
+    if unit > 1:
+        hosts = [replace(host, free=free[host.node]) for host in hosts]
+    return spread(wish, wanted, hosts, free, ranks, spares, unit)
 
 
 def packed(
@@ -119,10 +140,10 @@ def spread(
     """
     domains = by_domain(hosts, wish.spread)
     left = {domain: sum([free[one.node] for one in some]) for domain, some in domains.items()}
-    has = Counter(one.domain(wish.spread) for one in ranks)
-    dealt: Counter[Domain] = Counter()
+    has = dict.fromkeys(domains, 0) | Counter(one.domain(wish.spread) for one in ranks)
+    dealt = dict.fromkeys(domains, 0)
     for domain in (one.domain(wish.spread) for one in spares):
-        if wanted and dealt[domain] < min(left.get(domain, 0), wish.half - has[domain]):
+        if wanted and domain in left and dealt[domain] < min(left[domain], wish.half - has[domain]):
             dealt[domain] += 1
             wanted -= 1
     line = [(has[one] + dealt[one], -free, one) for one, free in left.items() if free > dealt[one]]
@@ -134,4 +155,4 @@ def spread(
             heapq.heapreplace(line, (count + unit, order, domain))
         else:
             heapq.heappop(line)
-    return [Share(domains[domain], count) for domain, count in dealt.items()]
+    return [Share(domains[domain], count) for domain, count in dealt.items() if count]

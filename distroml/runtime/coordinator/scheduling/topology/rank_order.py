@@ -16,7 +16,10 @@ from distroml.model.nodes.locations import Location, paths_of
 def in_order(nodes: Sequence[str], locations: Mapping[str, Location]) -> list[str]:
     """Domain after domain, and otherwise as they are."""
     paths = paths_of({locations[node] for node in nodes})
-    return sorted(nodes, key=lambda node: paths[locations[node]])
+    places = {
+        location: place for place, location in enumerate(sorted(paths, key=paths.__getitem__))
+    }
+    return sorted(nodes, key={node: places[locations[node]] for node in nodes}.__getitem__)
 
 
 def into_gaps(

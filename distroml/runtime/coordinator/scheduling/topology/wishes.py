@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING
 
@@ -49,9 +49,9 @@ def wish_of(spec: JobSpec) -> Wish | None:
 
 def by_domain(hosts: Iterable[Host], tier: str) -> dict[Domain, list[Host]]:
     # By location first: that is one look-up for each of a thousand hosts, and no call.
-    alike: dict[Location, list[Host]] = {}
+    alike: defaultdict[Location, list[Host]] = defaultdict(list)
     for host in hosts:
-        alike.setdefault(host.location, []).append(host)
+        alike[host.location].append(host)
     found: dict[Domain, list[Host]] = {}
     for location, some in alike.items():
         found.setdefault(location.domain(tier), []).extend(some)

@@ -9,9 +9,11 @@ from msgspec.structs import replace
 
 from distroml.errors import InvalidSpec
 from distroml.model import FailureKind, JobStatus, levels
+from distroml.model.nodes.inventory import Inventory
 from distroml.model.reports import WorkerFailure
 from distroml.spec import Distributed, Resources, Topology, convert_spec
 from tests.builders import drain, fail, node
+from tests.runtime.coordinator.gpu_scenes import GpuScene
 from tests.runtime.coordinator.racks import Racks
 from tests.runtime.coordinator.scenes import names, why_waiting
 from tests.runtime.coordinator.scheduling.test_sharing import PREEMPTS
@@ -191,3 +193,18 @@ def test_only_those_are_preempted_whose_slots_are_of_use(
         on(scene, f"vision-{name}", name, 2)
     assert scene.queue("vision-job", 4, topology=topology, priority=1).victims() == victims
     assert scene.job("vision-job").status is JobStatus.RUNNING
+
+
+def test_only_slots_with_a_gpu_count_for_a_rack() -> None:
+    scene = GpuScene(a=1, b=2, c=2, d=2)
+    for name, rack in zip("abcd", "xxyy", strict=True):
+        scene.reported[name] = {"inventory": Inventory(labels={"rack": rack})}
+    assert scene.queue("packed", 4, topology=ONE_RACK).settle().gpus("packed") == [
+        "c0",
+        "c1",
+        "d0",
+        "d1",
+    ]
+    assert not scene.queue("spread", 4, topology=HALVES).settle().gpus("spread")
+    assert why_waiting(scene)["spread"].startswith("needs 4 GPUs, at most 2 in each rack; 3 of 7")
+    assert scene.end("packed").settle().gpus("spread") == ["b0", "b1", "c0", "c1"]
