@@ -337,7 +337,8 @@ def _on_stopping(turn: Turn, job: Job) -> list[Decision]:
         why = f"generation {run.generation.number}: {verdict.reason}"
         return [stopped_by_failure(run, why, verdict)]
     starting = _mark_running(run) if run.generation.running_at is None else []
-    return [*starting, *checkpoint_decisions(turn, work, at)]
+    saving = checkpoint_decisions(turn, work, at)
+    return saving + starting if job.outgoing else starting + saving  # as in ``_on_running``
 
 
 def _take_over(turn: Turn, run: Running, work: Running) -> list[Decision]:

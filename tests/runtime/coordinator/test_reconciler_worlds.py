@@ -233,6 +233,17 @@ def _shared_world() -> World:
         (("submit", 1, 0, 0, 0), 0, ("drain", "b")),
     ]
 )
+@example(  # a job is stopped while it moves, and the generation that it leaves gives up a checkpoint
+    [
+        (("pause", 0), 0, ("corrupt_newest",)),
+        (("pause", 0), 0, ("manifests_fail",)),
+        (("pause", 0), 0, ("run", 1)),
+        (("pause", 0), 6, ("drain", "a")),
+        (("pause", 0), 0, ("run", 1)),
+        (("pause", 0), 0, ("stop", 0)),
+        (("pause", 0), 0, ("run", 1)),
+    ]
+)
 def test_jobs_that_are_paused_and_preempted_among_faults_end_rightly(
     story: list[tuple[tuple[object, ...], int, tuple[object, ...]]],
 ) -> None:
