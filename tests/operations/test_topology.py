@@ -15,6 +15,7 @@ from tests.integration.jobs import kill_workers, until_checkpoint, until_status
 from tests.integration.test_replicas import _files
 from tests.integration.test_strategies import PATIENT, Jobs
 from tests.operations.procedures import Procedure
+from tests.runtime.script.elastic.test_cluster import shortened_example
 from tests.runtime.training.strategies.harness import job
 from tests.soak.play import until_warm
 
@@ -99,3 +100,46 @@ async def test_a_rack_is_lost_with_its_disks_and_the_result_stays(
         (played,) = await jobs.finish()
     assert played.incidents[-1]["source"] == "checkpoint of step 8"
     assert calm.bits.differences(played.bits) == []
+
+
+@pytest.mark.timeout(600)
+async def test_a_sharded_script_loses_a_rack_and_no_step(
+    start_cluster: StartCluster, tmp_path: Path
+) -> None:
+    """Ranks 0 and 1 share the rack; by nodes alone, one would be the other's buddy."""
+    racks = {"a": "x", "b": "y", "c": "z", "l1": "x"}
+    labels = {name: {"DISTROML_LABELS": f"rack={rack}"} for name, rack in racks.items()}
+    (folder := tmp_path / "code").mkdir()
+    (folder / "train.py").write_text(shortened_example())
+    async with (
+        start_cluster(
+            nodes=3, learners=1, slots=1, arguments=PATIENT, node_environ=labels
+        ) as cluster,
+        cluster.client("b", "c", timeout_s=60) as client,
+    ):
+        spec = {
+            "script": "python train.py hold",
+            "code": await client.upload_code(folder),
+            "resources": {"workers": 4, "min_workers": 2},
+            "distributed": {"strategy": "zero"},
+            "topology": {"spread": "rack"},
+            "standby": False,
+        }
+        await until_warm(cluster)
+        job_id = (await client.submit(spec))["job_id"]
+        await cluster.until(
+            lambda: client.job(job_id),
+            lambda view: [one["step"] for one in view["workers"]] == [20] * 4,
+            "all ranks to complete 20 steps",
+            timeout_s=240,
+        )
+        for name in ("a", "l1"):
+            cluster.nodes[name].power_off()
+        await until_status(cluster, client, job_id, "COMPLETED", timeout_s=240)
+        await cluster.until(
+            lambda: client.logs(job_id),
+            lambda log: any(
+                "after step 20, from the ranks' pieces" in one["line"] for one in log["lines"]
+            ),
+            "the survivors to say that they had all pieces",
+        )

@@ -86,6 +86,15 @@ def test_nothing_passes_a_job_that_may_preempt_before_the_limit() -> None:
     assert scene.queue(SMALL, time_limit_s=HOUR).waits(SMALL)
 
 
+def test_nothing_passes_while_a_lost_node_may_come_back_and_let_the_large_job_start() -> None:
+    scene = Racks("x1 y1 z1", vision={})
+    scene.queue("vision-running", 2, time_limit_s=4 * HOUR, node_selector="node=x1").settle()
+    scene.goes("z1")
+    assert scene.queue(LARGE, 4).queue(SMALL, time_limit_s=HOUR).waits(SMALL)
+    scene.passes(scene.settings.return_wait_s)
+    assert not scene.waits(SMALL)
+
+
 def test_a_small_job_leaves_the_large_one_its_quota() -> None:
     assert gap(owner="speech", quota={"slots": 4}).queue(SMALL, time_limit_s=HOUR).waits(SMALL)
 

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from distroml.errors import FilesAway, FilesLost, StoreError, Unavailable
 from distroml.model import NodeStatus, trees
+from distroml.model.nodes.locations import Location
 from distroml.runtime.storage.blobs import wire
 from distroml.runtime.storage.blobs.uploads import Uploads
 from distroml.runtime.storage.peers import repair, rpc
@@ -196,3 +197,22 @@ async def test_code_for_a_disk_that_takes_nothing_is_to_go_to_another_node(tmp_p
         (tmp_path / "b").touch()
         with pytest.raises(Unavailable, match=r"Node 'b' cannot keep files .* use another node"):
             await Uploads(world.blobs["b"]).offer(trees.encode(tree_with(FILES)))
+
+
+async def test_copies_go_to_another_rack_at_once_or_when_there_is_one(tmp_path: Path) -> None:
+    async with BlobWorld(tmp_path, "abcde") as world:
+        await world.save("a", FILES)
+        await world.blobs["a"].upkeep.round()
+        before = world.having(*ALL)
+        far = min(set("abcde") - set(before))
+        nodes = {
+            name: replace(node, location=Location(rack="y" if name == far else "x"))
+            for name, node in world.state.nodes.items()
+        }
+        world.state = replace(world.state, nodes=nodes)
+        await world.blobs["a"].upkeep.round()
+        assert set(world.having(*ALL)) == {*before, far}
+        assert world.blobs["a"].upkeep.lacking == 0
+        for writer in set("abcde") - {far}:
+            await world.save(writer, {"own": writer.encode()})
+            assert set(world.having(writer.encode())) == {writer, far}

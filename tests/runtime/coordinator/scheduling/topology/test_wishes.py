@@ -208,3 +208,12 @@ def test_only_slots_with_a_gpu_count_for_a_rack() -> None:
     assert not scene.queue("spread", 4, topology=HALVES).settle().gpus("spread")
     assert why_waiting(scene)["spread"].startswith("needs 4 GPUs, at most 2 in each rack; 3 of 7")
     assert scene.end("packed").settle().gpus("spread") == ["b0", "b1", "c0", "c1"]
+
+
+def test_no_second_rack_is_emptied_while_the_victims_of_the_first_leave() -> None:
+    scene = Racks("x1 x2 y1 y2", vision={"preemption": PREEMPTS})
+    for name in ("x1", "y1", "x2", "y2"):
+        on(scene, f"vision-{name}", name, 2)
+    victims = scene.queue("vision-job", 4, topology=ONE_RACK, priority=1).victims()
+    rack = scene.racks_of("vision-job")[0]
+    assert victims == [f"vision-{rack}1", f"vision-{rack}2"]
