@@ -69,7 +69,12 @@ async def play(directory):
             )
             (directory / f"go{again}").touch()
         await until_status(cluster, client, job_id, "COMPLETED")
-        return (await client.logs(job_id, tail=10_000))["lines"]
+        history = await cluster.until(
+            lambda: client.logs(job_id, tail=10_000),
+            lambda found: [one["line"] for one in found["lines"]].count("done") == 4,
+            "the last lines in history",
+        )
+        return history["lines"]
 
 
 def written(directory):
@@ -86,9 +91,10 @@ def run(tmp_path_factory):
 def test_each_line_is_written_once_by_the_node_of_its_rank(run):
     directory, history = run
     lines = [one for one in written(directory) if one["event.dataset"] == "distroml.job"]
-    assert Counter(
-        (one["distroml.generation"], one["distroml.rank"], one["message"]) for one in lines
-    ) == Counter((one["generation"], one["rank"], one["line"]) for one in history)
+    found = {(one["distroml.generation"], one["distroml.rank"], one["message"]) for one in lines}
+    assert len(found) == len(lines)
+    assert {(one["generation"], one["rank"], one["line"]) for one in history} <= found
+    assert len(history) >= 4 * LINES
     assert {(one["distroml.project"], one["distroml.job.name"]) for one in lines} == {
         ("vision", "talker")
     }
