@@ -41,6 +41,13 @@ def raise_limit() -> None:
     set_limit(most)
 
 
+def raise_limit_to(files: int) -> None:
+    """Raise the soft limit if it is lower, as far as the hard one allows."""
+    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if limit() < files:
+        set_limit(files if most == resource.RLIM_INFINITY else min(files, most))
+
+
 def set_limit(files: int) -> None:
     """Change the limit of this process as far as that is allowed; what it starts inherits it."""
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)

@@ -22,6 +22,7 @@ import torch
 import torch.distributed as c10d
 from torch import Tensor
 
+from distroml.common.host import open_files
 from distroml.runtime.control.host_clock import host_time
 from distroml.runtime.training import torch_compat
 from distroml.runtime.training.communication.backends.pending import (
@@ -43,6 +44,8 @@ DRAIN_TIMEOUT_S = 10.0
 """How long a device may take to end the exchanges of an aborted generation."""
 DEVICE_POLL_S = 0.0001
 GLOO_THREADS = 2
+OPEN_FILES_PER_RANK = 4
+"""A socket to each other rank, those of a generation that is still closing, and as many again for the job's own files."""
 GROUP_NAME = "distroml"
 
 
@@ -106,6 +109,7 @@ class RankGroup(Group):
         self.check()
         if self.world_size == 1:
             return
+        open_files.raise_limit_to(OPEN_FILES_PER_RANK * self.world_size)
         self.store.patience_s = self.patience_s
         with self._lock:
             self._before = frozenset(open_sockets())

@@ -1,11 +1,13 @@
 from __future__ import annotations
 
+import resource
 import threading
 from datetime import timedelta
 
 import pytest
 import torch
 
+from distroml.common.host import open_files
 from distroml.runtime.control.protocol import address_key
 from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.communication.rendezvous import CollectiveBroken, RendezvousStore
@@ -103,3 +105,18 @@ def test_an_abort_frees_a_blocked_collective() -> None:
     groups: list[RankGroup] = []
     with pytest.raises(CollectiveBroken, match="rank 1 hangs"):
         run_ranks(2, work)
+
+
+def test_a_rank_of_a_large_job_may_open_a_socket_to_each_other_one() -> None:
+    """The usual soft limit of 1,024 open files is too low for that."""
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    group = RankGroup(1, 0, 1024, "127.0.0.1", lambda key, value: group.abort("called away"))
+    resource.setrlimit(resource.RLIMIT_NOFILE, (1024, limits[1]))
+    try:
+        run_ranks(2, lambda small: None)
+        assert open_files.limit() == 1024
+        with pytest.raises(CollectiveBroken, match="called away"):
+            group.open()
+        assert open_files.limit() > 2 * 1024
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, limits)
