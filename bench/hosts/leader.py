@@ -11,7 +11,7 @@ from bench.hosts.scale import Scale
 from bench.hosts.simulated import CHOSEN, SLOTS, Simulated, Spent, simulated
 from bench.http_load import closed_loop, post
 from bench.parts import Bench
-from bench.table import Aim, Row, alone, compare, median, percentile
+from bench.table import Aim, Row, alone, compare, percentile
 from distroml.consensus.state import MAX_JOBS
 
 WAITING = {"name": "waits", "node_selector": "pool=none"}
@@ -36,12 +36,14 @@ async def rest(bench: Bench[Scale]) -> list[Row]:
                     "submit", spec=WAITING, count=min(SWEEP, scale.queued_jobs - first)
                 )
                 await cluster.ask("until_settled")
-            spent = await cluster.spent_on(asyncio.sleep(scale.window_s))
+            windows = [
+                await cluster.spent_on(asyncio.sleep(scale.window_s)) for _ in range(scale.rounds)
+            ]
         what = f"at rest, {hosts:,} hosts, {scale.queued_jobs:,} queued jobs"
         rows += [
-            alone(f"{what}: leader", [spent.cpu_s / spent.wall_s], unit="cores", aim=Aim("ours", "<", 0.5)),
-            alone(f"{what}: through the leader", [_mb(spent) / spent.wall_s], unit="MB/s"),
-            alone(f"{what}: elections", [spent.term], unit="", aim=Aim("ours", "<", 1)),
+            alone(f"{what}: leader", [one.cpu_s / one.wall_s for one in windows], unit="cores", aim=Aim("ours", "<", 0.5)),
+            alone(f"{what}: through the leader", [_mb(one) / one.wall_s for one in windows], unit="MB/s"),
+            alone(f"{what}: elections", [sum(one.term for one in windows)], unit="", aim=Aim("ours", "<", 1)),
         ]  # fmt: skip
     return rows
 
@@ -108,13 +110,13 @@ async def submits(bench: Bench[Scale]) -> list[Row]:
             count = min(MAX_JOBS // 2, scale.finished_jobs - first)
             await cluster.ask("submit", spec=WAITING, count=count)
             await cluster.ask("cancel_queued")
-        used = [await _submit_rate(cluster, scale.submits) for _ in range(3)]
+        used = [await _submit_rate(cluster, scale.submits) for _ in range(scale.rounds)]
     return [
         compare(
             f"submits per CPU second after {scale.finished_jobs:,} finished jobs",
             "1/s",
             "higher",
-            ours=[median(used)],
+            ours=used,
             peer_name="the same node when empty",
             peer=[new],
             aim=Aim("ratio", ">=", 0.5),

@@ -6,9 +6,10 @@ from pathlib import Path
 
 from bench.hosts import history, leader, real_nodes, restart
 from bench.hosts.scale import FULL, QUICK, Scale
-from bench.parts import Part, Say, run_parts
+from bench.parts import Part, Say, run_parts, with_rounds
 from bench.table import Row
 
+OPTIONS = frozenset({"rounds"})
 PARTS: dict[str, Part[Scale]] = {
     "rest": leader.rest,
     "large": leader.large,
@@ -21,7 +22,8 @@ PARTS: dict[str, Part[Scale]] = {
 
 
 async def run(
-    quick: bool, directory: Path, say: Say, only: tuple[str, ...] = ()
+    quick: bool, directory: Path, say: Say, only: tuple[str, ...] = (), rounds: int | None = None
 ) -> tuple[list[Row], list[str]]:
     """All parts, or those named: rows, and one line for each part that failed."""
-    return await run_parts(PARTS, only, QUICK if quick else FULL, directory, say)
+    scale = with_rounds(QUICK if quick else FULL, rounds, "rounds")
+    return await run_parts(PARTS, only, scale, directory, say)

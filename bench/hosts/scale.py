@@ -10,6 +10,8 @@ class Scale(Struct, frozen=True, kw_only=True):
     hosts: tuple[int, ...]
     """Of the clusters at rest; the large job runs in the last one."""
     queued_jobs: int
+    rounds: int
+    """Windows at rest, and series of submits."""
     window_s: float
     ranks: int
     running_jobs: int
@@ -28,7 +30,8 @@ FULL = Scale(
     voters=3,
     hosts=(10, 100, 1000),
     queued_jobs=20_000,
-    window_s=10.0,
+    rounds=3,
+    window_s=5.0,
     ranks=1024,
     running_jobs=500,
     finished_jobs=100_000,
@@ -41,6 +44,7 @@ QUICK = Scale(
     voters=3,
     hosts=(40,),
     queued_jobs=1_000,
+    rounds=1,
     window_s=2.0,
     ranks=256,
     running_jobs=40,
