@@ -9,17 +9,17 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-import random
 import signal
-import socket
 import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterable, Mapping
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
 from distroml.client import AsyncClient
+from distroml.common.host.ports import unused_ports
 from distroml.errors import DistroMLError
 from distroml.node.config.settings import NodeSettings, build_parser
 from distroml.runtime.control.protocol import FIRST_PROTOCOL, WORKER_PROTOCOL, forkserver_name
@@ -32,8 +32,6 @@ STOP_TIMEOUT_S = 15.0
 POLL_S = 0.05
 LOG_TAIL_LINES = 40
 NODE_MODULE = "distroml.node"
-_PORTS = range(20_000, 32_000)
-"""Below the kernel's ephemeral port range."""
 
 
 class LocalNode:
@@ -378,13 +376,7 @@ def _tls_flags(ca_file: Path, name: str) -> list[str]:
 
 def free_ports(count: int) -> list[int]:
     """Loopback ports that nobody listens on now."""
-    found: list[int] = []
-    candidates = random.SystemRandom().sample(_PORTS, len(_PORTS))
-    for port in candidates:
-        with socket.socket() as probe, contextlib.suppress(OSError):
-            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            probe.bind(("127.0.0.1", port))
-            found.append(port)
-        if len(found) == count:
-            return found
-    raise RuntimeError(f"fewer than {count} free ports on loopback")
+    found = list(islice(unused_ports(), count))
+    if len(found) < count:
+        raise RuntimeError(f"fewer than {count} free ports on loopback")
+    return found

@@ -14,17 +14,18 @@ import re
 import shlex
 import shutil
 import signal
-import socket
 import subprocess
 import sys
 import time
 from collections.abc import Sequence
+from itertools import islice
 from pathlib import Path
 from typing import Final, get_args
 
 import msgspec
 
 from distroml.common.files import try_lock
+from distroml.common.host.ports import unused_ports
 from distroml.errors import UNDECODABLE
 from distroml.model.nodes.provider_calls import (
     VERSION,
@@ -77,8 +78,17 @@ class LocalHosts:
                 time.sleep(POLL_S)
         return [_delete(home) for home in homes]
 
+    def _addresses_for(self, home: Path) -> list[str]:
+        """Noted there, since nodes that are starting do not listen on theirs yet."""
+        noted = self._directory.glob("*/addresses")
+        taken = {one for file in noted for one in file.read_text().split()}
+        unused = (f"127.0.0.1:{port}" for port in unused_ports())
+        addresses = list(islice((one for one in unused if one not in taken), 2))
+        (home / "addresses").write_text(" ".join(addresses))
+        return addresses
+
     def _start(self, host: HostRequest, home: Path, lock: int, log: int) -> None:
-        peers, http = _free_addresses()
+        peers, http = self._addresses_for(home)
         flags = ["--data-dir", str(home / "data"), "--listen", peers, "--http", http]
         # The leader's own settings are among the variables, and are not for this node.
         inherited = {
@@ -120,13 +130,6 @@ def _delete(home: Path) -> HostAnswer:
     except OSError as error:
         return HostAnswer(name=home.name, state="failed", message=str(error))
     return HostAnswer(name=home.name, state="gone")
-
-
-def _free_addresses() -> list[str]:
-    with socket.socket() as one, socket.socket() as other:
-        for probe in (one, other):
-            probe.bind(("127.0.0.1", 0))
-        return [f"127.0.0.1:{probe.getsockname()[1]}" for probe in (one, other)]
 
 
 def answer(call: Call, directory: Path, node_flags: Sequence[str], capacity: int | None) -> Answer:

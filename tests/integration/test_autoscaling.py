@@ -14,9 +14,9 @@ from distroml.deploy.local_provider import LocalHosts
 from tests.integration.conftest import StartCluster
 from tests.integration.jobs import endless_spec, long_spec, until_status, until_step
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
-WAIT_S = 300.0
+WAIT_S = 120.0
 _SLOW_TO_ANSWER = """
 {python} -m distroml.deploy.local_provider --directory {directory} "$1" > {directory}/answer-$$ || exit
 while [ "$1" = create ] && [ -e {directory}/hold ]; do sleep 0.1; done
