@@ -3,7 +3,7 @@
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: always help venv demo docs dashboard dashboard-types check-dashboard test test-quick test-all test-slow test-deploy test-chaos deploy-tools check sim soak chaos golden fuzz format bench clean network-tools chromium compiler etcd kubernetes-tools container-tools
+.PHONY: always help venv demo docs dashboard dashboard-types check-dashboard test test-quick test-all test-slow test-deploy test-chaos deploy-tools check sim soak chaos golden fuzz format bench clean network-tools chromium compiler etcd kubernetes-tools container-tools cloud-tools
 
 # pyenv builds Python without optimizations, which makes everything a fifth slower. The system's Python is then used in its
 # place, if that has the same version, can make environments, and has the headers that torch.compile needs.
@@ -27,6 +27,7 @@ SCHEDULES ?= 20
 # Where systemd runs, installing nginx would start it as a service: that is left to whoever owns the machine.
 NETWORK_TOOLS := iproute2 nftables $(if $(wildcard /run/systemd/system),,nginx-light)
 CONTAINER_TOOLS := aardvark-dns buildah catatonit curl iptables mmdebstrap netavark podman runc
+CLOUD_TOOLS := terraform=1.15 tflint=0.62 $(addprefix terraform-provider-,aws=6.46 azurerm=4.74 google=7.33 random=3.9 tls=4.3)
 BIN := $(VENV)/bin
 STAMP := $(VENV)/.installed
 FRAMEWORKS_STAMP := $(VENV)/.frameworks-installed
@@ -168,7 +169,7 @@ etcd:
 	$(call apt-install,etcd-server,command -v etcd || [ -d /run/systemd/system ])
 
 # As for nginx: where systemd runs, these would start as services.
-deploy-tools: $(TOOLS_STAMP) $(ECS_STAMP) network-tools kubernetes-tools container-tools ## install the programs that test-deploy runs
+deploy-tools: $(TOOLS_STAMP) $(ECS_STAMP) network-tools kubernetes-tools container-tools cloud-tools ## install the programs that test-deploy runs
 ifeq ($(wildcard /run/systemd/system),)
 	$(call apt-install,shellcheck,command -v shellcheck)
 	$(call apt-install,postgresql,ls /usr/lib/postgresql/*/bin/initdb 2>&1)
@@ -191,6 +192,10 @@ container-tools: | $(STAMP)
 # Elastic's definitions of the fields of logs.
 $(ECS_STAMP): | $(STAMP)
 	@npm --loglevel=error --prefix $(VENV)/ecs install --ignore-scripts @elastic/ecs@9.4.0
+
+# With these providers at hand, Terraform needs no registry.
+cloud-tools: | $(STAMP)
+	$(call conda-install,terraform,$(CLOUD_TOOLS),[ -x "$(VENV)/terraform/bin/terraform" ])
 
 $(TOOLS_STAMP): tests/deployments/requirements.txt | $(STAMP)
 	@echo "Installing the programs that tests/deployments runs into $(@D) ..."

@@ -45,13 +45,13 @@ class BareHost:
     def __init__(self, directory, variables, pid):
         self.directory, self.variables = directory, variables
         spaces = {"mount": "mnt", "net": "net", "pid": "pid_for_children"}
-        self._enter = [f"--{flag}=/proc/{pid}/ns/{name}" for flag, name in spaces.items()]
+        self.enter = ["nsenter", *(f"--{flag}=/proc/{pid}/ns/{ns}" for flag, ns in spaces.items())]
 
     def run(self, script, code=0):
         """What a shell script prints, or its errors where it is to fail."""
         start = f'distroml() {{ {_CLI} "$@"; }}; cd {self.directory}'
         done = subprocess.run(
-            ["nsenter", *self._enter, "bash", "-ec", f"{start}\n{script}"],
+            [*self.enter, "bash", "-ec", f"{start}\n{script}"],
             env=self.variables,
             stdin=subprocess.DEVNULL,
             capture_output=True,
@@ -71,7 +71,8 @@ class BareHost:
 
 
 @contextlib.contextmanager
-def bare_host():
+def bare_host(overlaid=()):
+    """``overlaid``: further directories in which it may write."""
     for name in ("unshare", "nsenter", "setpriv", "ip", "useradd"):
         program(name)
     with tempfile.TemporaryDirectory(prefix="distroml-host-") as place:
@@ -80,7 +81,7 @@ def bare_host():
         variables = _variables(directory)
         unshare = ["unshare", "--net", "--pid", "--mount-proc", "--kill-child"]
         with subprocess.Popen(
-            [*unshare, "bash", "-ec", _INIT, PYTHON, *_overlaid()],
+            [*unshare, "bash", "-ec", _INIT, PYTHON, *_overlaid(), *overlaid],
             env=variables,
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,

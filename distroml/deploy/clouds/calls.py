@@ -1,0 +1,176 @@
+"""Answers a call of the leader, in whatever cloud."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from typing import Any, Final, Protocol
+
+import msgspec
+from msgspec import Struct
+
+from distroml.errors import ConfigError
+from distroml.model.nodes.provider_calls import VERSION, Answer, Call, HostAnswer, HostRequest
+
+CLUSTER_TAG, POOL_TAG, HOST_TAG = "distroml-cluster", "distroml-pool", "distroml-host"
+POOLS_KEY: Final = "voters/pools.json"
+VERDICT_S: Final = 40.0
+"""How long a creation is watched: GCP and Azure accept it first, and then find that they have no machine."""
+POLL_S: Final = 2.0
+MAX_MESSAGE_CHARACTERS: Final = 400
+
+_POOL: Final = re.compile(r"[a-z]([a-z0-9-]{0,30}[a-z0-9])?")
+_VARIABLE: Final = re.compile(r"DISTROML_[A-Z0-9_]+")
+
+
+class Unanswered(Exception):
+    """A request failed in a way that says nothing about a host, so the call is to be repeated."""
+
+
+class Pool(Struct, frozen=True):
+    """What Terraform says about a pool's hosts."""
+
+    zone_label: str
+    script: str
+    machine: dict[str, Any]
+    """Differs between clouds."""
+
+
+class Found(Struct, frozen=True):
+    """A machine that has the tags of a cluster and pool, and is not being deleted."""
+
+    name: str
+    id: str
+    is_settled: bool = True
+    """False: its creation may have failed, or may yet."""
+    is_leaving: bool = False
+    """It is being deleted, or perhaps only stopped."""
+
+
+class Cloud(Protocol):
+    """One pool of one cluster. Each method raises ``Unanswered`` if its outcome is unknown."""
+
+    def read(self, key: str) -> bytes:
+        """A file of the setup bucket."""
+
+    def hosts(self) -> list[Found]:
+        """All of them, or an exception: never a part."""
+
+    def create(self, name: str, machine: dict[str, Any], script: str) -> HostAnswer:
+        """Safe to repeat, also while an earlier request is under way."""
+
+    def terminate(self, host: Found) -> HostAnswer:
+        """With its disk and address."""
+
+
+def check(call: Call, cluster_id: str) -> None:
+    """Raises ConfigError for a call that is not meant for this provider. Its names go into URLs and scripts."""
+    if call.version != VERSION:
+        raise ConfigError(f"the call has version {call.version}, not {VERSION}; upgrade this node.")
+    if call.cluster_id != cluster_id:
+        raise ConfigError(f"--config is for cluster '{cluster_id}', not '{call.cluster_id}'.")
+    if not _POOL.fullmatch(call.pool.name):
+        raise ConfigError(f"{call.pool.name!r} is not the name of a pool.")
+    for host in call.hosts:
+        if not re.fullmatch(rf"{call.pool.name}-[0-9a-f]{{8}}", host.name):
+            raise ConfigError(f"{host.name!r} is not the name of a host of '{call.pool.name}'.")
+        if wrong := [name for name in host.environment if not _VARIABLE.fullmatch(name)]:
+            raise ConfigError(f"{wrong[0]!r} of host {host.name} is not a setting of a node.")
+
+
+def answer(call: Call, cloud: Cloud, warn: Callable[[str], None]) -> Answer:
+    """Carry out a call. A host whose outcome is unknown is left out.
+
+    Raises:
+        ConfigError: Terraform has no such pool, or has it in another zone.
+        Unanswered: no outcome is known.
+    """
+    found = cloud.hosts()
+    if call.action == "list":
+        return Answer(hosts=tuple(_existing(one) for one in found if not one.is_leaving))
+    pool = _pool_of(call, cloud) if call.action == "create" else None
+
+    def serve(host: HostRequest) -> HostAnswer:
+        own = [one for one in found if one.name == host.name]
+        if pool is None:
+            refusals = [said for said in map(cloud.terminate, own) if said.state != "gone"]
+            return refusals[0] if refusals else HostAnswer(name=host.name, state="gone")
+        if own and own[0].is_settled:
+            return _existing(own[0])
+        return cloud.create(host.name, pool.machine, script_for(host, pool))
+
+    return Answer(hosts=_each([partial(serve, host) for host in call.hosts], warn))
+
+
+def script_for(host: HostRequest, pool: Pool) -> str:
+    """The pool's start-up script, with the host's variables and the label ``zone``."""
+    labels = host.environment.get("DISTROML_LABELS", "").split(",")
+    others = [one for one in labels if one and one.partition("=")[0] != "zone"]
+    variables = host.environment | {
+        "DISTROML_NAME": host.name,
+        "DISTROML_LABELS": ",".join([*others, f"zone={pool.zone_label}"]),
+    }
+    interpreter, _, rest = pool.script.partition("\n")
+    exports = [f"export {name}={shlex.quote(value)}" for name, value in sorted(variables.items())]
+    return "\n".join([interpreter, *exports, rest])
+
+
+def tags_of(cluster_id: str, pool: str, host: str) -> dict[str, str]:
+    return {CLUSTER_TAG: cluster_id, POOL_TAG: pool, HOST_TAG: host}
+
+
+def host_in(tags: dict[str, str], cluster_id: str, pool: str) -> str:
+    """The name of a machine with these tags; empty if it is not of this pool."""
+    is_ours = (tags.get(CLUSTER_TAG), tags.get(POOL_TAG)) == (cluster_id, pool)
+    return tags.get(HOST_TAG, "") if is_ours else ""
+
+
+def refusal(name: str, code: str, message: str, *, is_shortage: bool = False) -> HostAnswer:
+    text = f"{code}: {message}"[:MAX_MESSAGE_CHARACTERS]
+    return HostAnswer(name=name, state="no_capacity" if is_shortage else "failed", message=text)
+
+
+def _existing(host: Found) -> HostAnswer:
+    return HostAnswer(name=host.name, state="exists", id=host.id)
+
+
+def _pool_of(call: Call, cloud: Cloud) -> Pool:
+    """Read for each call, so that a change in Terraform needs no restart."""
+    try:
+        pools = msgspec.json.decode(cloud.read(POOLS_KEY), type=dict[str, Pool])
+    except msgspec.DecodeError as error:
+        raise ConfigError(f"{POOLS_KEY} cannot be used: {error}. Run 'terraform apply'.") from None
+    name = call.pool.name
+    if name not in pools:
+        raise ConfigError(
+            f"Terraform's variable 'pools' has no '{name}', only: {', '.join(pools) or 'none'}. "
+            "Add it, and run 'terraform apply'."
+        )
+    zone = pools[name].zone_label
+    if (promised := call.pool.labels.get("zone", zone)) != zone:
+        raise ConfigError(
+            f"pool '{name}' has the label zone={promised}, but Terraform puts its hosts into {zone}; "
+            "change one of them."
+        )
+    return pools[name]
+
+
+def _each(
+    tasks: Sequence[Callable[[], HostAnswer]], warn: Callable[[str], None]
+) -> tuple[HostAnswer, ...]:
+    with ThreadPoolExecutor(max(1, len(tasks))) as threads:
+        futures = [threads.submit(task) for task in tasks]
+    answers, unknown = [], []
+    for future in futures:
+        try:
+            answers.append(future.result())
+        except Unanswered as error:
+            unknown.append(error)
+    if unknown and not answers:
+        raise unknown[0]
+    for one in unknown:
+        warn(str(one))
+    return tuple(answers)

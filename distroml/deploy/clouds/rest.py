@@ -1,0 +1,106 @@
+"""Requests to the APIs of GCP and Azure, with the token of the machine's own identity.
+
+Nothing is retried here: the leader repeats a call, with backoff.
+"""
+
+from __future__ import annotations
+
+import http.client
+import json
+import urllib.error
+import urllib.request
+from collections.abc import Mapping
+from typing import Any, Final
+
+from msgspec import Struct
+
+from distroml.deploy.clouds.calls import MAX_MESSAGE_CHARACTERS, Unanswered
+
+TIMEOUT_S: Final = 15.0
+MAX_BYTES: Final = 64 * 1024 * 1024
+MAX_PAGES: Final = 1000
+
+_SAY_NOTHING: Final = (401, 408, 429)
+"""Statuses that, like those of a server's errors, are no verdict on the request."""
+
+
+class Response(Struct, frozen=True):
+    request: str
+    status: int
+    content: bytes
+
+    @property
+    def is_ok(self) -> bool:
+        return 200 <= self.status < 300
+
+    def body(self) -> bytes:
+        """The contents of a response that had to succeed."""
+        if not self.is_ok:
+            raise self.unanswered()
+        return self.content
+
+    def document(self) -> dict[str, Any]:
+        """The same as JSON."""
+        if (found := _object_in(self.body())) is None:
+            raise Unanswered(f"{self.request}: the response is no JSON object")
+        return found
+
+    def error(self) -> dict[str, Any]:
+        """What both clouds call ``error`` in a refusal."""
+        found = (_object_in(self.content) or {}).get("error")
+        return found if isinstance(found, dict) else {"message": self._text()}
+
+    def unanswered(self) -> Unanswered:
+        return Unanswered(f"{self.request}: HTTP {self.status}: {self._text()}")
+
+    def _text(self) -> str:
+        return " ".join(self.content.decode(errors="replace").split())[:MAX_MESSAGE_CHARACTERS]
+
+
+class _NoRedirects(urllib.request.HTTPRedirectHandler):
+    """One would take the token to another host."""
+
+    def redirect_request(self, *_: Any, **__: Any) -> None:
+        return None
+
+
+def authorization(url: str, headers: Mapping[str, str]) -> dict[str, str]:
+    """The header for further requests, from a metadata service, which no proxy could reach."""
+    response = send("GET", url, headers, direct=True)
+    if not isinstance(token := response.document().get("access_token"), str):
+        raise Unanswered(f"{response.request}: the response has no token")
+    return {"Authorization": f"Bearer {token}"}
+
+
+def send(
+    method: str, url: str, headers: Mapping[str, str], body: object = None, *, direct: bool = False
+) -> Response:
+    """A success or a refusal. Raises ``Unanswered`` for anything else."""
+    what = f"{method} {url.partition('?')[0]}"
+    request = urllib.request.Request(url, method=method, headers=dict(headers))
+    if body is not None:
+        request.data = json.dumps(body).encode()
+        request.add_header("Content-Type", "application/json")
+    proxies = urllib.request.ProxyHandler({} if direct else None)
+    try:
+        try:
+            opened = urllib.request.build_opener(proxies, _NoRedirects).open(
+                request, timeout=TIMEOUT_S
+            )
+        except urllib.error.HTTPError as refused:
+            opened = refused
+        with opened:
+            response = Response(what, opened.status, opened.read(MAX_BYTES))
+    except (OSError, http.client.HTTPException) as error:
+        raise Unanswered(f"{what}: {error}") from None
+    if response.status in _SAY_NOTHING or response.status // 100 not in (2, 4):
+        raise response.unanswered()
+    return response
+
+
+def _object_in(content: bytes) -> dict[str, Any] | None:
+    try:
+        found = json.loads(content)
+    except ValueError:
+        return None
+    return found if isinstance(found, dict) else None
