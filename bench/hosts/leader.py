@@ -37,7 +37,8 @@ async def rest(bench: Bench[Scale]) -> list[Row]:
                 )
                 await cluster.ask("until_settled")
             windows = [
-                await cluster.spent_on(asyncio.sleep(scale.window_s)) for _ in range(scale.rounds)
+                await cluster.spent_on(asyncio.sleep(scale.window_s / 2))
+                for _ in range(scale.rounds)
             ]
         what = f"at rest, {hosts:,} hosts, {scale.queued_jobs:,} queued jobs"
         rows += [

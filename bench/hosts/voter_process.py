@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import secrets
 import sys
 import time
 from collections.abc import Callable, Iterable, Sequence
@@ -32,7 +33,6 @@ class Orders:
     def __init__(self, node: Node) -> None:
         self._node = node
         self._turns_s: list[float] = []
-        self._submitted = 0
         turn = node.coordinator._turn
 
         def timed_turn(now: Any) -> None:
@@ -57,8 +57,7 @@ class Orders:
     async def submit(self, spec: dict[str, Any], count: int) -> list[str]:
         """The ids of so many new jobs."""
         parsed = msgspec.convert(spec, JobSpec)
-        first, self._submitted = self._submitted, self._submitted + count
-        job_ids = [f"job-{number:012x}" for number in range(first, self._submitted)]
+        job_ids = [f"job-{secrets.token_hex(8)}" for _ in range(count)]
         await self._propose(
             SubmitJob(job_id=one, run_id=f"run{one[3:]}", spec=parsed) for one in job_ids
         )
