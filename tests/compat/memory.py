@@ -64,6 +64,15 @@ async def of_level_13(client: AsyncClient, jobs: Mapping[str, str]) -> dict[str,
     }
 
 
+async def of_level_14(client: AsyncClient, jobs: Mapping[str, str]) -> dict[str, Any]:
+    """The settings of pools, and the topology that a job asked for."""
+    placed = await client.job(jobs["placed"])
+    return {
+        "pools": {one["name"]: one["settings"] for one in (await client.pools())["pools"]},
+        "topology": placed["spec"]["topology"],
+    }
+
+
 async def of_datasets(client: AsyncClient, folder: Path) -> dict[str, Any]:
     """Each dataset's version, and the batches that its stored index gives of its files, wherever those lie now."""
     found = {}

@@ -31,6 +31,7 @@ from tests.compat.memory import (
     of_datasets,
     of_derived,
     of_level_13,
+    of_level_14,
     of_team,
     remembered,
 )
@@ -71,6 +72,8 @@ class Known(Struct, frozen=True):
     """As of ``memory.of_derived``, likewise."""
     level_13: dict[str, Any] = {}
     """As of ``memory.of_level_13``, likewise."""
+    level_14: dict[str, Any] = {}
+    """As of ``memory.of_level_14``, likewise."""
 
 
 def archives() -> list[Path]:
@@ -127,6 +130,10 @@ async def _train(cluster: LocalCluster, client: AsyncClient) -> dict[str, str]:
     sharded = small_job("sharded", steps=60, every=20, compression="zstd", delta=True) | SHARDED
     jobs["sharded"] = (await client.submit(sharded))["job_id"]
     await client.wait(jobs["sharded"], WAIT_S)
+
+    placed = small_job("placed", steps=20, every=20) | {"topology": {"pack": "zone"}}
+    jobs["placed"] = (await client.submit(placed))["job_id"]
+    await client.wait(jobs["placed"], WAIT_S)
 
     for name, end in (("cancelled", client.cancel), ("stopped", client.stop)):
         job_id = await submit(name, steps=1_000_000, every=100_000)
@@ -200,6 +207,7 @@ async def _found_team(client: AsyncClient) -> None:
     await client.set_priority(job_id, 3)
     await client.pause(job_id)
     await client.save_view("best", "sort=loss", project=TEAM)
+    await client.set_pool("unused", max_hosts=0, slots=2, labels={"zone": "east"})
     worker = await client.register_worker("outside", "w0", rank=0, world_size=1, project=TEAM)
     await client.report_checkpoint(worker, 7, path="step-7", sha256="ab" * 32, size_bytes=1)
     await client.leave_worker_group(worker)
@@ -255,7 +263,7 @@ async def results_of(client: AsyncClient, jobs: Mapping[str, str]) -> dict[str, 
 async def make(commit: str, target: Path) -> None:
     """Run nodes of ``commit``, kill them all, pack what is on their disks, and see how they resume from there."""
     environ = package_at(commit).environ
-    arguments = ["--snapshot-entries", str(SNAPSHOT_ENTRIES)]
+    arguments = ["--snapshot-entries", str(SNAPSHOT_ENTRIES), "--labels", "zone=west"]
     with tempfile.TemporaryDirectory(prefix="distroml-store-") as place:
         folder, fresh = Path(place), target.with_suffix(".new")
         cluster = LocalCluster(folder, slots=SLOTS, arguments=arguments, environ=environ, auth=True)
@@ -266,6 +274,7 @@ async def make(commit: str, target: Path) -> None:
             await _make_snapshots(cluster, client)
             team, datasets = await of_team(client), await of_datasets(client, folder)
             derived, level_13 = await of_derived(client, folder), await of_level_13(client, ended)
+            level_14 = await of_level_14(client, ended)
             unfinished = await _begin(cluster, client)
             for node in cluster.nodes.values():
                 node.power_off()
@@ -276,7 +285,9 @@ async def make(commit: str, target: Path) -> None:
                     node.start()
                 await cluster.wait_ready()
                 results = await results_of(client, unfinished)
-                known = Known(ended, before, unfinished, results, team, datasets, derived, level_13)
+                known = Known(
+                    ended, before, unfinished, results, team, datasets, derived, level_13, level_14
+                )
                 _add(tar, KNOWN, known)
         fresh.replace(target)
 

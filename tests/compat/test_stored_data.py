@@ -22,6 +22,7 @@ from tests.compat.memory import (
     of_datasets,
     of_derived,
     of_level_13,
+    of_level_14,
     of_team,
     remembered,
 )
@@ -118,6 +119,8 @@ async def _check_memory(client: AsyncClient, known: Known, folder: Path) -> None
         assert await of_derived(client, folder) == known.derived
     if known.level_13:
         assert forgotten(known.level_13, await of_level_13(client, known.ended)) == []
+    if known.level_14:
+        assert forgotten(known.level_14, await of_level_14(client, known.ended)) == []
     stored, found = _stored(known), await remembered(client, known.ended)
     assert forgotten(stored, found) == []
     for name, one in stored.items():  # people compare these as a whole
