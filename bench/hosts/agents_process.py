@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import functools
 import gc
+import os
 import random
 import secrets
 import time
@@ -40,6 +41,8 @@ from distroml.runtime.coordinator.monitoring.report_frames import Keys, content_
 PACE_S = 0.01
 PUBLISH_WITHIN_S = 0.2
 """The ranks of a host publish their keys at random moments within this time, each with a report of its own."""
+NICENESS = 5
+"""The agents stand for other machines, so the voters go first."""
 CONNECT_AT_ONCE = 25
 CONNECT_TIMEOUT_S = 60.0
 _DEFAULTS = NodeSettings()
@@ -267,4 +270,5 @@ async def _main() -> None:
 if __name__ == "__main__":
     open_files.raise_limit()
     gc.disable()
+    os.nice(NICENESS)
     asyncio.run(_main())

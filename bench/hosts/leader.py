@@ -16,7 +16,7 @@ from distroml.consensus.state import MAX_JOBS
 
 WAITING = {"name": "waits", "node_selector": "pool=none"}
 """A job that no host matches."""
-SWEEP = 2_000
+SWEEP = 500
 """Jobs that are submitted at once; the hosts then catch up."""
 CLIENTS = 16
 SETTLE_S = 6.0
@@ -107,10 +107,11 @@ async def submits(bench: Bench[Scale]) -> list[Row]:
     bench.say(f"submits: before and after {scale.finished_jobs:,} finished jobs")
     async with simulated(bench.directory, voters=1, hosts=0) as cluster:
         new = await _submit_rate(cluster, scale.submits)
-        for first in range(scale.submits, scale.finished_jobs, MAX_JOBS // 2):
-            count = min(MAX_JOBS // 2, scale.finished_jobs - first)
-            await cluster.ask("submit", spec=WAITING, count=count)
+        for left in range(scale.finished_jobs - scale.submits, 0, -SWEEP):
+            await cluster.ask("submit", spec=WAITING, count=min(SWEEP, left))
             await cluster.ask("cancel_queued")
+            if left > MAX_JOBS + SWEEP:
+                await cluster.ask("remove_ended")  # they would be evicted, at ten times the cost
         used = [await _submit_rate(cluster, scale.submits) for _ in range(scale.rounds)]
     return [
         compare(
@@ -121,7 +122,7 @@ async def submits(bench: Bench[Scale]) -> list[Row]:
             peer_name="the same node when empty",
             peer=[new],
             aim=Aim("ratio", ">=", 0.5),
-            note=f"a cluster keeps the newest {MAX_JOBS:,}",
+            note=f"it holds the newest {MAX_JOBS:,}, the most that a cluster keeps",
         )
     ]
 

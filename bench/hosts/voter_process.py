@@ -16,7 +16,7 @@ from bench.players import take_orders
 from bench.processes import Broken, until
 from distroml.common.host import open_files
 from distroml.model import JobStatus, NodeStatus
-from distroml.model.commands import AnyCommand, CancelJob, RegisterNode, SubmitJob
+from distroml.model.commands import AnyCommand, CancelJob, RegisterNode, RemoveJob, SubmitJob
 from distroml.node.config.checked import load
 from distroml.node.lifecycle import Node
 from distroml.node.process import GC_OBJECTS
@@ -66,6 +66,10 @@ class Orders:
     async def cancel_queued(self) -> None:
         queued = self._node.replica.state.active_jobs()
         await self._propose(CancelJob(job_id=job.job_id, reason="enough") for job in queued)
+
+    async def remove_ended(self) -> None:
+        jobs = self._node.replica.state.jobs.values()
+        await self._propose(RemoveJob(job_id=job.job_id) for job in jobs if job.terminal)
 
     async def until_running(self, job_ids: list[str], generation: int) -> None:
         def all_run() -> bool:

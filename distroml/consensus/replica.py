@@ -67,6 +67,10 @@ class Replica:
             for index, data in entries:
                 self._coming[index] = decode_entry(data)
 
+    @property
+    def is_within_batch(self) -> bool:
+        return bool(self._batch)
+
     def apply(self, index: int, data: bytes) -> None:
         """Apply one committed entry. Total: what cannot be done becomes a refused outcome.
 

@@ -126,6 +126,7 @@ class RaftCore:
             snapshot=recovered.snapshot,
             rng=rng,
             now=clock(),
+            clock=clock,
             first_entry=first_entry,
             describe=describe,
         )

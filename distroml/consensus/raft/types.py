@@ -208,6 +208,10 @@ class BatchingMachine(Protocol):
     def announce(self, entries: Sequence[tuple[int, bytes]]) -> None:
         """`apply` is about to be called with each of these (index, entry), before anything else runs."""
 
+    @property
+    def is_within_batch(self) -> bool:
+        """Whether the next entry must follow at once. Otherwise Raft may stop, and announces that none follow."""
+
 
 @runtime_checkable
 class CostlyMachine(Protocol):

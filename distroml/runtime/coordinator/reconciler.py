@@ -109,6 +109,9 @@ __all__ = [
     "schedule_of",
 ]
 
+STARTS_TIMES_HOSTS: Final = 16_000
+"""Placing a job looks at each host, so this bounds a turn: a long one would let the followers elect another leader."""
+FEWEST_STARTS: Final = 8
 _DEFAULTS = ReconcilerSettings()
 
 
@@ -124,7 +127,7 @@ def reconcile(
         Decision(action=change, reason=f"node {change.name}: {change.reason}")
         for change in turn.survey.changes()
     ]
-    preempting = claim(turn) | preempt(turn)
+    preempting = {} if turn.schedule.is_partial else claim(turn) | preempt(turn)
     for job in turn.active:
         if job.incidents and (settled := settlement(job, state.nodes, now.wall_s)):
             decisions.append(Decision(action=settled, reason=settled.reason))
@@ -200,6 +203,7 @@ def _turn(state: ClusterState, facts: Facts, now: Now, settings: ReconcilerSetti
             returning_slots=seen.returning_slots,
             unfit=seen.without_slots,
             tenures=tenures_of(active, facts, now) if may_pass else (),
+            most_starts=max(FEWEST_STARTS, STARTS_TIMES_HOSTS / max(1, len(seen.hosts))),
         )
     turn = Turn(
         active=active,
@@ -211,7 +215,7 @@ def _turn(state: ClusterState, facts: Facts, now: Now, settings: ReconcilerSetti
         level=state.level,
         nodes=state.nodes,
     )
-    return replace(turn, changes={} if seen.unheard else changes(turn))
+    return replace(turn, changes={} if seen.unheard or plan.is_partial else changes(turn))
 
 
 def _nobody_changed_over(run: Running) -> bool:

@@ -38,12 +38,12 @@ class Rotation:
         if previous is None or len(active) <= PER_TURN:
             self._unchanged = {}
             return frozenset()
-        quiet = {
+        with_news = before.nodes.keys() - state.nodes.keys() | {
             name
             for name, node in state.nodes.items()
-            if node is before.nodes.get(name)
-            and node.status is NodeStatus.ALIVE
-            and _has_no_news(previous.nodes.get(name), nodes[name])
+            if node is not before.nodes.get(name)
+            or node.status is not NodeStatus.ALIVE
+            or not _has_no_news(previous.nodes.get(name), nodes[name])
         }
         unchanged = dict.fromkeys(
             job.job_id
@@ -51,7 +51,7 @@ class Rotation:
             if job is before.jobs.get(job.job_id)
             and job.generation is not None
             and (job.job_id in previous.skipped or has_settled(job, previous))
-            and quiet.issuperset([member.node for member in job.generation.members])
+            and not (with_news and any(one.node in with_news for one in job.generation.members))
         )
         order = [*({one: None for one in self._unchanged if one in unchanged} | unchanged)]
         self._unchanged = dict.fromkeys([*order[PER_TURN:], *order[:PER_TURN]])

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from distroml.consensus.replica import Replica
 from distroml.model import commands as c
 from distroml.model.reports import NodeReport, WorkerFact, WorkerPhase
-from distroml.runtime.coordinator import loop
+from distroml.runtime.coordinator import loop, reconciler
 from distroml.runtime.coordinator.loop import Coordinator, CoordinatorSettings
 from distroml.runtime.coordinator.monitoring.facts import Now
 from distroml.runtime.coordinator.monitoring.observations import Observations
@@ -150,3 +150,34 @@ def test_a_learner_that_hears_late_gives_the_reasons_of_the_leader(monkeypatch):
         monkeypatch.setattr(loop, "time", clock)
         reasons.append(busy.coordinator.waiting()["waits"])
     assert reasons[0] == reasons[1]
+
+
+def test_a_process_that_is_ending_keeps_its_slot_on_a_node_whose_job_is_skipped():
+    busy = Busy()
+    host = f"h{busy.next_skipped()}"
+    busy.log.ok(replace(node(host, slots=3), workers_since=1))
+    busy.log.ok(drain("idle"))
+    ending = replace(busy.workers[host][0], job_id="gone", run_id="run-gone", worker=9)
+    busy.workers[host] += (ending,)
+    busy.turn()
+    busy.log.ok(submit("waits", workers=1))
+    assert busy.turn() == busy.turn() == []
+    busy.workers[host] = busy.workers[host][:2]
+    assert [one.job_id for one in busy.turn()] == ["waits"]
+
+
+def test_a_turn_starts_only_so_many_jobs_among_many_hosts_and_the_next_goes_on(monkeypatch):
+    monkeypatch.setattr(reconciler, "STARTS_TIMES_HOSTS", 1)
+    busy, count = Busy(0), reconciler.FEWEST_STARTS + 2
+    for number in range(count):
+        busy.log.ok(node(f"h{number}"))
+        busy.workers[f"h{number}"] = ()
+        busy.log.ok(submit(f"j{number}", workers=2))
+    started = []
+    for expected in (reconciler.FEWEST_STARTS, 2):
+        forming = busy.turn()
+        assert len(forming) == expected
+        for command in forming:
+            busy.log.ok(command)
+            started.append(command.job_id)
+    assert started == [f"j{number}" for number in range(count)]

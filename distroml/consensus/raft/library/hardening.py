@@ -92,6 +92,9 @@ logger = logging.getLogger(__name__)
 
 APPLY_PER_TURN: Final = 1_024
 """Entries applied in one turn, at most, so that a long replay does not stop the event loop."""
+APPLY_FOR_S: Final = 0.04
+"""Or for this long: among thousands of jobs an entry takes milliseconds, and a leader that is late with its heartbeats is replaced."""
+_APPLY_AT_LEAST: Final = 8
 _COMPACT_AT_LEAST: Final = 256
 """Minimum number of applied entries between snapshots, even if the log is over its byte limit."""
 
@@ -114,6 +117,7 @@ class HardenedRaft(Elections, Following, Reconfiguration, syncobj.SyncObj):  # t
         snapshot: Snapshot | None,
         rng: random.Random,
         now: float,
+        clock: Callable[[], float] = lambda: 0.0,
         first_entry: Callable[[], bytes | None] = lambda: None,
         describe: Callable[[str], Voter] = Voter,
     ) -> None:
@@ -124,7 +128,8 @@ class HardenedRaft(Elections, Following, Reconfiguration, syncobj.SyncObj):  # t
         self.given_voters, self.membership, self.newest_heard = voters, FOUNDERS, FOUNDERS
         self.claim_to_vote: set[str] = set()
         self._first_entry, self.describe = first_entry, describe
-        self._announce = machine.announce if isinstance(machine, BatchingMachine) else None
+        self._batching = machine if isinstance(machine, BatchingMachine) else None
+        self._clock = clock
         self._costly = machine if isinstance(machine, CostlyMachine) else None
         self.outbox: list[tuple[str, Message]] = []
         self.submissions: list[bytes] = []
@@ -302,12 +307,23 @@ class HardenedRaft(Elections, Following, Reconfiguration, syncobj.SyncObj):  # t
         offset = self.log.anchor_index
         due = range(self.applied_index + 1, end + 1)
         entries = [self.log.entries[index - offset] for index in due]  # a slice would hide a gap
-        if self._announce is not None and len(entries) > 1:
-            self._announce([(index, one[1:]) for one, index, _ in entries if one[:1] == REGULAR])
-        for command, index, _ in entries:
+        if self._batching is not None and len(entries) > 1:
+            coming = [(index, one[1:]) for one, index, _ in entries if one[:1] == REGULAR]
+            self._batching.announce(coming)
+        for count, (command, index, _) in enumerate(entries, 1):
             self.applied_index = index
             self._SyncObj__doApplyCommand(command)
+            if count % _APPLY_AT_LEAST == 0 and self._stops_applying():
+                break
         return False
+
+    def _stops_applying(self) -> bool:
+        machine = self._batching
+        if self._clock() < self.now + APPLY_FOR_S or (machine and machine.is_within_batch):
+            return False
+        if machine is not None:
+            machine.announce(())
+        return True
 
     def _SyncObj__doApplyCommand(self, command: bytes) -> None:  # noqa: N802
         # Hazards X1, S13, S14: our own bytes, never unpickled; no membership or version commands.

@@ -6,7 +6,7 @@ detector, so that the rest of the turn sees the statuses as they will be once th
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Set
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -36,6 +36,7 @@ from distroml.runtime.coordinator.scheduling.occupancy import (
     assigned_places,
     gpu_pool,
     leftover_workers,
+    may_have_leftovers,
     possible_workers,
 )
 from distroml.runtime.coordinator.scheduling.placement import Host
@@ -244,7 +245,7 @@ def survey(state: ClusterState, facts: Facts, now: Now, settings: ReconcilerSett
     }
     used = state.slots_used()
     locations = _locations(views) if levels.knows(state.level, LocateNode) else {}
-    hosts = _hosts(state, views, used, locations)
+    hosts = _hosts(state, views, used, locations, facts.skipped)
     free = {host.node: host.free for host in hosts}
     hosting = {host.node for host in hosts if not host.closed}
     absent = {name: view for name, view in views.items() if name not in hosting}
@@ -279,6 +280,7 @@ def _hosts(
     views: dict[str, NodeView],
     used: Mapping[str, int],
     locations: Mapping[str, Location],
+    skipped: Set[str],
 ) -> tuple[Host, ...]:
     reports = {name: view.report for name, view in views.items() if view.report and _may_host(view)}
     oldest = min((report.applied_index for report in reports.values()), default=state.index)
@@ -287,14 +289,19 @@ def _hosts(
         for job_id, job in state.jobs.items()
         if job.change_index > oldest and job.generation and job.status not in ADMITTED
     }
-    places = assigned_places(state.jobs.values())
     has_gpus = any(node.gpus for node in state.nodes.values())
+    unsure = may_have_leftovers(reports, state.jobs, used, skipped)
+    job_ids = {fact.job_id for name in unsure for fact in reports[name].workers}
+    places = assigned_places(
+        job for job_id, job in state.jobs.items() if has_gpus or job_id in job_ids
+    )
     gpu_ranks = ranks_by_node(state.jobs.values()) if has_gpus else {}
     hosts = []
     for name, report in reports.items():
         node = views[name].node
-        unseen = possible_workers(report, released, state.jobs)
-        taken = used.get(name, 0) + leftover_workers(report, state.jobs, places) + unseen
+        unseen = possible_workers(report, released, state.jobs) if released else 0
+        leftovers = leftover_workers(report, state.jobs, places) if name in unsure else 0
+        taken = used.get(name, 0) + leftovers + unseen
         hosts.append(
             Host(
                 node=name,

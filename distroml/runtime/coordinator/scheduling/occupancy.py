@@ -30,6 +30,27 @@ def assigned_places(jobs: Iterable[Job]) -> dict[str, frozenset[tuple[str, int]]
     }
 
 
+def may_have_leftovers(
+    reports: Mapping[str, NodeReport],
+    jobs: Mapping[str, Job],
+    used: Mapping[str, int],
+    settled: Set[str],
+) -> set[str]:
+    """All nodes but those that have only ``settled`` jobs, and exactly as many workers as these have ranks there."""
+    others = (job for job_id, job in jobs.items() if job_id not in settled)
+    changing = {
+        member.node
+        for job in others
+        for generation in filter(None, (job.generation, job.outgoing))
+        for member in generation.members
+    }
+    return {
+        name
+        for name, report in reports.items()
+        if name in changing or len(report.workers) != used.get(name, 0)
+    }
+
+
 def leftover_workers(
     report: NodeReport, jobs: Mapping[str, Job], places: Mapping[str, Set[tuple[str, int]]]
 ) -> int:
@@ -41,19 +62,11 @@ def leftover_workers(
     Args:
         places: see ``assigned_places``.
     """
-    count = 0
-    for fact in report.workers:
-        job = jobs.get(fact.job_id)
-        # Nearly all are ranks of their job's newest generation; a turn sees thousands.
-        is_rank = (
-            job is not None
-            and (report.node, fact.rank) in places.get(fact.job_id, ())
-            and job.generation is not None
-            and (fact.generation, fact.run_id) == (job.generation.number, job.run_id)
-        )
-        if not is_rank and is_alive(fact) and not _belongs(fact, report, job, places):
-            count += 1
-    return count
+    return sum(
+        1
+        for fact in report.workers
+        if is_alive(fact) and not _belongs(fact, report, jobs.get(fact.job_id), places)
+    )
 
 
 def gpu_pool(

@@ -256,8 +256,14 @@ def _is_as_good(request: Request, placed: Placement, usual: Placement) -> bool:
 
 def _best(request: Request, hosts: Sequence[Host], groups: Sequence[Set[str]]) -> Placement | None:
     """The placement that keeps the most survivors, then the one with the most ranks, then the newest version."""
-    found = (place(request, pool) for pool in _pools(request, hosts, groups))
-    return max(filter(None, found), key=_worth, default=None)
+    ideal, best = (min(len(request.survivors), request.workers), request.workers), None
+    for pool in _pools(request, hosts, groups):
+        found = place(request, pool)
+        if found and (best is None or _worth(found) > _worth(best)):
+            best = found
+            if _worth(best) >= ideal:
+                break  # for a job on one node, each node is a pool
+    return best
 
 
 def _worth(placement: Placement) -> tuple[int, int]:

@@ -105,6 +105,8 @@ class Schedule(Struct, frozen=True, kw_only=True):
     shares: dict[str, Fraction] = {}
     gpu_shares: dict[str, Fraction] = {}
     """Empty where no GPUs are known."""
+    is_partial: bool = False
+    """Not all jobs were considered, so what is ``left`` may not be free."""
 
     def may_grow(self, project: str) -> bool:
         """Whether there are nodes beside those ``blocked``, and no waiting job of the project needs what its others would take."""
@@ -122,12 +124,14 @@ def schedule(
     returning_slots: int = 0,
     unfit: Sequence[str] = (),
     tenures: Sequence[Tenure] = (),
+    most_starts: float = math.inf,
 ) -> Schedule:
     """Place gangs in queue order; ``hosts`` and ``requests`` may come in any order.
 
     A project that is not among ``tenants`` has no quota and uses nothing. ``returning_slots`` are slots of
     nodes lost a moment ago. Nothing is placed on them, but a job that fits only with them keeps its place in
     the line. ``unfit`` gives the reason for each node that offers none. ``tenures`` say for how long running jobs keep their slots.
+    The pass ends after ``most_starts``, and the jobs behind those wait for the next one.
     """
     lines: defaultdict[str, deque[Request]] = defaultdict(deque)
     queue = sorted(requests, key=line_order)
@@ -151,11 +155,23 @@ def schedule(
     for line in lines.values():
         line_up(line)
     while turns:
+        if serving.starts >= most_starts:
+            return _cut_short(serving.finish(), [one for line in lines.values() for one in line])
         line = lines[heapq.heappop(turns)[-1]]
         serving.serve(line.popleft())
         line_up(line)
     serving.fill_gaps()
     return serving.finish()
+
+
+def _cut_short(plan: Schedule, unserved: Sequence[Request]) -> Schedule:
+    job_ids = [request.job_id for request in unserved]
+    return replace(
+        plan,
+        waiting=plan.waiting | dict.fromkeys(job_ids, "the jobs ahead of it are starting"),
+        obstacles=plan.obstacles | dict.fromkeys(job_ids, Obstacle(WaitKind.FAR_BEHIND)),
+        is_partial=True,
+    )
 
 
 def line_order(request: Request) -> tuple[int, bool, int, str]:
@@ -218,6 +234,10 @@ class _Pass:
         self._outlooks: dict[str, Outlook] = {}
         self._candidates: list[Request] = []
         """Jobs that wait behind others, and may start out of turn."""
+
+    @property
+    def starts(self) -> int:
+        return len(self._starting)
 
     def passes_over(self, request: Request) -> bool:
         """Whether the job could not start even if it had the cluster to itself."""
@@ -372,7 +392,8 @@ class _Pass:
         nodes = capacity.nodes - blocked if blocked else capacity.nodes
         placed = None
         beside = self._beside_gpu_jobs(request) - nodes
-        if (nodes or beside) and request.least <= self._slots:
+        has_room = beside or any(self._left[node].free > 0 for node in nodes)
+        if has_room and request.least <= self._slots:
             hosts = [host for host in self._left.values() if host.node in nodes]
             hosts += (_without_gpu_slots(self._left[node]) for node in sorted(beside))
             placed = self._among(self._capped(request, self._after_head(request)), hosts)

@@ -214,6 +214,22 @@ def test_what_is_not_the_same_on_all_nodes_stops_this_one(error: Exception) -> N
         node.feed("b", Append(1, 4, 1, 4, []))
 
 
+def test_slow_entries_are_cut_into_short_turns() -> None:
+    node = Lone(image=image(100, term=1))
+    applied = []
+
+    def apply(index: int, entry: bytes) -> None:
+        applied.append(index)
+        node.now += hardening.APPLY_FOR_S / 10
+
+    node.ledger.apply = apply  # type: ignore[method-assign]
+    node.feed("b", Append(1, 100, 1, 100, []))
+    assert len(applied) == 16
+    while node.last.again:
+        node.turn()
+    assert applied == list(range(2, 101))
+
+
 def test_a_long_replay_is_cut_into_turns() -> None:
     node = Lone(image=image(3000, term=1))
     node.feed("b", Append(1, 3000, 1, 3000, []))
