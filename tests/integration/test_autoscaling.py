@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shlex
+import shutil
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -13,6 +14,7 @@ import pytest
 from distroml.deploy.local_provider import LocalHosts
 from tests.integration.conftest import StartCluster
 from tests.integration.jobs import endless_spec, long_spec, until_status, until_step
+from tests.operations.procedures import DOCS, Procedure
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -96,3 +98,29 @@ async def test_a_pool_grows_and_shrinks(
             assert await steps_of(job_id) == list(range(1, steps + 1))
         [missing] = (await client.forecast())["missing"]
         assert (missing["outlook"], missing["slots"]) == ("unservable", 5)
+
+
+async def test_the_commands_of_the_manual(
+    start_cluster: StartCluster, hosts: LocalHosts, tmp_path: Path
+) -> None:
+    async with start_cluster(nodes=1, slots=0) as cluster:
+        shutil.copytree(DOCS.parent / "examples", cluster.directory / "examples")
+        await cluster.nodes["a"].stop()
+        local = {
+            "127.0.0.1:7101": cluster.nodes["a"].peer_address,
+            "/tmp/hosts": tmp_path,
+            "python": sys.executable,
+            "&": "",
+        }
+        with Procedure(
+            "operations/autoscaling.md", "Try it on one machine", cluster, local
+        ) as page:
+            await page.start("a")
+            await page.run("distroml pool set")
+            assert "COMPLETED" in await page.run("distroml submit")
+            shown = await page.run("distroml pool show")
+        assert len(hosts.names()) == 2
+        assert all(name in shown for name in hosts.names())
+        with Procedure("operations/autoscaling.md", "Pools", cluster) as page:
+            _, listed, _ = await page.run_rest()
+        assert "a100" in listed
