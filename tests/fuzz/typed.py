@@ -53,6 +53,8 @@ def _value(rng: random.Random, info: Any, depth: int) -> Any:
             return [_value(rng, info.item_type, depth + 1) for _ in range(length)]
         case inspect.TupleType():
             return tuple(_value(rng, item, depth + 1) for item in info.item_types)
+        case inspect.NamedTupleType():
+            return info.cls(*(_value(rng, field.type, depth + 1) for field in info.fields))
         case inspect.DictType():
             length = 0 if depth > _DEPTH else rng.choice((0, 1, 2))
             keys = [_value(rng, info.key_type, depth + 1) for _ in range(length)]

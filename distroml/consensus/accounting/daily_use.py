@@ -17,6 +17,7 @@ DAY_S: Final = 86_400
 MAX_DAYS: Final = 366
 """How many days with use a project keeps; the oldest is evicted."""
 UNUSED: Final = DayOfUse()
+_MAX_TIME_S: Final = 2**53
 
 
 def day_of(at: float) -> int:
@@ -28,6 +29,8 @@ def with_use(
     days: Mapping[int, DayOfUse], held: Usage, since: float, until: float
 ) -> dict[int, DayOfUse]:
     """``days`` with the time in which so much was held. Two nodes' clocks may differ, so it may be none."""
+    if not (abs(since) < _MAX_TIME_S and abs(until) < _MAX_TIME_S):  # also NaN
+        return dict(days)
     added, last = dict(days), day_of(until)
     for day in range(max(day_of(since), last - MAX_DAYS + 1), last + 1):
         seconds = min(until, (day + 1) * DAY_S) - max(since, day * DAY_S)

@@ -99,14 +99,14 @@ class KeyRelay:
             self._behind.clear()
 
     def _rendezvous_of(self, fact: WorkerFact, now_s: float) -> _Rendezvous | None:
-        """None where the generation is over. If it is not known here yet, a later report brings the keys again."""
+        """None where the generation is over, or on one node. If it is not known here yet, a later report brings the keys again."""
         job = self._state().jobs.get(fact.job_id)
         if job is None or (job.run_id, job.generation_number) != (fact.run_id, fact.generation):
             return None
         known = self._by_job.get(fact.job_id)
         if known is None or (known.run_id, known.number) != (fact.run_id, fact.generation):
             known = self._by_job[fact.job_id] = _begin(job, now_s)
-        return known
+        return known if len(known.nodes) > 1 else None
 
     def _gather(self, one: _Rendezvous, keys: dict[str, bytes]) -> None:
         new = (item for item in keys.items() if item[0] not in one.known)

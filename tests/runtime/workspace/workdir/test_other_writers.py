@@ -32,11 +32,12 @@ def test_a_slow_save_is_not_taken_for_a_log(
     world: World, begun: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(changes, "QUIET_S", 0)
-    monkeypatch.setattr(changes, "SAVE_TIMEOUT_S", 0)
     slow, quick = world.start("aa")
     world.save(slow, whole := {"model": "1", "optimizer": "1"})
     slow.do(f"begin('model', {begun!r})")
     until(lambda: slow.ledger.opened, "a look at the open file")
+    # Not sooner: a file that is still empty when its time is up counts as a log.
+    monkeypatch.setattr(changes, "SAVE_TIMEOUT_S", 0)
     quick.write({"optimizer": "2"})
     until(lambda: "optimizer" in slow.ledger.closed, "a look at the other")
     assert world.restart("aa")[0].files == whole
