@@ -8,6 +8,7 @@ snapshot contains.
 from __future__ import annotations
 
 import hashlib
+from operator import attrgetter
 
 import msgspec
 from msgspec import Struct
@@ -117,7 +118,7 @@ class ClusterState(Struct, frozen=True, kw_only=True):
     def active_jobs(self) -> list[Job]:
         """Jobs that have not ended, in the order of submission."""
         active = [job for job in self.jobs.values() if job.status not in TERMINAL]
-        return sorted(active, key=lambda job: job.submit_index)
+        return sorted(active, key=attrgetter("submit_index"))
 
     def slots_used(self, *, but_for: str | None = None) -> dict[str, int]:
         """Slots that ranks of current generations occupy, by node; ``but_for`` leaves one job out.

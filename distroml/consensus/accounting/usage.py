@@ -61,8 +61,20 @@ def usage_of(job: Job) -> Usage:
     """What a job's ranks count for. One that recovers keeps that, and a rank that moves counts once."""
     if job.status not in ADMITTED:
         return Usage()
-    ranks = max(len(one.members) for one in (job.generation, job.outgoing) if one is not None)
+    ranks = len(job.generation.members) if job.generation else 0
+    if job.outgoing is not None:
+        ranks = max(ranks, len(job.outgoing.members))
     return of_workers(ranks, gpus=takes_gpus(job.spec), jobs=1)
+
+
+def total(usages: Iterable[Usage]) -> Usage:
+    """Their sum, without a new value for each of hundreds."""
+    slots = gpus = running_jobs = 0
+    for one in usages:
+        slots += one.slots
+        gpus += one.gpus
+        running_jobs += one.running_jobs
+    return Usage(slots, gpus, running_jobs)
 
 
 def spares_of(job: Job) -> Usage:

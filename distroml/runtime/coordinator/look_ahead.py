@@ -17,6 +17,7 @@ from distroml.model.commands import Entry, FailGeneration, FormGeneration, MarkC
 from distroml.runtime.coordinator.decisions import Decision, WriteManifest
 from distroml.runtime.coordinator.monitoring.facts import Facts, Now, ReconcilerSettings, look
 from distroml.runtime.coordinator.reconciler import reconcile
+from distroml.runtime.coordinator.scheduling.node_survey import Survey, survey
 
 _PROPOSER = "look-ahead"
 
@@ -27,9 +28,10 @@ def with_next_generations(
     now: Now,
     settings: ReconcilerSettings,
     decisions: Sequence[Decision],
+    earlier: Survey | None = None,
 ) -> list[Decision]:
     """The decisions, plus the next generation of each job that is failing now, if it can be formed
-    at once."""
+    at once. For ``earlier`` see ``survey``."""
     failing = [d.action for d in decisions if isinstance(d.action, FailGeneration)]
     if not failing:
         return list(decisions)
@@ -59,9 +61,10 @@ def with_next_generations(
         full=facts.full,
         skipped=facts.skipped,
     )
+    nodes = survey(ahead, seen, now, settings, earlier)
     following = [
         replace(decision, together=True)
-        for decision in reconcile(ahead, seen, now, settings)
+        for decision in reconcile(ahead, seen, now, settings, nodes)
         if isinstance(decision.action, FormGeneration) and decision.action.job_id in jobs
     ]
     return [*decisions, *following]

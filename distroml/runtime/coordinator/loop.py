@@ -41,7 +41,6 @@ from distroml.runtime.coordinator.decisions import Decision, WriteManifest
 from distroml.runtime.coordinator.look_ahead import with_next_generations
 from distroml.runtime.coordinator.monitoring.facts import (
     Facts,
-    NodeFacts,
     Now,
     ReconcilerSettings,
     look,
@@ -49,7 +48,6 @@ from distroml.runtime.coordinator.monitoring.facts import (
 from distroml.runtime.coordinator.monitoring.failure_detector import (
     DetectorSettings,
     Listening,
-    assess,
 )
 from distroml.runtime.coordinator.monitoring.log_clock import LogClock, is_measured
 from distroml.runtime.coordinator.monitoring.observations import Observations
@@ -58,6 +56,7 @@ from distroml.runtime.coordinator.monitoring.run_clocks import RunClocks
 from distroml.runtime.coordinator.monitoring.steady import is_steady
 from distroml.runtime.coordinator.reconciler import reconcile, schedule_of
 from distroml.runtime.coordinator.rotation import Rotation
+from distroml.runtime.coordinator.scheduling.node_survey import Survey, survey
 from distroml.runtime.coordinator.scheduling.pending_reason import FAR_BEHIND
 from distroml.runtime.coordinator.scheduling.queue_window import PresentPart, only_queues
 from distroml.runtime.coordinator.scheduling.scheduler import Schedule
@@ -185,6 +184,8 @@ class Coordinator:
         """Since then."""
         self._facts: Facts | None = None
         self._watched: Facts | None = None
+        self._survey: Survey | None = None
+        """The last one, from which the next keeps what has not changed."""
         self._schedule = Schedule(placements={}, waiting={})
         self._schedule_of = (replica.state, replica.state)
         """The state that ``_schedule`` was found for, and the part of it that this covers."""
@@ -268,7 +269,9 @@ class Coordinator:
         before = self._facts or self._watched or Facts(nodes={})
         seen = self._present.of(state, self._applied_by_all(state))
         self._watched = self._look(seen, seen.active_jobs(), before, now)
-        self._schedule = schedule_of(seen, self._watched, now, self._settings.reconciler)
+        settings = self._settings.reconciler
+        self._survey = survey(seen, self._watched, now, settings, self._survey)
+        self._schedule = schedule_of(seen, self._watched, now, settings, self._survey)
         self._schedule_of = (state, seen)
         took_s = time.monotonic() - now.monotonic_s
         self._waiting_until_s = now.monotonic_s + WAITING_AGE_S + PAUSE_PER_TURN * took_s
@@ -308,10 +311,11 @@ class Coordinator:
         active = state.active_jobs()
         self._facts = self._look(state, active, self._facts, now, self._rotation)
         self._clock.hold(any(map(is_measured, active)))
-        decisions = reconcile(state, self._facts, now, settings)
+        self._survey = nodes = survey(state, self._facts, now, settings, self._survey)
+        decisions = reconcile(state, self._facts, now, settings, nodes)
         # A failure that is being committed is decided again in each turn, and looking ahead would delay that commit.
         if any(self._is_new_failure(one) for one in decisions):
-            decisions = with_next_generations(state, self._facts, now, settings, decisions)
+            decisions = with_next_generations(state, self._facts, now, settings, decisions, nodes)
         self._carry_out(decisions, now.monotonic_s)
         is_busy, self._queue_grew = bool(decisions) or self._queue_grew, False
         self._is_steady = not is_busy and is_steady(active, self._facts)
@@ -326,9 +330,11 @@ class Coordinator:
         now_s, applied = time.monotonic(), state.index
         for name, node in state.nodes.items():
             report = self._observations.report(name)
-            silent = report is None or self._observations.age_s(name, now_s) > GONE_S
-            if not (silent and node.status in GONE):
-                applied = min(applied, report.applied_index if report else 0)
+            own = report.applied_index if report else 0
+            if own < applied:
+                silent = report is None or self._observations.age_s(name, now_s) > GONE_S
+                if not (silent and node.status in GONE):
+                    applied = own
         return applied
 
     def _look(
@@ -339,31 +345,12 @@ class Coordinator:
         now: Now,
         rotation: Rotation | None = None,
     ) -> Facts:
-        registered = {name: node.incarnation for name, node in state.nodes.items()}
-        observed = self._observations.observations(registered)
-        verdicts = assess(
-            observed.values(),
-            now_s=now.monotonic_s,
-            listening=Listening(
-                own_node=self._node,
-                leader_since_s=self._leader_since_s,
-                awake_since_s=self._awake_since_s,
-            ),
-            settings=self._detector_settings(),
+        listening = Listening(
+            own_node=self._node,
+            leader_since_s=self._leader_since_s,
+            awake_since_s=self._awake_since_s,
         )
-        nodes = {
-            name: NodeFacts(
-                health=verdict.health,
-                reason=verdict.reason,
-                incarnation=verdict.incarnation,
-                report=self._observations.report(name),
-                connected=observed[name].connected,
-                heard_at=now.wall_s - self._observations.age_s(name, now.monotonic_s),
-                behind_s=self._observations.behind_s(name, now),
-                revision=self._observations.revision(name),
-            )
-            for name, verdict in verdicts.items()
-        }
+        nodes = self._observations.facts(state.nodes, now, listening, self._detector_settings())
         return look(
             before,
             state,

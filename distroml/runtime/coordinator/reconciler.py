@@ -95,7 +95,7 @@ from distroml.runtime.coordinator.monitoring.facts import (
 from distroml.runtime.coordinator.monitoring.gpu_errors import settlement
 from distroml.runtime.coordinator.scheduling.backfill import tenures_of
 from distroml.runtime.coordinator.scheduling.fair_share import tenants_of
-from distroml.runtime.coordinator.scheduling.node_survey import survey
+from distroml.runtime.coordinator.scheduling.node_survey import Survey, survey
 from distroml.runtime.coordinator.scheduling.pending_reason import Obstacle, WaitKind
 from distroml.runtime.coordinator.scheduling.scheduler import Schedule, line_order, schedule
 
@@ -116,13 +116,20 @@ _DEFAULTS = ReconcilerSettings()
 
 
 def reconcile(
-    state: ClusterState, facts: Facts, now: Now, settings: ReconcilerSettings = _DEFAULTS
+    state: ClusterState,
+    facts: Facts,
+    now: Now,
+    settings: ReconcilerSettings = _DEFAULTS,
+    seen: Survey | None = None,
 ) -> list[Decision]:
     """All decisions of one turn: nodes by name, then jobs by submission.
 
     At most one of them changes the status or generation of a job, checkpoint marks aside.
+
+    Args:
+        seen: the ``survey`` of the other arguments, if the caller has it.
     """
-    turn = _turn(state, facts, now, settings)
+    turn = _turn(state, facts, now, settings, seen)
     decisions = [
         Decision(action=change, reason=f"node {change.name}: {change.reason}")
         for change in turn.survey.changes()
@@ -163,14 +170,20 @@ def _retire(state: ClusterState, job: Job) -> list[Decision]:
 
 
 def schedule_of(
-    state: ClusterState, facts: Facts, now: Now, settings: ReconcilerSettings = _DEFAULTS
+    state: ClusterState,
+    facts: Facts,
+    now: Now,
+    settings: ReconcilerSettings = _DEFAULTS,
+    seen: Survey | None = None,
 ) -> Schedule:
     """Which QUEUED and RECOVERING jobs start in this turn, and why the others do not."""
-    return _turn(state, facts, now, settings).schedule
+    return _turn(state, facts, now, settings, seen).schedule
 
 
-def _turn(state: ClusterState, facts: Facts, now: Now, settings: ReconcilerSettings) -> Turn:
-    seen = survey(state, facts, now, settings)
+def _turn(
+    state: ClusterState, facts: Facts, now: Now, settings: ReconcilerSettings, seen: Survey | None
+) -> Turn:
+    seen = seen or survey(state, facts, now, settings)
     active = tuple(job for job in state.active_jobs() if not job.awaits)
     waiting = [job for job in active if job.status in WAITING]
     nominated = {job.preempted.waiter for job in active if job.preempted}

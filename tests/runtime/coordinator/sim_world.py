@@ -27,7 +27,7 @@ from distroml.runtime.coordinator.monitoring.facts import (
 from distroml.runtime.coordinator.monitoring.failure_detector import (
     Listening,
     NodeObservation,
-    assess,
+    judge,
 )
 from distroml.runtime.coordinator.monitoring.hang import HangSettings
 from distroml.runtime.coordinator.reconciler import Decision, WriteManifest, reconcile
@@ -287,7 +287,8 @@ class World(Fleet):
             )
         assert self.leader is not None
         listening = Listening(own_node=self.leader, leader_since_s=self.leader_since_s)
-        verdicts = assess(observed, now_s=self.now.monotonic_s, listening=listening)
+        now_s = self.now.monotonic_s
+        verdicts = {one.node: judge(one, now_s=now_s, listening=listening) for one in observed}
         return {
             name: NodeFacts(
                 health=verdict.health,

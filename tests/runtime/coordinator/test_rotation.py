@@ -104,6 +104,16 @@ def test_each_job_is_examined_once_per_rotation_also_while_the_log_grows():
     assert sorted(examined) == sorted(f"j{number}" for number in range(JOBS))
 
 
+def test_hosts_are_kept_between_turns_while_their_reports_have_no_news():
+    busy = Busy()
+    before = busy.coordinator._survey.hosts
+    busy.log.ok(submit("queued", workers=512))
+    busy.change(7, phase=WorkerPhase.PARKED)
+    busy.turn()
+    pairs = zip(before, busy.coordinator._survey.hosts, strict=True)
+    assert [new.node for old, new in pairs if new is not old] == ["h7"]
+
+
 def dies(busy, number):
     busy.change(number, phase=WorkerPhase.EXITED, exit_code=-9, ended_at=busy.now_s)
 

@@ -65,6 +65,11 @@ def as_confirmed(pool: GpuPool, report: NodeReport) -> GpuPool:
     return replace(pool, gpus=tuple(gpus))
 
 
+def confirm_the_same(gpus: Iterable[Gpu], first: NodeReport, second: NodeReport) -> bool:
+    """Whether ``as_confirmed`` makes the same of two reports."""
+    return all(_confirms(first, one.uuid) == _confirms(second, one.uuid) for one in gpus)
+
+
 def _confirms(report: NodeReport, uuid: str) -> bool:
     """A node that restarts may come back with other GPUs, as a pod does. CUDA may well work where ``nvidia-smi`` only fails."""
     readings = report.gpus

@@ -46,6 +46,8 @@ from distroml.runtime.coordinator.scheduling.topology.wishes import (
 def has_no_successor(turn: Turn, run: Running) -> bool:
     """Whether the ranks have to leave their nodes and no other process could take over their state."""
     spec, members = run.job.spec, run.generation.members
+    if turn.survey.evicting.isdisjoint(member.node for member in members):
+        return False
     planned = turn.changes.get(run.job.job_id)
     if run.job.outgoing is not None or (planned and not planned.keeps_ranks_of(run.generation)):
         return False

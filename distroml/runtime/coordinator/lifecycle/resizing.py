@@ -97,8 +97,14 @@ class _FreeSlots:
 def changes(turn: Turn) -> dict[str, Placement]:
     """The target placement of each job that should change. If its members are the same, only spares
     change."""
+    jobs = [
+        job
+        for job in turn.active
+        if (job.spec.resources.spares or _may_change(turn, job)) and _is_settled(turn, job)
+    ]
+    if not jobs:
+        return {}
     slots, tenants = _FreeSlots(turn.schedule.left), dict(turn.schedule.tenants)
-    jobs = [job for job in turn.active if _is_settled(turn, job)]
     jobs.sort(
         key=lambda job: (
             tenants[job.project].load,
@@ -183,8 +189,6 @@ def _is_settled(turn: Turn, job: Job) -> bool:
         return False
     if generation.vacated:
         return False
-    if job.job_id in turn.facts.skipped:
-        return True
     views = [turn.survey.views.get(member.node) for member in generation.members]
     heard = all(view is not None and view.speaks for view in views)
     return heard and job.status in (JobStatus.RUNNING, JobStatus.CHECKPOINTING)
@@ -192,12 +196,14 @@ def _is_settled(turn: Turn, job: Job) -> bool:
 
 def _may_change(turn: Turn, job: Job) -> bool:
     generation = job.generation
-    assert generation is not None  # only settled jobs are considered
+    if generation is None:
+        return False
     if len(generation.members) < job.spec.resources.workers:
         return True
-    if job.job_id in turn.facts.skipped:
-        return False
-    return any(turn.survey.to_move(job, one) for one in generation.members)
+    evicting = turn.survey.evicting
+    return bool(evicting) and any(
+        turn.survey.to_move(job, one) for one in generation.members if one.node in evicting
+    )
 
 
 def unusable_gpus(survey: Survey, job: Job, members: Iterable[Member]) -> str:

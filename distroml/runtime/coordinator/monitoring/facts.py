@@ -98,7 +98,7 @@ class NodeFacts(Struct, frozen=True, gc=False, kw_only=True):
     behind_s: float = 0.0
     """Offset that converts the times in its report to this leader's clock."""
     revision: int = 0
-    """Changes with each report that has news about the node or its workers; steps are no news."""
+    """Changes with each report that has news about the node or its workers; steps are no news. 0: not known."""
 
     def holds(self, member: Member) -> bool:
         """Whether its report covers a worker that was given to ``member.incarnation`` of

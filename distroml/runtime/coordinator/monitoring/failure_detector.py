@@ -11,7 +11,6 @@ first listens for a while.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from enum import StrEnum
 
 from msgspec import Struct
@@ -38,7 +37,7 @@ class DetectorSettings(Struct, frozen=True, kw_only=True):
     """How long a node that this leader never heard may take, counted from its election."""
 
 
-class NodeObservation(Struct, frozen=True, kw_only=True):
+class NodeObservation(Struct, frozen=True, gc=False, kw_only=True):
     """What the leader has heard from one node. Times are the leader's monotonic seconds."""
 
     node: str
@@ -50,7 +49,7 @@ class NodeObservation(Struct, frozen=True, kw_only=True):
     """When the connection was seen closed; None while it is open or if there never was one."""
 
 
-class Verdict(Struct, frozen=True, kw_only=True):
+class Verdict(Struct, frozen=True, gc=False, kw_only=True):
     """The opinion of one node and why."""
 
     node: str
@@ -69,18 +68,6 @@ class Listening(Struct, frozen=True, kw_only=True):
 
 
 _DEFAULTS = DetectorSettings()
-
-
-def assess(
-    observations: Iterable[NodeObservation],
-    *,
-    now_s: float,
-    listening: Listening,
-    settings: DetectorSettings = _DEFAULTS,
-) -> dict[str, Verdict]:
-    """Verdict of each observed node, by name in sorted order."""
-    verdicts = (judge(o, now_s=now_s, listening=listening, settings=settings) for o in observations)
-    return {v.node: v for v in sorted(verdicts, key=lambda v: v.node)}
 
 
 def judge(

@@ -11,9 +11,15 @@ import msgspec
 from msgspec import Struct
 
 from distroml.errors import UNDECODABLE
+from distroml.model import Node
 from distroml.model.reports import NodeReport
-from distroml.runtime.coordinator.monitoring.facts import Now
-from distroml.runtime.coordinator.monitoring.failure_detector import NodeObservation
+from distroml.runtime.coordinator.monitoring.facts import NodeFacts, Now
+from distroml.runtime.coordinator.monitoring.failure_detector import (
+    DetectorSettings,
+    Listening,
+    NodeObservation,
+    judge,
+)
 from distroml.runtime.coordinator.monitoring.node_clocks import AGREE_S, zero_of
 from distroml.runtime.coordinator.monitoring.worker_versions import unreserved
 
@@ -172,11 +178,6 @@ class Observations:
         heard = self._heard.get(node)
         return heard.report if heard else None
 
-    def revision(self, node: str) -> int:
-        """See ``NodeFacts.revision``."""
-        heard = self._heard.get(node)
-        return heard.revision if heard else 0
-
     def age_s(self, node: str, now_s: float) -> float:
         """Seconds since the newest report of a node came; 0 for one never heard of."""
         heard = self._heard.get(node)
@@ -189,13 +190,6 @@ class Observations:
             return None
         return max(0.0, heard.report.notice_s - (self._monotonic() - heard.at_s))
 
-    def behind_s(self, node: str, now: Now) -> float:
-        """Offset that converts the times in a node's report to the clock of ``now``; 0 if the
-        clocks agree."""
-        heard = self._heard.get(node)
-        behind_s = heard.zero_s + now.wall_s - now.monotonic_s if heard else 0.0
-        return behind_s if abs(behind_s) > AGREE_S else 0.0
-
     def view(self) -> dict[str, ObservedNode]:
         """All nodes heard of, for the API."""
         now_s = self._monotonic()
@@ -204,11 +198,30 @@ class Observations:
             for node, heard in self._heard.items()
         }
 
-    def observations(self, nodes: dict[str, int]) -> dict[str, NodeObservation]:
-        """Input of the failure detector for the registered ``nodes`` (name -> incarnation)."""
-        return {name: self._observe(name, incarnation) for name, incarnation in nodes.items()}
+    def facts(
+        self, nodes: Mapping[str, Node], now: Now, listening: Listening, settings: DetectorSettings
+    ) -> dict[str, NodeFacts]:
+        """Of the registered ``nodes``, by name in sorted order, each with the verdict of the failure detector."""
+        found = {}
+        for name in sorted(nodes):
+            heard = self._heard.get(name)
+            seen = self.observe(name, nodes[name].incarnation)
+            verdict = judge(seen, now_s=now.monotonic_s, listening=listening, settings=settings)
+            behind_s = heard.zero_s + now.wall_s - now.monotonic_s if heard else 0.0
+            found[name] = NodeFacts(
+                health=verdict.health,
+                reason=verdict.reason,
+                incarnation=seen.incarnation,
+                report=heard.report if heard else None,
+                connected=seen.connected,
+                heard_at=now.wall_s - (now.monotonic_s - heard.at_s if heard else 0.0),
+                behind_s=behind_s if abs(behind_s) > AGREE_S else 0.0,
+                revision=heard.revision if heard else 0,
+            )
+        return found
 
-    def _observe(self, name: str, incarnation: int) -> NodeObservation:
+    def observe(self, name: str, incarnation: int) -> NodeObservation:
+        """Input of the failure detector for a node that is registered in this incarnation."""
         heard = self._heard.get(name)
         return NodeObservation(
             node=name,
@@ -244,7 +257,9 @@ def _urgent_parts(report: NodeReport) -> tuple[object, ...]:
                 fact.generation,
                 fact.rank,
                 fact.phase,
+                fact.worker,
                 fact.pid,
+                fact.gpu,
                 fact.total_steps,
                 fact.shards,
                 fact.abandoned,

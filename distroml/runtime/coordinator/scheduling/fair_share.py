@@ -14,6 +14,7 @@ from distroml.consensus.accounting.usage import (
     exceeded,
     of_workers,
     spares_of,
+    total,
     usage_of,
     workers_allowed,
 )
@@ -79,14 +80,16 @@ def tenants_of(state: ClusterState, active: Iterable[Job], full: Set[str]) -> di
     """The projects that have active jobs."""
     admitted: defaultdict[str, list[Job]] = defaultdict(list)
     for job in active:
-        admitted[job.project] += [job] if job.status in ADMITTED else []
+        own = admitted[job.project]
+        if job.status in ADMITTED:
+            own.append(job)
     passed = {name: [job for job in jobs if job.out_of_turn] for name, jobs in admitted.items()}
     places = {name: place for place, name in enumerate(state.claims)}
     return {
         name: Tenant(
             project=state.project(name) or Project(name=name),
-            used=sum(map(usage_of, jobs), Usage()),
-            spares=sum((spares_of(job) for job in jobs if job.spec.resources.spares), Usage()),
+            used=total(map(usage_of, jobs)),
+            spares=total(spares_of(job) for job in jobs if job.spec.resources.spares),
             debt=state.start_debts.get(name, 0.0),
             full=name in full,
             releasing=any(job.is_to_release for job in jobs),
@@ -95,7 +98,7 @@ def tenants_of(state: ClusterState, active: Iterable[Job], full: Set[str]) -> di
             gangs=tuple(
                 [job.generation.members for job in jobs if job.generation and not job.out_of_turn]
             ),
-            backfill=sum(map(usage_of, passed[name]), Usage()),
+            backfill=total(map(usage_of, passed[name])),
             filled=frozenset(
                 one.node for job in passed[name] if job.generation for one in job.generation.members
             ),

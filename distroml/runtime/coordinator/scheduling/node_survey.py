@@ -2,23 +2,25 @@
 
 Pure; the first step of ``reconciler``. It merges each node's state in the log with the verdict of the failure
 detector, so that the rest of the turn sees the statuses as they will be once the changes are applied.
+
+Few of hundreds of nodes change between two turns, so a survey takes over from an earlier one what is made from the same values.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Set
+from collections.abc import Iterable, Mapping, Sequence, Set
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from distroml.consensus.state import ClusterState
-from distroml.model import ADMITTED, FailureKind, Job, Member, Node, NodeStatus, levels
+from distroml.model import FailureKind, Job, Member, Node, NodeStatus, levels
 from distroml.model.commands import SetNodeStatus
 from distroml.model.commands.cluster import LocateNode
 from distroml.model.nodes.inventory import Inventory
 from distroml.model.nodes.locations import NOWHERE, TIERS, Location, location_of
 from distroml.model.reports import NodeReport
-from distroml.runtime.coordinator.gpu_allocation.occupancy import ranks_by_node
+from distroml.runtime.coordinator.gpu_allocation.occupancy import confirm_the_same
 from distroml.runtime.coordinator.gpu_allocation.same_host import divided
 from distroml.runtime.coordinator.monitoring.facts import (
     Facts,
@@ -33,10 +35,11 @@ from distroml.runtime.coordinator.monitoring.failure_detector import Health
 from distroml.runtime.coordinator.scheduling.eligibility import Barred
 from distroml.runtime.coordinator.scheduling.needs import Needs
 from distroml.runtime.coordinator.scheduling.occupancy import (
-    assigned_places,
+    Assignments,
+    Changed,
+    assignments_of,
     gpu_pool,
     leftover_workers,
-    may_have_leftovers,
     possible_workers,
 )
 from distroml.runtime.coordinator.scheduling.placement import Host
@@ -52,7 +55,7 @@ class GoneNode(Struct, frozen=True):
     """Such as ``lost (silent for 3.1 s)``."""
 
 
-class NodeView(Struct, frozen=True, kw_only=True):
+class NodeView(Struct, frozen=True, gc=False, kw_only=True):
     """One node with the status that it has after this turn."""
 
     node: Node
@@ -113,6 +116,36 @@ class NodeView(Struct, frozen=True, kw_only=True):
         return self.report is not None and not gone
 
 
+class _Finding(Struct, frozen=True, gc=False, kw_only=True):
+    """All about one node that does not depend on other nodes.
+
+    What it takes from a report must be covered by the revision, or be compared in ``_kept``.
+    """
+
+    view: NodeView
+    revision: int
+    """That of the report which it is made from."""
+    job_ids: Set[str]
+    """The jobs that it is made from, besides those with ranks there: those of its workers."""
+    location: Location
+    host: Host | None
+    frees: bool
+    evicts: bool
+    is_usual: bool
+    """It takes work, nothing leaves it, and the log has its status and location."""
+
+
+class _Basis(Struct, frozen=True, kw_only=True):
+    """What the next survey may keep."""
+
+    findings: dict[str, _Finding] = {}
+    assigned: Assignments = Assignments()
+    nodes: Mapping[str, Node] = {}
+    level: int = 0
+    shares_gpus: bool = False
+    """Whether several nodes list the same GPU."""
+
+
 class Survey(Struct, frozen=True, kw_only=True):
     """All registered nodes, by name in sorted order."""
 
@@ -128,6 +161,11 @@ class Survey(Struct, frozen=True, kw_only=True):
     """What ``eligibility`` has found in this turn: hundreds of jobs have few kinds of needs."""
     locations: dict[str, Location] = {}
     """Of the nodes that have one, as they will be in the log after this turn."""
+    evicting: frozenset[str] = frozenset()
+    """The nodes on which ranks may be ``to_move``."""
+    unusual: dict[str, NodeView] = {}
+    """The ``views`` of all nodes but those that simply take work, as the log has them."""
+    basis: _Basis = _Basis()
 
     def location(self, node: str) -> Location:
         return self.locations.get(node, NOWHERE)
@@ -145,7 +183,7 @@ class Survey(Struct, frozen=True, kw_only=True):
         drained = NodeStatus.DRAINING
         return [
             f"{name} cannot start workers ({view.unfit})" if view.unfit else f"{name} is drained"
-            for name, view in self.views.items()
+            for name, view in self.unusual.items()
             if view.node.slots and view.speaks and (view.unfit or view.status is drained)
         ]
 
@@ -158,12 +196,12 @@ class Survey(Struct, frozen=True, kw_only=True):
                 status=view.status,
                 reason=view.reason,
             )
-            for name, view in self.views.items()
+            for name, view in self.unusual.items()
             if view.changed
         ]
         moves = (
             _move(view.node, location)
-            for name, view in self.views.items()
+            for name, view in self.unusual.items()
             if (location := self.locations.get(name, NOWHERE)) != view.node.location
         )
         return [*statuses, *moves]
@@ -197,8 +235,9 @@ class Survey(Struct, frozen=True, kw_only=True):
 
     def to_move(self, job: Job, member: Member) -> bool:
         """Whether the rank is to go to another node or GPU as soon as there is capacity."""
-        view = self.views.get(member.node)
-        if view is not None and view.status is NodeStatus.DRAINING:
+        if member.node not in self.evicting:
+            return False
+        if self.views[member.node].status is NodeStatus.DRAINING:
             return True
         return self.is_out_of_use(member.node, self.gpu_of(job, member))
 
@@ -237,34 +276,109 @@ class Survey(Struct, frozen=True, kw_only=True):
         return any(view.health is Health.SUSPECT for view in views)
 
 
-def survey(state: ClusterState, facts: Facts, now: Now, settings: ReconcilerSettings) -> Survey:
-    """Check every registered node once."""
-    views = {
-        name: _view(node, facts.nodes.get(name), node_sighting_of(node, facts), now, settings)
-        for name, node in sorted(state.nodes.items())
-    }
-    used = state.slots_used()
-    locations = _locations(views) if levels.knows(state.level, LocateNode) else {}
-    hosts = _hosts(state, views, used, locations, facts.skipped)
-    free = {host.node: host.free for host in hosts}
-    hosting = {host.node for host in hosts if not host.closed}
-    absent = {name: view for name, view in views.items() if name not in hosting}
+def survey(
+    state: ClusterState,
+    facts: Facts,
+    now: Now,
+    settings: ReconcilerSettings,
+    earlier: Survey | None = None,
+) -> Survey:
+    """Check every registered node once. An ``earlier`` survey, of any state, saves time and does not change the result."""
+    before = earlier.basis if earlier and earlier.basis.level == state.level else _Basis()
+    assigned, changed = assignments_of(state, before.assigned)
+    has_same_nodes, locates = state.nodes is before.nodes, levels.knows(state.level, LocateNode)
+    findings = {}
+    for name in before.findings if has_same_nodes else sorted(state.nodes):
+        node, seen, found = state.nodes[name], facts.nodes.get(name), before.findings.get(name)
+        found = (
+            _kept(found, seen, assigned)
+            if found and seen and _is_untouched(found, node, facts, changed)
+            else None
+        )
+        if found is None:
+            view = _view(node, seen, node_sighting_of(node, facts), now, settings)
+            found = _finding(view, seen.revision if seen else 0, assigned, locates)
+        findings[name] = found
+    shares_gpus = before.shares_gpus if has_same_nodes else _share_gpus(state.nodes.values())
+    hosts = [one.host for one in findings.values() if one.host is not None]
+    unusual = {name: one for name, one in findings.items() if not one.is_usual}
+    absent = {name: one.view for name, one in unusual.items() if not one.host or one.host.closed}
     return Survey(
-        views=views,
-        hosts=hosts,
-        locations=locations,
+        views={name: one.view for name, one in findings.items()},
+        hosts=_with_gpus_divided(hosts) if shares_gpus else tuple(hosts),
+        locations={n: one.location for n, one in findings.items() if one.location != NOWHERE},
         unheard=tuple(n for n, v in absent.items() if _awaited(v, now, settings)),
         returning={n: v.node.slots for n, v in absent.items() if _may_return(v, now, settings)},
-        freeing=tuple(n for n, v in views.items() if _frees(v, free.get(n, 0) + used.get(n, 0))),
+        freeing=tuple(name for name, one in unusual.items() if one.frees),
+        evicting=frozenset(name for name, one in unusual.items() if one.evicts),
+        unusual={name: one.view for name, one in unusual.items()},
+        basis=_Basis(
+            findings=findings,
+            assigned=assigned,
+            nodes=state.nodes,
+            level=state.level,
+            shares_gpus=shares_gpus,
+        ),
     )
 
 
-def _locations(views: Mapping[str, NodeView]) -> dict[str, Location]:
-    found = (
-        (name, location_of(view.report.inventory.labels) if view.report else view.node.location)
-        for name, view in views.items()
+def _is_untouched(found: _Finding, node: Node, facts: Facts, changed: Changed) -> bool:
+    """Whether the log has the same about the node, and about the jobs there."""
+    return (
+        node is found.view.node
+        and facts.node_sightings.get(node.name) is found.view.sighting
+        and node.name not in changed.nodes
+        and (not changed.job_ids or changed.job_ids.isdisjoint(found.job_ids))
     )
-    return {name: location for name, location in found if location != NOWHERE}
+
+
+def _kept(found: _Finding, seen: NodeFacts, assigned: Assignments) -> _Finding | None:
+    """``found`` with the node's newest report; None unless the same follows from that."""
+    view, old, new = found.view, found.view.report, seen.report
+    # What follows from a loss depends on the time.
+    if seen.health is not view.health or seen.health is Health.LOST or not old or not new:
+        return None
+    if new is old:
+        return found
+    is_alike = (
+        seen.revision == found.revision != 0
+        # The rest is what a revision does not cover.
+        and new.worker_protocol == old.worker_protocol
+        and new.inventory.labels == old.inventory.labels
+        and (new.applied_index == old.applied_index or new.node not in assigned.released)
+        and (not view.node.gpus or confirm_the_same(view.node.gpus, old, new))
+    )
+    return replace(found, view=replace(view, report=new)) if is_alike else None
+
+
+def _finding(view: NodeView, revision: int, assigned: Assignments, locates: bool) -> _Finding:
+    node, report, location = view.node, view.report, NOWHERE
+    if locates:
+        location = location_of(report.inventory.labels) if report else node.location
+    host = _host(view, report, location, assigned) if report and _may_host(view) else None
+    frees = _frees(view, (host.free if host else 0) + assigned.used.get(node.name, 0))
+    evicts = view.status is NodeStatus.DRAINING or _has_gpus_to_leave(view, assigned)
+    is_logged = not view.changed and location == node.location
+    return _Finding(
+        view=view,
+        revision=revision,
+        job_ids={fact.job_id for fact in report.workers} if report else frozenset(),
+        location=location,
+        host=host,
+        frees=frees,
+        evicts=evicts,
+        is_usual=host is not None and is_logged and not frees and not evicts,
+    )
+
+
+def _has_gpus_to_leave(view: NodeView, assigned: Assignments) -> bool:
+    """Whether a GPU that is out of use is assigned to a rank there, or claimed by a worker."""
+    if view.node.gpus is None:
+        return False
+    ranks = assigned.gpu_ranks.get(view.node.name, ())
+    taken = {generation.gpu_of(member) for _, generation, member in ranks}
+    taken.update(fact.gpu for fact in (view.report.workers if view.report else ()))
+    return bool(taken - {"", *(gpu.uuid for gpu in view.node.gpus if gpu.is_usable)})
 
 
 def _move(node: Node, location: Location) -> LocateNode:
@@ -275,49 +389,31 @@ def _move(node: Node, location: Location) -> LocateNode:
     )
 
 
-def _hosts(
-    state: ClusterState,
-    views: dict[str, NodeView],
-    used: Mapping[str, int],
-    locations: Mapping[str, Location],
-    skipped: Set[str],
-) -> tuple[Host, ...]:
-    reports = {name: view.report for name, view in views.items() if view.report and _may_host(view)}
-    oldest = min((report.applied_index for report in reports.values()), default=state.index)
-    released = {
-        job_id: job.release.index if job.release and job.admitted_at is None else job.change_index
-        for job_id, job in state.jobs.items()
-        if job.change_index > oldest and job.generation and job.status not in ADMITTED
-    }
-    has_gpus = any(node.gpus for node in state.nodes.values())
-    unsure = may_have_leftovers(reports, state.jobs, used, skipped)
-    job_ids = {fact.job_id for name in unsure for fact in reports[name].workers}
-    places = assigned_places(
-        job for job_id, job in state.jobs.items() if has_gpus or job_id in job_ids
+def _host(view: NodeView, report: NodeReport, location: Location, assigned: Assignments) -> Host:
+    node, name, jobs, places = view.node, view.node.name, assigned.jobs, assigned.places
+    taken = assigned.used.get(name, 0) + leftover_workers(report, jobs, places)
+    if released := assigned.released.get(name):
+        taken += possible_workers(report, released, jobs)
+    return Host(
+        node=name,
+        incarnation=node.incarnation,
+        slots=node.slots,
+        free=node.slots - taken,
+        ready=report.ready,
+        closed=view.status is NodeStatus.DRAINING,
+        worker_protocol=report.worker_protocol,
+        apart=report.reach.apart,
+        location=location,
+        gpus=gpu_pool(node.gpus, assigned.gpu_ranks.get(name, ()), report, jobs, places),
     )
-    gpu_ranks = ranks_by_node(state.jobs.values()) if has_gpus else {}
-    hosts = []
-    for name, report in reports.items():
-        node = views[name].node
-        unseen = possible_workers(report, released, state.jobs) if released else 0
-        leftovers = leftover_workers(report, state.jobs, places) if name in unsure else 0
-        taken = used.get(name, 0) + leftovers + unseen
-        hosts.append(
-            Host(
-                node=name,
-                incarnation=node.incarnation,
-                slots=node.slots,
-                free=node.slots - taken,
-                ready=report.ready,
-                closed=views[name].status is NodeStatus.DRAINING,
-                worker_protocol=report.worker_protocol,
-                apart=report.reach.apart,
-                location=locations.get(name, NOWHERE),
-                gpus=gpu_pool(node.gpus, gpu_ranks.get(name, ()), report, state.jobs, places),
-            )
-        )
-    if not has_gpus:
-        return tuple(hosts)
+
+
+def _share_gpus(nodes: Iterable[Node]) -> bool:
+    uuids = [gpu.uuid for node in nodes for gpu in node.gpus or ()]
+    return len(set(uuids)) < len(uuids)
+
+
+def _with_gpus_divided(hosts: Sequence[Host]) -> tuple[Host, ...]:
     pools = divided(
         {one.node: one.gpus for one in hosts if one.gpus is not None},
         {one.node: one.free for one in hosts if not one.closed},

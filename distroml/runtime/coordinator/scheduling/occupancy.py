@@ -1,10 +1,13 @@
-"""Which processes occupy slots besides the ranks that the log has assigned. Pure; used by ``node_survey``."""
+"""What occupies slots: the ranks that the log has assigned, and processes besides these. Pure; used by ``node_survey``."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence, Set
 
-from distroml.model import ASSIGNED, Job, JobStatus
+from msgspec import Struct
+
+from distroml.consensus.state import ClusterState
+from distroml.model import ADMITTED, ASSIGNED, Job, JobStatus
 from distroml.model.nodes.gpus import Gpu
 from distroml.model.reports import NodeReport, WorkerFact, WorkerPhase
 from distroml.runtime.coordinator.gpu_allocation.occupancy import (
@@ -12,12 +15,71 @@ from distroml.runtime.coordinator.gpu_allocation.occupancy import (
     as_confirmed,
     gives_way,
     pool_of,
+    ranks_by_node,
 )
 from distroml.runtime.coordinator.gpu_allocation.pools import GpuPool
 
 
+class Assignments(Struct, frozen=True, kw_only=True):
+    """What the log has given to ``jobs``."""
+
+    jobs: Mapping[str, Job] = {}
+    used: Mapping[str, int] = {}
+    """See ``ClusterState.slots_used``."""
+    places: Mapping[str, Set[tuple[str, int]]] = {}
+    """See ``assigned_places``."""
+    gpu_ranks: Mapping[str, Sequence[Rank]] = {}
+    """See ``ranks_by_node``."""
+    released: Mapping[str, Mapping[str, int]] = {}
+    """By node: the jobs that have released their slots there, each with the log index at which it did."""
+
+
+class Changed(Struct, frozen=True):
+    """The jobs that differ between two ``Assignments``, and the nodes on which they have or had ranks."""
+
+    job_ids: Set[str] = frozenset()
+    nodes: Set[str] = frozenset()
+
+
+def assignments_of(state: ClusterState, before: Assignments) -> tuple[Assignments, Changed]:
+    """Those of ``state``. Of ``before``, which may be of any state, all is kept that concerns the same jobs."""
+    jobs, former = state.jobs, before.jobs
+    if jobs is former:
+        return before, Changed()
+    new = [job for job_id, job in jobs.items() if job is not former.get(job_id)]
+    old = [job for job_id, job in former.items() if job is not jobs.get(job_id)]
+    job_ids = {job.job_id for job in (*new, *old)}
+    nodes = {node for job in (*new, *old) for node in _nodes_of(job)}
+    gpu_ranks, released = dict(before.gpu_ranks), dict(before.released)
+    for node in nodes:
+        if ranks := [one for one in gpu_ranks.pop(node, ()) if one[0].job_id not in job_ids]:
+            gpu_ranks[node] = ranks
+        if left := {one: at for one, at in released.pop(node, {}).items() if one not in job_ids}:
+            released[node] = left
+    for node, ranks in ranks_by_node(new).items():
+        gpu_ranks[node] = [*gpu_ranks.get(node, ()), *ranks]
+    for job in (one for one in new if one.status not in ADMITTED):
+        at = job.release.index if job.release and job.admitted_at is None else job.change_index
+        for node in _nodes_of(job):
+            released[node] = {**released.get(node, {}), job.job_id: at}
+    places = {job_id: one for job_id, one in before.places.items() if job_id not in job_ids}
+    found = Assignments(
+        jobs=jobs,
+        used=state.slots_used() if nodes else before.used,
+        places=places | assigned_places(new),
+        gpu_ranks=gpu_ranks,
+        released=released,
+    )
+    return found, Changed(job_ids, nodes)
+
+
+def _nodes_of(job: Job) -> set[str]:
+    generations = filter(None, (job.generation, job.outgoing))
+    return {member.node for generation in generations for member in generation.members}
+
+
 def assigned_places(jobs: Iterable[Job]) -> dict[str, frozenset[tuple[str, int]]]:
-    """Node and rank of each member of current generations, by job; looked up once per worker in a turn."""
+    """Node and rank of each member of current generations, by job."""
     return {
         job.job_id: frozenset(
             (member.node, member.rank)
@@ -27,27 +89,6 @@ def assigned_places(jobs: Iterable[Job]) -> dict[str, frozenset[tuple[str, int]]
         )
         for job in jobs
         if job.status in ASSIGNED and job.generation is not None
-    }
-
-
-def may_have_leftovers(
-    reports: Mapping[str, NodeReport],
-    jobs: Mapping[str, Job],
-    used: Mapping[str, int],
-    settled: Set[str],
-) -> set[str]:
-    """All nodes but those that have only ``settled`` jobs, and exactly as many workers as these have ranks there."""
-    others = (job for job_id, job in jobs.items() if job_id not in settled)
-    changing = {
-        member.node
-        for job in others
-        for generation in filter(None, (job.generation, job.outgoing))
-        for member in generation.members
-    }
-    return {
-        name
-        for name, report in reports.items()
-        if name in changing or len(report.workers) != used.get(name, 0)
     }
 
 
@@ -63,9 +104,9 @@ def leftover_workers(
         places: see ``assigned_places``.
     """
     return sum(
-        1
+        is_alive(fact)
         for fact in report.workers
-        if is_alive(fact) and not _belongs(fact, report, jobs.get(fact.job_id), places)
+        if not _belongs(fact, report, jobs.get(fact.job_id), places)
     )
 
 
@@ -95,8 +136,10 @@ def possible_workers(
     ``released`` records at which log index each of them did. An agent that had not learned of it may have gone ahead
     with a start that it knew of, unseen by us.
     """
-    listed = {(fact.run_id, fact.generation, fact.rank) for fact in report.workers}
     unaware = [jobs[job_id] for job_id, at in released.items() if report.applied_index < at]
+    if not unaware:
+        return 0
+    listed = {(fact.run_id, fact.generation, fact.rank) for fact in report.workers}
     return sum(
         1
         for job in unaware
@@ -138,7 +181,10 @@ def _belongs(
     if job.status not in ASSIGNED:
         return False
     if (report.node, fact.rank) in places.get(job.job_id, ()):
-        numbers = {one.number for one in (job.generation, job.outgoing) if one is not None}
-        # A survivor already counts as its next rank, even before its agent has notified it.
-        return fact.generation in numbers or may_go_on(fact, report.node, job)
+        return (
+            fact.generation == job.generation.number
+            or (job.outgoing is not None and fact.generation == job.outgoing.number)
+            # A survivor already counts as its next rank, even before its agent has notified it.
+            or may_go_on(fact, report.node, job)
+        )
     return False

@@ -5,9 +5,11 @@ from __future__ import annotations
 import pytest
 
 from distroml.runtime.coordinator.monitoring.facts import Now
+from distroml.runtime.coordinator.monitoring.failure_detector import DetectorSettings, Listening
 from distroml.runtime.coordinator.monitoring.log_clock import HOLD_MOST_S, LogClock, is_measured
 from distroml.runtime.coordinator.monitoring.node_clocks import zero_of
 from distroml.runtime.coordinator.monitoring.observations import Observations
+from tests.builders import Log, node
 from tests.runtime.coordinator.monitoring.test_observations import report
 from tests.runtime.coordinator.scenes import Scene, failure, names
 
@@ -63,7 +65,12 @@ def test_clocks_that_agree_are_left_alone() -> None:
     for name, at in (("b", 5000.0 - HOUR_S), ("c", 4999.9)):
         seen.take(report(name, 1, 1, at))
     now = Now(wall_s=5000.0, monotonic_s=100.0)
-    assert [seen.behind_s(name, now) for name in "abc"] == [0.0, HOUR_S, 0.0]
+    log = Log()
+    for name in "cab":
+        log.ok(node(name))
+    listening = Listening(own_node="a", leader_since_s=0.0)
+    facts = seen.facts(log.state.nodes, now, listening, DetectorSettings())
+    assert [one.behind_s for one in facts.values()] == [0.0, HOUR_S, 0.0]
 
 
 @pytest.mark.parametrize("behind_s", [HOUR_S, -HOUR_S])

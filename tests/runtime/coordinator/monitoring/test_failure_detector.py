@@ -12,7 +12,6 @@ from distroml.runtime.coordinator.monitoring.failure_detector import (
     Listening,
     NodeObservation,
     Verdict,
-    assess,
     judge,
 )
 
@@ -105,11 +104,6 @@ def test_every_silent_node_is_lost_in_bounded_time(observation: NodeObservation)
     assert found.health is (Health.ALIVE if observation.node == "me" else Health.LOST)
 
 
-@given(st.lists(_observations, unique_by=lambda o: o.node))
-def test_verdicts_do_not_depend_on_the_order_of_observations(
-    observations: list[NodeObservation],
-) -> None:
-    forward = assess(observations, now_s=NOW_S, listening=LONG_AGO)
-    backward = assess(reversed(observations), now_s=NOW_S, listening=LONG_AGO)
-    assert list(forward.items()) == list(backward.items())
-    assert all(one.reason for one in forward.values())
+@given(_observations)
+def test_every_verdict_has_a_reason(observation: NodeObservation) -> None:
+    assert verdict(observation).reason

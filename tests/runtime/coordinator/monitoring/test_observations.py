@@ -47,7 +47,7 @@ def test_an_old_report_does_not_make_a_node_look_alive(world: World) -> None:
     world.hears("b", 2, 1)
     world.now_s += 9
     world.hears("b", 1, 99)
-    assert world.seen.observations({"b": 2})["b"].last_heard_s == 100.0
+    assert world.seen.observe("b", 2).last_heard_s == 100.0
     assert world.seen.age_s("b", world.now_s) == 9.0
 
 
@@ -125,16 +125,16 @@ def test_a_connection_is_down_since_it_was_first_seen_so(world: World) -> None:
     world.seen.link("b", False)
     world.now_s = 120.0
     world.seen.link("b", False)
-    seen = world.seen.observations({"b": 1})["b"]
+    seen = world.seen.observe("b", 1)
     assert (seen.connected, seen.down_since_s) == (False, 110.0)
     assert not world.seen.view()["b"].connected
     world.seen.link("b", True)
-    seen = world.seen.observations({"b": 1})["b"]
+    seen = world.seen.observe("b", 1)
     assert (seen.connected, seen.down_since_s) == (True, None)
 
 
 def test_a_node_that_never_spoke_has_its_registered_incarnation(world: World) -> None:
-    seen = world.seen.observations({"b": 7})["b"]
+    seen = world.seen.observe("b", 7)
     assert (seen.incarnation, seen.last_heard_s) == (7, None)
     assert world.seen.age_s("b", world.now_s) == 0.0
 
