@@ -128,7 +128,8 @@ def changes(turn: Turn) -> dict[str, Placement]:
         for rank in placement.joining:
             slots.take(placement.members[rank], placement.gpus[rank] if placement.gpus else "")
         for member in twice:
-            slots.take(member, "")
+            if member.node in slots.hosts:  # a rank may stay on a node that gets no work
+                slots.take(member, "")
         claimed.update(_nodes(placement.members))
         more = max(0, len(placement.members) - len(job.generation.members))
         tenants[job.project] = tenant.using(of_workers(more, gpus=takes_gpus(job.spec)))

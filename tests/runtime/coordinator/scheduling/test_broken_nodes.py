@@ -7,6 +7,8 @@ import pytest
 from distroml.model import FailureKind, JobStatus
 from distroml.model import commands as c
 from distroml.model.reports import WorkerPhase
+from tests.builders import drain
+from tests.runtime.coordinator.gpu_scenes import GpuScene
 from tests.runtime.coordinator.scenes import Scene, only, reasons, why_waiting
 
 WHY = "the disk of /data is full"
@@ -42,3 +44,12 @@ def test_ranks_that_train_stay_and_their_failure_is_the_jobs() -> None:
     assert scene.job().status is JobStatus.RUNNING
     scene.dies(0, exit_code=1)
     assert only(scene.step(5), c.FailGeneration).cause.kind is FailureKind.EXIT
+
+
+def test_a_job_shrinks_to_a_rank_that_trains_on_a_broken_node() -> None:
+    scene = GpuScene(slots=1, a=None, b=None).queue("j", workers=2, gpus=0, min_workers=1).settle()
+    assert [one.node for one in scene.job("j").generation.members] == ["a", "b"]
+    scene.reported["b"] = {"broken": "its disk is full"}
+    scene.log.ok(drain("a"))
+    scene.advance()
+    assert [(one.rank, one.node) for one in scene.job("j").generation.members] == [(0, "b")]
