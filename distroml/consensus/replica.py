@@ -10,7 +10,9 @@ from __future__ import annotations
 import contextlib
 import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
 
+from distroml.common.pacing import paced
 from distroml.consensus import batches, machine
 from distroml.consensus.raft.types import UnreadableEntry
 from distroml.consensus.state import ClusterState, decode_state, encode_state
@@ -25,6 +27,8 @@ MAX_EVENTS = 100_000
 MAX_REPLAY_WORK = 15_000_000
 """Changes of jobs since the last snapshot, each times the number of jobs, which it copies or searches: about a second and
 a half of a restart. Submits do not count, since they are applied in batches."""
+MAX_RECORDS_AT_ONCE = 256
+"""Jobs, keys and nodes of a state whose snapshot is still encoded in the event loop."""
 
 _log = logging.getLogger(__name__)
 
@@ -100,9 +104,13 @@ class Replica:
 
     def snapshot(self) -> bytes:
         """The state's encoding, for a Raft snapshot."""
-        self._replay_work = 0
-        self._sync()
-        return encode_state(self.state)
+        return encode_state(self._state_for_snapshot())
+
+    def snapshot_later(self) -> Callable[[], bytes] | None:
+        state = self.state
+        if len(state.jobs) + len(state.keys) + len(state.nodes) <= MAX_RECORDS_AT_ONCE:
+            return None
+        return partial(encode_state, self._state_for_snapshot(), paced)
 
     def restore(self, index: int, blob: bytes) -> None:
         """Replace the state by a snapshot's.
@@ -138,6 +146,11 @@ class Replica:
             # One by one, then: only the entry that raises may count as empty, as on nodes that cut batches elsewhere.
             self._coming, results = {}, []
         self._batch = dict(enumerate(results, index))
+
+    def _state_for_snapshot(self) -> ClusterState:
+        self._replay_work = 0
+        self._sync()
+        return self.state
 
     def _sync(self) -> None:
         for sync in self._syncs:

@@ -8,11 +8,14 @@ snapshot contains.
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Callable, Iterable, Iterator
+from itertools import chain
 from operator import attrgetter
+from typing import Any
 
 import msgspec
 from msgspec import Struct
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from distroml.consensus.audit import Audit
 from distroml.errors import UNDECODABLE
@@ -49,6 +52,7 @@ MAX_ENDED_INCIDENTS = 16
 MAX_CHECKPOINTS = 1000
 
 _DEFAULT = Project(name=DEFAULT_PROJECT)
+_RAW_MAP = msgspec.msgpack.Decoder(dict[str, msgspec.Raw])
 
 
 class ProposerRecord(Struct, frozen=True, array_like=True):
@@ -171,13 +175,45 @@ class _Image(Struct, frozen=True):
     state: msgspec.Raw
 
 
-def encode_state(state: ClusterState) -> bytes:
+Pace = Callable[[Iterable[Any]], Iterable[Any]]
+"""Such as ``pacing.paced``. With one, a thread works record by record: a single call of msgspec holds the GIL to its end."""
+
+
+def encode_state(state: ClusterState, pace: Pace | None = None) -> bytes:
     """Deterministic MessagePack of a state: equal states give equal bytes, on nodes of all versions."""
-    written = msgspec.Raw(msgspec.msgpack.encode(levels.as_of(state.level, state)))
+    if pace is not None:
+        return b"".join(_encoded_parts(state, pace))  # a long join releases the GIL
+    written = msgspec.Raw(_encoded(state.level, state))
     return msgspec.msgpack.encode(_Image(state.level, written))
 
 
-def decode_state(data: bytes) -> ClusterState:
+def _encoded(level: int, value: object) -> bytes:
+    return msgspec.msgpack.encode(levels.as_of(level, value))
+
+
+def _encoded_parts(state: ClusterState, pace: Pace) -> Iterator[bytes]:
+    maps = {name: held for name, held in asdict(state).items() if isinstance(held, dict)}
+    rest = _encoded(state.level, replace(state, **{name: {} for name in maps}))
+    fields = _RAW_MAP.decode(rest)
+    yield msgspec.msgpack.encode(_Image(state.level, msgspec.Raw(_map_header(len(fields)))))
+    for name, written in fields.items():
+        yield msgspec.msgpack.encode(name)
+        if name not in maps:
+            yield bytes(written)
+            continue
+        yield _map_header(len(maps[name]))
+        for key, record in pace(maps[name].items()):
+            yield msgspec.msgpack.encode(key) + _encoded(state.level, record)
+
+
+def _map_header(length: int) -> bytes:
+    """MessagePack's fixmap, map 16 or map 32."""
+    if length < 16:
+        return bytes([0x80 | length])
+    return b"\xde" + length.to_bytes(2) if length < 2**16 else b"\xdf" + length.to_bytes(4)
+
+
+def decode_state(data: bytes, pace: Pace | None = None) -> ClusterState:
     """Read a snapshot's state back.
 
     Raises:
@@ -186,6 +222,8 @@ def decode_state(data: bytes) -> ClusterState:
     try:
         image = msgspec.msgpack.decode(data, type=_Image)
         if image.format <= levels.NEWEST:
+            if pace is not None:
+                return _decoded_by_job(image.state, pace)
             return msgspec.msgpack.decode(image.state, type=ClusterState)
     except UNDECODABLE as error:
         raise ValueError(f"the snapshot does not hold a cluster state: {error}") from None
@@ -195,14 +233,17 @@ def decode_state(data: bytes) -> ClusterState:
     )
 
 
-def digest_state(state: ClusterState) -> str:
-    """SHA-256 of a state, to compare replicas: equal states give equal digests.
+def _decoded_by_job(written: msgspec.Raw, pace: Pace) -> ClusterState:
+    fields, decode = _RAW_MAP.decode(written), msgspec.msgpack.Decoder(Job).decode
+    jobs = _RAW_MAP.decode(fields.pop("jobs", _map_header(0)))
+    rest = msgspec.msgpack.decode(msgspec.msgpack.encode(fields), type=ClusterState)
+    return replace(rest, jobs={job_id: decode(job) for job_id, job in pace(jobs.items())})
 
-    Hashed job by job, so that a thread which does this for thousands of jobs lets other threads
-    run.
-    """
+
+def digest_state(state: ClusterState, pace: Pace = iter) -> str:
+    """SHA-256 of a state, to compare replicas: equal states give equal digests."""
     rest = replace(state, jobs={}, keys={})
-    digest = hashlib.sha256(encode_state(rest))
-    for part in (*state.jobs.items(), *state.keys.items()):
-        digest.update(msgspec.msgpack.encode(levels.as_of(state.level, part)))
+    digest = hashlib.sha256(encode_state(rest, pace))
+    for part in pace(chain(state.jobs.items(), state.keys.items())):
+        digest.update(_encoded(state.level, part))
     return digest.hexdigest()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 
+from distroml.common.pacing import paced
 from distroml.consensus.divergence import Comparison
 from distroml.consensus.raft.driver import RaftNode
 from distroml.consensus.state import ClusterState, digest_state
@@ -23,7 +24,7 @@ class Agreement:
         """Make a digest of the state for the next reports; not while the last one is being made."""
 
         async def digest() -> None:
-            self.comparison.made(state.index, await asyncio.to_thread(digest_state, state))
+            self.comparison.made(state.index, await asyncio.to_thread(digest_state, state, paced))
             self._judge()
 
         if self._digesting is None or self._digesting.done():

@@ -98,6 +98,7 @@ def test_nothing_in_a_snapshot_is_passed_over(opened: dict[Path, Known]) -> None
         for file in files:
             blob = decode_file(file.read_bytes(), str(file)).blob
             assert encode_state(decode_state(blob)) == blob, file
+            assert encode_state(decode_state(blob, iter), iter) == blob, file
 
 
 async def _die_at_each_step_of_opening(node: str, folder: Path) -> None:

@@ -324,6 +324,7 @@ class TestRaising:
             always.apply(index, entry)
         restored.restore(len(entries), always.snapshot())
         assert restored.state == always.state, "nothing newer than the level is set"
+        assert encode_state(always.state, iter) == always.snapshot()
         later = [c.RaiseLevel(level=2), *after]
         for number, command in enumerate(later, len(entries) + 1):
             entry = encode_entry(Entry("a", 1, number, number, float(number), command))

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import msgspec
 import pytest
 from msgspec.structs import replace
 
+from distroml.common import pacing
 from distroml.consensus import replica as module
 from distroml.consensus.raft.types import UnreadableEntry
 from distroml.consensus.replica import Replica
-from distroml.model import Event
+from distroml.consensus.state import ClusterState, decode_state, digest_state, encode_state
+from distroml.model import Event, levels
 from distroml.model import commands as c
 from distroml.model.commands import Entry, Outcome, decode_entry, encode_entry
 from distroml.spec import convert_spec
@@ -51,6 +55,40 @@ def test_the_more_jobs_there_are_the_fewer_changes_ask_for_a_snapshot(monkeypatc
     assert log.replica.wants_snapshot
     log.replica.snapshot()
     assert not log.replica.wants_snapshot
+
+
+def test_a_large_state_is_encoded_later_as_it_was_and_with_pauses(monkeypatch):
+    log, synced, pauses = Log(), [], []
+    log.replica.before_snapshot(lambda: synced.append(log.index))
+    monkeypatch.setattr(pacing, "time", SimpleNamespace(sleep=pauses.append))
+    assert (log.replica.snapshot_later(), synced) == (None, [])
+    for number in range(2 * pacing.ITEMS_PER_SLICE + 1):
+        log(submit(f"job-{number}"))
+    state, encode = log.replica.state, log.replica.snapshot_later()
+    log(c.CancelJob(job_id="job-0", reason="r"))
+    assert (synced, pauses) == ([state.index], [])
+    assert encode() == encode_state(state)
+    assert len(pauses) >= 2
+
+
+@pytest.mark.parametrize("level", range(levels.FIRST, levels.NEWEST + 1))
+def test_record_by_record_gives_the_same_bytes_state_and_digest(level):
+    log = Log()
+    log(submit("x"))
+    job = log.replica.state.jobs["x"]
+    for count in (0, 15, 16):
+        jobs = {f"job-{number}": job for number in range(count)}
+        state = replace(log.replica.state, level=level, jobs=jobs)
+        encoded = encode_state(state)
+        assert encode_state(state, iter) == encoded
+        assert decode_state(encoded, iter) == decode_state(encoded)
+        assert digest_state(state, pacing.paced) == digest_state(decode_state(encoded))
+
+
+@pytest.mark.parametrize("count", [2**16 - 1, 2**16])
+def test_the_longest_maps_are_encoded_alike_too(count):
+    state = ClusterState(level=levels.NEWEST, refused=dict.fromkeys(map(str, range(count)), 1))
+    assert encode_state(state, iter) == encode_state(state)
 
 
 def test_listeners_hear_of_each_entry_with_its_outcome_and_events() -> None:

@@ -219,7 +219,7 @@ def entry(data: bytes) -> None:
     applied = machine.apply_entry(_STATE, index, read)
     assert applied.state.index == applied.outcome.index == index or applied.outcome.index < index
     blob = encode_state(applied.state)
-    assert blob == encode_state(machine.apply_entry(_STATE, index, read).state)
+    assert blob == encode_state(machine.apply_entry(_STATE, index, read).state, iter)
     assert encode_state(decode_state(blob)) == blob
     assert len(applied.state.jobs) <= len(_STATE.jobs) + 1
     for job in applied.state.jobs.values():

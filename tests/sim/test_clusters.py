@@ -7,6 +7,7 @@ from typing import Any
 import msgspec
 import pytest
 
+from distroml.consensus import replica
 from distroml.consensus.raft.types import NotLeader
 from distroml.errors import DistroMLError
 from distroml.model.commands import SubmitJob
@@ -236,3 +237,11 @@ def test_no_heartbeat_is_answered_with_entries_that_are_still_on_their_way_to_di
     cluster.slow_disk_s.clear()
     cluster.heal()
     converge(cluster)
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_snapshots_that_are_made_beside_the_turns_survive_random_faults(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(replica, "MAX_RECORDS_AT_ONCE", 0)
+    assert run(seed, draw_config(seed, 3, lossy=bool(seed % 2)), 10.0).violation == ""

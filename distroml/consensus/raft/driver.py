@@ -26,6 +26,7 @@ from distroml.consensus.raft.log import Quarantine
 from distroml.consensus.raft.membership import Membership
 from distroml.consensus.raft.messages import Append, BadMessage, Message, decode, encode
 from distroml.consensus.raft.read_barriers import ReadBarriers
+from distroml.consensus.raft.snapshot import Draft
 from distroml.consensus.raft.storage.directory import quarantine_advice
 from distroml.consensus.raft.storage.disk import Disk, RealDisk
 from distroml.consensus.raft.storage.sync_thread import SyncThread
@@ -103,6 +104,7 @@ class RaftNode:
         )
         self._core: RaftCore | None = None
         self._task: asyncio.Task[None] | None = None
+        self._drafting: asyncio.Task[None] | None = None
         self._inbox: deque[tuple[Callable[[], None], int]] = deque()
         self._inbox_bytes = 0
         self._submissions: deque[bytes] = deque()
@@ -177,6 +179,8 @@ class RaftNode:
                 await asyncio.wait({task}, timeout=STOP_LIMIT_S)
         if self._timer is not None:
             self._timer.cancel()
+        if self._drafting is not None:
+            self._drafting.cancel()
         self._reads.refuse_all()
         await self._sync.close()
 
@@ -412,9 +416,20 @@ class RaftNode:
             self._notify_links()
         self._release(turn.messages)
         self._schedule(turn)
+        if core.raft.draft is not None and self._drafting is None:
+            self._drafting = asyncio.create_task(self._finish(core.raft.draft), name="snapshot")
         self._reads.confirm(turn.reads, self.leader)
         self._reads.release(self.applied_index)
         self._publish()
+
+    async def _finish(self, draft: Draft) -> None:
+        result = await self._sync.prepare(draft)
+
+        def end() -> None:
+            self._drafting = None
+            self.core.raft.end_draft(result)
+
+        self._post(end)
 
     def _submit_batch(self, core: RaftCore) -> None:
         budget = SUBMISSION_BYTES_PER_TURN

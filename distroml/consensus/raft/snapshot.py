@@ -11,6 +11,7 @@ import hashlib
 import struct
 import zlib
 from collections import Counter
+from collections.abc import Callable
 from typing import Final
 
 import msgspec
@@ -53,6 +54,21 @@ class Snapshot(msgspec.Struct, frozen=True):
                 f"the limit is {MAX_SNAPSHOT_BYTES} bytes"
             )
         return cls(index, term, voters, hashlib.sha256(blob).digest(), blob, membership)
+
+
+class Draft(msgspec.Struct, frozen=True):
+    """A snapshot whose state has yet to be encoded."""
+
+    index: int
+    term: int
+    voters: list[str]
+    membership: Membership
+    encode: Callable[[], bytes]
+    keep: int
+    """Entries that stay in the log, at least."""
+
+    def finish(self) -> Snapshot:
+        return Snapshot.take(self.index, self.term, self.voters, self.encode(), self.membership)
 
 
 class _Header(msgspec.Struct, frozen=True, omit_defaults=True):

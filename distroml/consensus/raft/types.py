@@ -6,7 +6,7 @@ Everything else under `consensus` uses them; they depend on nothing but msgspec.
 from __future__ import annotations
 
 import enum
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Protocol, runtime_checkable
 
 import msgspec
@@ -220,6 +220,14 @@ class CostlyMachine(Protocol):
     @property
     def wants_snapshot(self) -> bool:
         """Whether applying the entries since the last `snapshot` or `restore` again would take too long."""
+
+
+@runtime_checkable
+class LargeMachine(Protocol):
+    """A `StateMachine` whose snapshot may take longer than a leader may be silent."""
+
+    def snapshot_later(self) -> Callable[[], bytes] | None:
+        """A function for another thread, which gives what `snapshot` would give now. None while the state is small."""
 
 
 def check_voters(voters: tuple[str, ...]) -> None:

@@ -12,6 +12,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, 
 from contextlib import aclosing
 
 from distroml import __version__
+from distroml.common.pacing import paced
 from distroml.consensus.state import ClusterState, decode_state, encode_state
 from distroml.errors import DistroMLError, TooManyRequests, Unavailable
 from distroml.model import levels
@@ -121,8 +122,8 @@ class NodeBackups:
 
 
 def _encoded(state: ClusterState) -> bytes:
-    encoded = encode_state(state)
-    if encode_state(decode_state(encoded)) != encoded:
+    encoded = encode_state(state, paced)
+    if encode_state(decode_state(encoded, paced), paced) != encoded:
         raise DistroMLError(
             "The state is not the same when it is decoded again; please report this."
         )

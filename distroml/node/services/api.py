@@ -10,6 +10,7 @@ from typing import Any
 
 from distroml import __version__
 from distroml.common.host import open_files
+from distroml.common.pacing import paced
 from distroml.consensus.raft.types import ChangeNotConfirmed, NotLeader, RaftStatus, VotersUnchanged
 from distroml.consensus.state import ClusterState, digest_state
 from distroml.errors import Conflict, NotFound, OutcomeUnknown, Unavailable
@@ -112,7 +113,7 @@ class NodeServices:
         async with self._digesting:
             state = self.state()
             if self._digest[0] != state.index:
-                self._digest = (state.index, await asyncio.to_thread(digest_state, state))
+                self._digest = (state.index, await asyncio.to_thread(digest_state, state, paced))
             return self._digest
 
     def raft(self) -> RaftStatus:

@@ -77,10 +77,11 @@ from distroml.consensus.raft.messages import (
     VoteGranted,
     VoteReply,
 )
-from distroml.consensus.raft.snapshot import IncomingSnapshot, Snapshot
+from distroml.consensus.raft.snapshot import Draft, IncomingSnapshot, Snapshot
 from distroml.consensus.raft.types import (
     BatchingMachine,
     CostlyMachine,
+    LargeMachine,
     RaftSettings,
     StateMachine,
     UnreadableEntry,
@@ -131,6 +132,8 @@ class HardenedRaft(Elections, Following, Reconfiguration, syncobj.SyncObj):  # t
         self._batching = machine if isinstance(machine, BatchingMachine) else None
         self._clock = clock
         self._costly = machine if isinstance(machine, CostlyMachine) else None
+        self._large = machine if isinstance(machine, LargeMachine) else None
+        self.draft: Draft | None = None
         self.outbox: list[tuple[str, Message]] = []
         self.submissions: list[bytes] = []
         self.nodes = {voter: Peer(voter) for voter in sorted(voters)}
@@ -342,36 +345,58 @@ class HardenedRaft(Elections, Following, Reconfiguration, syncobj.SyncObj):  # t
 
     def _SyncObj__tryLogCompaction(self) -> None:  # noqa: N802
         # Hazards L7, P4: plain bytes in process, and a window of entries stays for slow followers.
+        if self.draft is not None:
+            return
         since = self.applied_index - self.compact_from
         full = self.log.payload_bytes >= self.settings.compaction_bytes
         if since >= self.settings.compaction_entries or (full and since >= _COMPACT_AT_LEAST):
-            self.compact()
+            self.compact(may_defer=True)
         elif self._costly is not None and self._costly.wants_snapshot:
             # This one only shortens a restart: followers that are behind keep their entries.
-            self.compact(keep=self.settings.compaction_entries)
+            self.compact(keep=self.settings.compaction_entries, may_defer=True)
 
-    def compact(self, keep: int = 0) -> None:
-        """Takes a snapshot of the applied state now and trims the log behind it, but for at least `keep` entries.
+    def compact(self, keep: int = 0, *, may_defer: bool = False) -> None:
+        """Takes a snapshot of the applied state and trims the log behind it, but for at least `keep` entries.
 
-        If the state machine cannot produce one, the log keeps growing and the next attempt comes
+        With `may_defer`, a large state is only left in `draft`: the caller of the turn finishes that, and calls `end_draft`.
+        If the state machine cannot produce a snapshot, the log keeps growing and the next attempt comes
         one compaction interval later.
         """
-        self.compact_from = self.applied_index
-        term = self.log.term_at(self.applied_index)
+        index = self.compact_from = self.applied_index
+        term = self.log.term_at(index)
         assert term is not None, "the last applied entry is in the log or is its anchor"
         try:
-            blob = self.machine.snapshot()
+            later = self._large.snapshot_later() if may_defer and self._large else None
             founders, membership = list(self.given_voters), self.membership_at(self.applied_index)
-            self.snapshot = Snapshot.take(self.applied_index, term, founders, blob, membership)
+            draft = Draft(index, term, founders, membership, later or self.machine.snapshot, keep)
+            if later is not None:
+                self.draft = draft
+                return
+            snapshot = draft.finish()
         except Exception as error:
-            self.snapshot_failures += 1
-            self.snapshot_error = f"no snapshot at entry {self.applied_index}: {error}"
-            logger.exception("no snapshot could be taken at entry %d", self.applied_index)
+            self._fail_snapshot(index, error)
             return
-        self.snapshot_error = ""
+        self._trim_behind(snapshot, keep)
+
+    def end_draft(self, result: Snapshot | Exception) -> None:
+        """What became of `draft`. The leader's snapshot may have overtaken it."""
+        draft, self.draft = self.draft, None
+        assert draft is not None, "each draft ends once"
+        if isinstance(result, Exception):
+            self._fail_snapshot(draft.index, result)
+        elif self.snapshot is None or self.snapshot.index < result.index:
+            self._trim_behind(result, draft.keep)
+
+    def _fail_snapshot(self, index: int, error: Exception) -> None:
+        self.snapshot_failures += 1
+        self.snapshot_error = f"no snapshot at entry {index}: {error}"
+        logger.error("no snapshot could be taken at entry %d", index, exc_info=error)
+
+    def _trim_behind(self, snapshot: Snapshot, keep: int) -> None:
+        self.snapshot, self.snapshot_error = snapshot, ""
         is_full = self.log.payload_bytes >= self.settings.compaction_bytes
-        anchor = min(self._trim_to(), self.applied_index - (0 if is_full else keep))
-        self.log.compact(self.snapshot, max(self.log.anchor_index, anchor))
+        anchor = min(self._trim_to(), self.applied_index - (0 if is_full else keep), snapshot.index)
+        self.log.compact(snapshot, max(self.log.anchor_index, anchor))
 
     def _trim_to(self) -> int:
         """The last index that followers no longer need, or the applied index if the log is

@@ -1,11 +1,12 @@
 """One node's raft directory: the log and its snapshot, opened together and kept consistent.
 
 `open_storage` answers "what do we know after a crash at any instant"; `Storage.perform` carries out
-the operations of one turn in order. Everything here blocks and runs in the node's sync thread.
+the operations of one turn in order. Everything here blocks and runs in the threads of `sync_thread`.
 """
 
 from __future__ import annotations
 
+import contextlib
 import shutil
 import time
 from collections.abc import Iterable
@@ -27,7 +28,7 @@ from distroml.consensus.raft.log import (
 from distroml.consensus.raft.membership import MEMBERS
 from distroml.consensus.raft.messages import NO_OP
 from distroml.consensus.raft.snapshot import Snapshot, decode_file, encode_file
-from distroml.consensus.raft.storage.disk import Disk, write_atomically
+from distroml.consensus.raft.storage.disk import Disk, write_atomically, write_synced
 from distroml.consensus.raft.storage.wal import Identity, Wal
 from distroml.consensus.raft.types import StorageCorrupt, StorageInUse
 from distroml.consensus.raft.voter_proofs import NEW_COPY, is_copy, nonces_in
@@ -41,6 +42,7 @@ STAMP: Final = "stamp"
 """This file is made anew as the log grows, and names itself. A copy that is written into the existing files leaves the log
 the same file as before, but puts the name of an earlier stamp into this one."""
 _NEXT: Final = "next-"
+_PREPARED: Final = "prepared.snap.tmp"
 
 
 class Recovered(msgspec.Struct):
@@ -60,6 +62,19 @@ class Storage:
         self._wal = wal
         self._disk = disk
         self._lock: int | None = lock
+        self._prepared: Snapshot | None = None
+
+    def prepare(self, snapshot: Snapshot) -> None:
+        """Write a snapshot ahead, so that storing it only renames a file. May run beside `perform`."""
+        self._prepared = None
+        try:
+            write_synced(self._disk, self._directory / _PREPARED, encode_file(snapshot))
+        except OSError:
+            # Storing it then writes it, and reports a disk that still fails.
+            with contextlib.suppress(OSError):
+                self._disk.remove(self._directory / _PREPARED)
+        else:
+            self._prepared = snapshot
 
     def perform(self, op: DiskOp) -> None:
         """Make one operation durable. After an OSError it may be retried with the same
@@ -85,7 +100,12 @@ class Storage:
 
     def _store_snapshot(self, snapshot: Snapshot) -> None:
         path = self._directory / snapshot_name(snapshot.index, snapshot.term)
-        write_atomically(self._disk, path, encode_file(snapshot))
+        if snapshot is not self._prepared:
+            write_atomically(self._disk, path, encode_file(snapshot))
+            return
+        self._prepared = None  # a retry cannot know whether the file was renamed
+        self._disk.replace(self._directory / _PREPARED, path)
+        self._disk.sync_directory(self._directory)
 
     def _remove_snapshots_below(self, image: LogImage) -> None:
         paths = _snapshot_files(self._disk, self._directory)

@@ -1,7 +1,7 @@
 """The few file operations that durability rests on, behind one seam.
 
 `storage.py` and `wal.py` touch the file system only through a `Disk`, so that tests can make any
-single call fail with ENOSPC or EIO. All calls block; they run in the node's sync thread.
+single call fail with ENOSPC or EIO. All calls block; they run in the threads of `sync_thread`.
 """
 
 from __future__ import annotations
@@ -152,14 +152,20 @@ def write_atomically(disk: Disk, target: Path, content: bytes | Callable[[str], 
     A function makes the content from the new file's fingerprint. Returns its size.
     """
     temporary = target.with_name(target.name + ".tmp")
-    disk.remove(temporary)
-    descriptor = disk.open_append(temporary)
+    size_bytes = write_synced(disk, temporary, content)
+    disk.replace(temporary, target)
+    disk.sync_directory(target.parent)
+    return size_bytes
+
+
+def write_synced(disk: Disk, path: Path, content: bytes | Callable[[str], bytes]) -> int:
+    """The first half of `write_atomically`: a new file whose content is durable, though its name is not."""
+    disk.remove(path)
+    descriptor = disk.open_append(path)
     try:
-        written = content(disk.fingerprint(temporary)) if callable(content) else content
+        written = content(disk.fingerprint(path)) if callable(content) else content
         disk.write(descriptor, written)
         disk.sync(descriptor)
     finally:
         disk.close(descriptor)
-    disk.replace(temporary, target)
-    disk.sync_directory(target.parent)
     return len(written)

@@ -2,6 +2,7 @@
 
 The event loop awaits it and runs no turn meanwhile. An operation that fails is tried again until it
 succeeds or the node stops: nothing after it may be acknowledged, so there is nothing else to do.
+A second thread encodes and writes large snapshots, for which no turn waits.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from typing import Final
 
 from distroml.common.backoff import Backoff
 from distroml.consensus.raft.log import DiskOp
+from distroml.consensus.raft.snapshot import Draft, Snapshot
 from distroml.consensus.raft.storage.directory import Recovered, Storage, open_storage
 from distroml.consensus.raft.storage.disk import Disk
 from distroml.consensus.raft.storage.wal import Identity
@@ -45,6 +47,7 @@ class SyncThread:
         self._rng = rng
         self._on_trouble = on_trouble
         self._executor = ThreadPoolExecutor(1, thread_name_prefix=f"raft-sync-{name}")
+        self._drafter = ThreadPoolExecutor(1, thread_name_prefix=f"raft-snapshot-{name}")
         self._storage: Storage | None = None
         self._stopping = asyncio.Event()
         self.busy = False
@@ -87,6 +90,21 @@ class SyncThread:
                 alarm.cancel()
         return False
 
+    async def prepare(self, draft: Draft) -> Snapshot | Exception:
+        """Finishes a snapshot and writes it ahead of the turn that stores it; or returns why there is none."""
+        storage = self._storage
+        assert storage is not None, "turns run only while it is open"
+
+        def finish() -> Snapshot | Exception:
+            try:
+                snapshot = draft.finish()
+                storage.prepare(snapshot)
+            except Exception as error:
+                return error
+            return snapshot
+
+        return await asyncio.get_running_loop().run_in_executor(self._drafter, finish)
+
     def stop(self) -> None:
         """Ends all retries; an operation in progress runs to its end."""
         self._stopping.set()
@@ -96,9 +114,13 @@ class SyncThread:
         storage, self._storage = self._storage, None
         if storage is not None:
             loop = asyncio.get_running_loop()
-            closing = loop.run_in_executor(self._executor, storage.close)
+            closing = loop.run_in_executor(self._executor, self._close, storage)
             await asyncio.wait({closing}, timeout=CLOSE_LIMIT_S)
         self._executor.shutdown(wait=False)
+
+    def _close(self, storage: Storage) -> None:
+        self._drafter.shutdown()  # the directory stays locked while a snapshot is written into it
+        storage.close()
 
     def _perform(self, waiting: deque[DiskOp]) -> None:
         """Runs in the thread; leaves in `waiting` what is not yet durable."""

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from distroml.common.lru import put_newest
+from distroml.common.pacing import paced
 from distroml.consensus.state import ClusterState
-from distroml.model import Job
 from distroml.model.reports import NodeReport
 from distroml.runtime.coordinator.autoscaling.forecast import Forecast, Gangs, forecast
 from distroml.runtime.coordinator.autoscaling.supply import ExternalPool, Heard, heard_in
@@ -19,8 +19,6 @@ FREE_S: Final = 0.01
 KEPT_PER_COST: Final = 30.0
 """Otherwise it is used for this multiple of its CPU time."""
 MAX_KEPT: Final = 4
-JOBS_PER_SLICE: Final = 256
-PAUSE_S: Final = 0.002
 
 
 class Made(NamedTuple):
@@ -30,14 +28,6 @@ class Made(NamedTuple):
     state: ClusterState
     heard: dict[str, Heard]
     good_until_s: float
-
-
-def _paced(jobs: Sequence[Job]) -> Iterator[Job]:
-    """Beside a thread that never pauses, the event loop waits 5 ms for the GIL after each system call, and heartbeats are late."""
-    for at in range(0, len(jobs), JOBS_PER_SLICE):
-        if at:
-            time.sleep(PAUSE_S)
-        yield from jobs[at : at + JOBS_PER_SLICE]
 
 
 class Forecaster:
@@ -70,7 +60,7 @@ class Forecaster:
         self, state: ClusterState, heard: dict[str, Heard], external: ExternalPool | None
     ) -> Made:
         began_s = time.thread_time()
-        found = forecast(state, heard, external, self._gangs, _paced)
+        found = forecast(state, heard, external, self._gangs, paced)
         cost_s = time.thread_time() - began_s
         kept_s = KEPT_PER_COST * cost_s if cost_s > FREE_S else 0.0
         return Made(found, state, heard, time.monotonic() + kept_s)

@@ -1,0 +1,23 @@
+"""Long computations in a thread beside an event loop."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable, Iterator
+from typing import Final, TypeVar
+
+ITEMS_PER_SLICE: Final = 256
+PAUSE_S: Final = 0.002
+
+_T = TypeVar("_T")
+
+
+def paced(items: Iterable[_T]) -> Iterator[_T]:
+    """The items, with a pause after each slice.
+
+    Beside a thread that never pauses, the event loop waits 5 ms for the GIL after each system call, and heartbeats are late.
+    """
+    for count, item in enumerate(items):
+        if count and not count % ITEMS_PER_SLICE:
+            time.sleep(PAUSE_S)
+        yield item
