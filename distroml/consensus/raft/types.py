@@ -12,6 +12,8 @@ from typing import Protocol, runtime_checkable
 import msgspec
 
 MAX_VOTERS = 7
+FEW_LEARNERS = 16
+"""So many get entries and reports as voters do. More take turns, and followers send them the reports of others."""
 MAX_NAME_BYTES = 255
 MAX_SNAPSHOT_BYTES = 512 * 1024 * 1024
 """A snapshot is held in memory while it is streamed, so its size has a hard limit."""

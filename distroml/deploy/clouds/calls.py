@@ -13,6 +13,7 @@ import msgspec
 from msgspec import Struct
 
 from distroml.errors import ConfigError
+from distroml.model.nodes.pools import NAME_PATTERN
 from distroml.model.nodes.provider_calls import VERSION, Answer, Call, HostAnswer, HostRequest
 
 CLUSTER_TAG, POOL_TAG, HOST_TAG = "distroml-cluster", "distroml-pool", "distroml-host"
@@ -22,7 +23,6 @@ VERDICT_S: Final = 40.0
 POLL_S: Final = 2.0
 MAX_MESSAGE_CHARACTERS: Final = 400
 
-_POOL: Final = re.compile(r"[a-z]([a-z0-9-]{0,30}[a-z0-9])?")
 _VARIABLE: Final = re.compile(r"DISTROML_[A-Z0-9_]+")
 
 
@@ -72,7 +72,7 @@ def check(call: Call, cluster_id: str) -> None:
         raise ConfigError(f"the call has version {call.version}, not {VERSION}; upgrade this node.")
     if call.cluster_id != cluster_id:
         raise ConfigError(f"--config is for cluster '{cluster_id}', not '{call.cluster_id}'.")
-    if not _POOL.fullmatch(call.pool.name):
+    if not re.fullmatch(NAME_PATTERN, call.pool.name):
         raise ConfigError(f"{call.pool.name!r} is not the name of a pool.")
     for host in call.hosts:
         if not re.fullmatch(rf"{call.pool.name}-[0-9a-f]{{8}}", host.name):

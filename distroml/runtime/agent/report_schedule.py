@@ -8,10 +8,11 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Set
 from typing import Final
 
+from distroml.common.rings import ring_slice
+from distroml.consensus.raft.types import FEW_LEARNERS
 from distroml.consensus.state import ClusterState
 from distroml.model.reports import NodeReport
 
-FEW_LEARNERS: Final = 16
 REPORTS_PER_S: Final = 1_000
 """That a voter hears from all nodes together, unless ``LONGEST_INTERVAL_S`` requires more."""
 LONGEST_INTERVAL_S: Final = 0.6
@@ -46,7 +47,7 @@ class Recipients:
             return tuple(peers)
         learners = [name for name in peers if name not in voters]
         count = int(min(len(learners), min(now_s - self._told_s, 1.0) * SENT_PER_S))
-        due = [learners[(self._next + offset) % len(learners)] for offset in range(count)]
+        due = ring_slice(learners, self._next, count)
         if count:
             self._next, self._told_s = (self._next + count) % len(learners), now_s
         everyone = dict.fromkeys((*sorted(voters), *_partners(report, state), *due))

@@ -8,7 +8,7 @@ it knows. Level-triggered like all reports: a key that was lost or came too earl
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from itertools import islice
 
 from distroml.runtime.control.protocol import address_key
@@ -32,6 +32,12 @@ def generation_of(key: str) -> int | None:
 def have_joined(keys: Mapping[str, bytes], generation: int, ranks: Iterable[int]) -> bool:
     """Whether each of these ranks has published its address (see ``communication.rendezvous``)."""
     return all(address_key(generation, rank) in keys for rank in ranks)
+
+
+def new_keys(keys: Mapping[str, bytes], known: Collection[str]) -> dict[str, bytes]:
+    """Those that are not among a generation's known keys, as far as it has room for them."""
+    new = (item for item in keys.items() if item[0] not in known)
+    return dict(islice(new, MAX_KEYS - len(known)))
 
 
 def in_parts(keys: Mapping[str, bytes]) -> Iterator[dict[str, bytes]]:
@@ -58,8 +64,7 @@ class KeyExchange:
     def learn(self, run_id: str, generation: int, keys: Mapping[str, bytes]) -> dict[str, bytes]:
         """Take keys; returns those that are new and kept."""
         known = self._known.setdefault((run_id, generation), {})
-        new = (item for item in keys.items() if item[0] not in known)
-        kept = dict(islice(new, MAX_KEYS - len(known)))
+        kept = new_keys(keys, known)
         known.update(kept)
         return kept
 

@@ -101,6 +101,15 @@ async def test_only_the_leader_exports_the_forecast(api: Api, client: AsyncClien
     assert "distroml_slots_missing" not in await scraped()
 
 
+async def test_missing_slots_are_exported_without_a_pool(api: Api) -> None:
+    """People who scale their nodes themselves go by them."""
+    api.node.submit(resources={"workers": 3})
+    async with api.http.get(f"{api.base}/metrics") as response:
+        lines = (await response.text()).splitlines()
+    kind = 'gpu_model="",gpus="false",outlook="unservable",selector=""'
+    assert f"distroml_slots_missing{{{kind}}} 3.0" in lines
+
+
 async def test_the_command_line(api: Api, capsys: pytest.CaptureFixture[str]) -> None:
     async def run(line: str, code: int = 0) -> str:
         assert await asyncio.to_thread(main.run, ["--url", api.base, *line.split()]) == code

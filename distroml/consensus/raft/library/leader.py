@@ -13,7 +13,6 @@ from msgspec.structs import replace
 
 from distroml.consensus.raft.library.fields import LEADER
 from distroml.consensus.raft.library.learner_rounds import (
-    FEW_LEARNERS,
     LearnerRounds,
     heartbeat_pause_s,
 )
@@ -27,6 +26,7 @@ from distroml.consensus.raft.messages import (
 )
 from distroml.consensus.raft.rollbacks import HELD_PAUSE_S, Rollbacks
 from distroml.consensus.raft.snapshot import OutgoingSnapshot
+from distroml.consensus.raft.types import FEW_LEARNERS
 from distroml.consensus.raft.voter_proofs import PROOF_PAUSE_S, nonces_in, proof
 
 _MESSAGES_PER_ROUND = 8

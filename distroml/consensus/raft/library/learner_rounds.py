@@ -10,8 +10,8 @@ import math
 from collections.abc import Collection, Iterable
 from typing import Final
 
-FEW_LEARNERS: Final = 16
-"""So many are served like voters."""
+from distroml.common.rings import ring_slice
+
 HEARTBEATS_PER_S: Final = 1_000
 """To all learners together."""
 MESSAGES_PER_S: Final = 2_000
@@ -71,4 +71,4 @@ class LearnerRounds:
         first = self._next_heartbeat % len(names)
         count = min(len(names), math.ceil(heartbeat_s * HEARTBEATS_PER_S))
         self._next_heartbeat = first + count
-        return [names[(first + offset) % len(names)] for offset in range(count)]
+        return ring_slice(names, first, count)

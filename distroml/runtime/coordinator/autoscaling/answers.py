@@ -8,6 +8,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from distroml.common.rings import ring_slice
 from distroml.common.text.printable import printable
 from distroml.model.commands.pools import MoveHosts, NotePool
 from distroml.model.nodes.pools import HostStatus, Pool
@@ -34,8 +35,7 @@ def call_of(
     names = [name for name in pool.having(status) if name not in voters] if status else []
     if status and not names:
         return None
-    first = turn * MAX_HOSTS_PER_CALL % max(1, len(names))
-    names = (names[first:] + names[:first])[:MAX_HOSTS_PER_CALL]
+    names = ring_slice(names, turn * MAX_HOSTS_PER_CALL, MAX_HOSTS_PER_CALL)
     settings = pool.settings
     common = {
         "DISTROML_CLUSTER_ID": cluster_id,

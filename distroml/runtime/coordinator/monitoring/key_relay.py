@@ -8,7 +8,6 @@ for as long as reports carry keys of that generation.
 from __future__ import annotations
 
 from collections.abc import Callable
-from itertools import islice
 from typing import Final
 
 from msgspec import Struct, field
@@ -17,7 +16,7 @@ from distroml.common.backoff import Backoff
 from distroml.consensus.state import ClusterState
 from distroml.model import Job
 from distroml.model.reports import NodeReport, WorkerFact
-from distroml.runtime.control.rendezvous_keys import MAX_KEYS, in_parts
+from distroml.runtime.control.rendezvous_keys import in_parts, new_keys
 from distroml.runtime.coordinator.monitoring.report_frames import Keys, frame_of
 
 GATHER_PER_RANK_S: Final = 50e-6
@@ -109,8 +108,7 @@ class KeyRelay:
         return known if len(known.nodes) > 1 else None
 
     def _gather(self, one: _Rendezvous, keys: dict[str, bytes]) -> None:
-        new = (item for item in keys.items() if item[0] not in one.known)
-        kept = dict(islice(new, MAX_KEYS - len(one.known)))
+        kept = new_keys(keys, one.known)
         if kept and not one.gathered and one.ranks > SENT_AT_ONCE:
             self._later(GATHER_PER_RANK_S * one.ranks, lambda: self._flush(one))
         one.known.update(kept)

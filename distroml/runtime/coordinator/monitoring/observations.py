@@ -84,7 +84,7 @@ class Observations:
 
     @property
     def is_relayed(self) -> bool:
-        """Whether this node hears of learners only through the leader."""
+        """Whether this node hears of learners only through voters, as a learner does."""
         return bool(self._relays)
 
     def receive(self, peer: str, body: bytes) -> Received:

@@ -20,6 +20,7 @@ from typing import Final, Protocol
 import msgspec
 from msgspec.structs import replace
 
+from distroml.consensus.raft.types import FEW_LEARNERS
 from distroml.consensus.state import ClusterState
 from distroml.consensus.transport import compression
 from distroml.consensus.transport.frames import Channel
@@ -32,7 +33,6 @@ PASS_ON_MOST_S: Final = 8.0
 PASS_ON_BYTES_PER_S: Final = 8 * 1024 * 1024
 """Total bandwidth for relaying reports to learners, unless ``PASS_ON_MOST_S`` requires more."""
 DIGESTS_PER_PAUSE: Final = 8
-SERVED_BY_LEADER: Final = 16
 MAX_DIGEST_BYTES: Final = 1024 * 1024
 """Reports in one frame; a larger one goes alone."""
 
@@ -78,6 +78,7 @@ class ReportRelay:
             applied_index=self._applied.get,
             later=later,
         )
+        self._was_leading = False
         self._keys: dict[str, frozenset[tuple[str, int, str]]] = {}
         """By learner, its current workers' keys that were already relayed. A large report carries
         only some at a time."""
@@ -90,44 +91,65 @@ class ReportRelay:
 
     def take(self, report: NodeReport, body: bytes) -> None:
         """A report that a learner sent, and its encoding."""
-        leads, is_old = self._leads(), self._state().level < compression.LEVEL
-        if not leads:
+        leads = self._leads()
+        if self._was_leading and not leads:
             self._key_relay.forget()
-            if is_old:
-                self._forget(tuple(self._newest))
-                return
+        self._was_leading = leads
+        if self._state().level >= compression.LEVEL:
+            self._take(report, body, leads)
+        else:
+            self._take_below_level_14(report, body, leads)
+
+    def _take(self, report: NodeReport, body: bytes, leads: bool) -> None:
         if not self._learners(report.node):
             return
-        now_s = self._monotonic()
+        now_s, bare = self._monotonic(), report
+        if any(fact.rendezvous for fact in report.workers):
+            bare = replace(report, workers=tuple(map(_without_keys, report.workers)))
+            body = msgspec.msgpack.encode(bare)
+        self._keep(report, body)
+        if leads:
+            self._key_relay.take(report, now_s)
+            self._pass_on(bare, _under_notice(bare))
+        if self._begins_pause(report.node, now_s):
+            follower = self._follower_for(report)
+            if leads if follower is None else follower == self._node:
+                self._send_digests(report.node, now_s)
+
+    def _take_below_level_14(self, report: NodeReport, body: bytes, leads: bool) -> None:
+        """The leader does it all, and keys travel in reports."""
+        if not leads:
+            self._forget(tuple(self._newest))
+        elif self._learners(report.node):
+            now_s = self._monotonic()
+            self._keep(report, body)
+            self._pass_on(report, _under_notice(report) | self._with_new_keys(report))
+            if self._begins_pause(report.node, now_s):
+                self._send_digests(report.node, now_s)
+
+    def _keep(self, report: NodeReport, body: bytes) -> None:
         self._applied[report.node] = report.applied_index
-        changed: dict[int, WorkerFact] = {}
-        if is_old:
-            changed = self._with_new_keys(report)
-        else:
-            if leads:
-                self._key_relay.take(report, now_s)
-            if any(fact.rendezvous for fact in report.workers):
-                report = replace(report, workers=tuple(map(_without_keys, report.workers)))
-                body = msgspec.msgpack.encode(report)
         self._bytes += len(body) - len(self._newest.get(report.node, b""))
         self._newest[report.node] = body
-        if leads and report.notice_s is not None:
-            changed = dict(enumerate(report.workers)) | changed
-        if changed:
-            self._pass_on(report, changed)
-        if now_s - self._told_s.get(report.node, float("-inf")) >= self._pause_s():
-            self._forget_gone(now_s)
-            self._told_s[report.node] = now_s
-            follower = None if is_old else self._follower_for(report)
-            if len(self._newest) > 1 and (leads if follower is None else follower == self._node):
-                for digest in self._newest_digests(now_s):
-                    self._links.send(report.node, Channel.REPORT, digest)
+
+    def _begins_pause(self, learner: str, now_s: float) -> bool:
+        """Whether its digests are due, whoever sends them. If so, the next ones are due after a pause."""
+        if now_s - self._told_s.get(learner, float("-inf")) < self._pause_s():
+            return False
+        self._forget_gone(now_s)
+        self._told_s[learner] = now_s
+        return True
+
+    def _send_digests(self, learner: str, now_s: float) -> None:
+        if len(self._newest) > 1:
+            for digest in self._newest_digests(now_s):
+                self._links.send(learner, Channel.REPORT, digest)
 
     def _follower_for(self, report: NodeReport) -> str | None:
         """The one that sends this learner its digests, as each voter works it out; None: the leader does."""
         unlinked = report.condition.unlinked if report.condition else ()
         linked = [name for name in self._followers() if name not in unlinked]
-        if not linked or len(self._newest) <= SERVED_BY_LEADER:
+        if not linked or len(self._newest) <= FEW_LEARNERS:
             return None
         return linked[zlib.crc32(report.node.encode()) % len(linked)]
 
@@ -169,6 +191,8 @@ class ReportRelay:
         return found
 
     def _pass_on(self, report: NodeReport, changed: dict[int, WorkerFact]) -> None:
+        if not changed:
+            return
         state = self._state()
         places = [_nodes_of_generation(state, fact) for fact in changed.values()]
         concerned = [
@@ -203,6 +227,11 @@ class ReportRelay:
             del self._applied[name]
             self._keys.pop(name, None)
             self._told_s.pop(name, None)
+
+
+def _under_notice(report: NodeReport) -> dict[int, WorkerFact]:
+    """The facts that a notice concerns, by position in the report."""
+    return {} if report.notice_s is None else dict(enumerate(report.workers))
 
 
 def _without_keys(fact: WorkerFact) -> WorkerFact:

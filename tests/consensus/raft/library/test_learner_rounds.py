@@ -10,7 +10,6 @@ import pytest
 from distroml.consensus.raft.core import RaftCore
 from distroml.consensus.raft.library import learner_rounds
 from distroml.consensus.raft.library.learner_rounds import (
-    FEW_LEARNERS,
     HEARTBEATS_PER_S,
     MESSAGES_PER_S,
     MESSAGES_PER_TURN,
@@ -18,7 +17,7 @@ from distroml.consensus.raft.library.learner_rounds import (
 from distroml.consensus.raft.log import blank_image
 from distroml.consensus.raft.messages import Append, ChangeRequest, SnapshotChunk
 from distroml.consensus.raft.storage.directory import Recovered
-from distroml.consensus.raft.types import RaftSettings
+from distroml.consensus.raft.types import FEW_LEARNERS, RaftSettings
 from tests.consensus.ledger import Ledger
 from tests.consensus.lone import THREE, Lone, sent_in
 
