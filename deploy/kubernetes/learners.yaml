@@ -75,7 +75,12 @@ spec:
             - {name: tmp, mountPath: /tmp}
             - {name: shm, mountPath: /dev/shm}
       volumes:
-        - {name: credentials, secret: {secretName: distroml-learners, defaultMode: 0440}}
+        - name: credentials
+          projected:
+            defaultMode: 0440
+            sources:
+              - secret: {name: distroml-learners}
+              - secret: {name: distroml-more-learners, optional: true} # those beyond 512
         - {name: tmp, emptyDir: {}}
         - {name: shm, emptyDir: {medium: Memory, sizeLimit: 8Gi}} # for data loaders and NCCL
   volumeClaimTemplates:

@@ -7,7 +7,7 @@ by one, which the peer links need.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 
 import yaml
@@ -16,6 +16,9 @@ from distroml.deploy.kubernetes.scaling import learner_name
 from distroml.errors import ConfigError
 from distroml.security.bootstrap import ClusterFiles, bootstrap
 from distroml.security.certificates import LOCAL_HOSTS, write_new
+
+LEARNERS_PER_SECRET = 512
+"""A Secret holds 1 MiB, and a learner's certificate and key take up to 1.5 kB. The manifests mount two."""
 
 _NAMESPACE = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
 _IGNORE_ALL = b"# Keys of a DistroML cluster.\n*\n"
@@ -41,14 +44,18 @@ def write_secrets(
         nodes[name] += [*_dns_names("distroml", namespace), *LOCAL_HOSTS, *hosts]
     _hide_from_git(directory)
     files = bootstrap(directory, nodes)
+    first, more = learning[:LEARNERS_PER_SECRET], learning[LEARNERS_PER_SECRET:]
+    secrets = [
+        _secret("distroml-voters", [files.ca, files.admin_token, *_of_nodes(files, voting)]),
+        _secret("distroml-learners", [files.ca, *_of_nodes(files, first)]),
+        _secret("distroml-operator", [files.ca, files.admin_token]),
+    ]
+    if more:
+        secrets.append(_secret("distroml-more-learners", _of_nodes(files, more)))
     kustomization = {
         "apiVersion": "kustomize.config.k8s.io/v1beta1",
         "kind": "Kustomization",
-        "secretGenerator": [
-            _secret("distroml-voters", files, voting, admin=True),
-            _secret("distroml-learners", files, learning, admin=False),
-            _secret("distroml-operator", files, (), admin=True),
-        ],
+        "secretGenerator": secrets,
     }
     text = yaml.safe_dump(kustomization, sort_keys=False)
     write_new(directory / "kustomization.yaml", text.encode(), mode=0o644, force=True)
@@ -72,8 +79,10 @@ def _hide_from_git(directory: Path) -> None:
     write_new(ignore, _IGNORE_ALL, mode=0o644, force=True)
 
 
-def _secret(name: str, files: ClusterFiles, nodes: Iterable[str], *, admin: bool) -> object:
-    paths = [files.ca, files.admin_token] if admin else [files.ca]
+def _of_nodes(files: ClusterFiles, nodes: Iterable[str]) -> Iterator[Path]:
     for node in nodes:
-        paths += [files.nodes[node].certificate, files.nodes[node].private_key]
+        yield from (files.nodes[node].certificate, files.nodes[node].private_key)
+
+
+def _secret(name: str, paths: Iterable[Path]) -> object:
     return {"name": name, "files": [path.name for path in paths]}

@@ -15,8 +15,8 @@ from msgspec import Struct
 from distroml.model import GONE, NodeStatus
 
 STATEFUL_SET: Final = "distroml-learner"
-MAX_LEARNERS: Final = 512
-"""As many as voters accept."""
+MAX_LEARNERS: Final = 1017
+"""The nodes that a cluster holds, less the most voters."""
 
 
 class Bounds(Struct, frozen=True):

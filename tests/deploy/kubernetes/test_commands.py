@@ -5,9 +5,13 @@ import subprocess
 import pytest
 import yaml
 
+from distroml.consensus.raft.types import MAX_VOTERS
+from distroml.consensus.state import MAX_NODES
 from distroml.deploy.kubernetes.__main__ import run, secrets
+from distroml.deploy.kubernetes.scaling import MAX_LEARNERS, learner_name
 from distroml.errors import ConfigError
 from distroml.security.certificates import describe_file
+from tests.deployments.kubernetes.manifests import pod_spec
 
 
 def test_learners_get_nothing_with_which_to_pass_for_the_api_or_an_admin(tmp_path):
@@ -19,6 +23,20 @@ def test_learners_get_nothing_with_which_to_pass_for_the_api_or_an_admin(tmp_pat
     of_api = {"distroml", "distroml.ml.svc", "localhost", "train.example"}
     assert of_api <= set(describe_file(tmp_path / "distroml-2.crt").hosts)
     assert not of_api & set(describe_file(tmp_path / "distroml-learner-0.crt").hosts)
+
+
+@pytest.mark.slow
+def test_as_many_learners_as_a_cluster_holds_find_their_keys_in_secrets_that_fit(tmp_path):
+    assert MAX_LEARNERS == MAX_NODES - MAX_VOTERS
+    secrets(tmp_path, namespace="n" * 63, learners=MAX_LEARNERS)
+    made = yaml.safe_load((tmp_path / "kustomization.yaml").read_text())["secretGenerator"]
+    files = {one["name"]: one["files"] for one in made}
+    for names in files.values():
+        assert sum((tmp_path / name).stat().st_size for name in names) < 2**20
+    sources = pod_spec("StatefulSet", "distroml-learner")["volumes"][0]["projected"]["sources"]
+    mounted = [name for one in sources for name in files[one["secret"]["name"]]]
+    own = (f"{learner_name(at)}.{end}" for at in range(MAX_LEARNERS) for end in ("crt", "key"))
+    assert mounted == ["ca.crt", *own]
 
 
 def test_git_sees_none_of_it_and_a_second_run_changes_nothing(tmp_path):

@@ -29,6 +29,15 @@ def pod_spec(kind, name):
     return OBJECTS[kind, name]["spec"]["template"]["spec"]
 
 
+def secrets_in(volume):
+    """The mode of its files, and the Secrets that it needs."""
+    if "secret" in volume:
+        return volume["secret"]["defaultMode"], [volume["secret"]["secretName"]]
+    sources = [one["secret"] for one in volume["projected"]["sources"]]
+    needed = [one["name"] for one in sources if not one.get("optional")]
+    return volume["projected"]["defaultMode"], needed
+
+
 def arguments_and_variables(container, name="", address=""):
     fields = {"metadata.name": name, "metadata.namespace": "distroml", "status.podIP": address}
     literals = {one["name"]: one["literals"] for one in KUSTOMIZATION["configMapGenerator"]}

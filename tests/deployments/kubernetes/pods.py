@@ -22,6 +22,7 @@ from tests.deployments.kubernetes.manifests import (
     arguments_and_variables,
     copy_with_secrets,
     pod_spec,
+    secrets_in,
 )
 from tests.deployments.kubernetes.support import WAIT_S, request, started
 from tests.deployments.tools import program
@@ -46,7 +47,7 @@ class Pods(contextlib.ExitStack):
         """With a new address each time, and the volume that it had."""
         self._connect(name)
         spec, root = _spec_of(name), self.directory / name
-        self._mount_secret(spec["volumes"][0]["secret"], root / "etc/distroml")
+        self._mount_secret(spec["volumes"][0], root / "etc/distroml")
         (container,) = spec["containers"]
         arguments, variables = arguments_and_variables(container, name, self.addresses[name])
         for path in (mount["mountPath"] for mount in container["volumeMounts"]):
@@ -108,8 +109,9 @@ class Pods(contextlib.ExitStack):
         made = yaml.safe_load((self._secrets / "kustomization.yaml").read_text())["secretGenerator"]
         shutil.rmtree(directory, ignore_errors=True)
         directory.mkdir(parents=True)
-        for name in next(one["files"] for one in made if one["name"] == volume["secretName"]):
-            os.chmod(shutil.copy(self._secrets / name, directory), volume["defaultMode"])
+        files, (mode, secrets) = {one["name"]: one["files"] for one in made}, secrets_in(volume)
+        for name in (name for secret in secrets for name in files[secret]):
+            os.chmod(shutil.copy(self._secrets / name, directory), mode)
 
 
 def _spec_of(name):

@@ -6,7 +6,7 @@ import pytest
 import yaml
 
 from distroml.spec import convert_spec
-from tests.deployments.kubernetes.manifests import DIRECTORY, FILES, OBJECTS
+from tests.deployments.kubernetes.manifests import DIRECTORY, FILES, OBJECTS, secrets_in
 from tests.deployments.kubernetes.support import started, until
 from tests.deployments.tools import program
 
@@ -35,7 +35,8 @@ def test_pods_are_admitted_and_name_secrets_and_settings_that_exist(real_api):
     assert len(specs) == 3
     here = "/api/v1/namespaces/distroml"
     for spec in specs:
-        real_api("GET", f"{here}/secrets/{spec['volumes'][0]['secret']['secretName']}")
+        for name in secrets_in(spec["volumes"][0])[1]:
+            real_api("GET", f"{here}/secrets/{name}")
         for source in spec["containers"][0]["envFrom"]:
             real_api("GET", f"{here}/configmaps/{source['configMapRef']['name']}")
         # What controllers would add.

@@ -103,10 +103,10 @@ async def test_only_the_leader_exports_the_forecast(api: Api, client: AsyncClien
 
 async def test_missing_slots_are_exported_without_a_pool(api: Api) -> None:
     """People who scale their nodes themselves go by them."""
-    api.node.submit(resources={"workers": 3})
+    api.node.submit(resources={"workers": 3}, node_selector="disk=fast")
     async with api.http.get(f"{api.base}/metrics") as response:
         lines = (await response.text()).splitlines()
-    kind = 'gpu_model="",gpus="false",outlook="unservable",selector=""'
+    kind = 'gpu_model="",gpus="false",outlook="unservable",selector="disk=fast"'
     assert f"distroml_slots_missing{{{kind}}} 3.0" in lines
 
 
