@@ -71,8 +71,10 @@ class Capacities:
     ) -> Capacity:
         """``least`` is what one node must hold, or else the domains of the ``wish``."""
         on_one_node = 0 if wish else least
-        allowed = [host.with_gpus(need) for host in self._hosts if host.node not in barred]
-        usable = [host for host in allowed if host.slots >= max(on_one_node, need is not None)]
+        allowed = [host for host in self._hosts if host.node not in barred]
+        allowed = [host.with_gpus(need) for host in allowed] if need else allowed
+        fewest = max(on_one_node, need is not None)
+        usable = [host for host in allowed if host.slots >= fewest]
         groups = reachable_groups(usable)
         if wish is None:
             most = largest(usable, groups)

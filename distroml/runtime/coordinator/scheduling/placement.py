@@ -18,7 +18,7 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence, Set
-from operator import attrgetter
+from itertools import islice
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -29,16 +29,16 @@ from distroml.model.nodes.locations import NOWHERE, Domain, Location
 from distroml.runtime.control.protocol import FIRST_PROTOCOL
 from distroml.runtime.coordinator.gpu_allocation.pools import GpuNeed, GpuPool
 from distroml.runtime.coordinator.gpu_allocation.ranks import gpus_for
-from distroml.runtime.coordinator.monitoring.worker_versions import by_version
 from distroml.runtime.coordinator.scheduling.pending_reason import counted
-from distroml.runtime.coordinator.scheduling.topology.choice import Share, shares_of
+from distroml.runtime.coordinator.scheduling.topology.choice import in_rounds, shares_of
+from distroml.runtime.coordinator.scheduling.topology.free_slots import FreeSlots, Slots, pools_of
 from distroml.runtime.coordinator.scheduling.topology.holders import Affinity, Limits, grouped
 from distroml.runtime.coordinator.scheduling.topology.rank_order import in_order, into_gaps
-from distroml.runtime.coordinator.scheduling.topology.wishes import Wish, by_domain, outside, room
+from distroml.runtime.coordinator.scheduling.topology.wishes import Wish, outside, room
 from distroml.spec.names import DEFAULT_PROJECT
 
 
-class Host(Struct, frozen=True, kw_only=True):
+class Host(Struct, frozen=True, kw_only=True, gc=False):
     """A node that may get work, and what is free on it."""
 
     node: str
@@ -168,13 +168,15 @@ class Placement(Struct, frozen=True):
         return replace(self, spares=spares, gpus=(*self.gpus[: len(self.members)], *gpus))
 
     def numbered(self, numbers: Mapping[int, int]) -> Placement:
-        """With the ranks in ``numbers`` changed to their values."""
+        """With the ranks in ``numbers`` changed to their values, which are the same ranks in another order."""
         ranks = [numbers.get(one.rank, one.rank) for one in self.members]
-        pairs = zip(self.members, ranks, strict=True)
+        nodes = [
+            node for _, node in sorted(zip(ranks, (one.node for one in self.members), strict=True))
+        ]
         gpus = [uuid for _, uuid in sorted(zip(ranks, self.gpus, strict=False))]
         return replace(
             self,
-            members=locally_ranked(replace(one, rank=rank) for one, rank in pairs),
+            members=_ranked(nodes, {one.node: one for one in self.members}),
             joining=tuple(sorted(numbers.get(rank, rank) for rank in self.joining)),
             gpus=(*gpus, *self.gpus[len(ranks) :]),
         )
@@ -202,7 +204,7 @@ def _with_gpus(
     request = replace(request, survivors=tuple(one for one, _ in own))
     if are_gpus_known(hosts):
         request = replace(request, packed=True, nodes=request.nodes or request.copies)
-    placed = place_alike(request, [host.with_gpus(need) for host in hosts], groups)
+    placed = place_alike(request, pools_of([host.with_gpus(need) for host in hosts], groups))
     if placed is None:
         return None
     former, kept = dict(placed.renumbered), {}
@@ -222,23 +224,23 @@ def are_gpus_known(hosts: Iterable[Host]) -> bool:
     return all(host.gpus is not None for host in hosts if host.slots and not host.closed)
 
 
-def place_alike(
-    request: Request, hosts: Iterable[Host], groups: Sequence[Set[str]]
-) -> Placement | None:
-    """Where the ranks of one job go if all workers must have the same version, and their nodes be in one of the ``groups``.
+def place_alike(request: Request, pools: Sequence[FreeSlots]) -> Placement | None:
+    """Where the ranks of one job go if all must be in one of the ``pools``.
 
     It does without as many of the nodes that it avoids as it can at no loss.
     """
-    hosts = list(hosts)
-    usual = _best(request, hosts, groups)
+    usual = _best(request, pools)
     for count in range(len(request.avoided) if usual else 0, 0, -1):
         avoided, left = request.avoided[:count], request.avoided[: int(request.leaves)]
         others = [
-            replace(host, closed=True) if host.node in avoided else host
-            for host in hosts
-            if host.node not in left
+            FreeSlots.on(
+                replace(host, closed=True) if node in avoided else host
+                for node, host in pool.hosts.items()
+                if node not in left
+            )
+            for pool in pools
         ]
-        placed = _best(request, others, groups)
+        placed = _best(request, others)
         if usual and placed and _is_as_good(request, placed, usual):
             return placed
     return usual
@@ -254,11 +256,11 @@ def _is_as_good(request: Request, placed: Placement, usual: Placement) -> bool:
     return request.nodes is None or len(now) <= max(len(before), request.nodes)
 
 
-def _best(request: Request, hosts: Sequence[Host], groups: Sequence[Set[str]]) -> Placement | None:
+def _best(request: Request, pools: Sequence[FreeSlots]) -> Placement | None:
     """The placement that keeps the most survivors, then the one with the most ranks, then the newest version."""
     ideal, best = (min(len(request.survivors), request.workers), request.workers), None
-    for pool in _pools(request, hosts, groups):
-        found = place(request, pool)
+    for pool in _single_nodes(request, pools) if request.one_node else pools:
+        found = _place(request, pool)
         if found and (best is None or _worth(found) > _worth(best)):
             best = found
             if _worth(best) >= ideal:
@@ -270,18 +272,14 @@ def _worth(placement: Placement) -> tuple[int, int]:
     return len(placement.members) - len(placement.joining), len(placement.members)
 
 
-def _pools(request: Request, hosts: Iterable[Host], groups: Sequence[Set[str]]) -> list[list[Host]]:
-    """The sets of nodes that a job could run on, the preferred first."""
-    if request.one_node:
-        roomy = [host for host in hosts if host.free >= request.least]
-        fit = request.workers if request.packed else None
-        roomy.sort(key=lambda one: (-one.worker_protocol, not one.ready, *_by_room(one, fit)))
-        return [[host] for host in roomy]
-    return [
-        [host for host in alike if host.node in group]
-        for alike in by_version(hosts).values()
-        for group in reversed(groups)  # save the largest for jobs that need it
-    ]
+def _single_nodes(request: Request, pools: Iterable[FreeSlots]) -> Iterable[FreeSlots]:
+    """Those that hold the job, the preferred first."""
+    roomy = [host for pool in pools for host in pool.hosts.values() if host.free >= request.least]
+    fit = request.workers if request.packed else None
+    roomy.sort(
+        key=lambda one: (-one.worker_protocol, not one.ready, *_by_room(one.node, one.free, fit))
+    )
+    return (FreeSlots.on([host]) for host in roomy)
 
 
 def place(request: Request, hosts: Iterable[Host]) -> Placement | None:
@@ -291,83 +289,93 @@ def place(request: Request, hosts: Iterable[Host]) -> Placement | None:
     one with most free slots (then by name), so that counts differ by at most one unless a node is full.
     Newcomers' ranks on a node are adjacent. Without spares, a mesh's groups come before even counts.
     """
-    usable = {host.node: host for host in hosts if host.free > 0}
-    kept, wish = _kept(request, usable), request.wish
+    return _place(request, FreeSlots.on(hosts))
+
+
+def _place(request: Request, pool: FreeSlots) -> Placement | None:
+    kept, wish = _kept(request, pool.hosts), request.wish
+    free = pool.beside(one.node for one in kept)
     if wish and wish.within:
-        usable, kept = _best_domain(request, wish, usable, kept)
-    open_hosts = [host for host in usable.values() if not host.closed]
+        free, kept = _best_domain(request, wish, free, kept)
     if request.recovering:
         # Training stands still meanwhile: do not wait for a cold node if the warm ones suffice.
-        warm = [host for host in open_hosts if host.ready]
-        needed = request.workers - len(kept)
-        open_hosts = warm if _room(wish, warm, kept, usable) >= needed else open_hosts
-    size = min(request.workers, len(kept) + _room(wish, open_hosts, kept, usable))
+        warm = free.where(lambda host: host.ready)
+        free = warm if _room(wish, warm, kept) >= request.workers - len(kept) else free
+    size = min(request.workers, len(kept) + _room(wish, free, kept))
     if size < request.least:
         return None
-    return _completed(request, kept[:size], size, open_hosts, usable)
+    return _completed(request, kept[:size], size, free)
 
 
 def _best_domain(
-    request: Request, wish: Wish, usable: Mapping[str, Host], kept: Sequence[Member]
-) -> tuple[dict[str, Host], tuple[Member, ...]]:
+    request: Request, wish: Wish, free: FreeSlots, kept: Sequence[Member]
+) -> tuple[FreeSlots, tuple[Member, ...]]:
     """Of those that hold it the one with most survivors, then most ranks, then most spares, then the fullest."""
+    tier, hosts = wish.within, free.hosts
     survivors: dict[Domain, list[Member]] = {}
     for one in kept:
-        survivors.setdefault(usable[one.node].location.domain(wish.within), []).append(one)
-    spares = Counter(one.domain(wish.within) for one in _located(request.prepared, usable))
-    domains = by_domain(usable.values(), wish.within)
+        survivors.setdefault(hosts[one.node].location.domain(tier), []).append(one)
+    spares = Counter(one.domain(tier) for one in _located(request.prepared, hosts))
+    domains = {domain: some.by_node for domain, some in free.by_domain(tier).items()}
 
     def worth(domain: Domain) -> tuple[bool, int, int, int, int]:
-        own, hosts = survivors.get(domain, ()), [one for one in domains[domain] if not one.closed]
-        size = len(own) + _room(wish, hosts, own, usable)
-        free = _free(hosts, own)
-        return size >= request.least, len(own), min(size, request.workers), spares[domain], -free
+        own, some = survivors.get(domain, ()), FreeSlots(domains.get(domain, {}), hosts)
+        size = len(own) + _room(wish, some, own)
+        return (
+            size >= request.least,
+            len(own),
+            min(size, request.workers),
+            spares[domain],
+            -some.whole.total,
+        )
 
-    if (best := max(sorted(domains), key=worth, default=None)) is None:
-        return {}, ()
-    return {host.node: host for host in domains[best]}, tuple(survivors.get(best, ()))
+    if (best := max(sorted({*domains, *survivors}), key=worth, default=None)) is None:
+        return free, ()
+    slots, own = domains.get(best, {}), tuple(survivors.get(best, ()))
+    named = hosts.keys() & {*slots, *request.prepared, *(one.node for one in own)}
+    inside = {node: hosts[node] for node in named if hosts[node].location.domain(tier) == best}
+    return FreeSlots(slots, inside), own
 
 
-def _completed(
-    request: Request,
-    kept: Sequence[Member],
-    size: int,
-    open_hosts: Sequence[Host],
-    hosts: Mapping[str, Host],
-) -> Placement:
-    """``kept`` with newcomers on ``open_hosts``, whose free slots include theirs."""
-    wish, prepared, wanted = request.wish, request.prepared, size - len(kept)
-    shares = [Share(open_hosts, wanted)]
-    if wish and wanted:
-        ranks, spares = _located((one.node for one in kept), hosts), _located(prepared, hosts)
-        unit, free = _in_units(request, size, open_hosts, kept)
-        shares = shares_of(wish, wanted, open_hosts, free, ranks, spares, unit)
-    counts: dict[str, int] = {}
-    chosen: list[Host] = []
-    for some, count in shares:
-        if request.nodes is not None:
-            least = math.ceil(request.nodes / len(shares))
-            beside = prepared if request.packed else None
-            some = _fewest_hosts(count, least, some, kept, beside)
-        counts |= _deal(len(kept) + count, some, kept, prepared)
-        chosen += some
-    placement = _numbered(kept, counts, hosts, size)
-    return placement if prepared else _grouped(placement, request, chosen, hosts)
+def _completed(request: Request, kept: Sequence[Member], size: int, free: FreeSlots) -> Placement:
+    """``kept`` with newcomers in the ``free`` slots. The slots of ``kept`` count as free only in ``free.hosts``."""
+    hosts, prepared, own = free.hosts, request.prepared, Counter([one.node for one in kept])
+    ranks, spares = _located((one.node for one in kept), hosts), _located(prepared, hosts)
+    unit, free = _in_units(request, size, free, kept)
+    shares = shares_of(request.wish, size - len(kept), free, ranks, spares, unit)
+    if kept:
+        shares = [
+            (Slots({node: hosts[node].free for node in some.by_node}), count)
+            for some, count in shares
+        ]
+    if request.nodes is not None:
+        least = math.ceil(request.nodes / max(1, len(shares)))
+        beside = prepared if request.packed else None
+        shares = [
+            (_fewest_hosts(count, least, some.by_node, own, beside), count)
+            for some, count in shares
+        ]
+    newcomers = [node for some, count in shares for node in _deal(count, some, own, prepared)]
+    placement = _numbered(kept, newcomers, hosts, size)
+    if prepared or request.affinity is None:
+        return placement
+    slots = {node: count for some, _ in shares for node, count in some.by_node.items()}
+    return _grouped(placement, request.affinity, request.wish, slots, hosts)
 
 
 def _in_units(
-    request: Request, size: int, hosts: Sequence[Host], kept: Sequence[Member]
-) -> tuple[int, dict[str, int]]:
-    """The largest groups of a mesh that can stay whole on nodes while a new job is spread, and each node's slots for them."""
+    request: Request, size: int, free: FreeSlots, kept: Sequence[Member]
+) -> tuple[int, FreeSlots]:
+    """The largest groups of a mesh that can stay whole on nodes while a new job is spread, and the slots for them."""
     wish, affinity = request.wish, request.affinity
     is_new = not kept and not request.prepared
     if wish and wish.spread and affinity and is_new and size == affinity.workers:
         for unit in (one for one in affinity.group_sizes if one <= wish.half):
-            free = {host.node: max(0, host.free) // unit * unit for host in hosts}
-            whole = replace(wish, half=wish.half // unit * unit)
-            if room(whole, ((host.location, free[host.node]) for host in hosts)) >= size:
-                return unit, free
-    return 1, _free_by_node(hosts, kept)
+            by_node = {node: count // unit * unit for node, count in free.whole.by_node.items()}
+            whole = FreeSlots(by_node, free.hosts)
+            if _room(replace(wish, half=wish.half // unit * unit), whole, ()) >= size:
+                return unit, whole
+    return 1, free
 
 
 def resize(
@@ -385,7 +393,11 @@ def resize(
     """
     own = Counter(one.node for one in kept)
     with_own = {host.node: replace(host, free=host.free + own[host.node]) for host in hosts}
-    open_hosts = [host for host in with_own.values() if not host.closed]
+    free = {
+        node: max(0, one.free - own[node])
+        for node, one in sorted(with_own.items())
+        if not one.closed
+    }
     request = Request(
         job_id="",
         workers=size,
@@ -397,7 +409,7 @@ def resize(
         affinity=affinity,
         wish=wish,
     )
-    return _completed(request, kept, size, open_hosts, with_own)
+    return _completed(request, kept, size, FreeSlots(free, with_own))
 
 
 def place_spares(
@@ -409,18 +421,9 @@ def place_spares(
 ) -> tuple[Member, ...]:
     """Up to ``wanted`` slots for spares, placed like further ranks ``beside`` the job's; their numbers follow those of the ranks."""
     barred = outside(wish, hosts.values(), beside)
-    open_hosts = [
-        host
-        for host in hosts.values()
-        if not host.closed and host.free > 0 and host.node not in barred
-    ]
-    wanted = min(wanted, _free(open_hosts, ()))
-    shares = [Share(open_hosts, wanted)]
-    if wish and wanted:
-        shares = shares_of(wish, wanted, open_hosts, _free_by_node(open_hosts, ()), beside)
-    counts: dict[str, int] = {}
-    for some, count in shares:
-        counts |= _deal(count, some, (), ())
+    free = FreeSlots.on(host for host in hosts.values() if host.node not in barred)
+    shares = shares_of(wish, min(wanted, free.whole.total), free, beside)
+    counts = Counter(node for some, count in shares for node in _deal(count, some, {}, ()))
     spares: list[Member] = []
     for node, count in counts.items():
         for local_rank in range(count):
@@ -455,20 +458,11 @@ def without(
         uuids.setdefault(node, []).extend([uuid] if uuid else [])
     for node, count in Counter(nodes).items():
         host = left[node]
-        pool = host.gpus.without(uuids[node]) if host.gpus and node in uuids else host.gpus
-        left[node] = replace(host, free=host.free - count, gpus=pool)
+        left[node] = replace(host, free=host.free - count)
+    for node, some in uuids.items():
+        if pool := left[node].gpus:
+            left[node] = replace(left[node], gpus=pool.without(some))
     return left
-
-
-def locally_ranked(members: Iterable[Member]) -> tuple[Member, ...]:
-    """The members by rank, with their local ranks counted anew."""
-    local: dict[str, int] = {}
-    ranked = []
-    for member in sorted(members, key=lambda one: one.rank):
-        local_rank = local.get(member.node, 0)
-        local[member.node] = local_rank + 1
-        ranked.append(Member(member.rank, local_rank, member.node, member.incarnation))
-    return tuple(ranked)
 
 
 def side_by_side(placement: Placement) -> Placement:
@@ -492,27 +486,28 @@ def describe(members: Sequence[Member]) -> str:
 
 
 def _grouped(
-    placement: Placement, request: Request, chosen: Sequence[Host], hosts: Mapping[str, Host]
+    placement: Placement,
+    affinity: Affinity,
+    wish: Wish | None,
+    slots: Mapping[str, int],
+    hosts: Mapping[str, Host],
 ) -> Placement:
-    if request.affinity is None:
-        return placement
-    dealt, slots = (
-        [one.node for one in placement.members],
-        {host.node: host.free for host in chosen},
-    )
+    dealt = [one.node for one in placement.members]
     locations = _locations([*dealt, *slots], hosts)
-    is_new, wish, limits = len(placement.joining) == len(dealt), request.wish, None
+    is_new, limits = len(placement.joining) == len(dealt), None
     if wish and wish.spread:
         domains = {node: one.domain(wish.spread) for node, one in locations.items()}
         counts, more = Counter(map(domains.__getitem__, dealt)), 0 if is_new else wish.half
         limits = Limits(domains, {one: max(counts[one], more) for one in domains.values()})
-    nodes = grouped(request.affinity, dealt, set(placement.joining), slots, limits)
+    nodes = grouped(affinity, dealt, set(placement.joining), slots, limits)
     nodes = in_order(nodes, locations) if is_new else nodes
-    members = (
-        one if one.node == node else Member(one.rank, 0, node, hosts[node].incarnation)
-        for one, node in zip(placement.members, nodes, strict=True)
-    )
-    return replace(placement, members=locally_ranked(members))
+    return replace(placement, members=_ranked(nodes, _with_gone(hosts, placement.members)))
+
+
+def _with_gone(hosts: Mapping[str, Host], members: Iterable[Member]) -> Mapping[str, Host | Member]:
+    """Ranks may stay on a node that gets no work. Then they tell its incarnation."""
+    gone = {one.node: one for one in members if one.node not in hosts}
+    return {**hosts, **gone} if gone else hosts
 
 
 def _locations(nodes: Iterable[str], hosts: Mapping[str, Host]) -> dict[str, Location]:
@@ -535,99 +530,85 @@ def _kept(request: Request, usable: Mapping[str, Host]) -> tuple[Member, ...]:
     return tuple(kept[: request.workers])
 
 
-def _free(hosts: Iterable[Host], kept: Sequence[Member]) -> int:
-    """Slots on ``hosts`` other than those of ``kept``."""
-    if not kept:
-        return sum([host.free for host in hosts if host.free > 0])
-    return sum(_free_by_node(hosts, kept).values())
-
-
-def _free_by_node(hosts: Iterable[Host], kept: Iterable[Member]) -> dict[str, int]:
-    free = {host.node: host.free if host.free > 0 else 0 for host in hosts}
-    for one in kept:
-        if free.get(one.node):
-            free[one.node] -= 1
-    return free
-
-
-def _room(
-    wish: Wish | None, some: Sequence[Host], kept: Sequence[Member], hosts: Mapping[str, Host]
-) -> int:
-    """How many newcomers ``some`` of the hosts take."""
+def _room(wish: Wish | None, free: FreeSlots, kept: Sequence[Member]) -> int:
+    """How many newcomers the ``free`` slots take."""
     if wish is None or not wish.capped:
-        return _free(some, kept)
-    free, ranks = _free_by_node(some, kept), _located((one.node for one in kept), hosts)
-    return room(wish, ((host.location, free[host.node]) for host in some), ranks)
+        return free.whole.total
+    domains = free.by_domain(wish.capped).values()
+    slots = ((free.location_of(some), some.total) for some in domains)
+    return room(wish, slots, _located((one.node for one in kept), free.hosts))
 
 
 def _fewest_hosts(
     wanted: int,
     least: int,
-    hosts: Sequence[Host],
-    kept: Sequence[Member],
+    slots: Mapping[str, int],
+    own: Mapping[str, int],
     packed_beside: Sequence[str] | None,
-) -> list[Host]:
+) -> Slots:
     """The fewest hosts (at least ``least``) that fit ``wanted`` newcomers: those with ranks first,
     then the emptiest.
 
     Args:
         packed_beside: for a job that is packed, the nodes of its spares. Then come the fullest that hold their part.
     """
-    used = {one.node for one in kept}.union(packed_beside or ())
-    chosen = [host for host in hosts if host.node in used]
-    wanted -= _free(chosen, kept)
+    used = {*own, *(packed_beside or ())}
+    chosen = [node for node in used if node in slots]
+    wanted -= sum(max(0, slots[node] - own.get(node, 0)) for node in chosen)
     part = None if packed_beside is None else math.ceil(wanted / max(1, least - len(chosen)))
-    for host in sorted(hosts, key=lambda one: _by_room(one, part)):
-        if host.node not in used and host.free > 0 and (wanted > 0 or len(chosen) < least):
-            chosen.append(host)
-            wanted -= host.free
-    return chosen
+    for node in sorted(slots, key=lambda one: _by_room(one, slots[one], part)):
+        if node not in used and slots[node] > 0 and (wanted > 0 or len(chosen) < least):
+            chosen.append(node)
+            wanted -= slots[node]
+    return Slots({node: slots[node] for node in sorted(chosen)})
 
 
-def _by_room(host: Host, fit: int | None) -> tuple[bool, int, str]:
-    """The fullest hosts that have ``fit`` free slots, then the emptiest."""
-    fits = fit is not None and host.free >= fit
-    return (not fits, host.free if fits else -host.free, host.node)
+def _by_room(node: str, free: int, fit: int | None) -> tuple[bool, int, str]:
+    """The fullest nodes that have ``fit`` free slots, then the emptiest."""
+    fits = fit is not None and free >= fit
+    return (not fits, free if fits else -free, node)
 
 
 def _deal(
-    size: int, hosts: Sequence[Host], kept: Sequence[Member], prepared: Sequence[str]
-) -> dict[str, int]:
-    """How many newcomers each host takes until there are ``size`` ranks; hosts in the order they were dealt to."""
-    ranks: dict[str, int] = Counter([one.node for one in kept]) if kept or prepared else {}
-    missing = size - len(kept)
+    wanted: int, some: Slots, own: Mapping[str, int], prepared: Sequence[str]
+) -> Iterable[str]:
+    """The node of each newcomer, in the order they were dealt to. ``some`` include the slots of the job's ``own`` ranks."""
+    if not own and not prepared and wanted <= len(emptiest := some.emptiest()):
+        return islice(emptiest, wanted)
+    slots = some.by_node
+    line = sorted(slots, key=slots.__getitem__, reverse=True)
+    has = {node: own[node] for node in slots if node in own} if own else {}
     dealt: list[str] = []
-    free = {host.node: host.free for host in hosts} if prepared else {}
     for node in prepared:
-        if len(dealt) < missing and ranks[node] < free.get(node, 0):
-            ranks[node] += 1
+        if len(dealt) < wanted and has.get(node, 0) < slots.get(node, 0):
+            has[node] = has.get(node, 0) + 1
             dealt.append(node)
-    line = sorted(sorted(hosts, key=attrgetter("node")), key=attrgetter("free"), reverse=True)
-    # Round by round, not rank by rank: each host that has so many gets one more.
-    for has in range(line[0].free if line else 0):
-        if len(dealt) >= missing:
-            break
-        if ranks:
-            dealt += [one.node for one in line if ranks.get(one.node, 0) <= has < one.free]
-        else:
-            dealt += [one.node for one in line[:missing] if has < one.free]
-    return Counter(dealt[:missing])
+    return dealt + in_rounds(wanted - len(dealt), line, slots, has)
 
 
-def _ranked(nodes: Sequence[str], incarnations: Mapping[str, int]) -> tuple[Member, ...]:
-    local = dict.fromkeys(incarnations, 0)
+def _ranked(nodes: Sequence[str], hosts: Mapping[str, Host | Member]) -> tuple[Member, ...]:
+    """A member for each of ``nodes``, with the incarnation that it has in ``hosts``."""
+    local: dict[str, int] = {}
     members = []
     for rank, node in enumerate(nodes):
-        members.append(Member(rank, local[node], node, incarnations[node]))
-        local[node] += 1
+        local[node] = local_rank = local.get(node, -1) + 1
+        members.append(Member(rank, local_rank, node, hosts[node].incarnation))
     return tuple(members)
 
 
 def _numbered(
-    kept: Sequence[Member], counts: Mapping[str, int], hosts: Mapping[str, Host], size: int
+    kept: Sequence[Member], dealt: Sequence[str], hosts: Mapping[str, Host], size: int
 ) -> Placement:
     """Ranks 0 to ``size`` - 1: survivors keep theirs if it is in range, the others fill the
     gaps."""
+    counts = Counter(dealt)
+    if not kept:
+        nodes = in_order(counts, {node: hosts[node].location for node in counts})
+        if len(nodes) < size:
+            nodes = [node for node in nodes for _ in range(counts[node])]
+        return Placement(_ranked(nodes, hosts), tuple(range(size)))
+    locations = _locations([*{one.node for one in kept}, *counts], hosts)
+    newcomers = list(counts.elements())
     placed: dict[int, str] = {}
     renumbered: list[Member] = []
     for one in kept:
@@ -637,15 +618,9 @@ def _numbered(
             renumbered.append(one)
     gaps = [rank for rank in range(size) if rank not in placed]
     placed |= zip(gaps, (one.node for one in renumbered), strict=False)
-    locations = _locations([*placed.values(), *counts], hosts)
-    is_scattered = len(set(locations.values())) > 1
-    order = in_order(list(counts), locations) if is_scattered and not kept else counts
-    newcomers = [node for node in order for _ in range(counts[node])]
-    if is_scattered and kept:
+    if len(set(locations.values())) > 1:
         newcomers = into_gaps(placed, newcomers, locations)
     placed |= zip(gaps[len(renumbered) :], newcomers, strict=True)
-    incarnations = {one.node: one.incarnation for one in kept}
-    incarnations |= {node: hosts[node].incarnation for node in locations if node in hosts}
-    members = _ranked([placed[rank] for rank in range(size)], incarnations)
+    members = _ranked([placed[rank] for rank in range(size)], _with_gone(hosts, kept))
     former = tuple((rank, one.rank) for rank, one in zip(gaps, renumbered, strict=False))
     return Placement(members, joining=tuple(gaps[len(renumbered) :]), renumbered=former)

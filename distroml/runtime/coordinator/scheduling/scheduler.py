@@ -63,6 +63,7 @@ from distroml.runtime.coordinator.scheduling.placement import (
     without,
 )
 from distroml.runtime.coordinator.scheduling.topology.connectivity import distance, reachable_from
+from distroml.runtime.coordinator.scheduling.topology.free_slots import Pools, pools_of
 from distroml.runtime.coordinator.scheduling.topology.reasons import (
     condition,
     never_fits,
@@ -199,6 +200,7 @@ class _Pass:
         self.tenants = dict(tenants)
         self._left = {host.node: host for host in hosts}
         self._capacities = Capacities(list(self._left.values()), returning_slots)
+        self._pools = Pools()
         self._slots = sum(one.slots for one in self._left.values())
         self._offers: dict[tuple[frozenset[str], GpuNeed | None], str] = {}
         self._absent = absent(unfit)
@@ -285,8 +287,7 @@ class _Pass:
             nodes = self._gap_for(request, frozenset(free))
             if sum(free[node] for node in nodes) < request.least:
                 continue
-            hosts = [host for host in self._left.values() if host.node in nodes]
-            placed = self._among(self._capped(request, tenant), hosts)
+            placed = self._among(self._capped(request, tenant), nodes)
             if placed is None:
                 attempts -= 1
             elif not self._take(request, replace(placed, out_of_turn=True)):
@@ -394,9 +395,7 @@ class _Pass:
         beside = self._beside_gpu_jobs(request) - nodes
         has_room = beside or any(self._left[node].free > 0 for node in nodes)
         if has_room and request.least <= self._slots:
-            hosts = [host for host in self._left.values() if host.node in nodes]
-            hosts += (_without_gpu_slots(self._left[node]) for node in sorted(beside))
-            placed = self._among(self._capped(request, self._after_head(request)), hosts)
+            placed = self._among(self._capped(request, self._after_head(request)), nodes, beside)
         if placed is not None:
             return self._take(request, placed)
         if too_large := self._too_large(request):
@@ -405,23 +404,32 @@ class _Pass:
             self._waiters.append((request, nodes | beside))
         return self._wait_for_slots(request)
 
-    def _among(self, request: Request, hosts: Sequence[Host]) -> Placement | None:
+    def _among(
+        self, request: Request, nodes: frozenset[str], beside: frozenset[str] = frozenset()
+    ) -> Placement | None:
+        """On ``nodes``, and in what the nodes ``beside`` them do not keep for their GPUs."""
         groups = self._capacities.of(request).groups
+        if request.need is None and not beside:
+            return place_alike(request, self._pools.among(self._left, nodes, groups))
+        hosts = [host for host in self._left.values() if host.node in nodes]
+        hosts += (_without_gpu_slots(self._left[node]) for node in sorted(beside))
         if request.need is None:
-            return place_alike(request, hosts, groups)
+            return place_alike(request, pools_of(hosts, groups))
         return place_with_gpus(request, hosts, groups, self._capacities.by_model(request))
 
     def _take(self, request: Request, placed: Placement) -> str:
         self._placed.append((request, placed))
         self._left = without(self._left, placed.members, placed.gpus)
-        for node in {one.node for one in placed.members} if request.named_gpus else ():
+        nodes = [one.node for one in placed.members]
+        self._pools.note_taken(nodes)
+        for node in set(nodes) if request.named_gpus else ():
             if (pool := self._left[node].gpus) is not None:
                 taken = pool.without(named(pool.gpus, request.named_gpus))
                 self._left[node] = replace(self._left[node], gpus=taken)
         self._offers.clear()
         more = request.usage(len(placed.members))
         self.tenants[request.project] = self.tenants[request.project].using(more)
-        self._ranks_of(request.project).update(one.node for one in placed.members)
+        self._ranks_of(request.project).update(nodes)
         head = self._heads.get(request.project)
         # Each start costs the project a turn, so a head that is passed by its own line would never have one.
         is_passed = self._contested and not placed.out_of_turn

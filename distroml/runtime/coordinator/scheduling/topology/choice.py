@@ -1,80 +1,69 @@
-"""The domains to which the newcomers of a job go that asks to be packed or spread. Pure; used by ``placement``."""
+"""The domains and nodes to which the newcomers of a job go, packed or spread. Pure; used by ``placement``."""
 
 from __future__ import annotations
 
-import heapq
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence, Set
-from typing import TYPE_CHECKING, NamedTuple
+from operator import itemgetter
+from typing import TypeVar
 
-from msgspec.structs import replace
+from msgspec import Struct
 
-from distroml.model.nodes.locations import Location, outermost_first
-from distroml.runtime.coordinator.scheduling.topology.wishes import Wish, by_domain
+from distroml.model.nodes.locations import TIERS, Domain, Location
+from distroml.runtime.coordinator.scheduling.topology.free_slots import FreeSlots, Slots
+from distroml.runtime.coordinator.scheduling.topology.wishes import Wish
 
-if TYPE_CHECKING:
-    from distroml.runtime.coordinator.scheduling.placement import Host
-
-
-class Share(NamedTuple):
-    """Nodes, and the newcomers that they take between them."""
-
-    hosts: Sequence[Host]
-    newcomers: int
+Share = tuple[Slots, int]
+"""Nodes, and the newcomers that they take between them."""
+_Taker = TypeVar("_Taker", str, Domain)
 
 
-class _Cell(NamedTuple):
+class _Cell(Struct, frozen=True):
     """A domain of the tier that a job is packed by."""
 
     path: tuple[str, ...]
     """Its name after those of the domains around it."""
-    hosts: list[Host]
+    slots: Mapping[str, int]
     free: int
 
 
 def shares_of(
-    wish: Wish,
+    wish: Wish | None,
     wanted: int,
-    hosts: Sequence[Host],
-    free: Mapping[str, int],
+    free: FreeSlots,
     ranks: Sequence[Location],
     spares: Sequence[Location] = (),
     unit: int = 1,
 ) -> list[Share]:
-    """Where ``wanted`` newcomers go; the arguments are those of ``packed`` and ``spread``. ``hosts`` are in one of the ``parts``."""
+    """Where ``wanted`` newcomers go; the arguments are those of ``packed`` and ``spread``. ``free`` is in one of the ``parts``."""
+    if wish is None or not wanted:
+        return [(free.whole, wanted)]
     if wish.pack and not wish.required:
-        hosts = packed(wish.pack, wanted, hosts, free, ranks, spares)
+        free = FreeSlots(packed(wish.pack, wanted, free, ranks, spares), free.hosts)
     if not wish.spread:
-        return [Share(hosts, wanted)]
-    if unit > 1:
-        hosts = [replace(host, free=free[host.node]) for host in hosts]
-    return spread(wish, wanted, hosts, free, ranks, spares, unit)
+        return [(Slots(dict(sorted(free.whole.by_node.items()))), wanted)]
+    return spread(wish, wanted, free, ranks, spares, unit)
 
 
 def packed(
     tier: str,
     wanted: int,
-    hosts: Sequence[Host],
-    free: Mapping[str, int],
+    free: FreeSlots,
     ranks: Sequence[Location],
     spares: Sequence[Location] = (),
-) -> list[Host]:
+) -> dict[str, int]:
     """The nodes of the fewest domains that hold ``wanted`` newcomers; there must be enough.
 
     First come the domains of the job's ``ranks``, then those of its ``spares``, then the nearest. A job that has none takes
     the fullest domain that holds it, which leaves whole ones for larger jobs. Nodes without the label come last.
     """
-    tiers = outermost_first({host.location for host in hosts})
-    tiers = tiers[: tiers.index(tier) + 1]
-
-    def path_of(location: Location) -> tuple[str, ...]:
-        return tuple([getattr(location, one) for one in tiers])
-
+    tiers = free.tiers()
+    inward, length = itemgetter(*map(TIERS.index, tiers)), tiers.index(tier) + 1
     cells = {
-        domain: _Cell(path_of(some[0].location), some, sum([free[one.node] for one in some]))
-        for domain, some in by_domain(hosts, tier).items()
+        domain: _Cell(inward(free.location_of(some))[:length], some.by_node, some.total)
+        for domain, some in free.by_domain(tier).items()
     }
-    unlabelled = [cells.pop(domain) for domain in sorted(cells) if not domain[1]]
+    unlabelled = [cells.pop(domain) for domain in sorted([one for one in cells if not one[1]])]
     chosen = []
     for own in (ranks, spares):
         for domain, _ in Counter(one.domain(tier) for one in own).most_common():
@@ -82,19 +71,21 @@ def packed(
                 chosen.append(cells.pop(domain))
                 wanted -= chosen[-1].free
     others = [cell for cell in cells.values() if cell.free > 0]
-    if wanted > sum(cell.free for cell in others):
+    if wanted > sum([cell.free for cell in others]):
         chosen += others + unlabelled
     elif wanted > 0:
-        near = {path_of(one)[:depth] for one in set(ranks) for depth in range(1, len(tiers))}
+        near = {inward(one)[:depth] for one in set(ranks) for depth in range(1, length)}
         chosen += _fewest(others if near else _smallest_holding(others, wanted), wanted, near, 1)
-    return [host for cell in chosen for host in cell.hosts]
+    return {node: count for cell in chosen for node, count in cell.slots.items()}
 
 
 def _groups(cells: Sequence[_Cell], depth: int) -> list[tuple[int, tuple[str, ...], list[_Cell]]]:
     """The domains around them at a depth, each with its free slots and its path."""
-    found: dict[tuple[str, ...], list[_Cell]] = {}
+    if depth == len(cells[0].path):
+        return [(cell.free, cell.path, [cell]) for cell in cells]
+    found: defaultdict[tuple[str, ...], list[_Cell]] = defaultdict(list)
     for cell in cells:
-        found.setdefault(cell.path[:depth], []).append(cell)
+        found[cell.path[:depth]].append(cell)
     return [(sum([one.free for one in some]), path, some) for path, some in found.items()]
 
 
@@ -125,8 +116,7 @@ def _fewest(cells: list[_Cell], wanted: int, near: Set[tuple[str, ...]], depth: 
 def spread(
     wish: Wish,
     wanted: int,
-    hosts: Sequence[Host],
-    free: Mapping[str, int],
+    free: FreeSlots,
     ranks: Sequence[Location],
     spares: Sequence[Location] = (),
     unit: int = 1,
@@ -136,23 +126,30 @@ def spread(
     Before that it takes the place of a spare, unless that gives a domain more than half.
 
     Args:
-        unit: newcomers go together in groups of this size, of which ``wanted`` and ``free`` are multiples.
+        unit: the newcomers of a job without ranks and spares go together in groups of this size, of which ``wanted`` and
+            ``free`` are multiples.
     """
-    domains = by_domain(hosts, wish.spread)
-    left = {domain: sum([free[one.node] for one in some]) for domain, some in domains.items()}
-    has = dict.fromkeys(domains, 0) | Counter(one.domain(wish.spread) for one in ranks)
-    dealt = dict.fromkeys(domains, 0)
+    domains = free.by_domain(wish.spread)
+    left = {domain: some.total // unit for domain, some in domains.items()}
+    has = Counter([one.domain(wish.spread) for one in ranks])
+    most = left | {domain: left[domain] + has[domain] for domain in has if domain in left}
+    dealt: list[Domain] = []
     for domain in (one.domain(wish.spread) for one in spares):
-        if wanted and domain in left and dealt[domain] < min(left[domain], wish.half - has[domain]):
-            dealt[domain] += 1
-            wanted -= 1
-    line = [(has[one] + dealt[one], -free, one) for one, free in left.items() if free > dealt[one]]
-    heapq.heapify(line)
-    for _ in range(wanted // unit):
-        count, order, domain = line[0]
-        dealt[domain] += unit
-        if dealt[domain] < left[domain]:
-            heapq.heapreplace(line, (count + unit, order, domain))
-        else:
-            heapq.heappop(line)
-    return [Share(domains[domain], count) for domain, count in dealt.items() if count]
+        if len(dealt) < wanted and has[domain] < min(most.get(domain, 0), wish.half):
+            has[domain] += 1
+            dealt.append(domain)
+    line = sorted(sorted(left), key=left.__getitem__, reverse=True)
+    counts = Counter(dealt + in_rounds(wanted // unit - len(dealt), line, most, has))
+    return [(some, counts[domain] * unit) for domain, some in domains.items() if domain in counts]
+
+
+def in_rounds(
+    wanted: int, line: list[_Taker], most: Mapping[_Taker, int], has: Mapping[_Taker, int]
+) -> list[_Taker]:
+    """Who takes each of ``wanted``: the first in ``line`` of those that have the fewest, and less than their ``most``."""
+    dealt: list[_Taker] = []
+    level = 0
+    while len(dealt) < wanted and (line := [one for one in line if most[one] > level]):
+        dealt += [one for one in line if has.get(one, 0) <= level] if has else line
+        level += 1
+    return dealt[:wanted]

@@ -6,20 +6,26 @@ lie in different ones. Numbers decide no bit of the result.
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Mapping, Sequence
+from collections import defaultdict, deque
+from collections.abc import Iterable, Mapping, Sequence
+from functools import lru_cache
 from itertools import groupby
+from operator import attrgetter
 
-from distroml.model.nodes.locations import Location, paths_of
+from distroml.model.nodes.locations import Location, outermost_first
 
 
-def in_order(nodes: Sequence[str], locations: Mapping[str, Location]) -> list[str]:
+def in_order(nodes: Iterable[str], locations: Mapping[str, Location]) -> list[str]:
     """Domain after domain, and otherwise as they are."""
-    paths = paths_of({locations[node] for node in nodes})
-    places = {
-        location: place for place, location in enumerate(sorted(paths, key=paths.__getitem__))
-    }
-    return sorted(nodes, key={node: places[locations[node]] for node in nodes}.__getitem__)
+    alike: defaultdict[Location, list[str]] = defaultdict(list)
+    for node in nodes:
+        alike[locations[node]].append(node)
+    return [node for location in _by_path(frozenset(alike)) for node in alike[location]]
+
+
+@lru_cache(maxsize=1)  # jobs that are spread one after the other have the same locations
+def _by_path(locations: frozenset[Location]) -> tuple[Location, ...]:
+    return tuple(sorted(locations, key=attrgetter(*outermost_first(locations))))
 
 
 def into_gaps(
