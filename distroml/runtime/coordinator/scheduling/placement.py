@@ -304,7 +304,16 @@ def _place(request: Request, pool: FreeSlots) -> Placement | None:
     size = min(request.workers, len(kept) + _room(wish, free, kept))
     if size < request.least:
         return None
-    return _completed(request, kept[:size], size, free)
+    return _completed(
+        kept[:size],
+        size,
+        free,
+        prepared=request.prepared,
+        affinity=request.affinity,
+        wish=request.wish,
+        nodes=request.nodes,
+        packed=request.packed,
+    )
 
 
 def _best_domain(
@@ -337,39 +346,50 @@ def _best_domain(
     return FreeSlots(slots, inside), own
 
 
-def _completed(request: Request, kept: Sequence[Member], size: int, free: FreeSlots) -> Placement:
-    """``kept`` with newcomers in the ``free`` slots. The slots of ``kept`` count as free only in ``free.hosts``."""
-    hosts, prepared, own = free.hosts, request.prepared, Counter([one.node for one in kept])
+def _completed(
+    kept: Sequence[Member],
+    size: int,
+    free: FreeSlots,
+    *,
+    prepared: Sequence[str],
+    affinity: Affinity | None,
+    wish: Wish | None,
+    nodes: int | None,
+    packed: bool,
+) -> Placement:
+    """``kept`` with newcomers in the ``free`` slots. The slots of ``kept`` count as free only in ``free.hosts``.
+
+    For the other arguments see ``Request``.
+    """
+    hosts, own = free.hosts, Counter([one.node for one in kept])
     ranks, spares = _located((one.node for one in kept), hosts), _located(prepared, hosts)
-    unit, free = _in_units(request, size, free, kept)
-    shares = shares_of(request.wish, size - len(kept), free, ranks, spares, unit)
+    unit, free = (1, free) if kept or prepared else _in_units(wish, affinity, size, free)
+    shares = shares_of(wish, size - len(kept), free, ranks, spares, unit)
     if kept:
         shares = [
             (Slots({node: hosts[node].free for node in some.by_node}), count)
             for some, count in shares
         ]
-    if request.nodes is not None:
-        least = math.ceil(request.nodes / max(1, len(shares)))
-        beside = prepared if request.packed else None
+    if nodes is not None:
+        least = math.ceil(nodes / max(1, len(shares)))
+        beside = prepared if packed else None
         shares = [
             (_fewest_hosts(count, least, some.by_node, own, beside), count)
             for some, count in shares
         ]
     newcomers = [node for some, count in shares for node in _deal(count, some, own, prepared)]
     placement = _numbered(kept, newcomers, hosts, size)
-    if prepared or request.affinity is None:
+    if prepared or affinity is None:
         return placement
     slots = {node: count for some, _ in shares for node, count in some.by_node.items()}
-    return _grouped(placement, request.affinity, request.wish, slots, hosts)
+    return _grouped(placement, affinity, wish, slots, hosts)
 
 
 def _in_units(
-    request: Request, size: int, free: FreeSlots, kept: Sequence[Member]
+    wish: Wish | None, affinity: Affinity | None, size: int, free: FreeSlots
 ) -> tuple[int, FreeSlots]:
     """The largest groups of a mesh that can stay whole on nodes while a new job is spread, and the slots for them."""
-    wish, affinity = request.wish, request.affinity
-    is_new = not kept and not request.prepared
-    if wish and wish.spread and affinity and is_new and size == affinity.workers:
+    if wish and wish.spread and affinity and size == affinity.workers:
         for unit in (one for one in affinity.group_sizes if one <= wish.half):
             by_node = {node: count // unit * unit for node, count in free.whole.by_node.items()}
             whole = FreeSlots(by_node, free.hosts)
@@ -398,18 +418,16 @@ def resize(
         for node, one in sorted(with_own.items())
         if not one.closed
     }
-    request = Request(
-        job_id="",
-        workers=size,
-        priority=0,
-        submit_index=0,
-        nodes=packed_on,
-        packed=True,
-        prepared=tuple(prepared),
+    return _completed(
+        kept,
+        size,
+        FreeSlots(free, with_own),
+        prepared=prepared,
         affinity=affinity,
         wish=wish,
+        nodes=packed_on,
+        packed=True,
     )
-    return _completed(request, kept, size, FreeSlots(free, with_own))
 
 
 def place_spares(
