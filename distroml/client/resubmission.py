@@ -16,7 +16,7 @@ from distroml.errors import Conflict, InvalidSpec
 from distroml.model import TERMINAL
 from distroml.model.datasets.task_jobs import PROGRAM
 from distroml.spec import JobSpec
-from distroml.spec.launchers import without_launcher
+from distroml.spec.frameworks.launchers import without_launcher
 from distroml.spec.scripts import command_of
 
 if TYPE_CHECKING:

@@ -23,9 +23,9 @@ from distroml.client.transport.target import default_project
 from distroml.errors import CodeMissing, DistroMLError, InvalidSpec
 from distroml.model.trees import is_name
 from distroml.spec import JobSpec, convert_spec
+from distroml.spec.frameworks.launchers import is_accelerate, python_command, without_launcher
 from distroml.spec.gpus import NO_GPUS_ASKED, VISIBLE_GPUS
 from distroml.spec.labels import with_plain_tags
-from distroml.spec.launchers import is_accelerate, python_command, without_launcher
 from distroml.spec.scripts import MAY_SPREAD, asks_for_one_node, command_of
 
 if TYPE_CHECKING:

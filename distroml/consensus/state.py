@@ -25,8 +25,8 @@ from distroml.model.backups import LastBackup, Refounding
 from distroml.model.commands import Outcome
 from distroml.model.datasets.dataset import Catalog
 from distroml.model.datasets.task import DatasetTask
+from distroml.model.jobs.accounting.timesheets import ProjectTotals
 from distroml.model.jobs.leftovers import Leftover
-from distroml.model.jobs.timesheets import ProjectTotals
 from distroml.model.nodes.pools import Pool
 from distroml.model.nodes.roster import Roster
 from distroml.model.projects import Project, SavedView

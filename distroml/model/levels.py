@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from distroml.model.datasets.task_jobs import Preparation
 
 FIRST: Final = 1
-NEWEST: Final = 14
+NEWEST: Final = 15
 """The highest level that this version knows."""
 
 INTRODUCED: Final[dict[int, str]] = {
@@ -52,6 +52,7 @@ INTRODUCED: Final[dict[int, str]] = {
     12: "scripts that recover in place, and the frameworks huggingface, jax and tensorflow",
     13: "the timeline of a job, changes of priority, saved views, the usage of projects over time, and removing nodes",
     14: "placement by topology, pools of hosts that grow and shrink, and history on a fixed number of nodes",
+    15: "checks for corruption, divergence and slow ranks",
 }
 
 COMMANDS: Final[dict[str, int]] = {
@@ -220,6 +221,7 @@ FIELDS: Final[dict[str, int]] = {
     "ClusterState.pools": 14,
     "FormGeneration.out_of_turn": 14,
     "Job.out_of_turn": 14,
+    "Generation.health": 15,
 }
 """Fields of commands, of the state and of all that is in them that are newer than the first level.
 

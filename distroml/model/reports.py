@@ -15,6 +15,7 @@ from msgspec import Struct
 
 from distroml.errors import CheckpointAway, CorruptCheckpoint, StoreError
 from distroml.model import FailureKind, PlatformUse, levels
+from distroml.model.jobs.health import Anomaly
 from distroml.model.nodes.gpus import GpuReadings
 from distroml.model.nodes.inventory import Inventory
 
@@ -249,6 +250,8 @@ class WorkerFact(Struct, frozen=True, gc=False, kw_only=True):
     """Why the store of that is unavailable; empty if it is only slow."""
     not_finite_step: int | None = None
     """The first step of its run whose loss was NaN or infinite."""
+    anomalies: tuple[Anomaly, ...] = ()
+    """The newest that it has found, in any generation."""
 
     def former_of(self, generation: int | None) -> Former | None:
         """The record of what it saved in ``generation``, to keep after it leaves that by a planned

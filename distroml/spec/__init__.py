@@ -15,7 +15,6 @@ from msgspec.structs import replace
 
 from distroml.common.text.values import make_whole
 from distroml.errors import UNDECODABLE, InvalidSpec
-from distroml.spec import launchers
 from distroml.spec.checks import DATASET_OPTIONS as DATASET_OPTIONS
 from distroml.spec.checks import MODEL_OPTIONS as MODEL_OPTIONS
 from distroml.spec.checks import Option as Option
@@ -24,8 +23,10 @@ from distroml.spec.checks import option_value as option_value
 from distroml.spec.checks import value_types
 from distroml.spec.datasets import DatasetChoice
 from distroml.spec.fields import Scope, Since
+from distroml.spec.frameworks import launchers
 from distroml.spec.frameworks.huggingface import HuggingFace
 from distroml.spec.gpus import VISIBLE_GPUS
+from distroml.spec.health import Health as Health
 from distroml.spec.labels import Group, Notes, Params, Tags, with_plain_tags
 from distroml.spec.messages import (
     MAX_OPTION_CHARACTERS,
@@ -594,6 +595,7 @@ class JobSpec(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only
         Since(14),
         Scope.BOTH,
     ] = None
+    health: Annotated[Health, Since(15)] = Health()
 
     @property
     def backend(self) -> str:

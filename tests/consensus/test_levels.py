@@ -204,7 +204,7 @@ def test_what_is_left_out_of_an_array_would_move_what_follows() -> None:
 def _struct(name: str) -> Any:
     from distroml import model, spec
     from distroml.model.datasets import dataset, task_jobs
-    from distroml.model.jobs import timesheets
+    from distroml.model.jobs.accounting import timesheets
 
     places = (c, model, spec, dataset, task_jobs, timesheets, msgspec, ClusterState)
     return (

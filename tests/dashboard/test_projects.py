@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from playwright.async_api import expect
 
 from distroml.consensus.accounting.daily_use import day_of
-from distroml.model.jobs.timesheets import DayOfUse, ProjectTotals
+from distroml.model.jobs.accounting.timesheets import DayOfUse, ProjectTotals
 from distroml.model.projects import PreemptionPolicy, Quota
 from tests.dashboard.site import Site
 from tests.dashboard.tab import MARKUP, Tab

@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from distroml.consensus.accounting.usage import Usage
-from distroml.model.jobs.timesheets import DayOfUse
+from distroml.model.jobs.accounting.timesheets import DayOfUse
 
 LEVEL: Final = 13
 """Nothing is counted below this level."""

@@ -11,8 +11,14 @@ from msgspec.structs import replace
 
 from distroml.consensus.accounting.timesheets import part_of, timesheet_of
 from distroml.model import Generation, Job
-from distroml.model.jobs.timelines import FailureMark, Period, Timeline, as_ranges, nodes_by_rank
-from distroml.model.jobs.timesheets import Loss, TimePart
+from distroml.model.jobs.accounting.timelines import (
+    FailureMark,
+    Period,
+    Timeline,
+    as_ranges,
+    nodes_by_rank,
+)
+from distroml.model.jobs.accounting.timesheets import Loss, TimePart
 
 LEVEL: Final = 13
 MAX_PERIODS: Final = 256

@@ -14,7 +14,7 @@ from distroml.consensus.accounting import daily_use
 from distroml.consensus.accounting.usage import usage_of
 from distroml.consensus.state import ClusterState
 from distroml.model import ADMITTED, BLAMELESS, TERMINAL, Cause, Job, JobStatus
-from distroml.model.jobs.timesheets import (
+from distroml.model.jobs.accounting.timesheets import (
     QUEUE_BUCKETS_S,
     Loss,
     ProjectTotals,

@@ -42,6 +42,7 @@ from distroml.model import (
     NodeStatus,
 )
 from distroml.model import commands as c
+from distroml.model.jobs.health import HEALTH_LEVEL, RunHealth
 from distroml.model.jobs.owners import owners_problem
 
 S = JobStatus
@@ -49,6 +50,8 @@ _TRAINING = (S.RUNNING, S.CHECKPOINTING)
 
 
 def _form_generation(state: ClusterState, context: Context, command: c.FormGeneration) -> Change:
+    if state.level >= HEALTH_LEVEL:
+        command = replace(command, generation=replace(command.generation, health=RunHealth()))
     generation = command.generation
     before = generation.number - 1
     if generation.planned:

@@ -16,7 +16,7 @@ from prometheus_client.registry import Collector
 from distroml.consensus.state import ClusterState
 from distroml.model import Event
 from distroml.model.commands import CommitCheckpoint, Entry, Outcome, SubmitJob
-from distroml.runtime.coordinator.incident_traces import newly_closed
+from distroml.runtime.coordinator.traces.incidents import newly_closed
 
 RECOVERY_BUCKETS_S = (0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0)
 

@@ -17,7 +17,13 @@ from distroml.consensus.state import ClusterState
 from distroml.http.metrics.jobs import JOB_LABELS, job_labels, shown_jobs
 from distroml.http.metrics.projects import ProjectJobs
 from distroml.model import FailureKind, Job, JobStatus
-from distroml.model.jobs.timesheets import QUEUE_BUCKETS_S, Loss, ProjectTotals, TimePart, Totals
+from distroml.model.jobs.accounting.timesheets import (
+    QUEUE_BUCKETS_S,
+    Loss,
+    ProjectTotals,
+    TimePart,
+    Totals,
+)
 
 LAG_S = 15.0
 """A job's current part is counted up to this long ago. The entry that ends it arrives late, and with the time of

@@ -37,7 +37,7 @@ from distroml.model import ADMITTED, Job
 from distroml.model.accounts import Role
 from distroml.model.commands import Outcome
 from distroml.model.commands.projects import ChangeProject, CreateProject, RemoveProject
-from distroml.model.jobs.timesheets import ProjectTotals
+from distroml.model.jobs.accounting.timesheets import ProjectTotals
 from distroml.model.projects import NewProject, Project, ProjectPatch, patched
 from distroml.spec.names import DEFAULT_PROJECT
 from distroml.spec.store_urls import parse_project_store

@@ -12,7 +12,7 @@ from msgspec.structs import asdict
 from distroml.consensus.accounting.daily_use import DAY_S, UNUSED, with_use
 from distroml.consensus.accounting.usage import Usage, spares_of, stored_bytes, usage_of
 from distroml.model import ADMITTED, Job, JobStatus
-from distroml.model.jobs.timesheets import DayOfUse
+from distroml.model.jobs.accounting.timesheets import DayOfUse
 from distroml.model.projects import Project
 
 

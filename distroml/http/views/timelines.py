@@ -12,8 +12,14 @@ from distroml.consensus.accounting.timelines import timeline_of
 from distroml.consensus.accounting.timesheets import elapsed, timesheet_of
 from distroml.http.views.jobs import Timestamp, timestamp, timestamp_or_none
 from distroml.model import CheckpointStatus, FailureKind, Job
-from distroml.model.jobs.timelines import Period, RankRange, Timeline, as_ranges, nodes_by_rank
-from distroml.model.jobs.timesheets import Loss, TimePart, Totals
+from distroml.model.jobs.accounting.timelines import (
+    Period,
+    RankRange,
+    Timeline,
+    as_ranges,
+    nodes_by_rank,
+)
+from distroml.model.jobs.accounting.timesheets import Loss, TimePart, Totals
 
 _End = Annotated[Timestamp | None, Meta(description="null while it lasts")]
 

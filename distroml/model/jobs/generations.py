@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from msgspec import Struct
 
+from distroml.model.jobs.health import RunHealth
 from distroml.model.jobs.owners import owners_in_order
 from distroml.model.nodes.locations import Location, by_rank
 
@@ -49,6 +50,8 @@ class Generation(Struct, frozen=True, gc=False, kw_only=True):
     """The UUID of the GPU of each of ``places``, empty where the node's GPUs are not known; no entries for a job without GPUs."""
     locations: dict[str, Location] = {}
     """Of its ranks' nodes when it was formed, so that all ranks choose the same buddies; empty if they do not differ."""
+    health: RunHealth | None = None
+    """As of when it was formed, so that all ranks have the same; None: they check nothing, as below ``HEALTH_LEVEL``."""
 
     @property
     def rank_locations(self) -> tuple[Location, ...]:

@@ -29,6 +29,17 @@ class FailureKind(StrEnum):
     """The process that had the state to continue from ended while the generation was being formed."""
     GPU = "gpu"
     """A rank's GPU is at fault, or is being probed. If it passes, the incident becomes an ``error``."""
+    CORRUPT_STATE = "corrupt_state"
+    """Ranks that hold the same weights or optimizer state have different bits."""
+    NOT_FINITE = "not_finite"
+    """A step gave NaN or infinity, and was sound when it was computed again."""
+    MISCALCULATION = "miscalculation"
+    """An audit has computed a shard again, with another result."""
+    SPIKE = "spike"
+    """The loss has jumped, or is not finite wherever it is computed."""
+    SLOW_HOST = "slow_host"
+    HEAVY_DATA = "heavy_data"
+    """A rank is slow, and its shard takes as long on another node."""
 
 
 BLAMELESS = frozenset(

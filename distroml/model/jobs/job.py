@@ -5,12 +5,12 @@ from __future__ import annotations
 from msgspec import Struct
 
 from distroml.model.datasets.dataset import DatasetVersion, PinnedDataset
+from distroml.model.jobs.accounting.timelines import Timeline
+from distroml.model.jobs.accounting.timesheets import Timesheet
 from distroml.model.jobs.generations import Generation
 from distroml.model.jobs.incidents import Culprit, Incident
 from distroml.model.jobs.saved import Checkpoint, CheckpointStatus, KeptFolder
 from distroml.model.jobs.statuses import LIMITABLE, STOPPED, TERMINAL, JobStatus
-from distroml.model.jobs.timelines import Timeline
-from distroml.model.jobs.timesheets import Timesheet
 from distroml.model.jobs.traces import SpanContext, parse_traceparent
 from distroml.model.nodes.platforms import PlatformUse
 from distroml.spec import JobSpec

@@ -27,8 +27,8 @@ from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapProp
 
 from distroml.http.server.observing import RequestSpan
 from distroml.model.jobs.traces import SpanContext
-from distroml.runtime.coordinator.incident_traces import IncidentTrace, Span
-from distroml.runtime.coordinator.job_traces import JobSpan
+from distroml.runtime.coordinator.traces.incidents import IncidentTrace, Span
+from distroml.runtime.coordinator.traces.jobs import JobSpan
 
 SHUTDOWN_S = 2.0
 """How long a stopping node waits for its last traces to be taken."""

@@ -9,8 +9,8 @@ from distroml import __version__
 from distroml.consensus.replica import Replica
 from distroml.errors import ConfigError
 from distroml.node.config.checked import AS_OTEL_SAYS, NodeConfig
-from distroml.runtime.coordinator.incident_traces import IncidentWatch
-from distroml.runtime.coordinator.job_traces import JobWatch
+from distroml.runtime.coordinator.traces.incidents import IncidentWatch
+from distroml.runtime.coordinator.traces.jobs import JobWatch
 
 if TYPE_CHECKING:
     from distroml.node.features.otlp import TraceExport

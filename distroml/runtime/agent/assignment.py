@@ -192,6 +192,7 @@ def next_join(job: Job, rank: int, process: Process | None = None) -> Join:
         nodes=tuple(one.node for one in members),
         owners=generation.owners,
         locations=generation.locations,
+        health=generation.health,
     )
 
 

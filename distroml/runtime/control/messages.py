@@ -17,6 +17,7 @@ from distroml.common.host.isolation.sandbox_plan import Sandbox
 from distroml.model import NEWEST_ARITHMETIC, Checkpoint, FailureKind, KeptFolder
 from distroml.model.commands import CommitFolder
 from distroml.model.datasets.dataset import PinnedDataset
+from distroml.model.jobs.health import Anomaly, RunHealth
 from distroml.model.nodes.locations import Location, by_rank
 from distroml.model.reports import (
     Marks,
@@ -80,6 +81,8 @@ class Join(Struct, frozen=True, tag=True, kw_only=True):
     gpu_note: str = ""
     """What the script's log is to say about that."""
     locations: dict[str, Location] = {}
+    """As in ``Generation``."""
+    health: RunHealth | None = None
     """As in ``Generation``."""
 
     @property
@@ -239,6 +242,12 @@ class ShardAbandoned(Struct, frozen=True, tag=True, kw_only=True):
     reason: str
 
 
+class AnomalyFound(Struct, frozen=True, tag=True, kw_only=True):
+    """The ranks have found a failure that does not crash."""
+
+    anomaly: Anomaly
+
+
 class Arrive(Struct, frozen=True, tag=True, kw_only=True):
     """This rank has arrived at a barrier of its generation; see ``barrier``."""
 
@@ -306,6 +315,7 @@ FromWorker = (
     | Parked
     | ShardDurable
     | ShardAbandoned
+    | AnomalyFound
     | Arrive
     | NeedCheckpoint
     | FilesRequest

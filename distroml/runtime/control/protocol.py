@@ -12,7 +12,7 @@ from typing import Final
 
 FIRST_PROTOCOL: Final = 1
 """Version of workers on nodes that do not report one."""
-WORKER_PROTOCOL: Final = 12
+WORKER_PROTOCOL: Final = 13
 """Version of this program's workers. Raise it when a worker of the version before could not take
 part in the same generation, or could not be supervised by an agent of this one: when messages of
 ``control``, or anything that ranks send each other, change so that the other side misreads them,

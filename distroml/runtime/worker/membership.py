@@ -17,7 +17,7 @@ from distroml.common.host.memory import own_memory
 from distroml.model.layout.placement import layout_of
 from distroml.model.reports import Marks, WorkerOutcome, WorkerPhase
 from distroml.runtime.control.host_clock import host_time
-from distroml.runtime.control.messages import Join
+from distroml.runtime.control.messages import AnomalyFound, Join
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.control.worker_side.data_waits import WaitMeter
 from distroml.runtime.control.worker_side.link import ControlLink, Position, end_process
@@ -31,6 +31,8 @@ from distroml.runtime.training.communication.backends.nccl import DeviceGroup
 from distroml.runtime.training.communication.backends.same_host import HostLine
 from distroml.runtime.training.communication.device import CPU
 from distroml.runtime.training.communication.rendezvous import CollectiveBroken
+from distroml.runtime.training.health.check import Check, CheckContext
+from distroml.runtime.training.health.checks import checks_of
 from distroml.runtime.training.loop.run_state import Run
 from distroml.runtime.training.loop.strategy import RankContext
 from distroml.runtime.training.loop.training import Training
@@ -87,6 +89,7 @@ class Membership:
         group.on_abort = partial(link.meetings.end, join.generation)
         self._marks = Marks(left_at=prepared.left_at)
         self._total_steps: int | None = None
+        self._checks: list[Check] = []
         nodes = join.nodes or ("",) * join.world_size
         self._layout = layout_of(self._spec, nodes, join.owners, join.rank_locations)
         kind = ShardedRecovery if self._layout.holders else StateRecovery
@@ -98,6 +101,8 @@ class Membership:
         try:
             self._group.close()  # first, because that aborts operations in flight
         finally:
+            for check in self._checks:
+                check.close()
             self._dist.close()
             self._prepared.strategy.leave()
             HostLine.forget(self._group)
@@ -188,6 +193,7 @@ class Membership:
     def _training(self, run: Run, source: BatchSource) -> Training:
         prepared = self._prepared
         loop = prepared.strategy.loop or Training
+        self._checks = self._new_checks(run, source)
         return loop(
             strategy=prepared.strategy,
             run=run,
@@ -204,7 +210,22 @@ class Membership:
             on_first_step=self._on_first_step,
             data_waits=WaitMeter(self._link.data_waits.waited_s),
             replicas=replace(self._settlement.replicas, attach=partial(self._attach, run)),
+            checks=self._checks,
         )
+
+    def _new_checks(self, run: Run, source: BatchSource) -> list[Check]:
+        if self._join.health is None:
+            return []
+        context = CheckContext(
+            strategy=self._prepared.strategy,
+            run=run,
+            source=source,
+            dist=self._dist,
+            health=self._join.health,
+            platforms=self._settlement.replicas.platforms,
+            send=lambda anomaly: self._link.send(AnomalyFound(anomaly=anomaly)),
+        )
+        return checks_of(context)
 
     def _checkpointer(self) -> Checkpointer:
         """This process's checkpointer, set up for this rank of this generation."""

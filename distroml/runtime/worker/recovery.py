@@ -46,9 +46,9 @@ from distroml.runtime.training.recovery.rank_status import (
     gather_standings,
 )
 from distroml.runtime.training.recovery.replicas import Replicas
+from distroml.runtime.training.recovery.rounding import this_platform
 from distroml.runtime.training.recovery.state_transfer import Transfer, pack
 from distroml.runtime.training.recovery.transfer import gather_values
-from distroml.runtime.training.rounding import this_platform
 from distroml.runtime.training.state.initialization.initial_weights import first_weights_of
 from distroml.runtime.training.state.serialization import model_sha256
 from distroml.runtime.training.state.train_state import StateBlob

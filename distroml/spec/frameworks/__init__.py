@@ -1,1 +1,1 @@
-"""What a job of a framework other than plain PyTorch may ask for."""
+"""What a job may ask for that comes from other frameworks: their options, exports and launchers."""

@@ -6,7 +6,7 @@ from distroml.consensus.accounting.daily_use import DAY_S, MAX_DAYS, with_use
 from distroml.consensus.accounting.usage import Usage
 from distroml.consensus.state import decode_state, encode_state
 from distroml.model import commands as c
-from distroml.model.jobs.timesheets import DayOfUse
+from distroml.model.jobs.accounting.timesheets import DayOfUse
 from tests.builders import Log
 from tests.consensus.accounting.test_timesheets import CANCEL, training
 

@@ -9,7 +9,7 @@ from distroml.model import Cause, FailureKind, JobStatus
 from distroml.model import commands as c
 from distroml.model.commands.pausing import PauseJob, ReleaseSlots, ResumeJob
 from distroml.model.commands.projects import CreateProject, RemoveProject
-from distroml.model.jobs.timesheets import Loss
+from distroml.model.jobs.accounting.timesheets import Loss
 from distroml.model.projects import Project
 from tests.builders import Log, commit, fail, form, members, node, submit
 

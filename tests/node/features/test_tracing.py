@@ -18,7 +18,7 @@ from distroml.node.config.checked import load
 from distroml.node.features import otlp
 from distroml.node.features.otlp import TraceExport
 from distroml.node.features.tracing import start_tracing, traces_url
-from distroml.runtime.coordinator.incident_traces import IncidentTrace, Span
+from distroml.runtime.coordinator.traces.incidents import IncidentTrace, Span
 from tests.consensus.live import until
 from tests.integration.jobs import endless_spec, until_step
 from tests.node.collector import Collector

@@ -17,6 +17,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from distroml.model import Checkpoint
+from distroml.model.jobs.health import RunHealth
 from distroml.model.reports import Marks, ShardFact, WorkerFailure, WorkerOutcome, WorkerPhase
 from distroml.runtime.checkpoint.commit import publish_latest, write_manifest
 from distroml.runtime.control.forkserver_messages import (
@@ -117,6 +118,7 @@ class AgentStub:
         """Called before a worker that has read broken bytes is told to read again."""
         self._runs = 0
         self._serial = 0
+        self.health: RunHealth | None = RunHealth()
         self._selector = selectors.DefaultSelector()
         self._listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         self.control_path = str(directory / "control.sock")
@@ -173,6 +175,7 @@ class AgentStub:
             resume_step=resume_step,
             nodes=tuple(nodes) or ("stub",) * world_size,
             owners=owners,
+            health=self.health,
         )
 
     def plan(self, spec: JobSpec, run_id: str = "run-0", join: Join | None = None) -> WorkerPlan:

@@ -200,6 +200,8 @@ class LocalWorker:
                 self.fact = worker_facts.with_key(self.fact, key, value)
             case control.ShardDurable() | control.ShardAbandoned():
                 self.update(**worker_facts.saved(self.fact, message))
+            case control.AnomalyFound(anomaly=anomaly):
+                self.fact = worker_facts.with_anomaly(self.fact, anomaly)
             case control.Failed(failure=failure, step=step):
                 self.update(phase=WorkerPhase.FAILED, failure=failure, step=step)
             case control.Finished(outcome=outcome):

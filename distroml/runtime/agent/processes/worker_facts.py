@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from distroml.model import FailureKind
+from distroml.model.jobs.health import MAX_EVIDENCE_BYTES, Anomaly
 from distroml.model.nodes.platforms import MAX_PLATFORMS
 from distroml.model.reports import (
     Former,
@@ -28,6 +29,9 @@ MAX_SHARDS = 64
 """Durable shards that a fact carries, the newest ones; the coordinator needs those of a few steps at most."""
 MAX_ABANDONED = 4
 """Abandoned checkpoint steps that a fact carries."""
+MAX_ANOMALIES = 8
+MAX_SUSPECTS = 16
+MAX_SKIPS = 16
 MAX_REASON_CHARS = 400
 MAX_GPU_CHARS = 64
 MAX_RENDEZVOUS_BYTES = 1024 * 1024
@@ -112,6 +116,18 @@ def with_key(fact: WorkerFact, key: str, value: bytes) -> WorkerFact:
     return msgspec.structs.replace(fact, rendezvous=keys)
 
 
+def with_anomaly(fact: WorkerFact, anomaly: Anomaly) -> WorkerFact:
+    """With one more, unless it is sent again; raises ``ProtocolViolation`` if it is too large for the log."""
+    if len(anomaly.evidence) > MAX_EVIDENCE_BYTES or len(anomaly.skips) > MAX_SKIPS:
+        raise ProtocolViolation("it has reported an anomaly that is too large")
+    if any(one.key == anomaly.key for one in fact.anomalies):
+        return fact
+    anomaly = msgspec.structs.replace(
+        anomaly, reason=anomaly.reason[:MAX_REASON_CHARS], suspects=anomaly.suspects[:MAX_SUSPECTS]
+    )
+    return msgspec.structs.replace(fact, anomalies=(*fact.anomalies, anomaly)[-MAX_ANOMALIES:])
+
+
 def generation_in(message: FromWorker) -> int | None:
     """The generation that a message is about; None for one that is taken whatever it says.
 
@@ -125,6 +141,8 @@ def generation_in(message: FromWorker) -> int | None:
                 raise ProtocolViolation(f"its rendezvous key '{key[:80]}' names no generation")
             return generation
         case control.Hello() | control.Parked() | control.Failed() | control.NeedCheckpoint():
+            return None
+        case control.AnomalyFound():
             return None
         case control.NeedCode() | control.NeedFolder() | control.KeepFolder():
             return None

@@ -27,6 +27,7 @@ from distroml.model.reports import Marks, WorkerPhase
 from distroml.runtime.control.messages import (
     AGENT_GRACE_S,
     PULSE_S,
+    AnomalyFound,
     Awaited,
     CheckpointHere,
     Failed,
@@ -73,7 +74,7 @@ RECONNECT_S = 0.05
 ACCEPTED_S = 1.0
 """An agent that keeps a connection open for this long has accepted this worker."""
 MAX_REMEMBERED = 64
-_REMEMBERED = (Rendezvous, Parked, ShardDurable, ShardAbandoned, Failed, Finished)
+_REMEMBERED = (Rendezvous, Parked, ShardDurable, ShardAbandoned, AnomalyFound, Failed, Finished)
 
 
 class ControlLink:

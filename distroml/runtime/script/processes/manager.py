@@ -28,7 +28,7 @@ from distroml.runtime.workspace.secrets import secrets_of
 from distroml.runtime.workspace.workdir.code import unpack_code
 from distroml.runtime.workspace.workdir.restoring import Restart
 from distroml.runtime.workspace.workdir.working import Folder
-from distroml.spec.launchers import LOCAL_RANK
+from distroml.spec.frameworks.launchers import LOCAL_RANK
 from distroml.spec.scripts import command_of, variables_of
 
 _ACCELERATORS = (

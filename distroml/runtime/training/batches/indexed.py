@@ -64,6 +64,8 @@ class LocalBatch:
     """Which samples are in it (see ``ledger``)."""
     data_wait_s: float = 0.0
     """How long its rank waited for registered datasets in this step."""
+    shard: int | None = None
+    """The logical shard that it is, if it stands in the place of another one."""
 
 
 class Ranks(Protocol):

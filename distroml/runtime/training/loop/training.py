@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, nullcontext
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Any
 
 from distroml.model.reports import WorkerPhase
@@ -22,6 +23,7 @@ from distroml.runtime.training.batches.indexed import BatchSource, LocalBatch, R
 from distroml.runtime.training.batches.ledger import advance
 from distroml.runtime.training.checkpointing.checkpointer import Checkpointer
 from distroml.runtime.training.communication.device import gpu_uuid
+from distroml.runtime.training.health.check import Check, StepRepeated
 from distroml.runtime.training.loop import lr_scheduling
 from distroml.runtime.training.loop.eval_isolation import measuring
 from distroml.runtime.training.loop.eval_outcome import (
@@ -76,6 +78,7 @@ class Training:
     clock: StepClock = field(default_factory=StepClock)
     data_waits: WaitMeter = field(default_factory=WaitMeter)
     replicas: Replicas = field(default_factory=Replicas)
+    checks: Sequence[Check] = ()
     _withdrew: str = ""
     """Why the run was over before the last step that was tried. Another rank may have left that
     step without knowing, so this is not part of the run's state; the request is, and ranks work it
@@ -111,11 +114,15 @@ class Training:
             self.run.course.schedules_itself = True
         self.dist.count_units = self.run.course.count_units
         self._begin()
+        for check in self.checks:
+            check.begin()
         self._catch_up()
         flags = self.wishes
         while not flags and not self._is_over:
             flags = self._step()
             self._note_first_step()
+        if self._has_stepped:
+            self._before_handing_on()
         return 0 if self._is_over else flags
 
     def save_last(self) -> int | None:
@@ -163,11 +170,8 @@ class Training:
         lr = lr_metric(self.state)
         self._places = lr_scheduling.places(self.state.scheduler)
         flags = self.flags() | EARLY_STOP * run.course.asked_to_end
-        self.strategy.refresh(run.state)
         try:
-            run.state, totals, returned = self.strategy.take_step(
-                run.state, dist, parts, flags, self._ready
-            )
+            run.state, totals, returned = self._take_step(parts, flags)
         except StepWithdrawn:
             self._withdraw()
             return 0
@@ -186,8 +190,26 @@ class Training:
         speed = {**lr, "step_time": step_time, "throughput": throughput}
         speed |= self._wait_metric(totals.data_wait_s)
         self._tell_of_step(totals, returned, parts[-1].samples, speed)
+        for check in self.checks:
+            check.after_step(totals)
         self._follow_up(totals.flags, totals.save_request, busy=dist.busy, any_busy=totals.any_busy)
         return totals.flags
+
+    def _take_step(
+        self, parts: Sequence[LocalBatch], flags: int
+    ) -> tuple[TrainState, StepTotals, dict[str, Any]]:
+        """As often as the checks ask for it; each of them bounds that."""
+        self.dist.before_update = partial(_before_update, self.checks)
+        while True:
+            self.strategy.refresh(self.state)
+            for check in self.checks:
+                check.before_step(parts)
+            with suppress(StepRepeated):
+                return self.strategy.take_step(self.state, self.dist, parts, flags, self._ready)
+
+    def _before_handing_on(self) -> None:
+        for check in self.checks:
+            check.before_handing_on()
 
     def _batches(self, ranks: Ranks) -> list[LocalBatch]:
         """This rank's shards of the next step, with how long it waited for them."""
@@ -427,6 +449,7 @@ class Training:
             # Also if none is saved: the speed of a disk must not change the result.
             self._align()
         if not any_busy:
+            self._before_handing_on()
             self.strategy.before_saving(self.state)
             blob, cursor = self._to_save(), self.source.cursor(step)
             pieces = self.strategy.owned(self.state)
@@ -446,3 +469,8 @@ class Training:
         self.run.records.append(record)
         records = (record,) if self.dist.rank == 0 else ()
         self.link.progress(self.position(), records)
+
+
+def _before_update(checks: Sequence[Check], totals: StepTotals) -> None:
+    for check in checks:
+        check.before_update(totals)

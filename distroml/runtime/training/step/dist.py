@@ -136,6 +136,10 @@ class Dist(Exchanges):
         self._remarks: set[str] = set()
         self._readback = Readback(device, group.wait_for)
         self._sent_notes: Pending | None = None
+        self.before_update: Callable[[StepTotals], None] = lambda totals: None
+        """Called at the end of each ``backward`` that has the gradients of all ranks. It may withdraw the step."""
+        self.on_shard: Callable[[], None] = lambda: None
+        """Called as each logical shard begins."""
 
     def attach(
         self,
@@ -187,6 +191,7 @@ class Dist(Exchanges):
             return
         self._is_attached = False
         self._current = None  # a broken step refers to the loop: a cycle that has all buckets
+        self.before_update = lambda totals: None  # the checks refer to this object
         self._readback.discard()
         self._watch.close()
         self._gradients.close()
@@ -324,8 +329,10 @@ class Dist(Exchanges):
         step.place, step.adding, step.calls = place, part > 0, 0
         step.is_one = len(step.shards) * parts == 1
         step.last = place == len(step.shards) - 1 and part == parts - 1
-        self.shard, self.epoch = self.shards.mine[place], shard.epoch
-        self.samples, self.batch_samples = samples, shard.batch_samples
+        self.shard = self.shards.mine[place] if shard.shard is None else shard.shard
+        self.epoch, self.samples, self.batch_samples = shard.epoch, samples, shard.batch_samples
+        if part == 0:
+            self.on_shard()
 
     def describe_part(self, batch: Any, count: object) -> None:
         """The present part's batch, and what the adapter's ``loss_count`` returns for it."""
@@ -352,6 +359,12 @@ class Dist(Exchanges):
             parameter.grad = kept.get(parameter)
         if step.last:
             self._conclude(self._read_notes(rows))
+
+    @property
+    def trained(self) -> Sequence[nn.Parameter]:
+        """The parameters that get gradients now."""
+        self._follow_the_model()
+        return list(self._trained.names)
 
     @property
     def _in_step(self) -> bool:
@@ -552,4 +565,5 @@ class Dist(Exchanges):
         self.waited_s, self._waited_before_s = waited_s - self._waited_before_s, waited_s
         if totals.flags & EARLY_STOP and step.calls > 0:
             raise StepWithdrawn
+        self.before_update(step.totals)
         self._rules.commit(step.state)

@@ -74,6 +74,8 @@ class StepTotals:
     """Whether weighting the parts by what they counted gives the loss of the whole batch."""
     part: Share = Share(0, 0.0)
     """One of the parts."""
+    losses: tuple[float, ...] = ()
+    """Of each shard, summed over what it counted."""
 
     def after(self, earlier: StepTotals | None) -> StepTotals:
         """Combine these totals, of a step's latest backward pass, with those of its earlier
@@ -187,5 +189,6 @@ def read(rows: Tensor, names: Sequence[str], step: int) -> tuple[StepTotals, lis
         counted=counted,
         adds_up=all(note.adds_up for note in notes) and add_up(parts, is_first_step=step == 0),
         part=representative(parts),
+        losses=tuple(note.loss_sum for note in notes),
     )
     return totals, [note.samples for note in notes]

@@ -15,11 +15,12 @@ import torch
 from torch import Tensor
 
 from distroml.runtime.training.state.modules import modes
+from distroml.runtime.training.state.values.structures import unflatten
 from distroml.runtime.training.step.dist import Dist
 from distroml.runtime.training.strategies.mesh.local_stages import LocalStages
 from distroml.runtime.training.strategies.mesh.pipeline import calls
 from distroml.runtime.training.strategies.mesh.pipeline.buffers import Buffers, changes
-from distroml.runtime.training.strategies.mesh.pipeline.packing import flatten, unflatten
+from distroml.runtime.training.strategies.mesh.pipeline.packing import flatten
 from distroml.runtime.training.strategies.mesh.teams import Team
 
 

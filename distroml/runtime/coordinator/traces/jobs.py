@@ -1,6 +1,6 @@
 """Turns the life of a job into spans, below that of the request which submitted it. Pure.
 
-As with ``incident_traces``, a span is made by the node that proposed the log entry which ends it. Its id and its parent's
+As with ``traces.incidents``, a span is made by the node that proposed the log entry which ends it. Its id and its parent's
 follow from the replicated state, so the spans of successive leaders form one trace.
 """
 
@@ -22,7 +22,7 @@ from distroml.model.commands import (
     Outcome,
 )
 from distroml.model.jobs.traces import SpanContext, derived_id, parse_traceparent
-from distroml.runtime.coordinator.incident_traces import (
+from distroml.runtime.coordinator.traces.incidents import (
     AttributeValue,
     Span,
     newly_closed,

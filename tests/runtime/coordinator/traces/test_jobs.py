@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from distroml.model import FolderPart, levels
 from distroml.model import commands as c
 from distroml.model.commands.pausing import PauseJob, ResumeJob
-from distroml.runtime.coordinator.job_traces import JobSpan, JobWatch
+from distroml.runtime.coordinator.traces.jobs import JobSpan, JobWatch
 from tests.builders import Log, checkpoint, fail, form, members, node, submit
 
 REQUEST = f"00-{'ab' * 16}-{'cd' * 8}-01"

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from distroml.model import JobStatus
 from distroml.model import commands as c
-from distroml.runtime.coordinator.incident_traces import IncidentTrace, IncidentWatch
+from distroml.runtime.coordinator.traces.incidents import IncidentTrace, IncidentWatch
 from tests.builders import Log, fail, form, members, node, submit
 
 

@@ -12,7 +12,7 @@ import pytest
 
 from distroml.errors import InvalidSpec
 from distroml.spec import JobSpec, Resources, parse_spec
-from distroml.spec.launchers import without_launcher
+from distroml.spec.frameworks.launchers import without_launcher
 
 ON_ONE = {"resources": {"nodes": 1}}
 FOUR = {"resources": {"workers": 4, "nodes": 1}}

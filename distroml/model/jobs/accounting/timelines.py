@@ -6,8 +6,8 @@ from collections.abc import Iterable, Sequence
 
 from msgspec import Struct
 
+from distroml.model.jobs.accounting.timesheets import TimePart
 from distroml.model.jobs.incidents import FailureKind
-from distroml.model.jobs.timesheets import TimePart
 
 
 class RankRange(Struct, frozen=True, gc=False, array_like=True):

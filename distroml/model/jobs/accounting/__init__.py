@@ -1,0 +1,1 @@
+"""What a job did when, and where its time went."""

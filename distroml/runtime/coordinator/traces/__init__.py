@@ -1,0 +1,1 @@
+"""The spans of jobs and of incidents, derived from the replicated state."""

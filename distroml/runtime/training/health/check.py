@@ -1,0 +1,89 @@
+"""``Check``: what the step loop calls to look for one kind of failure that does not crash.
+
+All ranks make the same calls in the same order, and a check decides from what all of them know. So they agree without the
+coordinator, which only hears the outcome.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+
+from distroml.model.jobs.health import Anomaly, Remedy, RunHealth, Suspect
+from distroml.model.nodes.platforms import Platform
+from distroml.runtime.control.worker_side.console import say
+from distroml.runtime.training.batches.indexed import BatchSource, LocalBatch
+from distroml.runtime.training.communication.backends.gloo import RankGroup
+from distroml.runtime.training.communication.rendezvous import CollectiveBroken
+from distroml.runtime.training.loop.run_state import Run
+from distroml.runtime.training.loop.strategy import Strategy
+from distroml.runtime.training.step.dist import Dist
+from distroml.runtime.training.step.notes import StepTotals
+from distroml.runtime.training.step.stop_request import StepWithdrawn
+
+
+class StepRepeated(StepWithdrawn):
+    """Raised on all ranks before the update, to compute the step once more."""
+
+
+@dataclass(frozen=True)
+class CheckContext:
+    """What the checks of one rank work with, for one generation."""
+
+    strategy: Strategy
+    run: Run
+    source: BatchSource
+    dist: Dist
+    health: RunHealth
+    platforms: Sequence[Platform]
+    """Of each rank."""
+    send: Callable[[Anomaly], None]
+
+    @property
+    def group(self) -> RankGroup:
+        """Unlike ``dist.group`` it may be used before the update."""
+        return self.strategy.seat.group
+
+    def suspect(self, rank: int) -> Suspect:
+        return Suspect(rank=rank, node=self.strategy.seat.layout.nodes[rank])
+
+    def report(self, anomaly: Anomaly) -> None:
+        """Make an incident of it. All ranks call this, so that the loss of one does not lose it.
+
+        Raises:
+            CollectiveBroken: its remedy ends the generation.
+        """
+        if self.dist.rank == 0:
+            say(anomaly.reason)
+        self.send(anomaly)
+        if anomaly.remedy not in (Remedy.NONE, Remedy.MOVE):
+            raise CollectiveBroken(anomaly.reason)
+
+
+class Check:
+    """Lives for one generation. Each method may exchange with the other ranks."""
+
+    def __init__(self, context: CheckContext) -> None:
+        self.context = context
+
+    def begin(self) -> None:
+        """The ranks have agreed on the state."""
+
+    def before_step(self, shards: Sequence[LocalBatch]) -> None:
+        """This rank is about to compute these shards; again after ``StepRepeated``."""
+
+    def before_update(self, totals: StepTotals) -> None:
+        """The step's gradients are summed, and no optimizer has used them.
+
+        Raises:
+            StepRepeated: the step is undone and begins again.
+        """
+
+    def after_step(self, totals: StepTotals) -> None:
+        """The step is complete."""
+
+    def before_handing_on(self) -> None:
+        """The state is about to become a checkpoint, the next generation's, or the result."""
+
+    def close(self) -> None:
+        """The generation is over, maybe within a step. No other rank may be needed."""

@@ -1,0 +1,89 @@
+"""A **trial** is a pass over a step that is withdrawn before the update, in which ranks compute each other's shards.
+
+The ranks swap batches and seeds, and exchange gradients as always. The sums are then in another order, and are dropped.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Hashable, Sequence
+from contextlib import closing, suppress
+from dataclasses import replace
+
+from distroml.errors import DistroMLError
+from distroml.model.layout.versions import Move
+from distroml.runtime.training.batches.indexed import LocalBatch
+from distroml.runtime.training.health.check import CheckContext, StepRepeated
+from distroml.runtime.training.health.shard_results import Recorder, ShardResult
+from distroml.runtime.training.recovery.transfer import gather_values, send_pieces
+from distroml.runtime.training.state.train_state import StateBlob
+from distroml.runtime.training.state.values.structures import flatten, unflatten
+from distroml.runtime.training.step.notes import StepTotals
+
+
+def places_elsewhere(nodes: Sequence[str], kinds: Sequence[Hashable], turn: int = 1) -> list[int]:
+    """For each shard, the shard of the same kind in whose place it is computed: on another node if possible.
+
+    Args:
+        nodes: of each shard. kinds: of each shard, such as how its rank rounds.
+        turn: each one leads a node further; 0 leaves all at home.
+    """
+    alike: dict[Hashable, list[int]] = defaultdict(list)
+    for shard in sorted(range(len(nodes)), key=nodes.__getitem__):
+        alike[kinds[shard]].append(shard)
+    places = list(range(len(nodes)))
+    for shards in alike.values():
+        most = max(Counter(nodes[one] for one in shards).values())
+        shift = turn * (most if most < len(shards) else 1)
+        for at, shard in enumerate(shards):
+            places[shard] = shards[(at + shift) % len(shards)]
+    return places
+
+
+def trial(
+    context: CheckContext, shards: Sequence[LocalBatch], places: Sequence[int]
+) -> list[ShardResult]:
+    """Compute the next step with shard s in the place of shard ``places[s]``, and leave the state as it was.
+
+    All ranks call it from ``Check.before_step``. If a batch cannot be sent, all shards stay at home.
+    """
+    dist, strategy, state = context.dist, context.strategy, context.run.state
+    swapped, results = _swapped(context, shards, places), list[ShardResult]()
+
+    def withdraw(totals: StepTotals) -> None:
+        results.extend(recorder.results(totals))
+        raise StepRepeated
+
+    usual, dist.before_update = dist.before_update, withdraw
+    try:
+        with closing(Recorder(context)) as recorder, suppress(StepRepeated):
+            strategy.take_step(state, dist, swapped, 0, lambda: 0)
+    finally:
+        dist.before_update = usual
+    return results
+
+
+def _swapped(
+    context: CheckContext, shards: Sequence[LocalBatch], places: Sequence[int]
+) -> Sequence[LocalBatch]:
+    """Copies of the batches that this rank computes: ``train_step`` may change them in place."""
+    dist, owner_of = context.dist, context.dist.shards.owner_of
+    own: dict[int, StateBlob] = {}
+    with suppress(DistroMLError):
+        own = {shard: _packed(one) for shard, one in zip(dist.shards.mine, shards, strict=True)}
+    if not all(gather_values(dist.group, bool(own), bool)):
+        return shards
+    moves = [Move(shard, owner_of(shard), owner_of(place)) for shard, place in enumerate(places)]
+    here = own | send_pieces(dist.group, [one for one in moves if one.source != one.target], own)
+    wanted = [places.index(place) for place in dist.shards.mine]
+    return [_unpacked(here[shard], shard, shards[0]) for shard in wanted]
+
+
+def _packed(shard: LocalBatch) -> StateBlob:
+    structure, tensors = flatten(shard.batch, lambda one: one.detach().clone())
+    return StateBlob(tensors, {"structure": structure, "samples": shard.samples})
+
+
+def _unpacked(blob: StateBlob, shard: int, like: LocalBatch) -> LocalBatch:
+    batch = unflatten(blob.values["structure"], blob.tensors)
+    return replace(like, batch=batch, samples=blob.values["samples"], shard=shard)

@@ -1,0 +1,40 @@
+"""A trial gives each shard's bits on another node, and changes nothing."""
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from distroml.runtime.training.health.trials import places_elsewhere
+from tests.runtime.training.strategies.harness import job, play, undisturbed
+
+TRYING = "tests.runtime.training.health.trying:Adapter"
+
+
+@given(
+    st.lists(st.tuples(st.sampled_from("abcd"), st.booleans()), min_size=1, max_size=12),
+    st.integers(0, 3),
+)
+def test_shards_swap_places_with_their_own_kind(shards, turn):
+    nodes, kinds = zip(*shards, strict=True)
+    places = places_elsewhere(nodes, kinds, turn)
+    assert sorted(places) == list(range(len(shards)))
+    assert [kinds[place] for place in places] == list(kinds)
+
+
+@given(st.text("abcd", min_size=1, max_size=12))
+def test_as_many_shards_as_possible_leave_their_node(nodes):
+    places = places_elsewhere(nodes, [0] * len(nodes))
+    staying = sum(nodes[place] == node for node, place in zip(nodes, places, strict=True))
+    assert staying == max(0, 2 * max(map(nodes.count, nodes)) - len(nodes))
+
+
+@pytest.mark.quick("data_parallel")
+@pytest.mark.parametrize("strategy", ["data_parallel", "zero", "fsdp", "hsdp"])
+def test_a_trial_in_each_step_changes_no_bit(agent, strategy):
+    small = {
+        "model_options": {"hidden": 16, "layers": 4},
+        "dataset_options": {"samples": 256, "features": 8, "classes": 4},
+        "hyperparameters": {"accumulate": 2},
+    }
+    played = play(agent, job(strategy, entrypoint=TRYING, **small), nodes="aabc")
+    assert played.digest == undisturbed(agent, job(strategy, **small)).digest

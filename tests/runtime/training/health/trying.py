@@ -1,0 +1,27 @@
+"""The built-in adapter, with a trial before each step that must give what the step then gives."""
+
+from distroml.runtime.training.adapter.builtin.adapter import BuiltinAdapter
+from distroml.runtime.training.health.check import Check
+from distroml.runtime.training.health.shard_results import Recorder
+from distroml.runtime.training.health.trials import places_elsewhere, trial
+from distroml.runtime.worker import membership
+
+
+class Trying(Check):
+    def before_step(self, shards):
+        context, layout = self.context, self.context.dist.shards
+        self.nodes = context.strategy.seat.layout.nodes
+        nodes = [self.nodes[layout.owner_of(one)] for one in range(layout.count)]
+        self.tried = trial(context, shards, places_elsewhere(nodes, [0] * layout.count))
+        self.recorder = Recorder(context)
+
+    def before_update(self, totals):
+        for there, home in zip(self.tried, self.recorder.results(totals), strict=True):
+            assert self.nodes[there.rank] != self.nodes[home.rank]
+            assert (there.loss, there.gradients) == (home.loss, home.gradients)
+            assert home.norm > 0
+
+
+class Adapter(BuiltinAdapter):
+    def set_up(self, dist):
+        membership.checks_of = lambda context: [Trying(context)]
