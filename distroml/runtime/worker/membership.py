@@ -225,7 +225,8 @@ class Membership:
             platforms=self._settlement.replicas.platforms,
             send=lambda anomaly: self._link.send(AnomalyFound(anomaly=anomaly)),
         )
-        return checks_of(context)
+        can_repeat = context.strategy.repeats_steps
+        return [one for one in checks_of(context) if can_repeat or not one.repeats_steps]
 
     def _checkpointer(self) -> Checkpointer:
         """This process's checkpointer, set up for this rank of this generation."""

@@ -63,6 +63,9 @@ class CheckContext:
 class Check:
     """Lives for one generation. Each method may exchange with the other ranks."""
 
+    repeats_steps = True
+    """Whether it needs trials, a ``Recorder`` or ``StepRepeated``. It is then left out unless ``Strategy.repeats_steps``."""
+
     def __init__(self, context: CheckContext) -> None:
         self.context = context
 

@@ -150,6 +150,11 @@ class Strategy(StepRules):
 
     # --- steps -------------------------------------------------------------------------------------------------
 
+    @property
+    def repeats_steps(self) -> bool:
+        """Whether a pass over a step can be watched, withdrawn and made again, as trials and ``StepRepeated`` need it."""
+        return self.adapter.repeats_steps
+
     def refresh(self, state: TrainState) -> None:
         """Derive from the pieces what the model computes with, unless it is current. May wait for other ranks."""
 

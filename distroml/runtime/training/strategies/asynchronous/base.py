@@ -29,6 +29,10 @@ class DecoupledStrategy(Strategy):
         _always_save_small_buffers(state)
         return state
 
+    @property
+    def repeats_steps(self) -> bool:
+        return False
+
     def exchange(
         self, trained: TrainedParameters, group: RankGroup, shards: LogicalShards, line: Line | None
     ) -> None:

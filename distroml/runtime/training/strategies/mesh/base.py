@@ -78,6 +78,10 @@ class MeshStrategy(ShardedStrategy):
         self._trained = trained
         return self._gradients
 
+    @property
+    def repeats_steps(self) -> bool:
+        return False
+
     def refresh(self, state: TrainState) -> None:
         self._local.gather()
 
