@@ -14,6 +14,7 @@ from distroml.common.text.suggestions import MAX_SHOWN, field_types, meant
 from distroml.errors import InvalidSpec, NotBuilt
 from distroml.spec.datasets import check_dataset, check_transform, dataset_text, is_built_in
 from distroml.spec.gpus import check_gpus
+from distroml.spec.health import check_health
 from distroml.spec.node_labels import check_selector, check_topology
 from distroml.spec.scripts import check_script
 from distroml.spec.store_urls import parse_store
@@ -136,6 +137,7 @@ def check(spec: JobSpec) -> None:
     _check_framework(spec)
     check_dataset(spec)
     check_strategy(spec)
+    check_health(spec)
     if spec.script is not None:
         _check_store(spec)
         _check_workers(spec)
