@@ -1,0 +1,23 @@
+"""The parts of the benchmark."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from bench.health import alarms
+from bench.health.workload import FULL, QUICK, Scale
+from bench.parts import Part, Say, run_parts, with_rounds
+from bench.table import Row
+
+OPTIONS = frozenset({"rounds"})
+PARTS: dict[str, Part[Scale]] = {
+    "alarms": alarms.measure,
+}
+
+
+async def run(
+    quick: bool, directory: Path, say: Say, only: tuple[str, ...] = (), rounds: int | None = None
+) -> tuple[list[Row], list[str]]:
+    """All parts, or those named: rows, and one line for each part that failed."""
+    scale = with_rounds(QUICK if quick else FULL, rounds, "rounds")
+    return await run_parts(PARTS, only, scale, directory, say)

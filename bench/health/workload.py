@@ -1,0 +1,50 @@
+"""What the parts train, how much of it, and on which nodes."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+from msgspec import Struct
+
+from bench.live_job import until_warm
+from bench.strategies.workload import ENVIRON
+from distroml.client import AsyncClient
+from distroml.local_cluster import LocalCluster
+from distroml.spec import JobSpec, convert_spec
+
+
+class Scale(Struct, frozen=True, kw_only=True):
+    """How much is measured."""
+
+    rounds: int
+    calm_steps: int
+    """Of a job in which nothing may be found."""
+
+
+FULL = Scale(rounds=3, calm_steps=10_000)
+QUICK = Scale(rounds=1, calm_steps=300)
+
+
+def job_of(workers: int, steps: int, **fields: Any) -> JobSpec:
+    """The default model on the synthetic dataset, unless ``fields`` say otherwise."""
+    document = {"name": "bench-health", "resources": {"workers": workers}, "steps": steps}
+    return convert_spec(document | fields)
+
+
+@asynccontextmanager
+async def nodes_at(
+    directory: Path,
+    nodes: int,
+    slots: int = 1,
+    node_environ: Mapping[str, Mapping[str, str]] | None = None,
+) -> AsyncIterator[AsyncClient]:
+    """A client of nodes a, b, … that are ready to fork workers."""
+    cluster = LocalCluster(
+        directory, nodes=nodes, slots=slots, environ=ENVIRON, node_environ=node_environ
+    )
+    async with cluster, cluster.client() as client:
+        await until_warm(cluster)
+        yield client
