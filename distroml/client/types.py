@@ -800,7 +800,7 @@ class ImportView(TypedDict):
     assumed: list[str]
 
 
-FailureKind = Literal["checkpoint_away", "corrupt_checkpoint", "corrupt_state", "diverged", "error", "exit", "gpu", "hang", "heavy_data", "miscalculation", "node_left", "node_lost", "node_restarted", "not_finite", "slow_host", "spike", "start_timeout", "state_gone"]
+FailureKind = Literal["checkpoint_away", "corrupt_checkpoint", "corrupt_state", "diverged", "error", "exit", "gpu", "hang", "heavy_data", "miscalculation", "node_left", "node_lost", "node_restarted", "not_finite", "slow_host", "slow_rank", "spike", "start_timeout", "state_gone"]
 
 
 class Stack(TypedDict):

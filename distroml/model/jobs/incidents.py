@@ -40,6 +40,8 @@ class FailureKind(StrEnum):
     SLOW_HOST = "slow_host"
     HEAVY_DATA = "heavy_data"
     """A rank is slow, and its shard takes as long on another node."""
+    SLOW_RANK = "slow_rank"
+    """A rank is slow for another reason, such as reading, or for one that cannot be told."""
 
 
 BLAMELESS = frozenset(
