@@ -222,6 +222,7 @@ FIELDS: Final[dict[str, int]] = {
     "FormGeneration.out_of_turn": 14,
     "Job.out_of_turn": 14,
     "Generation.health": 15,
+    "Result.skipped_steps": 15,
 }
 """Fields of commands, of the state and of all that is in them that are newer than the first level.
 

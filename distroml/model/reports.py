@@ -151,6 +151,7 @@ class WorkerOutcome(Struct, frozen=True, gc=False, kw_only=True):
     platforms: tuple[PlatformUse, ...] = ()
     not_finite_step: int | None = None
     """As in ``Result``, like the platforms."""
+    skipped_steps: tuple[tuple[int, int], ...] = ()
 
 
 class ProgramEnd(Struct, frozen=True, gc=False, kw_only=True):

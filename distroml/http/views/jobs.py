@@ -152,6 +152,12 @@ class ResultView(Struct, frozen=True, omit_defaults=True, kw_only=True):
         Meta(description="what its bitwise result depends on; absent of a script"),
     ] = []
     not_finite_step: NotFiniteStep = None
+    skipped_steps: Annotated[
+        list[list[int]],
+        Meta(
+            description="[first, last] of the steps whose batches were left out, as health.skip_steps takes them"
+        ),
+    ] = []
     deterministic_kernels: Annotated[
         bool | None,
         Meta(
@@ -447,6 +453,7 @@ def _result_view(job: Job) -> ResultView | None:
             for use in one.platforms
         ],
         not_finite_step=one.not_finite_step,
+        skipped_steps=[list(pair) for pair in one.skipped_steps],
         deterministic_kernels=is_strict(job.spec, job.arithmetic) if has_gpus else None,
     )
 

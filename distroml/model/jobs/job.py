@@ -50,6 +50,8 @@ class Result(Struct, frozen=True, gc=False, kw_only=True):
     """What its steps were computed with."""
     not_finite_step: int | None = None
     """The first step whose loss was NaN or infinite."""
+    skipped_steps: tuple[tuple[int, int], ...] = ()
+    """The first and last of steps whose batches its state was not trained on."""
 
 
 class Preemption(Struct, frozen=True, gc=False, kw_only=True):

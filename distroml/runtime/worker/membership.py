@@ -13,6 +13,7 @@ from functools import partial
 
 import msgspec
 
+from distroml.common import step_ranges
 from distroml.common.host.memory import own_memory
 from distroml.model.layout.placement import layout_of
 from distroml.model.reports import Marks, WorkerOutcome, WorkerPhase
@@ -211,6 +212,7 @@ class Membership:
             data_waits=WaitMeter(self._link.data_waits.waited_s),
             replicas=replace(self._settlement.replicas, attach=partial(self._attach, run)),
             checks=self._checks,
+            logged_skips=self._join.health.skips if self._join.health else (),
         )
 
     def _new_checks(self, run: Run, source: BatchSource) -> list[Check]:
@@ -278,6 +280,7 @@ class Membership:
             checkpoint_step=checkpoint_step,
             platforms=run.course.platforms,
             not_finite_step=run.course.losses.at_the_end,
+            skipped_steps=step_ranges.until(run.course.skips, run.state.step),
         )
 
     # --- reporting----------------------------------------------------------------------------------------------

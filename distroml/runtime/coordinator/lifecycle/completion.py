@@ -94,6 +94,7 @@ def conclude(
         duration_s=round(lasted_s(run.job, turn.facts, turn.now), 3),
         platforms=first.platforms,
         not_finite_step=first_not_finite(outcomes.values()),
+        skipped_steps=first.skipped_steps,
     )
     if any(one.stopped and not one.ended_early for one in outcomes.values()):
         return _ended_as_asked(run, first, result, _left_text(run.job, problem))

@@ -11,6 +11,7 @@ from typing import Any, Protocol
 import msgspec
 from torch import Tensor
 
+from distroml.common.step_ranges import Ranges
 from distroml.model import PlatformUse
 from distroml.runtime.checkpoint.format.data_position import POSITION_VALUE, DataPosition
 from distroml.runtime.checkpoint.format.manifest import (
@@ -76,6 +77,8 @@ class RunControl(msgspec.Struct, omit_defaults=True):
     """What its steps were computed with."""
     may_have_drifted: bool = False
     """Whether ranks that round differently have taken a step together."""
+    skips: Ranges = ()
+    """The steps that it has skipped, and those that it is to skip because of a spike."""
 
 
 @dataclass

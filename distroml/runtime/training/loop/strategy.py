@@ -11,7 +11,7 @@ as long as its process, which calls::
         take(state, pieces)                          if the layout has pieces; these two must not wait for other ranks
         begin(run)
         exchange(...)                                see ``StepRules``
-        refresh, take_step, after_step               each step
+        refresh, take_step, after_step               each step; or skip_step, after_step
         refresh, evaluate                            now and then
         serialize_state, give                        for checkpoints and the digest
     leave()                                          however the generation ends
@@ -168,6 +168,9 @@ class Strategy(StepRules):
     ) -> tuple[TrainState, StepTotals, dict[str, Any]]:
         """One atomic step; see ``step.take_step``."""
         return take_step(self.adapter, state, dist, shards, flags, ready)
+
+    def skip_step(self, state: TrainState) -> None:
+        """In the place of ``take_step``: the pieces are about to be those of the next step as they are. May wait for other ranks."""
 
     def after_step(self, run: Run, *, lasting: bool) -> None:
         """A step is complete. May wait for other ranks.

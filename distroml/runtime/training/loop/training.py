@@ -14,8 +14,11 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
+from distroml.common import step_ranges
+from distroml.common.step_ranges import Ranges, steps_text
 from distroml.model.reports import WorkerPhase
 from distroml.runtime.control.messages import MAX_METRIC_NAMES, MetricRecord
+from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.control.worker_side.data_waits import DATA_WAIT, WaitMeter
 from distroml.runtime.control.worker_side.link import ControlLink, Position
 from distroml.runtime.training.adapter.base import FrameworkAdapter
@@ -24,6 +27,7 @@ from distroml.runtime.training.batches.ledger import advance
 from distroml.runtime.training.checkpointing.checkpointer import Checkpointer
 from distroml.runtime.training.communication.device import gpu_uuid
 from distroml.runtime.training.health.check import Check, StepRepeated
+from distroml.runtime.training.health.divergence import skipping
 from distroml.runtime.training.loop import lr_scheduling
 from distroml.runtime.training.loop.eval_isolation import measuring
 from distroml.runtime.training.loop.eval_outcome import (
@@ -48,6 +52,7 @@ from distroml.runtime.training.step.dist import Dist
 from distroml.runtime.training.step.metrics import as_metrics, first_of
 from distroml.runtime.training.step.notes import StepTotals
 from distroml.runtime.training.step.stop_request import EARLY_STOP, StepWithdrawn, take_stop
+from distroml.spec.health import given_skips
 
 
 @dataclass
@@ -79,6 +84,8 @@ class Training:
     data_waits: WaitMeter = field(default_factory=WaitMeter)
     replicas: Replicas = field(default_factory=Replicas)
     checks: Sequence[Check] = ()
+    logged_skips: Ranges = ()
+    """``RunHealth.skips``."""
     _withdrew: str = ""
     """Why the run was over before the last step that was tried. Another rank may have left that
     step without knowing, so this is not part of the run's state; the request is, and ranks work it
@@ -94,6 +101,7 @@ class Training:
 
     def __post_init__(self) -> None:
         self._meter = TrafficMeter(self.dist.group, self.adapter.spec)
+        self._given_skips = given_skips(self.adapter.spec)
 
     @property
     def adapter(self) -> FrameworkAdapter:
@@ -165,6 +173,8 @@ class Training:
         """Train on one global batch, and return the combined flags of all ranks."""
         began_s = time.perf_counter()
         dist, run = self.dist, self.run
+        if self._is_to_skip():
+            return self._skip(skipping.pass_over(self.source, self.state.step, dist))
         parts = self._batches(dist)
         data_s = time.perf_counter() - began_s
         lr = lr_metric(self.state)
@@ -172,6 +182,9 @@ class Training:
         flags = self.flags() | EARLY_STOP * run.course.asked_to_end
         try:
             run.state, totals, returned = self._take_step(parts, flags)
+        except skipping.StepSkipped:
+            dist.drop_step()
+            return self._skip(skipping.Passed(parts[0].epoch, parts[0].ends_epoch))
         except StepWithdrawn:
             self._withdraw()
             return 0
@@ -227,14 +240,19 @@ class Training:
     def _complete(self, part: LocalBatch, totals: StepTotals) -> None:
         """Bring the run to the end of a step of which ``part`` was one; needs no other rank."""
         run, state = self.run, self.state
-        state.step, state.epoch = state.step + 1, part.epoch
+        self._move_on(part.epoch, ends_epoch=part.ends_epoch)
         self.replicas.note_step(run, state.step)
         self._move_scheduler(totals.loss, state.step - 1)
         if self.source.has_ids:
             run.ledger = advance(run.ledger, state.step, totals.ids)
+
+    def _move_on(self, epoch: int, *, ends_epoch: bool) -> None:
+        """The next step's batch is used up."""
+        run, state = self.run, self.state
+        state.step, state.epoch = state.step + 1, epoch
         run.data = dict(self.source.values())
-        if part.ends_epoch:
-            run.course.epochs, run.course.epoch_step = part.epoch + 1, state.step
+        if ends_epoch:
+            run.course.epochs, run.course.epoch_step = epoch + 1, state.step
 
     def _tell_of_step(
         self, totals: StepTotals, returned: Any, samples: int, speed: dict[str, float]
@@ -276,6 +294,48 @@ class Training:
             return 0
         return None if self.checkpointer.busy else self.save_request()
 
+    # --- skipped steps -----------------------------------------------------------------------------------------
+
+    def _is_to_skip(self) -> bool:
+        step, own, given = self.state.step + 1, self.run.course.skips, self._given_skips
+        return bool(step_ranges.range_of(own, step) or step_ranges.range_of(given, step))
+
+    def _skip(self, passed: skipping.Passed) -> int:
+        """Take a step without its batch, and return the combined flags of all ranks."""
+        run, step = self.run, self.state.step + 1
+        self._places = lr_scheduling.places(self.state.scheduler)
+        own, ready = self.flags() | EARLY_STOP * run.course.asked_to_end, self._ready()
+        flags, save_request, any_busy = skipping.exchange_requests(
+            self.strategy.seat.group, own, ready
+        )
+        if flags & EARLY_STOP:
+            self._end_before_step(save_request)
+            return 0
+        self.strategy.skip_step(self.state)
+        # From here on the step is done, whatever becomes of the others.
+        self._move_on(passed.epoch, ends_epoch=passed.ends_epoch)
+        run.course.skips = step_ranges.merged(run.course.skips, [step])
+        whole = step_ranges.range_of(step_ranges.merged(run.course.skips, self._given_skips), step)
+        if self.dist.rank == 0 and whole and (step == whole[0] or not self._has_stepped):
+            say(f"skips {steps_text((whole,))}")
+        values = {skipping.SKIPPED_METRIC: float(self._skipped_until(step))}
+        self._report_metrics(MetricRecord(step, passed.epoch, time.time(), values))
+        self._follow_up(flags, save_request, busy=ready is None, any_busy=any_busy)
+        return flags
+
+    def _skipped_until(self, step: int) -> int:
+        return step_ranges.count(step_ranges.until(self.run.course.skips, step))
+
+    def _take_up_skips(self) -> None:
+        course, step = self.run.course, self.state.step
+        course.skips = skipping.in_force(course.skips, self.logged_skips, step)
+        late = step_ranges.without(step_ranges.until(self._given_skips, step), course.skips)
+        if late and self.dist.rank == 0:
+            say(
+                f"health.skip_steps names {steps_text(late)}, which the job of init_from has trained on. Begin from an "
+                "earlier checkpoint to leave that out."
+            )
+
     # --- the learning rate -------------------------------------------------------------------------------------
 
     def _scheduler_moved(self) -> bool:
@@ -294,7 +354,7 @@ class Training:
     def _leave_scheduler(self, steps_moved: int) -> None:
         """The user's code has stepped the scheduler, so the runtime stops doing so."""
         if not self.run.course.schedules_itself:
-            lr_scheduling.check_first_call(steps_moved)
+            lr_scheduling.check_first_call(steps_moved - self._skipped_until(steps_moved))
         self.run.course.schedules_itself = True
 
     # --- the end -----------------------------------------------------------------------------------------------
@@ -323,9 +383,10 @@ class Training:
     def _withdraw(self) -> None:
         """Abandon the current step, which has changed no parameter: the run was over before it."""
         self.dist.roll_back(self.state)
-        self.handled_request = max(
-            self.handled_request, self.dist.end_step(self.state).save_request
-        )
+        self._end_before_step(self.dist.end_step(self.state).save_request)
+
+    def _end_before_step(self, save_request: int) -> None:
+        self.handled_request = max(self.handled_request, save_request)
         self.run.course.asked_to_end = True
         self._withdrew = stop_reason("train_step", self.state.step)
         self._evaluate()
@@ -373,7 +434,8 @@ class Training:
             self.replicas.align(self.strategy, self.run)
 
     def _begin(self) -> None:
-        """Take up what earlier generations have left: copies that differ, and a loss that was not finite."""
+        """Take up what earlier generations have left: steps to skip, copies that differ, and a loss that was not finite."""
+        self._take_up_skips()
         self.dist.rounds_alike = not self.replicas.drift
         with self._taking_long() if self.replicas.have_drifted else nullcontext():
             self.replicas.begin(self.strategy, self.run)

@@ -415,6 +415,13 @@ class Dist(Exchanges):
             self._undo_forward(state)
             self._gradients.put_back(state)
 
+    def drop_step(self) -> None:
+        """After ``roll_back``: the step will not begin again."""
+        self._current = None
+        if self._sync is not None:
+            self._sync.in_step = False
+        self._watch.end()
+
     def _undo_forward(self, state: TrainState) -> None:
         self._statistics.restore()
         self._begin_again(state)

@@ -116,6 +116,9 @@ class WithErrorFeedback(Compressed):
             self.kept[state.step + 1] = own | send_pieces(group, moves_to(layout, owned), own)
             group.barrier()
 
+    def skip_step(self, state: TrainState) -> None:
+        self.commit(state)
+
     def after_step(self, run: Run, *, lasting: bool) -> None:
         step, group = run.state.step, self.seat.group
         if self._copy_every == 1:

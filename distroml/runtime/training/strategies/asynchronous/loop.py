@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from distroml.common import step_ranges
 from distroml.errors import DistroMLError
 from distroml.runtime.control.messages import MetricRecord
 from distroml.runtime.control.worker_side.link import Position
@@ -62,6 +63,8 @@ class DecoupledTraining(Training):
     _accepted = 0
 
     def train(self) -> int:
+        # Those to come are of the job that this one began from, which had another strategy.
+        self.run.course.skips = step_ranges.until(self.run.course.skips, self.state.step)
         self._solo = SoloDist(self.dist, self.adapter, self.state, self._solo_rules())
         try:
             return super().train()

@@ -236,6 +236,13 @@ class ShardedStrategy(Strategy, ABC):
         with self.stepping(state, dist):
             return super().take_step(state, dist, shards, flags, ready)
 
+    def skip_step(self, state: TrainState) -> None:
+        """Nothing changes, but a recovery goes by the step that pieces are of; see ``recovery.vote``."""
+        if all_will_update(self.seat.group):
+            self.kept.clear()
+        else:
+            self.kept.setdefault(state.step, {}).update(spill_copies(self.give(state)))
+
     def begin_step(self) -> None:
         self._mark_gradients(self._waiting)  # a step may clear them, but not add to them
 

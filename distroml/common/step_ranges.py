@@ -1,0 +1,65 @@
+"""Sets of steps, as the first and last of each stretch: in order, and with a gap between any two."""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Iterable
+from operator import itemgetter
+
+Ranges = tuple[tuple[int, int], ...]
+MAX_SHOWN = 8
+
+
+def merged(*given: Iterable[int | tuple[int, int]]) -> Ranges:
+    """The union of single steps and of ranges, which may come in any order."""
+    pairs = ((one, one) if isinstance(one, int) else one for some in given for one in some)
+    ranges: list[tuple[int, int]] = []
+    for first, last in sorted(pairs):
+        if ranges and first <= ranges[-1][1] + 1:
+            ranges[-1] = (ranges[-1][0], max(last, ranges[-1][1]))
+        else:
+            ranges.append((first, last))
+    return tuple(ranges)
+
+
+def range_of(ranges: Ranges, step: int) -> tuple[int, int] | None:
+    """The one that has ``step``."""
+    at = bisect_right(ranges, step, key=itemgetter(0))
+    return ranges[at - 1] if at and step <= ranges[at - 1][1] else None
+
+
+def until(ranges: Ranges, step: int) -> Ranges:
+    """Without the steps after ``step``."""
+    return tuple((first, min(last, step)) for first, last in ranges if first <= step)
+
+
+def after(ranges: Ranges, step: int) -> Ranges:
+    """Only the steps after ``step``."""
+    return tuple((max(first, step + 1), last) for first, last in ranges if last > step)
+
+
+def without(ranges: Ranges, others: Ranges) -> Ranges:
+    """The steps that are not among ``others``."""
+    left: list[tuple[int, int]] = []
+    for first, last in ranges:
+        begin = first
+        for taken_first, taken_last in others[max(0, bisect_right(others, (first, 0)) - 1) :]:
+            if taken_first > last:
+                break
+            if taken_first > begin:
+                left.append((begin, taken_first - 1))
+            begin = max(begin, taken_last + 1)
+        if begin <= last:
+            left.append((begin, last))
+    return tuple(left)
+
+
+def count(ranges: Ranges) -> int:
+    return sum(last - first + 1 for first, last in ranges)
+
+
+def steps_text(ranges: Ranges) -> str:
+    """Such as ``step 7`` or ``steps 7, 20 to 24``."""
+    shown = [str(first) if first == last else f"{first} to {last}" for first, last in ranges]
+    more = f" and {count(ranges[MAX_SHOWN:])} more" * (len(ranges) > MAX_SHOWN)
+    return f"step{'s' * (count(ranges) != 1)} {', '.join(shown[:MAX_SHOWN])}{more}"

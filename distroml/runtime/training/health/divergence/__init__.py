@@ -1,0 +1,1 @@
+"""Spikes of the loss, and the batches that a run leaves out."""

@@ -1,0 +1,37 @@
+"""The specifications of these tests."""
+
+from tests.runtime.training.strategies.harness import job
+
+ADAPTERS = "tests.runtime.training.health.divergence.spiking"
+STRATEGIES = {
+    "data_parallel": {},
+    "zero": {"distributed": {"strategy": "zero"}},
+    "gathering": {"distributed": {"strategy": "zero", "gather_after_update": True}},
+    "fsdp": {"distributed": {"strategy": "fsdp"}},
+    "hsdp": {"distributed": {"strategy": "hsdp"}},
+    "pipeline": {"distributed": {"strategy": "pipeline"}},
+    "tensor": {"distributed": {"strategy": "tensor"}},
+    "topk": {"compression": {"method": "topk"}},
+    "powersgd": {"compression": {"method": "powersgd", "copy_every_n_steps": 1}},
+    "fp16": {"precision": "fp16"},
+}
+
+
+def spoiled(steps, strategy="data_parallel", *, workers=4, fields=None, **health):
+    """A job of ``spiking.Builtin``."""
+    small = {
+        "model_options": {"hidden": 16, "layers": 4},
+        "dataset_options": {"samples": 2048, "features": 8, "classes": 4},
+    }
+    return job(
+        workers=workers,
+        entrypoint=f"{ADAPTERS}:Builtin",
+        params={"spoiled": steps},
+        health=health,
+        **small | STRATEGIES[strategy] | (fields or {}),
+    )
+
+
+def result_of(played):
+    outcome = played.outcome
+    return outcome.step, outcome.state_digest, outcome.sample_digest, outcome.skipped_steps
