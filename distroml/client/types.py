@@ -89,6 +89,7 @@ class ResultView(TypedDict):
     duration_s: float
     platforms: NotRequired[list[PlatformView]]
     not_finite_step: NotRequired[int | None]
+    skipped_steps: NotRequired[list[list[int]]]
     deterministic_kernels: NotRequired[bool | None]
 
 

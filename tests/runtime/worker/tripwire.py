@@ -17,6 +17,7 @@ from typing import Any
 
 from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.communication.backends.nccl import DeviceGroup
+from distroml.runtime.training.health.divergence import skipping
 from distroml.runtime.training.step.dist import Dist
 
 POLL_S = 0.01
@@ -24,20 +25,29 @@ SLOWED_STEP_S = 0.1
 """Keeps a released rank from finishing its run before another thread has read what the test sent."""
 
 _told = json.loads(os.environ["TRIPWIRE"])
-_begin_step = Dist.begin_step
+_begin_step, _pass_over = Dist.begin_step, skipping.pass_over
 _exchanges_left: int | None = None
 
 
 def _step(dist: Dist, state: Any, *arguments: Any, **options: Any) -> Any:
+    _trip(dist, state.step)
+    return _begin_step(dist, state, *arguments, **options)
+
+
+def _skipped_step(source: Any, step: int, dist: Any) -> Any:
+    _trip(dist, step)
+    return _pass_over(source, step, dist)
+
+
+def _trip(dist: Dist, step: int) -> None:
     global _exchanges_left
     generation = dist._group.generation
     wire = _told["wires"].get(str(generation))
-    if wire and dist.rank in wire["ranks"] and state.step >= wire["step"]:
+    if wire and dist.rank in wire["ranks"] and step >= wire["step"]:
         if not wire["exchange"]:
             _hold(Path(_told["directory"]), generation, dist.rank)
         elif _exchanges_left is None:
             _exchanges_left = wire["exchange"]
-    return _begin_step(dist, state, *arguments, **options)
 
 
 def _hold(directory: Path, generation: int, rank: int) -> None:
@@ -60,6 +70,7 @@ def _counted(begin: Callable[..., Any]) -> Callable[..., Any]:
 
 
 Dist.begin_step = _step  # type: ignore[assignment, method-assign]
+skipping.pass_over = _skipped_step
 RankGroup.enter = _counted(RankGroup.enter)  # type: ignore[method-assign]
 DeviceGroup._launching = _counted(DeviceGroup._launching)  # type: ignore[method-assign]
 sys.path.append(str(Path(__file__).parents[3]))

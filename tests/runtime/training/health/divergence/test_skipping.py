@@ -49,7 +49,7 @@ def test_it_gives_the_bits_of_a_plain_loop(agent, source):
     assert list(rank.series("evaluated")) == [6, 12, 18]
     assert rank.shards[0].step == 5
     assert agent.log(rank).count("skips steps 5 to 7") == 1
-    assert result_of(play(agent, spec, Kill(ALL, step=7))) == result_of(played)
+    assert result_of(play(agent, spec, Kill(ALL, step=6))) == result_of(played)
 
 
 def test_a_registered_dataset_goes_on_after_batches_that_were_not_read(tmp_path):
@@ -69,7 +69,7 @@ def test_kills_around_skipped_steps_change_nothing(agent, strategy):
     spec = spoiled("2:unreadable 9:nan", strategy, skip_steps=[[1, 5], [8, 10]])
     calm = undisturbed(agent, spec)
     assert calm.outcome.not_finite_step is None
-    played = play(agent, spec, Kill(1, step=6, exchange=1), Kill(ALL, step=10))
+    played = play(agent, spec, Kill(1, step=3, exchange=2), Kill(ALL, step=9))
     assert result_of(played) == result_of(calm)
 
 
