@@ -9,6 +9,7 @@ from collections import Counter, defaultdict
 from collections.abc import Hashable, Sequence
 from contextlib import closing, suppress
 from dataclasses import replace
+from itertools import chain
 
 from distroml.errors import DistroMLError
 from distroml.model.layout.versions import Move
@@ -40,6 +41,26 @@ def places_elsewhere(nodes: Sequence[str], kinds: Sequence[Hashable], turn: int 
     return places
 
 
+def places_in(context: CheckContext, turn: int = 1) -> list[int]:
+    """``places_elsewhere`` for this generation, among ranks that round alike.
+
+    Where teams compute, a shard takes the same position in another team; with only one of its kind it stays.
+    """
+    shards, nodes = context.dist.shards, context.strategy.seat.layout.nodes
+    teams = context.strategy.teams or [[shard] for shard in range(shards.count)]
+    ranks = [list(map(shards.owner_of, team)) for team in teams]
+    roundings = [one.rounding for one in context.platforms] or [None] * shards.world_size
+    others = places_elsewhere(
+        [" ".join(nodes[rank] for rank in team) for team in ranks],
+        [tuple(roundings[rank] for rank in team) for team in ranks],
+        turn,
+    )
+    moves = (
+        zip(team, teams[other], strict=True) for team, other in zip(teams, others, strict=True)
+    )
+    return [place for _, place in sorted(chain.from_iterable(moves))]
+
+
 def trial(
     context: CheckContext, shards: Sequence[LocalBatch], places: Sequence[int]
 ) -> list[ShardResult]:
@@ -47,6 +68,21 @@ def trial(
 
     All ranks call it from ``Check.before_step``. If a batch cannot be sent, all shards stay at home.
     """
+    dist = context.dist
+    if dist.count_units or not places[0]:
+        return _trial(context, shards, places)
+    # In a run's first step the shard in the first place sets the unit by which all are weighted.
+    _trial(context, shards, range(len(places)))
+    dist.count_units[:] = dist.units_of_pass
+    try:
+        return _trial(context, shards, places)
+    finally:
+        dist.count_units.clear()
+
+
+def _trial(
+    context: CheckContext, shards: Sequence[LocalBatch], places: Sequence[int]
+) -> list[ShardResult]:
     dist, strategy, state = context.dist, context.strategy, context.run.state
     swapped, results = _swapped(context, shards, places), list[ShardResult]()
 
@@ -71,10 +107,10 @@ def _swapped(
     own: dict[int, StateBlob] = {}
     with suppress(DistroMLError):
         own = {shard: _packed(one) for shard, one in zip(dist.shards.mine, shards, strict=True)}
-    if not all(gather_values(dist.group, bool(own), bool)):
+    if not all(gather_values(context.group, bool(own), bool)):
         return shards
     moves = [Move(shard, owner_of(shard), owner_of(place)) for shard, place in enumerate(places)]
-    here = own | send_pieces(dist.group, [one for one in moves if one.source != one.target], own)
+    here = own | send_pieces(context.group, [one for one in moves if one.source != one.target], own)
     wanted = [places.index(place) for place in dist.shards.mine]
     return [_unpacked(here[shard], shard, shards[0]) for shard in wanted]
 

@@ -36,6 +36,7 @@ from distroml.runtime.training.checkpointing.checkpointer import model_of
 from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.communication.backends.nccl import DeviceGroup
 from distroml.runtime.training.communication.logical_shards import LogicalShards
+from distroml.runtime.training.health.stage_results import StageRecorder
 from distroml.runtime.training.loop.run_state import Run
 from distroml.runtime.training.loop.take_step import take_step
 from distroml.runtime.training.state.initialization.initial_weights import first_weights_of
@@ -67,6 +68,8 @@ class Strategy(StepRules):
     """A step loop of its own, if its ranks do not meet in each step."""
     torch_parts: ClassVar[tuple[Part, ...]] = (Part.TRAINING,)
     """The private names of torch that it needs."""
+    stage_recorder: StageRecorder | None = None
+    """To be told what the passes compute, if there are ``teams``."""
     seat: RankContext
     """Of the newest generation. Until ``take`` has been called the pieces are still those of an earlier one."""
 
@@ -154,6 +157,11 @@ class Strategy(StepRules):
     def repeats_steps(self) -> bool:
         """Whether a pass over a step can be watched, withdrawn and made again, as trials and ``StepRepeated`` need it."""
         return self.adapter.repeats_steps
+
+    @property
+    def teams(self) -> list[list[int]]:
+        """The logical shards of each group of positions that compute theirs together; none: each rank computes its own."""
+        return []
 
     def refresh(self, state: TrainState) -> None:
         """Derive from the pieces what the model computes with, unless it is current. May wait for other ranks."""

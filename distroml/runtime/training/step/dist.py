@@ -367,6 +367,11 @@ class Dist(Exchanges):
         return list(self._trained.names)
 
     @property
+    def units_of_pass(self) -> Sequence[tuple[float, float]]:
+        """The ``count_units`` with which the last pass over a step has weighted its parts."""
+        return self._weights.units
+
+    @property
     def _in_step(self) -> bool:
         return self._current is not None
 

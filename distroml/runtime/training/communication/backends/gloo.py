@@ -34,6 +34,7 @@ from distroml.runtime.training.communication.backends.pending import (
 from distroml.runtime.training.communication.backends.sockets import open_sockets, shut_down
 from distroml.runtime.training.communication.collectives import Group, Messages, Request, Route
 from distroml.runtime.training.communication.rendezvous import CollectiveBroken, RendezvousStore
+from distroml.runtime.training.communication.stopwatch import paused
 from distroml.runtime.training.communication.traffic import Traffic
 
 COLLECTIVE_TIMEOUT_S = 600.0
@@ -183,7 +184,8 @@ class RankGroup(Group):
         since_s = time.monotonic()
         self._waits_s.append(since_s)
         try:
-            yield
+            with paused():
+                yield
         finally:
             self._waits_s.remove(since_s)
 

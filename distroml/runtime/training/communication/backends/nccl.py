@@ -30,6 +30,7 @@ from distroml.runtime.training import torch_compat
 from distroml.runtime.training.communication.backends.gloo import DRAIN_TIMEOUT_S, RankGroup
 from distroml.runtime.training.communication.collectives import Group, Messages, Request, Route
 from distroml.runtime.training.communication.device import CPU, vendor
+from distroml.runtime.training.communication.stopwatch import paused
 
 PREFIX = "nccl"
 """Prefix of its keys in the generation's store."""
@@ -198,7 +199,7 @@ class DeviceGroup(Group):
     def _launching(self, operation: str) -> Iterator[None]:
         """Around calls into NCCL, which is not made for two threads at once."""
         self._make_room()  # not under the lock, which an abort wants
-        with self._calling:
+        with self._calling, paused():
             self.check()
             try:
                 began = self._mark()

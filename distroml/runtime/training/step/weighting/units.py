@@ -91,6 +91,10 @@ class Weights:
         """Give the next call a unit; see ``first_unit``."""
         self._now.append(first_unit(share, self._group, self._shards))
 
+    @property
+    def units(self) -> Sequence[Unit]:
+        return self._now
+
     def unit(self, call: int) -> Unit:
         return self._now[min(call, MAX_UNITS - 1)]
 

@@ -15,6 +15,7 @@ from torch import Tensor, nn
 
 from distroml.runtime.training.communication.collectives import summing_dtype
 from distroml.runtime.training.communication.logical_shards import LogicalShards
+from distroml.runtime.training.communication.stopwatch import paused
 from distroml.runtime.training.gradients.trained_parameters import TrainedParameters
 from distroml.runtime.training.strategies.fsdp.gathering import Gathering
 from distroml.runtime.training.strategies.fsdp.unit import Unit
@@ -73,7 +74,8 @@ class UnitExchange(ReduceScatter):
     def _start(self, bucket: Bucket) -> None:
         """In this thread, since all ranks need gathers and sums in one order."""
         began_s = time.monotonic()
-        self._reduce(bucket)
+        with paused():
+            self._reduce(bucket)
         self.waited_s += time.monotonic() - began_s
 
     def _ship(self, bucket: Bucket, read: Read) -> Ticket:

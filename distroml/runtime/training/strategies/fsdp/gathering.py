@@ -17,6 +17,7 @@ from torch import Tensor
 
 from distroml.common.lru import trim
 from distroml.runtime.training.communication.logical_shards import LogicalShards
+from distroml.runtime.training.communication.stopwatch import paused
 from distroml.runtime.training.strategies.sharding.side_stream import NO_WORK, Ticket
 from distroml.runtime.training.strategies.sharding.sums import Sums
 from distroml.runtime.training.strategies.sharding.transport import MAX_PLANS, Delivery, Shipment
@@ -45,7 +46,8 @@ class Gathering:
     def fetch(self, unit: int, into: Mapping[str, Tensor]) -> Callable[[], None]:
         """Begin to write the unit's whole parameters ``into`` tensors of their names; see ``unit.Fetch``."""
         began_s = time.monotonic()
-        ticket = self._send(self._announce(unit), into)
+        with paused():
+            ticket = self._send(self._announce(unit), into)
         self.waited_s += time.monotonic() - began_s
         return partial(self._transport.side.join, ticket)
 

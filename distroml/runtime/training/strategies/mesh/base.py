@@ -79,8 +79,8 @@ class MeshStrategy(ShardedStrategy):
         return self._gradients
 
     @property
-    def repeats_steps(self) -> bool:
-        return False
+    def teams(self) -> list[list[int]]:
+        return [list(team.readers) for team in self._local.teams]
 
     def refresh(self, state: TrainState) -> None:
         self._local.gather()
@@ -99,7 +99,7 @@ class MeshStrategy(ShardedStrategy):
                 if self.spec.entrypoint and dist.rank == 0 and not self._is_checked:
                     passes.check()
                     self._is_checked = True
-                reports = passes.run(wants_outputs=self.has_own_step)
+                reports = passes.run(self.stage_recorder, wants_outputs=self.has_own_step)
             update = Update(self.adapter, reports, has_own_step=self.has_own_step)
             return take_step(self.adapter, state, dist, shards, flags, ready, train_step=update)
 

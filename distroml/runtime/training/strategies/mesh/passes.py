@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, ExitStack
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import chain, groupby
@@ -21,6 +22,7 @@ from distroml.runtime.training.adapter.base import FrameworkAdapter
 from distroml.runtime.training.batches.indexed import LocalBatch
 from distroml.runtime.training.communication.device import moved
 from distroml.runtime.training.communication.staging import Readback
+from distroml.runtime.training.health.stage_results import StageRecorder
 from distroml.runtime.training.loop.take_step import parts_in, seed_part
 from distroml.runtime.training.state.precision import computing_in
 from distroml.runtime.training.state.seeding import seed_all
@@ -53,6 +55,8 @@ class MicroBatch:
     ends_shard: bool
     wants_outputs: bool
     """Whether its reader will run ``train_step`` to the end with it."""
+    of_shard: int
+    """The one whose samples it has, and that seeds it. In a trial that is not the one whose place it takes."""
 
 
 @dataclass
@@ -78,6 +82,8 @@ class _Pass:
     part: int
     samples: int
     ends_shard: bool
+    of_shard: int
+    """As of its ``MicroBatch``."""
     is_called: bool = False
     inputs: list[Tensor] = field(default_factory=list)
     outputs: list[Tensor] = field(default_factory=list)
@@ -112,20 +118,21 @@ class Passes:
         self._weighs = has_parts(adapter.spec, dist.shards) and not arithmetic.is_first()
         self._unit = Unit(*dist.count_units[0]) if self._weighs and dist.count_units else None
         """None: parts are weighted by samples."""
+        self._recorder: StageRecorder | None = None
         self._epoch, self._batch_samples = shards[0].epoch, shards[0].batch_samples
 
     def check(self) -> None:
         """A ``dry_run`` with this rank's first micro-batch."""
         batch, samples = self._parts(self._shards[0])[0]
         shard = self._dist.shards.mine[0]
-        one = _Pass(self._team_of(shard), 0, shard, 0, samples, ends_shard=False)
+        one = _Pass(self._team_of(shard), 0, shard, 0, samples, ends_shard=False, of_shard=shard)
 
         def train_step(backward: Callable[..., None]) -> None:
             self._train_step(one, cloned(batch), backward)
 
         check_stages(self._state.model, self._split.stages, train_step, self._dist.device)
 
-    def run(self, *, wants_outputs: bool) -> list[Report]:
+    def run(self, recorder: StageRecorder | None, *, wants_outputs: bool) -> list[Report]:
         """Add up this rank's gradients, and return the reports on its own micro-batches, in order.
 
         Args:
@@ -134,6 +141,7 @@ class Passes:
         Raises:
             CollectiveBroken: a rank is gone.
         """
+        self._recorder = recorder
         reports = self._run(wants_outputs)
         if self._weighs and self._unit is None and self._needs_unit(reports):
             self._sums.close()
@@ -146,13 +154,15 @@ class Passes:
 
         Only the last stages know the counts, and they cannot wait for each other within the timetable.
         """
-        group, shares = self._dist.group, [one.share for one in reports]
+        group, shares = self._local.group, [one.share for one in reports]
         self._unit = unit = first_unit(shares[0], group, self._dist.shards)
         differs = any(unit.as_samples(one.counted) != one.samples for one in shares)
         return bool(group.all_gather(torch.tensor([differs])).any())
 
     def _run(self, wants_outputs: bool) -> list[Report]:
         awaited = self._deal(wants_outputs)
+        if self._recorder is not None:
+            self._recorder.begin()
         try:
             timetable = self._split.timetable
             for turn, of_turn in groupby(timetable, timetable.__getitem__):
@@ -210,12 +220,15 @@ class Passes:
         awaited = []
         for shard, local in zip(self._dist.shards.mine, self._shards, strict=True):
             team, parts = self._team_of(shard), self._parts(local)
+            of_shard = shard if local.shard is None else local.shard
             for part in range(self._accumulate):
                 micro_batch = None  # a short batch has fewer parts
                 if part < len(parts):
                     ends_shard = part == len(parts) - 1
                     is_last = ends_shard and local is self._shards[-1]
-                    micro_batch = MicroBatch(*parts[part], ends_shard, wants_outputs and is_last)
+                    micro_batch = MicroBatch(
+                        *parts[part], ends_shard, wants_outputs and is_last, of_shard
+                    )
                     awaited.append((shard, part, self._local.reporter(team, self._dist.rank)))
                 self._mail.send(("batch", shard, part), micro_batch, team.ranks)
         return awaited
@@ -228,14 +241,27 @@ class Passes:
             micro_batch = self._mail.read(("batch", shard, part), team.readers[shard])
             if micro_batch is None:
                 return
-            one = _Pass(
-                team, action.stage, shard, part, micro_batch.samples, micro_batch.ends_shard
-            )
+            samples, ends_shard = micro_batch.samples, micro_batch.ends_shard
+            one = _Pass(team, action.stage, shard, part, samples, ends_shard, micro_batch.of_shard)
             self._forward(one, action, micro_batch)
             if one.samples:  # a stand-in is computed for the names of its metrics alone
                 self._open[key] = one
         elif key in self._open and self._back(self._open[key], action):
             del self._open[key]
+
+    def _recorded(self, one: _Pass, *, is_forward: bool) -> AbstractContextManager[object]:
+        stack, recorder = ExitStack(), self._recorder
+        if recorder is not None:
+            ranks, watch = one.team.ranks_of(one.stage), self._split.tensor_axis.watch
+            slices = [at for at, rank in enumerate(ranks) if rank == self._dist.rank]
+            stack.enter_context(
+                recorder.computing(
+                    one.of_shard, one.shard, one.stage, slices, is_forward=is_forward
+                )
+            )
+            watch.on_parts = recorder.note_slices
+            stack.callback(setattr, watch, "on_parts", None)
+        return stack
 
     def _receive(self, team: Team, action: Action, stage: int) -> Any:
         source = team.source(self._dist.rank, action.stage, stage)
@@ -256,6 +282,7 @@ class Passes:
         changed = self._changed[one.shard, stage]
         forward = partial(self._on_call, one, report, micro_batch.wants_outputs)
         with (
+            self._recorded(one, is_forward=True),
             self._local.computing(team, stage),
             self._buffers.copied(changed),
             calls.forwarding(self._state.model, forward),
@@ -278,12 +305,12 @@ class Passes:
             backward,
             step=state.step,
             epoch=self._epoch,
-            shard=one.shard,
+            shard=one.of_shard,
             samples=one.samples,
             batch_samples=self._batch_samples,
         )
         self._start.put_back(state)
-        seed_part(spec.seed, state.step, one.shard, one.part)
+        seed_part(spec.seed, state.step, one.of_shard, one.part)
         try:
             with computing_in(spec.precision, device.type):
                 self._adapter.train_step(state, moved(batch, device), dist)
@@ -300,9 +327,8 @@ class Passes:
         one.is_called, device = True, self._dist.device
         if one.stage:
             # Generators other than torch's would repeat what the first stage drew.
-            seed_all(
-                self._adapter.spec.seed, "stage", self._state.step, one.shard, one.part, one.stage
-            )
+            place = self._state.step, one.of_shard, one.part, one.stage
+            seed_all(self._adapter.spec.seed, "stage", *place)
             calls.set_random_state(report.random, device)
             one.inputs = _differentiable(report.outputs)
             args, kwargs = (cloned(report.outputs),), {}
@@ -310,6 +336,8 @@ class Passes:
         report.random = calls.random_state(device)
         if one.stage < self._split.last_stage:
             report.outputs, one.outputs = outputs, _differentiable(outputs)
+            if self._recorder is not None:
+                self._recorder.note(flatten(outputs)[1].values())
             raise calls.StageDone
         report.outputs = cloned(outputs) if wants_outputs else None
         return outputs
@@ -329,6 +357,8 @@ class Passes:
         if not one.is_called:
             raise calls.needs_one_pass("does not call the model itself")
         check_loss(loss)
+        if self._recorder is not None:
+            self._recorder.note([loss])
         declared = declared_by(self._adapter, batch) if count is None else count
         readback = self._readback
         share = queue_share(loss, declared, one.samples, batch, readback)
@@ -370,12 +400,21 @@ class Passes:
             one.backward = Backward(one.outputs, gradients)
         is_half = action.kind is Kind.BACKWARD_INPUT and not self._sums.is_awaited(stage)
         # Activation checkpoints repeat the forward pass, whose changes have been counted.
-        with self._local.computing(team, stage) as leaves, self._buffers.copied({}):
+        with (
+            self._recorded(one, is_forward=False),
+            self._local.computing(team, stage) as leaves,
+            self._buffers.copied({}),
+        ):
             trained = [leaf for leaf in leaves.values() if leaf.requires_grad]
             if is_half:
                 one.backward.to_inputs(one.inputs, trained)
             else:
                 one.backward.finish(trained)
+            if self._recorder is not None:
+                self._recorder.note(leaf.grad for leaf in one.inputs)
+                self._recorder.note_gradients(
+                    (weight.tensor_slice, leaf.grad) for weight, leaf in leaves.items()
+                )
             if stage and action.kind is not Kind.BACKWARD_WEIGHT:
                 self._send(team, action, stage - 1, [leaf.grad for leaf in one.inputs])
             if not is_half:

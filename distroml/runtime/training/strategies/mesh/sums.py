@@ -133,8 +133,9 @@ class GradientSums:
             shipment.enqueue(self._read, lambda key: sums.target((key[1], key[0].name)))
         self._terms.clear()
         self._summed(used)
-        self.waited_s += time.monotonic() - began_s + self._local.mail.waited_s
-        self._local.mail.waited_s = 0.0
+        mail, slices = self._local.mail, self._local.split.tensor_axis.watch
+        self.waited_s += time.monotonic() - began_s + mail.waited_s + slices.waited_s
+        mail.waited_s = slices.waited_s = 0.0
 
     def follow_the_model(self) -> None:
         """Each pass takes the gradients that it finds."""

@@ -19,6 +19,7 @@ from torch.utils.hooks import RemovableHandle
 
 from distroml.errors import DistroMLError
 from distroml.runtime.training.communication.logical_shards import LogicalShards
+from distroml.runtime.training.communication.stopwatch import paused
 from distroml.runtime.training.gradients.reduction_thread import ReductionThread
 from distroml.runtime.training.gradients.sync import checked_gradient, extra_gradient_error
 from distroml.runtime.training.gradients.trained_parameters import TrainedParameters
@@ -194,7 +195,8 @@ class ReduceScatter:
 
     def _wait_for_lane(self) -> None:
         began_s = time.monotonic()
-        self._thread.drain()
+        with paused():
+            self._thread.drain()
         self.waited_s += time.monotonic() - began_s
         if self._thread.failure is not None:
             raise self._thread.failure

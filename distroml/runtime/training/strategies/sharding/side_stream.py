@@ -14,6 +14,8 @@ from typing import NamedTuple
 
 import torch
 
+from distroml.runtime.training.communication.stopwatch import paused
+
 Ticket = int
 """Names work that was started. Later work has a higher one."""
 NO_WORK: Ticket = 0
@@ -56,7 +58,8 @@ class SideStream:
     def join(self, ticket: Ticket | None = None) -> None:
         """Have the current stream, not the host, wait for this work and all before it; by default for all."""
         while self._started and (ticket is None or self._started[0].ticket <= ticket):
-            torch.accelerator.current_stream().wait_event(self._started[0].end)
+            with paused():
+                torch.accelerator.current_stream().wait_event(self._started[0].end)
             self._started.popleft()
 
 

@@ -131,9 +131,11 @@ class Mailbox:
 
     def flush(self, turn: float) -> None:
         """Wait until the messages that were due by ``turn`` have been received, and free their memory."""
+        began_s = time.monotonic()
         for due, wait in self._under_way:
             if due <= turn:
                 wait()
+        self.waited_s += time.monotonic() - began_s
         self._under_way = [one for one in self._under_way if one[0] > turn]
 
     def finish(self) -> None:

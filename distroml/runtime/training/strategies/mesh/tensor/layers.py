@@ -21,6 +21,7 @@ from distroml.runtime.training.strategies.mesh.tensor.plan import dimension_of, 
 from distroml.runtime.training.strategies.mesh.tensor.sliced import (
     Sliced,
     SliceGroup,
+    SliceWatch,
     gathered,
     is_in_slices,
 )
@@ -38,6 +39,7 @@ class TensorAxis:
         self._styles = styles_of(model, adapter.tensor_plan(model)) if degree > 1 else {}
         self.regions: dict[nn.Parameter, list[Region]] = {}
         """The slices of each parameter that is cut."""
+        self.watch = SliceWatch()
         self._names = {parameter: name for name, parameter in parameters_by_name(model).items()}
         for layer, style in self._styles.items():
             for leaf, parameter in layer.named_parameters(recurse=False):
@@ -58,7 +60,7 @@ class TensorAxis:
             ranks: who, in ``group``, computes each slice.
             slices: this rank's slices of the parameters that are cut; they get the gradients.
         """
-        layers = _Layers(SliceGroup(group, tuple(ranks)), self.regions, slices)
+        layers = _Layers(SliceGroup(group, tuple(ranks), self.watch), self.regions, slices)
         with ExitStack() as undo:
             for layer, style in self._styles.items():
                 undo.enter_context(forwarding(layer, partial(layers.forward, style, layer)))

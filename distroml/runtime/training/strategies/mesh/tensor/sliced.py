@@ -6,7 +6,8 @@ order. So the exact result does not depend on which rank computes how many of th
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+import time
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -40,12 +41,22 @@ _WITHOUT_ELEMENTS = frozenset(
 )
 
 
+@dataclass
+class SliceWatch:
+    """Hears of a rank's exchanges between slices, in forward and backward passes."""
+
+    waited_s: float = 0.0
+    on_parts: Callable[[Mapping[int, Tensor]], None] | None = None
+    """Is given what the rank hands to the others, by slice."""
+
+
 @dataclass(frozen=True)
 class SliceGroup:
     """Ranks that compute layers together: slice t is computed by ``ranks[t]`` of ``group``."""
 
     group: Group
     ranks: tuple[int, ...]
+    watch: SliceWatch
 
     @property
     def mine(self) -> list[int]:
@@ -93,11 +104,15 @@ class SliceGroup:
             for t, width in enumerate(widths)
         ]
         others = sorted(set(self.ranks) - {self.group.rank})
+        if self.watch.on_parts is not None:
+            self.watch.on_parts(own)
+        began_s = time.monotonic()
         self.group.enqueue(
             sends=[(part, rank) for part in own.values() for rank in others],
             receives=[(every[t], rank) for t, rank in enumerate(self.ranks) if t not in own],
             tag=TAG,
         )
+        self.watch.waited_s += time.monotonic() - began_s
         return every
 
 
