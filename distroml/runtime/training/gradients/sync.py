@@ -27,6 +27,7 @@ from distroml.runtime.training.communication.logical_shards import LogicalShards
 from distroml.runtime.training.communication.staging import Readback
 from distroml.runtime.training.gradients.buckets import Bucket
 from distroml.runtime.training.gradients.layout import Compressing, GradientLayout
+from distroml.runtime.training.gradients.probe import GradientProbe
 from distroml.runtime.training.gradients.reduction import Line
 from distroml.runtime.training.gradients.reduction_thread import ReductionThread
 from distroml.runtime.training.gradients.trained_parameters import TrainedParameters
@@ -61,7 +62,9 @@ class GradientSync:
         line: Line | None = None,
         compressor: Compressing | None = None,
         magnitude: Magnitude | None = None,
+        probe: GradientProbe | None = None,
     ) -> None:
+        self._probe = probe or GradientProbe()
         self._trained, self._group, self._shards = trained, group, shards
         self._line: Line = line or group
         self._compressor, self._magnitude = compressor, magnitude
@@ -200,6 +203,7 @@ class GradientSync:
         self._used = [False] * len(layout.places)
         self._has_samples = False
         self._sparse.clear()
+        self._probe.begin()
         for bucket in layout.buckets:
             bucket.leave_to_holders()
 
@@ -274,6 +278,7 @@ class GradientSync:
             self._submit(bucket)
         self._next = len(layout.buckets)
         marked = self._wait_for_device() if layout.stream.is_beside else self._exchange_the_rest()
+        self._probe.all_are_finite = math.isfinite(marked)
         somewhere = self._used_anywhere() if marked else None
         self._group.check()
         for index, parameter in enumerate(layout.parameters):
@@ -285,16 +290,16 @@ class GradientSync:
             if gradient is not None:
                 layout.parameters[index].grad = gradient.to_sparse(1)
 
-    def _exchange_the_rest(self) -> bool:
-        """Returns whether some rank has parameters without a gradient."""
+    def _exchange_the_rest(self) -> float:
+        """Returns 0, unless some rank has parameters without a gradient; NaN if one has gradients that are not finite."""
         began_s = time.monotonic()
         self._drain()
         last = self._layout.buckets[-1]
         self._reduce(last, None)  # no computation is left to overlap with
         self.waited_s += time.monotonic() - began_s
-        return bool(last.marked)
+        return float(last.marked)
 
-    def _wait_for_device(self) -> bool:
+    def _wait_for_device(self) -> float:
         """As ``_exchange_the_rest``, where all buckets were submitted: one wait for the sums and what the host needs of them."""
         buckets, stream = self._layout.buckets, self._layout.stream
         device = buckets[-1].rows.device
@@ -312,7 +317,7 @@ class GradientSync:
         if self._magnitude is not None:
             pairs = zip(largest, buckets, strict=True)
             self._magnitude.bound = sum(float(most) * math.sqrt(one.count) for most, one in pairs)
-        return bool(marked)
+        return float(marked)
 
     def _drain(self) -> None:
         if self._thread is not None:
@@ -329,10 +334,21 @@ class GradientSync:
     def _reduce(self, bucket: Bucket, filled: torch.Event | None) -> None:
         layout = self._layout
         with layout.stream.after(filled):
+            if self._probe.is_on:
+                self._look_at(bucket)
             if bucket is layout.carrier and self._notes is not None:
                 self._gathered = layout.ordered.reduce_with_note(bucket, self._notes)
             else:
                 layout.sum.reduce(bucket)
+
+    def _look_at(self, bucket: Bucket) -> None:
+        """What the probe has found in all buckets rides in the mark of the last."""
+        for place in range(len(self._shards.mine)):
+            self._probe.add(place, [bucket.arrived[place, : bucket.count - 1]])
+        if bucket is self._layout.buckets[-1]:
+            poison = self._probe.poison()
+            if isinstance(poison, Tensor) or poison:
+                bucket.arrived[:, bucket.count - 1].add_(poison)
 
     def _used_anywhere(self) -> list[bool]:
         """Which parameters have a gradient on any rank: an optimizer treats none and a zero differently."""

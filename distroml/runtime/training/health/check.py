@@ -7,7 +7,7 @@ coordinator, which only hears the outcome.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from distroml.model.jobs.health import Anomaly, Remedy, RunHealth, Suspect
 from distroml.model.nodes.platforms import Platform
@@ -26,6 +26,20 @@ class StepRepeated(StepWithdrawn):
     """Raised on all ranks before the update, to compute the step once more."""
 
 
+@dataclass
+class Requests:
+    """What one check may ask of another. All ranks ask together; nothing happens if that check does not run."""
+
+    audit: Callable[[], None] = lambda: None
+    """In ``before_update``: have this step audited. It raises ``StepRepeated``, unless the pass is confirmed or cannot be.
+
+    Audits come first among the checks, and ask for that by themselves where ``StepTotals.is_finite`` is false. So such totals
+    reach a later check only if they are the model's own, or if the job does not let them be computed again.
+    """
+    compare_holders: Callable[[], None] = lambda: None
+    """In ``before_step``: make sure that the state is not damaged."""
+
+
 @dataclass(frozen=True)
 class CheckContext:
     """What the checks of one rank work with, for one generation."""
@@ -38,6 +52,7 @@ class CheckContext:
     platforms: Sequence[Platform]
     """Of each rank."""
     send: Callable[[Anomaly], None]
+    requests: Requests = field(default_factory=Requests)
 
     @property
     def group(self) -> RankGroup:

@@ -476,6 +476,8 @@ class Dist(Exchanges):
             loss.backward()
         if self._scale is not None and self._readback.defers:
             self._rules.measure(self._trained.all, self._readback)
+        if self._rules.probe.is_on:
+            self._rules.probe.look_alone(self._trained.all, self._readback)
         self._read_back()
         packed, alone = self._notes.packed, self.shards.count == 1
         return packed if alone else self._notes.by_shard(self._group.all_gather(packed))
@@ -484,6 +486,7 @@ class Dist(Exchanges):
         """Without a wait before it: under a loss scale any backward pass may give NaN, and be dropped afterwards."""
         rows = self._backward_alone(loss)
         if share.read().is_void:
+            self._rules.probe.begin()
             for parameter in self._trained.all:
                 parameter.grad = None
         return rows
@@ -577,5 +580,8 @@ class Dist(Exchanges):
         self.waited_s, self._waited_before_s = waited_s - self._waited_before_s, waited_s
         if totals.flags & EARLY_STOP and step.calls > 0:
             raise StepWithdrawn
+        self._rules.settle()
+        if not self._rules.probe.all_are_finite:
+            step.totals = replace(step.totals, has_finite_gradients=False)
         self.before_update(step.totals)
         self._rules.commit(step.state)

@@ -5,6 +5,7 @@ A note is packed as float64; running statistics follow it in the same row of byt
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
@@ -76,6 +77,12 @@ class StepTotals:
     """One of the parts."""
     losses: tuple[float, ...] = ()
     """Of each shard, summed over what it counted."""
+    has_finite_gradients: bool = True
+    """Those of each shard in the newest backward pass, if a ``GradientProbe`` has looked."""
+
+    @property
+    def is_finite(self) -> bool:
+        return self.has_finite_gradients and math.isfinite(self.loss)
 
     def after(self, earlier: StepTotals | None) -> StepTotals:
         """Combine these totals, of a step's latest backward pass, with those of its earlier

@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.communication.logical_shards import LogicalShards
 from distroml.runtime.training.communication.staging import Readback
+from distroml.runtime.training.gradients.probe import GradientProbe
 from distroml.runtime.training.gradients.reduction import Line
 from distroml.runtime.training.gradients.sync import GradientSync, Magnitude
 from distroml.runtime.training.gradients.trained_parameters import TrainedParameters
@@ -52,6 +53,7 @@ class StepRules:
     def __init__(self, spec: JobSpec) -> None:
         self.spec = spec
         self._magnitude = Magnitude()
+        self.probe = GradientProbe()
 
     def exchange(
         self, trained: TrainedParameters, group: RankGroup, shards: LogicalShards, line: Line | None
@@ -60,8 +62,9 @@ class StepRules:
         if shards.count == 1 and self.spec.hyperparameters.accumulate == 1:
             return None
         magnitude = self._magnitude if self.spec.precision == "fp16" else None
+        reduction = self.spec.distributed.reduction
         return GradientSync(
-            trained, group, shards, self.spec.distributed.reduction, line, magnitude=magnitude
+            trained, group, shards, reduction, line, magnitude=magnitude, probe=self.probe
         )
 
     def begin_step(self) -> None:
@@ -117,6 +120,9 @@ class StepRules:
     def clip(self, parameters: Iterable[nn.Parameter], norm: float) -> Tensor:
         """Clip the gradients of the model or of one optimizer, without other ranks. Returns their norm before."""
         return clip(parameters, norm)
+
+    def settle(self) -> None:
+        """Make sure of the sums, and of what ``probe`` says, before anything is decided by them. May wait for other ranks."""
 
     def commit(self, state: TrainState) -> None:
         """The last act of ``dist.backward``: this rank has all that its update needs."""

@@ -51,7 +51,9 @@ class Compressed(DataParallel):
             return super().exchange(trained, group, shards, line)
         spec = self.spec
         codec = Compressor(spec.compression, line or group, shards, group.traffic, self._feedback)
-        return GradientSync(trained, group, shards, spec.distributed.reduction, line, codec)
+        return GradientSync(
+            trained, group, shards, spec.distributed.reduction, line, codec, probe=self.probe
+        )
 
 
 class WithErrorFeedback(Compressed):

@@ -74,7 +74,9 @@ class Zero(ShardedStrategy):
             return super().exchange(trained, group, shards, line)
         _reuse_freed_memory()
         summed = partial(self.gradients_summed, on_buddies=False)
-        return ReduceScatter(trained, shards, self.sums, summed, self.for_whole_gradients)
+        return ReduceScatter(
+            trained, shards, self.sums, summed, self.for_whole_gradients, self.probe
+        )
 
     # --- gather_after_update: a step needs other ranks after pieces have changed, so a copy replaces the vote --
 

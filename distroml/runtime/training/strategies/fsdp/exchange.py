@@ -16,6 +16,7 @@ from torch import Tensor, nn
 from distroml.runtime.training.communication.collectives import summing_dtype
 from distroml.runtime.training.communication.logical_shards import LogicalShards
 from distroml.runtime.training.communication.stopwatch import paused
+from distroml.runtime.training.gradients.probe import GradientProbe
 from distroml.runtime.training.gradients.trained_parameters import TrainedParameters
 from distroml.runtime.training.strategies.fsdp.gathering import Gathering
 from distroml.runtime.training.strategies.fsdp.unit import Unit
@@ -43,11 +44,12 @@ class UnitExchange(ReduceScatter):
         sums: Sums,
         summed: Callable[[frozenset[str]], None],
         advice: str,
+        probe: GradientProbe,
         *,
         gathering: Gathering,
         units: Sequence[Unit],
     ) -> None:
-        super().__init__(trained, shards, sums, summed, advice)
+        super().__init__(trained, shards, sums, summed, advice, probe)
         self._gathering, self._units = gathering, units
         # A unit's gradients come all at once, and are sent while the next one computes.
         forms = sums.pieces.forms

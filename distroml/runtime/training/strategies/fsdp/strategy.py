@@ -102,6 +102,7 @@ class Fsdp(ShardedStrategy):
             self.sums,
             self._summed,
             self.for_whole_gradients,
+            self.probe,
             gathering=self._gathering,
             units=self._units,
         )

@@ -12,6 +12,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from contextlib import ExitStack, contextmanager, nullcontext
 from typing import Any
 
+import torch
 from torch import Tensor, nn
 
 from distroml.errors import DistroMLError
@@ -19,6 +20,7 @@ from distroml.runtime.checkpoint.format.regions import Region
 from distroml.runtime.training.adapter.base import FrameworkAdapter
 from distroml.runtime.training.batches.indexed import LocalBatch
 from distroml.runtime.training.communication.rendezvous import CollectiveBroken
+from distroml.runtime.training.communication.staging import Readback
 from distroml.runtime.training.loop.run_state import Run
 from distroml.runtime.training.loop.strategy import RankContext, Strategy
 from distroml.runtime.training.recovery.vote import (
@@ -267,11 +269,20 @@ class ShardedStrategy(Strategy, ABC):
             self.sums.clear()
         scale.note(finite=finite)
 
+    def settle(self) -> None:
+        """Before the vote, since a rank that is cut off within it updates all the same."""
+        group, probe = self.seat.group, self.probe
+        if not (probe.is_on and self.transport.on_gpu) or self.has_whole_gradients:
+            self.wait_for_gpu()
+            group.confirm()
+            return
+        # The wait for the GPU serves this copy too, and gathering it confirms the exchanges.
+        (poison,) = Readback(self.adapter.device).request([torch.as_tensor(probe.poison())])
+        self.wait_for_gpu()
+        probe.all_are_finite = not group.all_gather(poison.float().reshape(1)).any()
+
     def commit(self, state: TrainState) -> None:
         self._pieces_of(state)
-        # Before the vote, since a rank that is cut off within it updates all the same.
-        self.wait_for_gpu()
-        self.seat.group.confirm()
         self.vote(state)
         self._may_update = True
         self._waiting = set(self.sums.used)

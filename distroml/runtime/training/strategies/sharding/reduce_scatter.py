@@ -20,6 +20,7 @@ from torch.utils.hooks import RemovableHandle
 from distroml.errors import DistroMLError
 from distroml.runtime.training.communication.logical_shards import LogicalShards
 from distroml.runtime.training.communication.stopwatch import paused
+from distroml.runtime.training.gradients.probe import GradientProbe
 from distroml.runtime.training.gradients.reduction_thread import ReductionThread
 from distroml.runtime.training.gradients.sync import checked_gradient, extra_gradient_error
 from distroml.runtime.training.gradients.trained_parameters import TrainedParameters
@@ -70,9 +71,10 @@ class ReduceScatter:
         sums: Sums,
         summed: Callable[[frozenset[str]], None],
         advice: str,
+        probe: GradientProbe,
     ) -> None:
         self._trained, self._shards, self._sums = trained, shards, sums
-        self._summed, self._advice = summed, advice
+        self._summed, self._advice, self._probe = summed, advice, probe
         self.waited_s, self.in_step = 0.0, False
         self.carries_notes = not sums.transport.on_gpu
         """A GPU would have to be waited for before backward, since the notes have the loss."""
@@ -141,6 +143,7 @@ class ReduceScatter:
     ) -> Tensor | None:
         if place == 0 and not adding:
             self._gradients, self._used = {}, set()
+            self._probe.begin()
         this = self._pass = _Pass(self._shards.mine[place], silent, last)
         try:
             if loss is not None:
@@ -209,11 +212,17 @@ class ReduceScatter:
             self._reduce(bucket)
         self._make_room(0)
         names = list(self._bucket_of)
-        here = torch.tensor([name in self._used for name in names], dtype=torch.uint8)
+        # Of a GPU's gradients the ranks hear after the wait for it.
+        is_poisoned = not self._sums.transport.on_gpu and bool(self._probe.poison())
+        here = torch.tensor(
+            [is_poisoned, *(name in self._used for name in names)], dtype=torch.uint8
+        )
         own = here[:0] if notes is None else notes.view(-1)
         gathered = self._sums.transport.all_gather(torch.cat([own, here]))
-        rows, used = gathered.split([len(own), len(names)], dim=1)
-        anywhere = zip(names, used.any(dim=0).tolist(), strict=True)
+        rows, flags = gathered.split([len(own), len(here)], dim=1)
+        is_poisoned, *used = flags.any(dim=0).tolist()
+        self._probe.all_are_finite = not is_poisoned
+        anywhere = zip(names, used, strict=True)
         self._summed(frozenset(name for name, is_used in anywhere if is_used))
         self.waited_s += time.monotonic() - began_s
         return None if notes is None else rows.reshape(-1, notes.shape[1])[self._shards.padded_rows]
@@ -221,6 +230,8 @@ class ReduceScatter:
     def _reduce(self, bucket: Bucket) -> None:
         sums = self._sums
         gradients = {name: self._gradients.pop(name, {}) for name in bucket.names}
+        for place, shard in enumerate(self._shards.mine):
+            self._probe.add(place, (one[shard] for one in gradients.values() if shard in one))
 
         def read(key: Key, shard: int) -> Tensor | None:
             piece, name = key
