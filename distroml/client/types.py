@@ -846,6 +846,9 @@ class Cause(TypedDict):
     gpu_finding: NotRequired[str]
 
 
+Remedy = Literal["move", "none", "restart", "roll_back", "stop"]
+
+
 class IncidentView(TypedDict):
     number: int
     generation: int
@@ -863,6 +866,8 @@ class IncidentView(TypedDict):
     steps_lost: int | None
     source: str
     phases_ms: dict[str, float]
+    remedy: NotRequired[Remedy | None]
+    ends_generation: NotRequired[bool]
 
 
 class IncidentList(TypedDict):

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from distroml.consensus.accounting.shares import keys_to_forget
 from distroml.consensus.handlers import (
     accounts,
+    anomalies,
     backups,
     chains,
     checkpoints,
@@ -170,6 +171,7 @@ _HANDLERS: Final[Handlers] = {
     **backups.HANDLERS,
     **jobs.HANDLERS,
     **generations.HANDLERS,
+    **anomalies.HANDLERS,
     **checkpoints.HANDLERS,
     **folders.HANDLERS,
     **worker_groups.HANDLERS,

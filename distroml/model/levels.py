@@ -118,6 +118,7 @@ COMMANDS: Final[dict[str, int]] = {
     "RequestHosts": 14,
     "MoveHosts": 14,
     "NotePool": 14,
+    "RecordAnomaly": 15,
 }
 """Commands that are newer than the first level."""
 
@@ -223,6 +224,8 @@ FIELDS: Final[dict[str, int]] = {
     "Job.out_of_turn": 14,
     "Generation.health": 15,
     "Result.skipped_steps": 15,
+    "Job.checked": 15,
+    "Incident.anomaly": 15,
 }
 """Fields of commands, of the state and of all that is in them that are newer than the first level.
 

@@ -252,7 +252,7 @@ class WorkerFact(Struct, frozen=True, gc=False, kw_only=True):
     not_finite_step: int | None = None
     """The first step of its run whose loss was NaN or infinite."""
     anomalies: tuple[Anomaly, ...] = ()
-    """The newest that it has found, in any generation."""
+    """Those that it has found, in any generation, until its node knows that the log has them."""
 
     def former_of(self, generation: int | None) -> Former | None:
         """The record of what it saved in ``generation``, to keep after it leaves that by a planned

@@ -45,6 +45,7 @@ from tests.builders import (
 )
 from tests.consensus.account_commands import ACCOUNT_COMMANDS
 from tests.consensus.dataset_commands import DATASET_COMMANDS
+from tests.consensus.handlers.test_anomalies import ANOMALY_COMMANDS
 from tests.consensus.handlers.test_backups import BACKUP_COMMANDS
 from tests.consensus.handlers.test_folders import commit_folder
 from tests.consensus.handlers.test_gpus import GPU_COMMANDS
@@ -910,6 +911,7 @@ COMMANDS = st.one_of(
     TRACKING_COMMANDS,
     DATASET_COMMANDS,
     GPU_COMMANDS,
+    ANOMALY_COMMANDS,
     st.builds(submit, st.sampled_from(["job-1", "job-2"])),
     st.builds(
         lambda j, lenient: c.CancelJob(job_id=j, reason="r", if_active=lenient), _JOB, st.booleans()

@@ -61,7 +61,7 @@ def print_incidents(rows: Iterable[types.IncidentView], job: types.JobView | Non
         (
             (
                 row.get("number"),
-                f"{row.get('generation')} → {row.get('next_generation') or '-'}",
+                _generations_text(row),
                 row.get("reason"),
                 row.get("source") or None,
                 row.get("steps_lost"),
@@ -74,6 +74,12 @@ def print_incidents(rows: Iterable[types.IncidentView], job: types.JobView | Non
     )
     if trouble:
         say(trouble)
+
+
+def _generations_text(row: types.IncidentView) -> str:
+    if not row.get("ends_generation", True):
+        return str(row.get("generation"))
+    return f"{row.get('generation')} → {row.get('next_generation') or '-'}"
 
 
 def _not_finite_text(job: types.JobView) -> str:

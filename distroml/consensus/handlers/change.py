@@ -17,6 +17,7 @@ from distroml.consensus.accounting.timesheets import counted
 from distroml.consensus.handlers.leftovers import with_leftovers_of
 from distroml.consensus.state import MAX_ENDED_BYTES, MAX_ENDED_INCIDENTS, ClusterState
 from distroml.model import TERMINAL, TRANSITIONS, Event, Incident, Job, JobStatus, levels
+from distroml.model.jobs.health import JobHealth
 
 
 class Refused(Exception):
@@ -179,6 +180,17 @@ def _of_ended(incidents: tuple[Incident, ...]) -> tuple[Incident, ...]:
     )
 
 
+def _health_of_ended(health: JobHealth) -> JobHealth | None:
+    """Without what only a further generation or report would need."""
+    if not health.counts:
+        return None
+    return JobHealth(
+        run=replace(health.run, rollbacks=()),
+        incidents=_of_ended(health.incidents),
+        counts=health.counts,
+    )
+
+
 def moved(
     state: ClusterState, job: Job, context: Context, status: JobStatus, reason: str, **changes: Any
 ) -> Change:
@@ -189,6 +201,7 @@ def moved(
     if status in TERMINAL:
         changes.setdefault("finished_at", context.at)
         changes["incidents"] = _of_ended(changes.get("incidents", job.incidents))
+        changes["checked"] = _health_of_ended(job.health)
     generation = changes.get("generation", job.generation)
     event = new_event(
         context,

@@ -74,6 +74,8 @@ def _commit_checkpoint(
         S.RECOVERING,
         outgoing=True,
     )
+    if job.is_rolled_back(command.generation):
+        raise Refused("stale-generation", f"generation {command.generation} was rolled back")
     new = replace(command.checkpoint, committed_at=context.at)
     known = next((one for one in job.checkpoints if one.step == new.step), None)
     if known is not None and known.status is CheckpointStatus.COMMITTED:

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from distroml.consensus import restarts
 from distroml.consensus.handlers.admission import charged, check_ranks
+from distroml.consensus.handlers.anomalies import remark_on_anomalies
 from distroml.consensus.handlers.change import (
     Change,
     Context,
@@ -42,7 +43,7 @@ from distroml.model import (
     NodeStatus,
 )
 from distroml.model import commands as c
-from distroml.model.jobs.health import HEALTH_LEVEL, RunHealth
+from distroml.model.jobs.health import HEALTH_LEVEL
 from distroml.model.jobs.owners import owners_problem
 
 S = JobStatus
@@ -51,7 +52,8 @@ _TRAINING = (S.RUNNING, S.CHECKPOINTING)
 
 def _form_generation(state: ClusterState, context: Context, command: c.FormGeneration) -> Change:
     if state.level >= HEALTH_LEVEL:
-        command = replace(command, generation=replace(command.generation, health=RunHealth()))
+        health = find_job(state, command.job_id).health.run
+        command = replace(command, generation=replace(command.generation, health=health))
     generation = command.generation
     before = generation.number - 1
     if generation.planned:
@@ -332,7 +334,7 @@ def _finish_run(state: ClusterState, context: Context, command: c.FinishRun) -> 
         job,
         context,
         command.status,
-        reason,
+        reason + remark_on_anomalies(job),
         outgoing=None,
         stopped=state.level >= 2 and command.status is S.CANCELLED,
         result=result,
@@ -361,7 +363,7 @@ def _with_incident(
     if failure.cause is None:
         return job.incidents
     incident = Incident(
-        number=job.incidents[-1].number + 1 if job.incidents else 1,
+        number=job.incident_count + 1,
         generation=job.generation_number,
         reason=reason,
         cause=failure.cause,

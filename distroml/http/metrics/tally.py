@@ -59,7 +59,7 @@ class Tally(Collector):
         if job is None:
             return
         was = before.jobs.get(job.job_id)
-        self._incidents.inc(job.failures - (was.failures if was else 0))
+        self._incidents.inc(job.incident_count - (was.incident_count if was else 0))
         if isinstance(entry.command, CommitCheckpoint):
             self._committed.inc(sum(event.type == "checkpoint" for event in events))
         for incident in newly_closed(was, job):

@@ -92,7 +92,7 @@ async def get_metrics(call: Call, query: MetricsQuery) -> web.StreamResponse:
 async def get_incidents(call: Call, query: Query) -> web.StreamResponse:
     """Failures and recoveries, oldest first."""
     job = (await _run_of(call)).job
-    return json_response(IncidentList(job.job_id, list(map(incident_view, job.incidents))))
+    return json_response(IncidentList(job.job_id, list(map(incident_view, job.all_incidents))))
 
 
 async def get_checkpoints(call: Call, query: Query) -> web.StreamResponse:

@@ -117,7 +117,7 @@ async def metrics_response(
 async def get_incidents(call: Call, query: Read) -> web.StreamResponse:
     """Failures and recoveries, oldest first."""
     job = job_of(call)
-    shown = [incident_view(one) for one in job.incidents]
+    shown = [incident_view(one) for one in job.all_incidents]
     return json_response(IncidentList(job.job_id, shown))
 
 

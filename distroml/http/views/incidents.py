@@ -8,10 +8,11 @@ from msgspec import Meta, Struct
 
 from distroml.http.views.jobs import Timestamp, timestamp, timestamp_or_none
 from distroml.model import Cause, Incident
+from distroml.model.jobs.incidents import Remedy
 
 
 class IncidentView(Struct, frozen=True, kw_only=True):
-    """A failure and the recovery from it."""
+    """A failure and the recovery from it, or an anomaly that needed none."""
 
     number: int
     generation: Annotated[int, Meta(description="the one that failed")]
@@ -37,6 +38,12 @@ class IncidentView(Struct, frozen=True, kw_only=True):
             "restore, first_step; and their total"
         ),
     ]
+    remedy: Annotated[
+        Remedy | None, Meta(description="what an anomaly called for; null for other failures")
+    ] = None
+    ends_generation: Annotated[
+        bool, Meta(description="false for an anomaly without a recovery of its own")
+    ] = True
 
 
 class IncidentList(Struct, frozen=True):
@@ -63,4 +70,6 @@ def incident_view(one: Incident) -> IncidentView:
         steps_lost=one.steps_lost,
         source=one.source,
         phases_ms=one.phases_ms,
+        remedy=one.remedy,
+        ends_generation=one.ends_generation,
     )

@@ -215,7 +215,7 @@ class JobView(Struct, frozen=True, kw_only=True):
     workers: list[WorkerView]
     current_generation: GenerationView | None
     checkpoints: CheckpointSummary
-    incidents: Annotated[int, Meta(description="number of failures so far")]
+    incidents: Annotated[int, Meta(description="number of failures and anomalies so far")]
     metrics: Annotated[Metrics, Meta(description="newest value of each metric")]
     not_finite: NotFinite = {}
     not_finite_step: NotFiniteStep = None
@@ -323,7 +323,7 @@ def job_view(
             newest_step=saved.step if saved else None,
             newest_finite=saved.finite if saved else None,
         ),
-        incidents=job.failures,
+        incidents=job.incident_count,
         result=_result_view(job),
         trackers={name: _tracker_view(one) for name, one in job.trackers.items()},
         trace_id=span.hex_ids["trace_id"] if span and span.sampled else None,

@@ -107,7 +107,10 @@ def node_detail(
     condition = (seen[name].report.condition if seen else None) or Condition()
     gpus = gpu_list(state, seen, only=name)
     began_here = [
-        (job, one) for job in state.jobs.values() for one in job.incidents if one.cause.node == name
+        (job, one)
+        for job in state.jobs.values()
+        for one in job.all_incidents
+        if one.cause.node == name
     ]
     newest = heapq.nlargest(MAX_INCIDENTS, began_here, key=lambda pair: pair[1].observed_at)
     return NodeDetail(

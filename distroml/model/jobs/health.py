@@ -2,30 +2,19 @@
 
 from __future__ import annotations
 
-from enum import StrEnum
 from typing import Final
 
 from msgspec import Struct
 
-from distroml.model.jobs.incidents import FailureKind
+from distroml.model.jobs.incidents import FailureKind, Incident
+from distroml.model.jobs.incidents import Remedy as Remedy
 
 HEALTH_LEVEL: Final = 15
 MAX_EVIDENCE_BYTES: Final = 4096
+MAX_RECORDED_KEYS: Final = 128
+"""More than a worker reports at once."""
 
-
-class Remedy(StrEnum):
-    """What an anomaly asks of the coordinator."""
-
-    NONE = "none"
-    """The ranks have dealt with it, and train on."""
-    MOVE = "move"
-    """They train on, and the suspects are to leave their hosts by a planned change."""
-    RESTART = "restart"
-    """They have left the generation with a sound state. The suspects get new processes."""
-    ROLL_BACK = "roll_back"
-    """They have left it, and neither their state nor a checkpoint after ``Anomaly.trusted_step`` may be used."""
-    STOP = "stop"
-    """They have left it, and the job fails."""
+AnomalyKey = tuple[int, int, FailureKind, Remedy]
 
 
 class Suspect(Struct, frozen=True, gc=False, kw_only=True):
@@ -58,9 +47,9 @@ class Anomaly(Struct, frozen=True, gc=False, kw_only=True):
     """What the ranks need to compare a replay with, in an encoding of their own; see ``MAX_EVIDENCE_BYTES``."""
 
     @property
-    def key(self) -> tuple[int, int, FailureKind]:
+    def key(self) -> AnomalyKey:
         """Tells it from the run's others."""
-        return self.generation, self.step, self.kind
+        return self.generation, self.step, self.kind, self.remedy
 
 
 class RunHealth(Struct, frozen=True, gc=False, kw_only=True):
@@ -74,3 +63,44 @@ class RunHealth(Struct, frozen=True, gc=False, kw_only=True):
     """Those of all anomalies, merged and in order."""
     audits_all: bool = False
     """A rank is on a faulty host for lack of others, so every step is audited."""
+
+
+class Setbacks(Struct, frozen=True, gc=False, kw_only=True):
+    """How anomalies have ended a run's generations since it last got further than ever."""
+
+    count: int = 0
+    """Those after which it resumed no further on than after the one before."""
+    furthest_step: int = 0
+    """The highest in which one was found."""
+    resume_step: int = 0
+    """Where the run resumed after the newest."""
+
+    def after(self, step: int, resume_step: int) -> Setbacks:
+        """With one more, found in ``step``."""
+        if step > self.furthest_step:
+            return Setbacks(count=1, furthest_step=step, resume_step=resume_step)
+        count = self.count + (resume_step <= self.resume_step)
+        return Setbacks(count=count, furthest_step=self.furthest_step, resume_step=resume_step)
+
+
+class JobHealth(Struct, frozen=True, gc=False, kw_only=True):
+    """What the log keeps of a job's anomalies."""
+
+    run: RunHealth = RunHealth()
+    """For its next generation."""
+    incidents: tuple[Incident, ...] = ()
+    """The newest that ended no generation. They share their numbers with ``Job.incidents``."""
+    counts: dict[FailureKind, int] = {}
+    """Of all its anomalies."""
+    recorded: tuple[AnomalyKey, ...] = ()
+    """Those of the newest anomalies, in order: ranks report each again and again."""
+    setbacks: Setbacks = Setbacks()
+
+    def has_recorded(self, anomaly: Anomaly) -> bool:
+        """One that is older than all remembered ones counts as recorded, unless its remedy is evidently missing."""
+        is_in_use = anomaly.generation >= self.run.valid_since
+        if anomaly.remedy is Remedy.STOP or (anomaly.remedy is Remedy.ROLL_BACK and is_in_use):
+            return False
+        is_full = len(self.recorded) >= MAX_RECORDED_KEYS
+        is_forgotten = is_full and anomaly.key < self.recorded[0]
+        return is_forgotten or anomaly.key in self.recorded

@@ -44,7 +44,33 @@ class FailureKind(StrEnum):
     """A rank is slow for another reason, such as reading, or for one that cannot be told."""
 
 
-BLAMELESS = frozenset(
+class Remedy(StrEnum):
+    """What an anomaly asks of the coordinator."""
+
+    NONE = "none"
+    """The ranks have dealt with it, and train on."""
+    MOVE = "move"
+    """They train on, and the suspects are to leave their hosts by a planned change."""
+    RESTART = "restart"
+    """They have left the generation with a sound state. The suspects get new processes."""
+    ROLL_BACK = "roll_back"
+    """They have left it, and neither their state nor a checkpoint after ``Anomaly.trusted_step`` may be used."""
+    STOP = "stop"
+    """They have left it, and the job fails."""
+
+    @property
+    def ends_generation(self) -> bool:
+        return self not in (Remedy.NONE, Remedy.MOVE)
+
+
+HOST_FAULTS = frozenset(
+    {FailureKind.CORRUPT_STATE, FailureKind.NOT_FINITE, FailureKind.MISCALCULATION}
+)
+"""The anomalies in which a host has given wrong bits."""
+_KINDS = tuple(FailureKind)
+ANOMALIES = frozenset(_KINDS[_KINDS.index(FailureKind.CORRUPT_STATE) :])
+"""What ranks find by their own checks; those kinds come last."""
+BLAMELESS = ANOMALIES | frozenset(
     {
         FailureKind.NODE_LEFT,
         FailureKind.CORRUPT_CHECKPOINT,
@@ -55,7 +81,7 @@ BLAMELESS = frozenset(
 )
 """Ends of a generation that say nothing about the user's code and do not count as restarts; there
 are finitely many of them: each is planned, takes a checkpoint or a GPU out of use, falls within the bounded
-wait before that, or follows the end of a process that had trained."""
+wait before that, or follows the end of a process that had trained. Anomalies have a limit of their own."""
 
 
 class SuspectedGpu(Struct, frozen=True, gc=False, kw_only=True):
@@ -95,8 +121,16 @@ class Culprit(Struct, frozen=True, gc=False, array_like=True, order=True):
     worker: int
 
 
+class Handling(Struct, frozen=True, gc=False, kw_only=True):
+    """What was done about an anomaly."""
+
+    remedy: Remedy
+    ends_generation: bool
+    """False if the ranks trained on, or their generation was over already. It then has no recovery."""
+
+
 class Incident(Struct, frozen=True, gc=False, kw_only=True):
-    """A failure and the recovery from it."""
+    """A failure and the recovery from it, or an anomaly that needed none."""
 
     number: int
     generation: int
@@ -128,6 +162,16 @@ class Incident(Struct, frozen=True, gc=False, kw_only=True):
     """When all ranks of the next generation were known to train again."""
     first_step_at: float | None = None
     """When the last rank completed its first step."""
+    anomaly: Handling | None = None
+    """Set if it is one."""
+
+    @property
+    def remedy(self) -> Remedy | None:
+        return self.anomaly.remedy if self.anomaly else None
+
+    @property
+    def ends_generation(self) -> bool:
+        return self.anomaly is None or self.anomaly.ends_generation
 
     @property
     def awaits_probe(self) -> bool:
@@ -160,7 +204,7 @@ class Incident(Struct, frozen=True, gc=False, kw_only=True):
         }
         phases, since = {}, self.observed_at
         for name, mark in marks.items():
-            if mark is not None:
+            if mark is not None and self.ends_generation:
                 phases[name] = (since, max(since, mark))
                 since = max(since, mark)
         return phases

@@ -8,6 +8,7 @@ from distroml.model.datasets.dataset import DatasetVersion, PinnedDataset
 from distroml.model.jobs.accounting.timelines import Timeline
 from distroml.model.jobs.accounting.timesheets import Timesheet
 from distroml.model.jobs.generations import Generation
+from distroml.model.jobs.health import JobHealth
 from distroml.model.jobs.incidents import Culprit, Incident
 from distroml.model.jobs.saved import Checkpoint, CheckpointStatus, KeptFolder
 from distroml.model.jobs.statuses import LIMITABLE, STOPPED, TERMINAL, JobStatus
@@ -26,6 +27,7 @@ FIRST_ARITHMETIC, NEWEST_ARITHMETIC = 1, 3
 """Versions of how the runtime computes an adapter's steps."""
 STRICT_ARITHMETIC = 3
 """The second, and a GPU refuses kernels that are not deterministic. The log gives it only to jobs with GPUs."""
+_HEALTHY = JobHealth()
 
 
 def is_strict(spec: JobSpec, arithmetic: int) -> bool:
@@ -106,6 +108,7 @@ class Job(Struct, frozen=True, gc=False, kw_only=True):
     total_steps: int | None = None
     checkpoints: tuple[Checkpoint, ...] = ()
     incidents: tuple[Incident, ...] = ()
+    """Those that ended a generation; see ``all_incidents``."""
     result: Result | None = None
     stop_requested: bool = False
     stopped: bool = False
@@ -168,6 +171,12 @@ class Job(Struct, frozen=True, gc=False, kw_only=True):
     """What it did when; None until that first changes."""
     out_of_turn: bool = False
     """It last left the queue by backfill, which does not count in the order of its project's turns."""
+    checked: JobHealth | None = None
+    """Read it as ``health``. None while there is nothing to keep, as for thousands of jobs."""
+
+    @property
+    def health(self) -> JobHealth:
+        return self.checked or _HEALTHY
 
     @property
     def needs(self) -> str | None:
@@ -211,8 +220,25 @@ class Job(Struct, frozen=True, gc=False, kw_only=True):
 
     @property
     def failures(self) -> int:
-        """How many incidents it has had, including those no longer kept."""
+        """The number of the last incident that ended a generation; 0 if none has."""
         return self.incidents[-1].number if self.incidents else 0
+
+    @property
+    def incident_count(self) -> int:
+        """How many incidents of any kind it has had, including those no longer kept."""
+        others = self.health.incidents
+        return max(self.failures, others[-1].number) if others else self.failures
+
+    @property
+    def all_incidents(self) -> tuple[Incident, ...]:
+        """With the anomalies that ended no generation, the oldest first."""
+        if not self.health.incidents:
+            return self.incidents
+        return tuple(sorted(self.incidents + self.health.incidents, key=lambda one: one.number))
+
+    def is_rolled_back(self, generation: int) -> bool:
+        """Whether what the ranks of a generation have, or have yet to commit, is of no use."""
+        return 0 < generation < self.health.run.valid_since
 
     @property
     def at_work(self) -> Generation | None:

@@ -134,7 +134,7 @@ def _as_stored(job: Job, stores: Stores) -> tuple[Checkpoint, ...]:
     later = [
         replace(one, committed_at=time.time(), metric=metric_of(read_manifest(store, one), metric))
         for one in (each.checkpoint for each in whole)
-        if one.step > newest
+        if one.step > newest and not job.is_rolled_back(one.generation)
     ]
     # In the store "local", other nodes may have what this one lacks.
     kept = [one for one in job.checkpoints if name == LOCAL or one.directory in there]

@@ -332,6 +332,8 @@ class Supervisor:
             local.send_vacate(job.generation.number, notice_s, self._monotonic())
         elif job.is_to_save:
             local.send_save(job.save_request)
+        if local.fact.anomalies:
+            local.forget_anomalies(job.health)
         if local.fact.shards or local.fact.former:
             local.forget_shards(
                 {c.step for c in job.checkpoints if c.status is CheckpointStatus.COMMITTED}

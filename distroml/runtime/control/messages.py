@@ -90,6 +90,10 @@ class Join(Struct, frozen=True, tag=True, kw_only=True):
         """``locations`` by rank."""
         return by_rank(self.locations, self.nodes)
 
+    def drops_state_of(self, generation: int) -> bool:
+        """Whether the run was rolled back since that earlier generation."""
+        return self.health is not None and generation < self.health.valid_since
+
     @property
     def steps_done(self) -> int:
         """Steps of this run that are done in the checkpoint."""

@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable
+from functools import partial
 from typing import Final
 
 from msgspec.structs import replace
@@ -49,6 +50,7 @@ from distroml.runtime.coordinator.decisions import (
     at_work,
     running,
 )
+from distroml.runtime.coordinator.health.recording import recorded_first, reported, unrecorded
 from distroml.runtime.coordinator.lifecycle.completion import (
     conclude,
     have_diverged,
@@ -135,26 +137,30 @@ def reconcile(
         for change in turn.survey.changes()
     ]
     preempting = {} if turn.schedule.is_partial else claim(turn) | preempt(turn)
+    anomalies = reported(facts)
     for job in turn.active:
         if job.incidents and (settled := settlement(job, state.nodes, now.wall_s)):
             decisions.append(Decision(action=settled, reason=settled.reason))
-        if job.job_id in facts.skipped:
-            decisions += preempting.get(job.job_id, ())
-            continue
-        found = (
-            end_overdue(turn, job) or release_at_once(turn, job) or _HANDLERS[job.status](turn, job)
-        )
-        decisions += found
-        # Nothing comes between the end of a generation and the next one.
-        if not any(isinstance(one.action, FailGeneration | FormGeneration) for one in found):
-            decisions += _retire(state, job)
-            if not any(isinstance(one.action, FinishRun | ReleaseSlots) for one in found):
-                decisions += (
-                    reach_limit(turn, job)
-                    or preempting.get(job.job_id)
-                    or requeue_if_full(turn, job)
-                )
+        preempts = preempting.get(job.job_id, [])
+        if anomalies and (news := unrecorded(job, anomalies)):
+            others = partial(_on_job, state, turn, job, preempts)
+            decisions += recorded_first(turn, job, news, others)
+        else:
+            decisions += _on_job(state, turn, job, preempts)
     return decisions
+
+
+def _on_job(state: ClusterState, turn: Turn, job: Job, preempts: list[Decision]) -> list[Decision]:
+    if job.job_id in turn.facts.skipped:
+        return preempts
+    found = end_overdue(turn, job) or release_at_once(turn, job) or _HANDLERS[job.status](turn, job)
+    # Nothing comes between the end of a generation and the next one.
+    if any(isinstance(one.action, FailGeneration | FormGeneration) for one in found):
+        return found
+    if any(isinstance(one.action, FinishRun | ReleaseSlots) for one in found):
+        return found + _retire(state, job)
+    later = reach_limit(turn, job) or preempts or requeue_if_full(turn, job)
+    return found + _retire(state, job) + later
 
 
 def _retire(state: ClusterState, job: Job) -> list[Decision]:

@@ -13,10 +13,12 @@ import socket
 import sys
 import time
 
+from distroml.model.jobs.health import Anomaly
 from distroml.model.jobs.job import is_strict
 from distroml.model.reports import CHECKPOINT_ERRORS, WorkerFailure, WorkerPhase, kind_of
 from distroml.runtime.control.host_clock import host_time
 from distroml.runtime.control.messages import (
+    AnomalyFound,
     Exec,
     Failed,
     Finished,
@@ -108,6 +110,10 @@ class Worker:
         """Whether it has the job's directory and secrets."""
         self._echo = False
         """Whether the generation was over already when an exception ended this process."""
+        self._trained_in = 0
+        """The newest generation that ``prepared`` has been part of; 0: none."""
+        self._damage: Anomaly | None = None
+        """Why it takes part in no generation until the log has rolled the run back."""
         if plan.join is not None:
             self.orders.take(plan.join)
         self.link = ControlLink(plan.control_path, self._take, self._waiting_s, hello=self._hello)
@@ -139,19 +145,41 @@ class Worker:
             self.link.phase(Position(0, WorkerPhase.SPARE, 0, 0))
         while True:
             self.join, group = self.orders.wait_for_join()
-            if not self.prepared.take_first_weights(self._first_weights()):
+            if self._damage is not None and not self.join.drops_state_of(self._damage.generation):
+                self._refuse(group, self._damage)
+                continue
+            is_rolled_back = self._trained_in > 0 and self.join.drops_state_of(self._trained_in)
+            if is_rolled_back or not self.prepared.take_first_weights(self._first_weights()):
                 self._prepare_again()
+            self._trained_in = self.join.generation
             finished = self._one_generation(self.prepared, self.join, group)
             if finished is not None:
                 return finished
             if self.prepared.is_spent:
                 self._prepare_again()
 
+    def _refuse(self, group: RankGroup, damage: Anomaly) -> None:
+        """This generation was formed before the log knew of the damage, which others' states and checkpoints may have too."""
+        group.close()
+        self._tell_preparing()
+        self.link.send(AnomalyFound(anomaly=damage))
+        reason = clip(damage.reason, MAX_REASON_BYTES)
+        say(f"takes no part in generation {group.generation}: {reason}")
+        self.link.send(
+            Parked(
+                generation=group.generation,
+                step=self.step,
+                at=host_time(),
+                reason=reason,
+                has_state=False,
+            )
+        )
+
     def _prepare_again(self) -> None:
         """Rebuild adapter and model, once the old ones have freed their memory."""
         assert self.prepared is not None
         checkpointer, left_at = self.prepared.checkpointer, self.prepared.left_at
-        self.prepared = None
+        self.prepared, self._trained_in = None, 0
         gc.collect()
         self.prepared = prepare(self.plan, lambda: None, self._first_weights())
         self.prepared.committed = lambda: self.orders.committed
@@ -199,6 +227,7 @@ class Worker:
             if os.getpid() == self.pid:
                 membership.close()
         membership.drain()
+        self._damage = membership.damage
         at = group.broken_at or host_time()
         say(f"parked at step {self.step} after generation {group.generation}: {reason}")
         prepared.left_at = at

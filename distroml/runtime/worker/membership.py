@@ -15,6 +15,7 @@ import msgspec
 
 from distroml.common import step_ranges
 from distroml.common.host.memory import own_memory
+from distroml.model.jobs.health import Anomaly, Remedy
 from distroml.model.layout.placement import layout_of
 from distroml.model.reports import Marks, WorkerOutcome, WorkerPhase
 from distroml.runtime.control.host_clock import host_time
@@ -91,6 +92,8 @@ class Membership:
         self._marks = Marks(left_at=prepared.left_at)
         self._total_steps: int | None = None
         self._checks: list[Check] = []
+        self.damage: Anomaly | None = None
+        """What this rank has found, if nobody may go on from the generation's state."""
         nodes = join.nodes or ("",) * join.world_size
         self._layout = layout_of(self._spec, nodes, join.owners, join.rank_locations)
         kind = ShardedRecovery if self._layout.holders else StateRecovery
@@ -225,10 +228,15 @@ class Membership:
             dist=self._dist,
             health=self._join.health,
             platforms=self._settlement.replicas.platforms,
-            send=lambda anomaly: self._link.send(AnomalyFound(anomaly=anomaly)),
+            send=self._report,
         )
         can_repeat = context.strategy.repeats_steps
         return [one for one in checks_of(context) if can_repeat or not one.repeats_steps]
+
+    def _report(self, anomaly: Anomaly) -> None:
+        if anomaly.remedy in (Remedy.ROLL_BACK, Remedy.STOP):
+            self.damage, self._prepared.is_spent = anomaly, anomaly.remedy is Remedy.ROLL_BACK
+        self._link.send(AnomalyFound(anomaly=anomaly))
 
     def _checkpointer(self) -> Checkpointer:
         """This process's checkpointer, set up for this rank of this generation."""

@@ -233,6 +233,7 @@ class Job(Generic[_Result]):
         told = f"Job {self.id} ({job['name']}) is {shown_status(job)}: {job['reason']}"
         has_failed = job["status"] == JobStatus.FAILED
         incidents = self._client.incidents(self.id)["incidents"] if has_failed else []
+        incidents = [one for one in incidents if one.get("ends_generation", True)]
         if not incidents:
             return JobFailed(told)
         generation, cause = incidents[-1]["generation"], incidents[-1]["cause"]

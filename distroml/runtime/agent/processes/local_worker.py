@@ -13,6 +13,7 @@ import msgspec
 
 from distroml.common.lru import trim
 from distroml.model import Checkpoint
+from distroml.model.jobs.health import JobHealth
 from distroml.model.reports import Former, WorkerFact, WorkerPhase
 from distroml.runtime.agent.assignment import Process
 from distroml.runtime.agent.log_tail import LogTail
@@ -250,7 +251,9 @@ class LocalWorker:
         return worker_facts.is_urgent(fact, message)
 
     def _on_parked(self, message: control.Parked) -> bool:
-        fact = self.fact
+        fact, told = self.fact, self._told
+        if told is not None and told.drops_state_of(message.generation):
+            message = msgspec.structs.replace(message, has_state=False, step=0)
         step = max(fact.step, message.step)
         self.update(has_state=fact.has_state or message.has_state)
         if message.generation == fact.generation:
@@ -373,6 +376,12 @@ class LocalWorker:
         if former is not None and any(shard.step in committed for shard in former.shards):
             left = tuple(shard for shard in former.shards if shard.step not in committed)
             self.update(former=msgspec.structs.replace(former, shards=left))
+
+    def forget_anomalies(self, health: JobHealth) -> None:
+        """Those that the log has need not be reported any more."""
+        kept = tuple(one for one in self.fact.anomalies if not health.has_recorded(one))
+        if len(kept) < len(self.fact.anomalies):
+            self.update(anomalies=kept)
 
     # --- its end ---
 

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import msgspec
 
+from distroml.common import step_ranges
 from distroml.model import FailureKind
-from distroml.model.jobs.health import MAX_EVIDENCE_BYTES, Anomaly
+from distroml.model.jobs.health import MAX_EVIDENCE_BYTES, Anomaly, Suspect
+from distroml.model.jobs.incidents import ANOMALIES
 from distroml.model.nodes.platforms import MAX_PLATFORMS
 from distroml.model.reports import (
     Former,
@@ -29,11 +31,15 @@ MAX_SHARDS = 64
 """Durable shards that a fact carries, the newest ones; the coordinator needs those of a few steps at most."""
 MAX_ABANDONED = 4
 """Abandoned checkpoint steps that a fact carries."""
-MAX_ANOMALIES = 8
+MAX_ANOMALIES = 32
+"""That the log has yet to take."""
 MAX_SUSPECTS = 16
 MAX_SKIPS = 16
+MAX_GATHERED_SKIPS = 1025
+"""With those of anomalies that were dropped. The log ends a job that has more."""
 MAX_REASON_CHARS = 400
 MAX_GPU_CHARS = 64
+MAX_NAME_CHARS = 64
 MAX_RENDEZVOUS_BYTES = 1024 * 1024
 """Keys and values that one rank may publish; Gloo's take 8 bytes per other rank."""
 
@@ -44,6 +50,8 @@ class ProtocolViolation(Exception):
 
 def joined(fact: WorkerFact, join: Join, leaving: int | None) -> WorkerFact:
     """At the start of a generation; only what it saved in ``leaving`` still counts."""
+    if fact.generation and join.drops_state_of(fact.generation):
+        fact = msgspec.structs.replace(fact, has_state=False, step=join.steps_done, epoch=0)
     return msgspec.structs.replace(
         fact,
         generation=join.generation,
@@ -117,15 +125,36 @@ def with_key(fact: WorkerFact, key: str, value: bytes) -> WorkerFact:
 
 
 def with_anomaly(fact: WorkerFact, anomaly: Anomaly) -> WorkerFact:
-    """With one more, unless it is sent again; raises ``ProtocolViolation`` if it is too large for the log."""
+    """With one more, unless it is sent again; raises ``ProtocolViolation`` if the log could not take it."""
+    steps = (anomaly.step, anomaly.trusted_step, *(step for one in anomaly.skips for step in one))
+    are_steps = all(0 <= step < 2**63 for step in steps) and all(a <= b for a, b in anomaly.skips)
+    if anomaly.kind not in ANOMALIES or not are_steps:
+        raise ProtocolViolation("it has reported an anomaly of no known kind, or in no step")
     if len(anomaly.evidence) > MAX_EVIDENCE_BYTES or len(anomaly.skips) > MAX_SKIPS:
         raise ProtocolViolation("it has reported an anomaly that is too large")
     if any(one.key == anomaly.key for one in fact.anomalies):
         return fact
-    anomaly = msgspec.structs.replace(
-        anomaly, reason=anomaly.reason[:MAX_REASON_CHARS], suspects=anomaly.suspects[:MAX_SUSPECTS]
+    suspects = tuple(
+        Suspect(rank=one.rank, node=one.node[:MAX_NAME_CHARS], gpu=one.gpu[:MAX_GPU_CHARS])
+        for one in anomaly.suspects[:MAX_SUSPECTS]
     )
-    return msgspec.structs.replace(fact, anomalies=(*fact.anomalies, anomaly)[-MAX_ANOMALIES:])
+    reason = anomaly.reason[:MAX_REASON_CHARS]
+    anomaly = msgspec.structs.replace(anomaly, reason=reason, suspects=suspects)
+    return msgspec.structs.replace(fact, anomalies=_fewer((*fact.anomalies, anomaly)))
+
+
+def _fewer(anomalies: tuple[Anomaly, ...]) -> tuple[Anomaly, ...]:
+    """Beyond the limit the oldest of the least weighty goes, and the newest takes over its skips.
+
+    The newest, since the log cannot have taken that one yet from this worker.
+    """
+    if len(anomalies) <= MAX_ANOMALIES:
+        return anomalies
+    *older, newest = anomalies
+    dropped = min(older, key=lambda one: (one.remedy.ends_generation, one.is_faulty))
+    skips = step_ranges.merged(dropped.skips, newest.skips)[:MAX_GATHERED_SKIPS]
+    kept = (one for one in older if one is not dropped)
+    return (*kept, msgspec.structs.replace(newest, skips=skips))
 
 
 def generation_in(message: FromWorker) -> int | None:

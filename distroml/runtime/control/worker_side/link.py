@@ -74,7 +74,7 @@ RECONNECT_S = 0.05
 ACCEPTED_S = 1.0
 """An agent that keeps a connection open for this long has accepted this worker."""
 MAX_REMEMBERED = 64
-_REMEMBERED = (Rendezvous, Parked, ShardDurable, ShardAbandoned, AnomalyFound, Failed, Finished)
+_REMEMBERED = (Rendezvous, Parked, ShardDurable, ShardAbandoned, Failed, Finished)
 
 
 class ControlLink:
@@ -129,6 +129,8 @@ class ControlLink:
         self._marks: Marks | None = None
         self._told: deque[FromWorker] = deque(maxlen=MAX_REMEMBERED)
         """What to resend to a restarted agent about the current generation."""
+        self._anomalies: deque[FromWorker] = deque(maxlen=MAX_REMEMBERED)
+        """Resent as well, whatever their generation. They must not push its shards out."""
         self._writing = False
         self._progress_sent_s = float("-inf")
         self._lost_s = time.monotonic()
@@ -154,6 +156,8 @@ class ControlLink:
             self._lifecycle.append(message)
             if isinstance(message, _REMEMBERED):
                 self._told.append(message)
+            elif isinstance(message, AnomalyFound):
+                self._anomalies.append(message)
             self._wake.notify()
 
     def progress(self, position: Position, records: Sequence[MetricRecord] = ()) -> None:
@@ -365,7 +369,8 @@ class ControlLink:
             again = self._metrics_again()
             greeting.append(progress_of(self._last, metrics=again, marks=self._marks))
         waiting = set(map(id, self._lifecycle))
-        greeting += [message for message in self._told if id(message) not in waiting]
+        told = (*self._anomalies, *self._told)
+        greeting += [message for message in told if id(message) not in waiting]
         return greeting + self.meetings.standing() + self.supply.standing()
 
     def _metrics_again(self) -> tuple[MetricRecord, ...]:

@@ -41,6 +41,8 @@ class Progress(Struct, frozen=True, kw_only=True):
 def progress(turn: Turn, run: Running) -> Progress:
     """Where each uncommitted checkpoint of the generation stands."""
     number, checkpoints = run.generation.number, run.job.checkpoints
+    if run.job.is_rolled_back(number):
+        return Progress(open=(), dead={})
     saved = _saved(turn, run)
     floor = max((c.step for c in checkpoints if c.generation == number), default=-1)
     # An earlier generation's checkpoint may have been committed after it failed, while this one

@@ -61,6 +61,7 @@ from distroml.runtime.coordinator.scheduling.topology.wishes import wish_of
 
 MAX_NAMED_NODES = 8
 OUT_OF_TURN = "out of turn, since its time limit ends it before the jobs ahead can start"
+_AT_WORK = (WorkerPhase.TRAINING, WorkerPhase.FINISHING)
 
 # --- waiting for slots -----------------------------------------------------------------------------------------
 
@@ -136,11 +137,19 @@ def _left_of(job: Job, facts: Facts, seen: Survey) -> _Left:
     incarnations = {host.node: host.incarnation for host in seen.hosts}
     return tuple(
         (Member(fact.rank, 0, name, incarnations[name]), fact)
-        for name, fact in workers_of(job, facts)
+        for name, reported in workers_of(job, facts)
         if name in incarnations
-        and may_go_on(fact, name, job)
+        and may_go_on(fact := _without_damaged_state(job, reported), name, job)
         and _may_keep_gpu(job, seen, name, fact)
     )
+
+
+def _without_damaged_state(job: Job, fact: WorkerFact) -> WorkerFact:
+    """The process as it will be: it drops a state from before a rollback, whether it knows of that yet or not."""
+    if not job.is_rolled_back(fact.generation) or not _has_state(fact):
+        return fact
+    phase = fact.phase if fact.phase not in _AT_WORK else WorkerPhase.PARKED
+    return replace(fact, has_state=False, phase=phase)
 
 
 def _may_keep_gpu(job: Job, seen: Survey, node: str, fact: WorkerFact) -> bool:
@@ -170,7 +179,7 @@ def _survivors_step(left: _Left) -> int | None:
 
 
 def _has_state(fact: WorkerFact) -> bool:
-    return fact.has_state or fact.phase in (WorkerPhase.TRAINING, WorkerPhase.FINISHING)
+    return fact.has_state or fact.phase in _AT_WORK
 
 
 def _held(job: Job, facts: Facts, now: Now, settings: ReconcilerSettings, left: _Left) -> str:
@@ -222,6 +231,7 @@ def _awaited(
         # Include the previous generation's checkpoints if the log would accept them: the failed one
         # may never have started.
         if job_id == job.job_id
+        and not job.is_rolled_back(of)
         and (of == number or (of == number - 1 and (job.generation.planned or step <= goes_on)))
     ]
     # Survivors resume from their own steps; the commit may come when they do (see the state machine).
@@ -341,6 +351,8 @@ def _source_text(job: Job, placement: Placement, done: int | None) -> str:
         return ""  # only a script knows where it resumes
     else:
         source = f" from the checkpoint of step {saved}" if newest else " from scratch"
+    if job.is_rolled_back(job.generation_number):
+        return source
     has_survivors = len(placement.joining) < len(placement.members)
     if done is not None or job.generation is None or not (has_survivors and has_pieces(job.spec)):
         return source

@@ -267,6 +267,7 @@ def _urgent_parts(report: NodeReport) -> tuple[object, ...]:
                 fact.outcome,
                 fact.exit_code,
                 fact.ended_at,
+                fact.anomalies,
             )
             for fact in report.workers
         ],

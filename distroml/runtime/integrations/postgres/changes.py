@@ -115,7 +115,7 @@ def _between(old: Job | None, new: Job, index: int, at: float) -> Change:
         at=at,
         states=(State(index, at, new.status, new.reason, new.generation_number),) if moved else (),
         generations=_differing(_generations(old), _generations(new)),
-        incidents=_differing(old.incidents if old else (), new.incidents),
+        incidents=_differing(old.all_incidents if old else (), new.all_incidents),
         checkpoints=_without(new.checkpoints, had),
         retired=tuple(one for one in had if (one.step, one.generation) not in listed),
     )

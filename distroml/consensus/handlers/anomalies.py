@@ -1,0 +1,217 @@
+"""What ranks have found becomes an incident, and the run goes on, starts again, goes back or fails.
+
+All of it is one entry, so no checkpoint is committed and no generation formed between an incident and its remedy.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from msgspec.structs import replace
+
+from distroml.common import step_ranges
+from distroml.consensus.handlers.change import (
+    Change,
+    Context,
+    Handlers,
+    Refused,
+    find_job,
+    moved,
+    new_event,
+    updated,
+)
+from distroml.consensus.handlers.rollbacks import rolled_back, withdrawn
+from distroml.consensus.state import MAX_INCIDENTS, ClusterState
+from distroml.model import ASSIGNED, Cause, Generation, Incident, Job, JobStatus
+from distroml.model.commands.health import RecordAnomaly
+from distroml.model.jobs.health import (
+    MAX_RECORDED_KEYS,
+    Anomaly,
+    Remedy,
+    Suspect,
+)
+from distroml.model.jobs.incidents import ANOMALIES, Handling, SuspectedGpu
+from distroml.model.nodes.node import find_gpu
+
+S = JobStatus
+MAX_SETBACKS: Final = 8
+"""Generations that anomalies may end without progress. Finding out whose fault it is takes a few."""
+MAX_SKIPPED_RANGES: Final = 1024
+
+
+def _record(state: ClusterState, context: Context, command: RecordAnomaly) -> Change:
+    job, anomaly = find_job(state, command.job_id), command.anomaly
+    _check(job, anomaly)
+    if job.health.has_recorded(anomaly):
+        return Change(state, job_id=job.job_id)
+    anomaly = _as_the_log_knows(job, anomaly)
+    incident = _incident(state, context, job, replace(command, anomaly=anomaly))
+    job, change = _noted(job, anomaly), Change(state)
+    if anomaly.remedy is Remedy.ROLL_BACK:
+        job = rolled_back(job, anomaly)
+        change = withdrawn(state, context, job, incident.number)
+    event = new_event(
+        context,
+        "anomaly",
+        job_id=job.job_id,
+        incident=incident.number,
+        kind=anomaly.kind.value,
+        step=anomaly.step,
+        remedy=anomaly.remedy.value,
+        reason=incident.reason,
+    )
+    remedied = _remedied(change.state, context, job, anomaly, incident)
+    return replace(remedied, events=(event, *change.events, *remedied.events))
+
+
+def _check(job: Job, anomaly: Anomaly) -> None:
+    if job.terminal:
+        raise Refused("wrong-status", f"job '{job.job_id}' is {job.status}")
+    if not 0 < anomaly.generation <= job.generation_number:
+        raise Refused(
+            "stale-generation", f"job '{job.job_id}' has had no generation {anomaly.generation}"
+        )
+    if anomaly.kind not in ANOMALIES:
+        raise Refused("conflict", f"{anomaly.kind} is no kind of anomaly")
+
+
+def _generation_of(job: Job, anomaly: Anomaly) -> Generation | None:
+    """None if the log no longer has it."""
+    both = (job.generation, job.outgoing)
+    return next((one for one in both if one and one.number == anomaly.generation), None)
+
+
+def _as_the_log_knows(job: Job, anomaly: Anomaly) -> Anomaly:
+    """With the nodes and GPUs that its ranks were given, since a job's code can claim any."""
+    generation = _generation_of(job, anomaly)
+    if generation is None:
+        return replace(anomaly, suspects=tuple(replace(one, gpu="") for one in anomaly.suspects))
+    nodes = {member.rank: member.node for member in generation.members}
+    suspects = tuple(
+        Suspect(rank=rank, node=nodes[rank], gpu=generation.gpu_of_rank(rank))
+        for rank in dict.fromkeys(one.rank for one in anomaly.suspects)
+        if rank in nodes
+    )
+    return replace(anomaly, suspects=suspects)
+
+
+def _incident(state: ClusterState, context: Context, job: Job, command: RecordAnomaly) -> Incident:
+    anomaly = command.anomaly
+    first = anomaly.suspects[0] if anomaly.suspects else None
+    gpus = tuple(
+        SuspectedGpu(node=one.node, uuid=one.gpu, index=gpu.device.index)
+        for one in anomaly.suspects
+        if (gpu := find_gpu(state.nodes, one.node, one.gpu))
+    )
+    return Incident(
+        number=job.incident_count + 1,
+        generation=anomaly.generation,
+        reason=f"generation {anomaly.generation}: {anomaly.reason}",
+        cause=Cause(
+            kind=anomaly.kind,
+            rank=first.rank if first else None,
+            node=first.node if first else None,
+            error=anomaly.reason,
+            step=anomaly.step,
+            gpus=gpus,
+        ),
+        collateral=(),
+        culprits=command.culprits,
+        observed_at=context.at,
+        decided_at=context.at,
+        highest_step=command.highest_step,
+        anomaly=Handling(remedy=anomaly.remedy, ends_generation=False),
+    )
+
+
+def _noted(job: Job, anomaly: Anomaly) -> Job:
+    health = job.health
+    health = replace(
+        health,
+        run=replace(health.run, skips=step_ranges.merged(health.run.skips, anomaly.skips)),
+        counts=health.counts | {anomaly.kind: health.counts.get(anomaly.kind, 0) + 1},
+        recorded=tuple(sorted((*health.recorded, anomaly.key))[-MAX_RECORDED_KEYS:]),
+    )
+    return replace(job, checked=health)
+
+
+def _remedied(
+    state: ClusterState, context: Context, job: Job, anomaly: Anomaly, incident: Incident
+) -> Change:
+    goes_back = anomaly.remedy is Remedy.ROLL_BACK
+    restarts = anomaly.remedy is Remedy.RESTART and _generation_of(job, anomaly) is not None
+    if goes_back or restarts:
+        resume_step = job.highest_step if goes_back else incident.highest_step
+        setbacks = job.health.setbacks.after(anomaly.step, resume_step)
+        job = replace(job, checked=replace(job.health, setbacks=setbacks))
+    if goes_back:
+        incident = replace(incident, reason=f"{incident.reason}; {_way_back(job)}")
+    if fatal := _fatal_reason(job, anomaly, incident):
+        return _ended(state, context, job, incident, S.FAILED, fatal)
+    if not (goes_back or restarts) or job.status not in ASSIGNED:
+        incidents = (*job.health.incidents, incident)
+        health = replace(job.health, incidents=incidents[-MAX_INCIDENTS:])
+        return Change(updated(state, job, context, checked=health), job_id=job.job_id)
+    if job.status is S.STOPPING:
+        reason = f"stopped on request; no final checkpoint because of {incident.reason}"
+        return _ended(state, context, replace(job, stopped=True), incident, S.CANCELLED, reason)
+    if restarts:
+        if job.made_progress(incident.highest_step, context.at):
+            job = replace(job, strikes=0, first_strike="")
+        job = replace(job, highest_step=max(job.highest_step, incident.highest_step))
+    return _ended(
+        state, context, replace(job, backoff_s=0.0), incident, S.RECOVERING, incident.reason
+    )
+
+
+def _way_back(job: Job) -> str:
+    newest = job.newest_checkpoint()
+    where = f"the checkpoint of step {newest.step}" if newest else "its beginning"
+    return f"the run goes back to {where}"
+
+
+def _fatal_reason(job: Job, anomaly: Anomaly, incident: Incident) -> str:
+    """Why the job fails; empty if it does not."""
+    found, health = f"generation {anomaly.generation}: {anomaly.reason}", job.health
+    if anomaly.remedy is Remedy.STOP:
+        return incident.reason
+    if health.setbacks.count > MAX_SETBACKS:
+        stuck = f"without getting past step {health.setbacks.furthest_step}"
+        return f"gave up after {MAX_SETBACKS} rollbacks {stuck}: {found}"
+    if len(health.run.skips) > MAX_SKIPPED_RANGES:
+        return f"gave up after leaving out batches in {MAX_SKIPPED_RANGES} places: {found}"
+    return ""
+
+
+def _ended(
+    state: ClusterState,
+    context: Context,
+    job: Job,
+    incident: Incident,
+    status: JobStatus,
+    reason: str,
+) -> Change:
+    """The present generation ends, which may be later than the one that found the anomaly."""
+    members = job.generation.members if job.generation and job.status in ASSIGNED else ()
+    incident = replace(
+        incident,
+        anomaly=incident.anomaly and replace(incident.anomaly, ends_generation=True),
+        generation=job.generation_number,
+        collateral=tuple(one.rank for one in members if one.rank != incident.cause.rank),
+    )
+    incidents = (*job.incidents, incident)[-MAX_INCIDENTS:]
+    return moved(state, job, context, status, reason, outgoing=None, incidents=incidents)
+
+
+def remark_on_anomalies(job: Job) -> str:
+    """What the reason of an ended run adds, with a semicolon before it."""
+    counts = job.health.counts
+    if not counts:
+        return ""
+    kinds = ", ".join(f"{count} {kind}" for kind, count in sorted(counts.items()))
+    steps = step_ranges.count(job.health.run.skips)
+    skipped = f", and left out the batches of {steps} step{'s'[: steps != 1]}" if steps else ""
+    return f"; it had anomalies ({kinds}){skipped}"
+
+
+HANDLERS: Final[Handlers] = {RecordAnomaly: _record}
