@@ -54,6 +54,16 @@ def without(ranges: Ranges, others: Ranges) -> Ranges:
     return tuple(left)
 
 
+def back_from(ranges: Ranges, step: int, others: int) -> int:
+    """The step from which, before ``step``, so many are outside of the ranges; at least 1."""
+    begin = step - others
+    for first, last in reversed(until(ranges, step - 1)):
+        if last < begin:
+            break
+        begin -= last - first + 1
+    return max(1, begin)
+
+
 def count(ranges: Ranges) -> int:
     return sum(last - first + 1 for first, last in ranges)
 

@@ -7,10 +7,13 @@ a job that starts from it depends on it, or if all later ones are not finite.
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Collection, Iterable, Sequence
 
+from distroml.common.step_ranges import back_from, merged
 from distroml.consensus.state import ClusterState
-from distroml.model import ADMITTED, Checkpoint, Job
+from distroml.model import ADMITTED, Checkpoint, CheckpointStatus, Job
+from distroml.spec.health import given_skips
 
 
 def indispensable(state: ClusterState, job: Job) -> dict[int, str]:
@@ -40,7 +43,19 @@ def indispensable(state: ClusterState, job: Job) -> dict[int, str]:
     finite = job.newest_finite_checkpoint()
     if finite is not None and finite is not newest:
         found[finite.step] = "it is the last finite one of a run that goes on"
-    return found
+    return dict.fromkeys(_before_spikes(job), "a spike may roll the run back to it") | found
+
+
+def _before_spikes(job: Job) -> list[int]:
+    """The newest that all rollbacks in a row could go back to, and the one that will take its place."""
+    rule = job.spec.health
+    steps = [one.step for one in job.checkpoints if one.status is CheckpointStatus.COMMITTED]
+    if rule.on_divergence != "rollback" or not steps:
+        return []
+    skips = merged(job.health.run.skips, given_skips(job.spec))
+    first = back_from(skips, steps[-1] + 1, rule.max_rollbacks * rule.rollback_before_steps)
+    at = bisect_left(steps, first)
+    return steps[max(0, at - 1) : at + 1]
 
 
 def begun_with_jobs(state: ClusterState) -> dict[str, str]:

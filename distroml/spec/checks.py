@@ -14,7 +14,7 @@ from distroml.common.text.suggestions import MAX_SHOWN, field_types, meant
 from distroml.errors import InvalidSpec, NotBuilt
 from distroml.spec.datasets import check_dataset, check_transform, dataset_text, is_built_in
 from distroml.spec.gpus import check_gpus
-from distroml.spec.health import check_health
+from distroml.spec.health import ON_DIVERGENCE, check_health
 from distroml.spec.node_labels import check_selector, check_topology
 from distroml.spec.scripts import check_script
 from distroml.spec.store_urls import parse_store
@@ -40,6 +40,7 @@ _CHOICES: dict[str, tuple[tuple[str, ...], tuple[str, ...]]] = {
     "precision": (("fp32", "bf16", "fp16"), ()),
     "checkpointing.compression": (("none", "zstd"), ()),
     "model": (("mlp", "cnn", "transformer"), ()),
+    "health.on_divergence": (tuple(ON_DIVERGENCE), ()),
     "topology.pack": (("zone", "rack", "switch"), ()),
     "topology.spread": (("zone", "rack", "switch"), ()),
 }

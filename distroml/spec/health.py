@@ -15,7 +15,16 @@ if TYPE_CHECKING:
 
 AUDIT_EVERY_N_STEPS: Final = 100
 MAX_SKIP_RANGES: Final = 1000
+MIN_SPIKE_WINDOW: Final = 20
 _WITHOUT_COMMON_STEPS: Final = ("local_sgd", "diloco", "parameter_server")
+
+_DETECTING: Final = ("spike_factor", "spike_min_rise", "spike_window")
+ON_DIVERGENCE: Final = {
+    "stop": _DETECTING,
+    "skip": (*_DETECTING, "max_skips"),
+    "rollback": (*_DETECTING, "rollback_before_steps", "rollback_after_steps", "max_rollbacks"),
+}
+"""Each with the fields that it reads."""
 
 _Step = Annotated[int, Meta(ge=1, le=1_000_000_000)]
 _Range = Annotated[tuple[_Step, ...], Meta(min_length=2, max_length=2)]
@@ -43,6 +52,75 @@ class Health(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only=
             description="a step whose loss or gradients are NaN or infinite is computed again before the update"
         ),
     ] = True
+    on_divergence: (
+        Annotated[
+            str,
+            Meta(
+                description="what follows a loss that is not finite, or far above the recent ones: stop, skip or rollback; "
+                "null: training goes on"
+            ),
+        ]
+        | None
+    ) = None
+    spike_factor: (
+        Annotated[
+            float,
+            Meta(
+                ge=1,
+                le=1e9,
+                description="a spike exceeds the usual loss by so many times the largest recent deviation; null: only what "
+                "is not finite counts",
+            ),
+        ]
+        | None
+    ) = 6.0
+    spike_min_rise: (
+        Annotated[
+            float,
+            Meta(
+                ge=0,
+                le=1e30,
+                description="and by at least so much; null: a tenth of the usual loss or of how far it has fallen",
+            ),
+        ]
+        | None
+    ) = None
+    spike_window: Annotated[
+        int,
+        Meta(ge=MIN_SPIKE_WINDOW, le=1000, description="how many trained steps count as recent"),
+    ] = 100
+    max_skips: Annotated[
+        int,
+        Meta(
+            ge=1,
+            le=1000,
+            description="skip: after so many recent skips the next spike fails the job",
+        ),
+    ] = 10
+    rollback_before_steps: Annotated[
+        int,
+        Meta(
+            ge=0,
+            le=MAX_INTERVAL_STEPS,
+            description="rollback: trained steps before a spike that are undone and skipped",
+        ),
+    ] = 10
+    rollback_after_steps: Annotated[
+        int,
+        Meta(
+            ge=0,
+            le=MAX_INTERVAL_STEPS,
+            description="rollback: steps after a spike that are skipped",
+        ),
+    ] = 10
+    max_rollbacks: Annotated[
+        int,
+        Meta(
+            ge=1,
+            le=7,
+            description="rollback: after so many recent rollbacks the next spike fails the job",
+        ),
+    ] = 3
     skip_steps: Annotated[
         tuple[_Step | _Range, ...],
         Meta(
@@ -74,6 +152,7 @@ def given_skips(spec: JobSpec) -> Ranges:
 def check_health(spec: JobSpec) -> None:
     """Refuse an option that could not act."""
     _check_skips(spec)
+    _check_divergence(spec)
     if spec.health.audit_every_n_steps and not spec.resources.deterministic_kernels:
         raise InvalidSpec(
             "health.audit_every_n_steps compares bits, which differ from pass to pass while "
@@ -89,9 +168,28 @@ def _check_skips(spec: JobSpec) -> None:
                 f"health.skip_steps has the range {list(one)}, which ends before it begins; write [first, last].",
                 field="health.skip_steps",
             )
-    if spec.health.skip_steps and spec.distributed.kind in _WITHOUT_COMMON_STEPS:
+    if spec.health.skip_steps:
+        _check_common_steps(spec, "health.skip_steps")
+
+
+def _check_divergence(spec: JobSpec) -> None:
+    health, defaults = spec.health, Health()
+    if health.on_divergence is not None:
+        _check_common_steps(spec, "health.on_divergence")
+    unread = {name for names in ON_DIVERGENCE.values() for name in names}
+    for name in sorted(unread.difference(ON_DIVERGENCE.get(health.on_divergence or "", ()))):
+        if getattr(health, name) != getattr(defaults, name):
+            readers = " or ".join(one for one, names in ON_DIVERGENCE.items() if name in names)
+            raise InvalidSpec(
+                f"health.{name} has no effect unless health.on_divergence is {readers}; set that, or leave it out.",
+                field=f"health.{name}",
+            )
+
+
+def _check_common_steps(spec: JobSpec, field: str) -> None:
+    if spec.distributed.kind in _WITHOUT_COMMON_STEPS:
         raise InvalidSpec(
-            f"health.skip_steps needs workers that take each step together, and with the strategy '{spec.distributed.kind}' "
+            f"{field} needs workers that take each step together, and with the strategy '{spec.distributed.kind}' "
             "each updates its weights before it hears of the others. Leave it out, or use another strategy.",
-            field="health.skip_steps",
+            field=field,
         )

@@ -30,7 +30,7 @@ from distroml.model.jobs.health import (
     Remedy,
     Suspect,
 )
-from distroml.model.jobs.incidents import ANOMALIES, Handling, SuspectedGpu
+from distroml.model.jobs.incidents import ANOMALIES, FailureKind, Handling, SuspectedGpu
 from distroml.model.nodes.node import find_gpu
 
 S = JobStatus
@@ -174,13 +174,23 @@ def _fatal_reason(job: Job, anomaly: Anomaly, incident: Incident) -> str:
     """Why the job fails; empty if it does not."""
     found, health = f"generation {anomaly.generation}: {anomaly.reason}", job.health
     if anomaly.remedy is Remedy.STOP:
-        return incident.reason
+        return incident.reason + _advice_on_spike(job, anomaly)
     if health.setbacks.count > MAX_SETBACKS:
         stuck = f"without getting past step {health.setbacks.furthest_step}"
         return f"gave up after {MAX_SETBACKS} rollbacks {stuck}: {found}"
     if len(health.run.skips) > MAX_SKIPPED_RANGES:
         return f"gave up after leaving out batches in {MAX_SKIPPED_RANGES} places: {found}"
     return ""
+
+
+def _advice_on_spike(job: Job, anomaly: Anomaly) -> str:
+    if anomaly.kind is not FailureKind.SPIKE:
+        return ""
+    good = job.newest_finite_checkpoint()
+    saved = f"its last good checkpoint is of step {good.step}" if good else "it has no checkpoint"
+    return (
+        f"; {saved}; 'distroml replay {job.job_id} --step {anomaly.step}' computes the step again"
+    )
 
 
 def _ended(

@@ -322,7 +322,7 @@ class Supervisor:
             self._tell(local, job, join, keys)
         else:
             self._awaited.add((job.run_id, join.generation))
-        if job.spec.checkpointing.delta:
+        if job.spec.checkpointing.delta or job.spec.health.on_divergence is not None:
             local.send_committed(job.newest_checkpoint())
         if job.is_to_end:
             local.send_stop()

@@ -177,7 +177,10 @@ def test_a_stop_fails_the_job_and_keeps_its_checkpoints() -> None:
     log = running(10)
     log.ok(record(15, Remedy.STOP, kind=K.SPIKE, reason="the loss has jumped"))
     assert (log.job().status, steps(log)) == (JobStatus.FAILED, [10])
-    assert log.job().reason == "generation 1: the loss has jumped"
+    assert log.job().reason == (
+        "generation 1: the loss has jumped; its last good checkpoint is of step 10; "
+        "'distroml replay job-1 --step 15' computes the step again"
+    )
 
 
 def test_skips_are_merged_and_the_final_reason_says_so() -> None:

@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from distroml.model import Checkpoint
-from distroml.model.jobs.health import RunHealth
+from distroml.model.jobs.health import Anomaly, RunHealth
 from distroml.model.reports import Marks, ShardFact, WorkerFailure, WorkerOutcome, WorkerPhase
 from distroml.runtime.checkpoint.commit import publish_latest, write_manifest
 from distroml.runtime.control.forkserver_messages import (
@@ -30,6 +30,7 @@ from distroml.runtime.control.forkserver_messages import (
 )
 from distroml.runtime.control.messages import (
     Abort,
+    AnomalyFound,
     CheckpointHere,
     Failed,
     Finished,
@@ -95,6 +96,7 @@ class StubWorker:
     signs_of_life: int = 0
     """The most that it has reported."""
     needs: list[NeedCheckpoint] = field(default_factory=list)
+    anomalies: list[Anomaly] = field(default_factory=list)
 
     def series(self, name: str) -> dict[int, float]:
         """Values of one metric by step."""
@@ -473,6 +475,8 @@ class AgentStub:
             worker.step = message.step
             worker.total_steps = message.total_steps
             worker.metrics += message.metrics
+        elif isinstance(message, AnomalyFound):
+            worker.anomalies.append(message.anomaly)
         elif isinstance(message, Parked):
             worker.parked.append(message)
         elif isinstance(message, ShardDurable):

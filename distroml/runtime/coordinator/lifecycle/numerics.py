@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from distroml.common.step_ranges import steps_text
 from distroml.model import Job, Result
 from distroml.model.nodes.platforms import round_alike
 from distroml.model.reports import first_not_finite
@@ -19,7 +18,6 @@ def remarks_on(run: Running, result: Result | None) -> str:
     step = result.not_finite_step if result else seen
     remarks = (
         f"the loss was first not finite at step {step}" if step else "",
-        f"it skipped {steps_text(result.skipped_steps)}" if result and result.skipped_steps else "",
         _checkpoints_text(run.job),
         _platforms_text(result) if result else "",
     )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
@@ -54,6 +55,7 @@ from distroml.runtime.training.state.values.tensor_bytes import (
 
 MAX_SHOWN = 5
 """Differing tensors that an error names."""
+COMMIT_WAIT_S, COMMIT_POLL_S = 30.0, 0.01
 BUFFER_SHARE = 1 / 6
 """Of a worker's memory: so much the copy for a checkpoint may add. The rest of it waits on the local disk."""
 SPARE_SHARE = 1 / 8
@@ -218,6 +220,15 @@ class Checkpointer:
         assert self._identity is not None
         durable = self._writer.durable == (self._identity.generation, step)
         return step if durable or step == self._committed else None
+
+    def wait_for_commit(self, step: int, check: Callable[[], None]) -> None:
+        """Until the log has the checkpoint of ``step``, ``check`` raises, or ``COMMIT_WAIT_S`` are over."""
+        deadline_s = time.monotonic() + COMMIT_WAIT_S
+        while (
+            (known := self._known()) is None or known.step < step
+        ) and time.monotonic() < deadline_s:
+            check()
+            time.sleep(COMMIT_POLL_S)
 
     def _base(self, me: ShardIdentity, step: int) -> Base:
         """What a shard may refer to: the tensors of the newest checkpoint known to be committed."""

@@ -97,8 +97,14 @@ class Check:
             StepRepeated: the step is undone and begins again.
         """
 
+    def before_skip(self, save: Callable[[], None]) -> None:
+        """``StepSkipped`` has undone the step. ``save`` makes a checkpoint of the state, and waits for it."""
+
+    def count_step(self) -> None:
+        """A step, trained or skipped, has become part of the state. No other rank may be needed."""
+
     def after_step(self, totals: StepTotals) -> None:
-        """The step is complete."""
+        """The step is complete, and was not skipped."""
 
     def before_handing_on(self) -> None:
         """The state is about to become a checkpoint, the next generation's, or the result."""

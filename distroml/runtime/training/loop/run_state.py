@@ -23,6 +23,7 @@ from distroml.runtime.checkpoint.format.manifest import (
 from distroml.runtime.control.messages import MAX_METRIC_NAMES, MetricRecord
 from distroml.runtime.control.worker_side.user_code import run_values
 from distroml.runtime.training.batches.ledger import EMPTY_LEDGER
+from distroml.runtime.training.health.divergence.record import SpikeRecord
 from distroml.runtime.training.loop.early_stopping import Progress
 from distroml.runtime.training.loop.finiteness import LossRecord
 from distroml.runtime.training.state.modules import modes
@@ -79,6 +80,7 @@ class RunControl(msgspec.Struct, omit_defaults=True):
     """Whether ranks that round differently have taken a step together."""
     skips: Ranges = ()
     """The steps that it has skipped, and those that it is to skip because of a spike."""
+    spikes: SpikeRecord | None = None
 
 
 @dataclass
@@ -145,6 +147,7 @@ class Run:
         course = self.course
         course.ended, course.asked_to_end, course.stopping = "", False, Progress()
         course.losses, course.platforms, course.may_have_drifted = LossRecord(), (), False
+        course.spikes = course.spikes and course.spikes.in_another_job()
 
     def records_since(self, step: int) -> list[MetricRecord]:
         """Records that a rank with the state of ``step`` does not have yet. A step may have two."""

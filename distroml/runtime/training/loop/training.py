@@ -43,7 +43,8 @@ from distroml.runtime.training.loop.step_metrics import StepMetrics
 from distroml.runtime.training.loop.strategy import Strategy
 from distroml.runtime.training.loop.timing import StepClock
 from distroml.runtime.training.loop.traffic_meter import TrafficMeter
-from distroml.runtime.training.recovery.replicas import ALIGN_EVERY_N_STEPS, Replicas
+from distroml.runtime.training.recovery.replicas import ALIGN_EVERY_N_STEPS, Replicas, objects_of
+from distroml.runtime.training.recovery.transfer import gather_values
 from distroml.runtime.training.state import lr_schedule
 from distroml.runtime.training.state.precision import computing_in
 from distroml.runtime.training.state.seeding import seed_all
@@ -136,11 +137,14 @@ class Training:
     def save_last(self) -> int | None:
         """Bring the ranks to one final state, save it and return its step; None if checkpoints are off or it was
         abandoned."""
-        if self.replicas.differ_at_the_end:
-            self.replicas.align(self.strategy, self.run)
         losses = self.run.course.losses
         if self.dist.rank == 0 and losses.at_the_end != losses.first_step:
             warn_of_loss(losses.at_the_end)
+        return self._save_last()
+
+    def _save_last(self) -> int | None:
+        if self.replicas.differ_at_the_end:
+            self.replicas.align(self.strategy, self.run)
         if self.checkpointer is None:
             return None
         self.strategy.before_saving(self.state)
@@ -180,10 +184,14 @@ class Training:
         lr = lr_metric(self.state)
         self._places = lr_scheduling.places(self.state.scheduler)
         flags = self.flags() | EARLY_STOP * run.course.asked_to_end
+        objects = objects_of(self.state) if run.course.spikes else ()
         try:
             run.state, totals, returned = self._take_step(parts, flags)
         except skipping.StepSkipped:
             dist.drop_step()
+            self.replicas.follow(self.state, objects)
+            for check in self.checks:
+                check.before_skip(self._save_and_wait)
             return self._skip(skipping.Passed(parts[0].epoch, parts[0].ends_epoch))
         except StepWithdrawn:
             self._withdraw()
@@ -253,6 +261,8 @@ class Training:
         run.data = dict(self.source.values())
         if ends_epoch:
             run.course.epochs, run.course.epoch_step = epoch + 1, state.step
+        for check in self.checks:
+            check.count_step()
 
     def _tell_of_step(
         self, totals: StepTotals, returned: Any, samples: int, speed: dict[str, float]
@@ -323,12 +333,25 @@ class Training:
         self._follow_up(flags, save_request, busy=ready is None, any_busy=any_busy)
         return flags
 
+    def _save_and_wait(self) -> None:
+        """The job is about to fail, after which nothing is committed."""
+        if self.checkpointer is None or self.state.step == 0:
+            return
+        group = self.strategy.seat.group
+        with self._taking_long():
+            is_durable = self._save_last() is not None
+            group.wait_for_slowest()
+            if all(gather_values(group, is_durable, bool)):
+                self.checkpointer.wait_for_commit(self.state.step, group.check)
+
     def _skipped_until(self, step: int) -> int:
         return step_ranges.count(step_ranges.until(self.run.course.skips, step))
 
     def _take_up_skips(self) -> None:
         course, step = self.run.course, self.state.step
         course.skips = skipping.in_force(course.skips, self.logged_skips, step)
+        if self.adapter.spec.health.on_divergence is None:  # the job of init_from may have had it
+            course.spikes = None
         late = step_ranges.without(step_ranges.until(self._given_skips, step), course.skips)
         if late and self.dist.rank == 0:
             say(

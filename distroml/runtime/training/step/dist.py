@@ -380,6 +380,11 @@ class Dist(Exchanges):
         return self._current is not None and self._current.totals is not None
 
     @property
+    def has_gradients(self) -> bool:
+        """Whether ``train_step`` has called ``backward`` for the present part."""
+        return self._step().calls > 0
+
+    @property
     def has_mixed(self) -> bool:
         """Whether the present step exchanged gradients after parameters had changed: its beginning is kept then."""
         return self._current is not None and self._current.has_mixed

@@ -1,6 +1,7 @@
 """Adapters whose data spoils chosen steps, and the plain loop that they are held against."""
 
 import math
+import time
 
 import torch
 from torch import nn
@@ -15,17 +16,19 @@ SAMPLES, BATCH = 44, 8
 
 
 class Spoiled:
-    """Multiplies the inputs of one sample in some steps of the first epoch, or fails to read it."""
+    """Multiplies the inputs of a quarter of the batch in some steps of the first epoch, or fails to read them."""
 
     digest = "spoiled"
 
     def __init__(self, whole, spec):
         self.whole, size = whole, spec.hyperparameters.batch_size
-        order = SampleOrder(len(whole), self.digest, spec.seed)
-        self.factors = {
-            int(order.indices(0, 0, len(whole))[(int(step) - 1) * size + size // 3]): factor
-            for step, factor in (one.split(":") for one in spec.params.get("spoiled", "").split())
-        }
+        order = SampleOrder(len(whole), self.digest, spec.seed).indices(0, 0, len(whole))
+        self.factors = {}
+        for steps, factor in (one.split(":") for one in spec.params.get("spoiled", "").split()):
+            first, _, last = steps.partition("-")
+            for step in range(int(first) - 1, int(last or first)):
+                spoiled = order[step * size :][size // 4 : size // 2]
+                self.factors |= dict.fromkeys(spoiled.tolist(), factor)
 
     def __len__(self):
         return len(self.whole)
@@ -37,10 +40,18 @@ class Spoiled:
 
 
 class Builtin(BuiltinAdapter):
-    """``params.spoiled`` is such as ``"25:1e6 30:nan 31:unreadable"``."""
+    """``params.spoiled`` is such as ``"25:1e6 30-32:nan 40:unreadable"``."""
 
     def build_dataset(self, spec):
         return Spoiled(super().build_dataset(spec), spec)
+
+
+class Paced(Builtin):
+    """Leaves time for checkpoints, and to kill somebody."""
+
+    def loss(self, outputs, batch):
+        time.sleep(0.02)
+        return super().loss(outputs, batch)
 
 
 def samples():
@@ -122,3 +133,30 @@ class Loaded(Indexed):
 class LoadedWithoutLength(Indexed):
     def build_dataloader(self, spec, shard, shards):
         return DataLoader(Stream(), BATCH)
+
+
+class TwoUpdates(Indexed):
+    """As in adversarial training, its second loss comes after an update. Only that one is NaN."""
+
+    def train_step(self, state, batch, dist):
+        inputs, targets = batch
+        is_spoiled = str(dist.step + 1) in self.spec.params.get("nan", "").split()
+        for factor in (1.0, math.nan if is_spoiled else 100.0):
+            state.optimizer.zero_grad()
+            dist.backward(factor * nn.functional.l1_loss(state.model(inputs), targets))
+            dist.clip(1.0)
+            state.optimizer.step()
+        return state, {}
+
+
+class Rooted(Indexed):
+    """Its loss stays finite in the steps of ``params.nan``, and its gradients do not."""
+
+    def train_step(self, state, batch, dist):
+        inputs, targets = batch
+        is_spoiled = str(dist.step + 1) in self.spec.params.get("nan", "").split()
+        squares = (state.model(inputs) - targets).square().mean()
+        state.optimizer.zero_grad()
+        dist.backward((squares * (not is_spoiled)).sqrt())
+        state.optimizer.step()
+        return state, {}
