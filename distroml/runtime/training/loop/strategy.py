@@ -70,6 +70,8 @@ class Strategy(StepRules):
     """The private names of torch that it needs."""
     stage_recorder: StageRecorder | None = None
     """To be told what the passes compute, if there are ``teams``."""
+    last_stages: StageRecorder | None = None
+    """What it was told of the last pass; without one, which results were finite, while ``probe`` is on."""
     seat: RankContext
     """Of the newest generation. Until ``take`` has been called the pieces are still those of an earlier one."""
 

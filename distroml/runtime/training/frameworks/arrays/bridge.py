@@ -56,8 +56,6 @@ from distroml.spec import JobSpec
 
 
 class Bridge(FrameworkAdapter):
-    repeats_steps = False
-
     def __init__(self, user: ArrayAdapter, engine: Engine) -> None:
         self.spec, self.evaluation_batch = user.spec, user.evaluation_batch
         self.user, self.engine = user, engine

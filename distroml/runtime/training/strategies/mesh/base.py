@@ -17,6 +17,7 @@ from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.communication.logical_shards import LogicalShards
 from distroml.runtime.training.gradients.reduction import Line
 from distroml.runtime.training.gradients.trained_parameters import TrainedParameters
+from distroml.runtime.training.health.stage_results import StageRecorder
 from distroml.runtime.training.loop.take_step import take_step
 from distroml.runtime.training.state.modules.meta_parameters import hollow
 from distroml.runtime.training.state.modules.module_names import parameters_by_name
@@ -74,7 +75,7 @@ class MeshStrategy(ShardedStrategy):
         self, trained: TrainedParameters, group: RankGroup, shards: LogicalShards, line: Line | None
     ) -> GradientExchange:
         summed = partial(self.gradients_summed, on_buddies=False)
-        self._gradients = GradientSums(self.spec, self._local, self.sums, summed)
+        self._gradients = GradientSums(self.spec, self._local, self.sums, summed, self.probe)
         self._trained = trained
         return self._gradients
 
@@ -99,7 +100,11 @@ class MeshStrategy(ShardedStrategy):
                 if self.spec.entrypoint and dist.rank == 0 and not self._is_checked:
                     passes.check()
                     self._is_checked = True
-                reports = passes.run(self.stage_recorder, wants_outputs=self.has_own_step)
+                recorder = self.stage_recorder or (StageRecorder() if self.probe.is_on else None)
+                reports = passes.run(recorder, wants_outputs=self.has_own_step)
+            self.last_stages = recorder
+            self.probe.begin()
+            self.probe.add(0, recorder.norms() if recorder else ())
             update = Update(self.adapter, reports, has_own_step=self.has_own_step)
             return take_step(self.adapter, state, dist, shards, flags, ready, train_step=update)
 

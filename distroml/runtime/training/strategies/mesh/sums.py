@@ -16,6 +16,7 @@ import torch
 from torch import Tensor
 
 from distroml.errors import DistroMLError
+from distroml.runtime.training.gradients.probe import GradientProbe
 from distroml.runtime.training.strategies.mesh.local_stages import LocalStages
 from distroml.runtime.training.strategies.mesh.pipeline.schedules import Action
 from distroml.runtime.training.strategies.mesh.split_model import Weight
@@ -52,8 +53,9 @@ class GradientSums:
         local: LocalStages,
         sums: Sums,
         summed: Callable[[frozenset[str]], None],
+        probe: GradientProbe,
     ) -> None:
-        self._local, self._sums, self._summed = local, sums, summed
+        self._local, self._sums, self._summed, self._probe = local, sums, summed, probe
         mesh = local.split.mesh
         is_exact = mesh.size == mesh.pipeline and spec.distributed.reduction != "fast"
         self._tied = {one for one in local.split.weights if is_exact and len(one.stages) > 1}
@@ -152,9 +154,13 @@ class GradientSums:
                     here.add(weight.name)
                     if term.shards < len(self._local.teams[0].readers):
                         term.total.add_(0.0)  # as the other shards' zeros would, to a -0.0
-        names = list(self._sums.pieces.cut)
-        gathered = self._sums.transport.all_gather(torch.tensor([name in here for name in names]))
-        return frozenset(compress(names, gathered.any(dim=0).tolist()))
+        names, transport = list(self._sums.pieces.cut), self._sums.transport
+        # Of a GPU's gradients the ranks hear after the wait for it.
+        is_poisoned = not transport.on_gpu and bool(self._probe.poison())
+        own = torch.tensor([is_poisoned, *(name in here for name in names)])
+        is_poisoned, *used = transport.all_gather(own).any(dim=0).tolist()
+        self._probe.all_are_finite = not is_poisoned
+        return frozenset(compress(names, used))
 
     def _sources(self, weight: Weight) -> list[tuple[Team, int]]:
         """Team and stage of each term of a weight's sum."""
