@@ -63,8 +63,6 @@ class FrameworkAdapter:
     automatically."""
     evaluation_batch = 64
     """Samples per forward pass of the default ``evaluate``."""
-    repeats_steps = True
-    """See ``Strategy.repeats_steps``."""
     state_rules: Mapping[str, str] = {}
     """How the workers' values of a buffer or an attribute become one, where its code does not show that:
     ``{"blocks.*.router.load": "sum", "self.hidden": "local"}``. The rules are once, sum, mean, max, min and local."""

@@ -158,7 +158,7 @@ class Strategy(StepRules):
     @property
     def repeats_steps(self) -> bool:
         """Whether a pass over a step can be watched, withdrawn and made again, as trials and ``StepRepeated`` need it."""
-        return self.adapter.repeats_steps
+        return True
 
     @property
     def teams(self) -> list[list[int]]:

@@ -1,0 +1,14 @@
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.runtime.training.frameworks.checked import assert_errors_are_found
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+
+
+@pytest.mark.usefixtures("jax_imported", "quick_compiler")
+def test_errors_are_found_and_change_no_bit() -> None:
+    assert_errors_are_found("jax", "jax_adapters:Noisy", Path(__file__).parent)
