@@ -42,6 +42,8 @@ class Exchanges(Communicator):
         self._meetings = meetings
         self.before_exchange: Callable[[], None] | None = None
         """For a strategy that owes other ranks something before this one may wait for them. All must call it."""
+        self.has_exchanged = False
+        """Whether ``train_step`` has used a collective."""
         self._met = 0
         """Barriers that this rank has passed in this generation."""
 
@@ -138,6 +140,7 @@ class Exchanges(Communicator):
             self.before_exchange()
         if not self._in_step:
             return
+        self.has_exchanged = True
         if self.is_concluded:
             raise DistroMLError(
                 f"dist.{call} cannot be used in train_step after dist.backward: parameters may have moved, and a rank "

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from distroml.runtime.training.health.audits.check import Audits
 from distroml.runtime.training.health.check import Check, CheckContext
 from distroml.runtime.training.health.divergence.check import Divergence
 
 
 def checks_of(context: CheckContext) -> list[Check]:
     """Those for faults of hosts come first: what they find would explain a spike."""
-    checks: list[Check] = []
+    checks: list[Check] = [Audits(context)]
     if context.strategy.spec.health.on_divergence is not None:
         checks.append(Divergence(context))
     return checks

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import zlib
 from collections import defaultdict
+from collections.abc import Callable
 from contextlib import ExitStack, closing
 from functools import partial
 
@@ -42,6 +43,8 @@ class ShardResult(Struct, frozen=True, array_like=True):
     """From its first forward pass to its last gradient, without waits for other ranks."""
     stages: tuple[StageResult, ...] = ()
     """If a team of ranks has computed it."""
+    is_finite: bool = True
+    """Its loss, and those of its gradients that count, as far as the strategy's probe has looked."""
 
     @property
     def work(self) -> list[tuple[int, float]]:
@@ -59,8 +62,9 @@ class Recorder:
 
     def __init__(self, context: CheckContext) -> None:
         self._dist = dist = context.dist
-        self._group = context.group
-        self._seen: dict[int, list[tuple[int, Tensor, Tensor]]] = defaultdict(list)
+        self._group, self._probe = context.group, context.strategy.probe
+        self._watched: set[Tensor] = set()
+        self._seen: dict[int, list[tuple[str, Tensor, Tensor]]] = defaultdict(list)
         self._began: dict[int, Mark] = {}
         self._ended: dict[int, Mark] = {}
         self._hooks = ExitStack()
@@ -71,32 +75,48 @@ class Recorder:
             self._hooks.callback(setattr, strategy, "stage_recorder", strategy.stage_recorder)
             strategy.stage_recorder = self._stages
             return
-        for number, parameter in enumerate(dist.trained):
-            self._hooks.enter_context(parameter.register_hook(partial(self._on_gradient, number)))
         self._hooks.callback(setattr, dist, "on_shard", dist.on_shard)
-        dist.on_shard = self._on_shard
+        self._hooks.callback(setattr, dist, "on_backward", dist.on_backward)
+        dist.on_shard, dist.on_backward = partial(self._on_shard, dist.on_shard), self._watch
 
-    def results(self, totals: StepTotals) -> list[ShardResult]:
-        """Those of all shards, in their order. All ranks call it, once the gradients are summed."""
-        self.close()
+    def results(self, totals: StepTotals, *, goes_on: bool = False) -> list[ShardResult]:
+        """Those of all shards, in their order. All ranks call it, once the gradients are summed.
+
+        Args:
+            goes_on: it watches the step's next backward pass too.
+        """
+        if not goes_on:
+            self.close()
         self._stopwatch.wait(self._group.wait_for)
         if self._stages is not None:
             return self._of_teams(self._stages.gather(self._group), totals)
         places = zip(self._began, self._dist.shards.mine, strict=True)
-        mine = [self._result(shard, totals.losses[place]) for shard, place in places]
+        spoiled = self._probe.not_finite()
+        mine = [
+            self._result(shard, totals.losses[place], is_finite=at not in spoiled)
+            for at, (shard, place) in enumerate(places)
+        ]
         of_ranks = gather_values(self._group, mine, list[ShardResult])
         return sorted((one for some in of_ranks for one in some), key=lambda one: one.shard)
 
     def close(self) -> None:
         self._hooks.close()
 
-    def _on_shard(self) -> None:
+    def _watch(self) -> None:
+        """Not before the backward pass: the step may unfreeze or add parameters."""
+        for parameter, name in self._dist.trained_names.items():
+            if parameter not in self._watched:
+                self._watched.add(parameter)
+                self._hooks.enter_context(parameter.register_hook(partial(self._on_gradient, name)))
+
+    def _on_shard(self, usual: Callable[[], None]) -> None:
+        usual()
         self._began[self._dist.shard] = self._stopwatch.mark()
 
-    def _on_gradient(self, number: int, gradient: Tensor) -> None:
+    def _on_gradient(self, name: str, gradient: Tensor) -> None:
         shard, values = self._dist.shard, gradient.detach()
         values = values.coalesce().values() if values.is_sparse else values
-        self._seen[shard].append((number, fingerprint(values), norm_of(values)))
+        self._seen[shard].append((name, fingerprint(values), norm_of(values)))
         self._ended[shard] = self._stopwatch.mark()
 
     def _of_teams(self, by_shard: dict[int, Staged], totals: StepTotals) -> list[ShardResult]:
@@ -106,11 +126,12 @@ class Recorder:
             norm = math.hypot(*(one.norm for one in stages))
             rank, seconds = self._dist.shards.owner_of(place), sum(one.seconds for one in stages)
             loss = totals.losses[place]
-            results.append(ShardResult(shard, rank, loss, bits, norm, seconds, stages))
+            is_finite = math.isfinite(loss) and math.isfinite(norm)
+            results.append(ShardResult(shard, rank, loss, bits, norm, seconds, stages, is_finite))
         return results
 
-    def _result(self, shard: int, loss: float) -> ShardResult:
-        seen = sorted(self._seen[shard], key=lambda one: one[0])
+    def _result(self, shard: int, loss: float, *, is_finite: bool) -> ShardResult:
+        seen = sorted(self._seen.pop(shard, ()), key=lambda one: one[0])
         gradients, norm = 0, 0.0
         if seen:
             _, fingerprints, norms = zip(*seen, strict=True)
@@ -118,4 +139,5 @@ class Recorder:
             norm = math.hypot(*torch.stack([one.float() for one in norms]).tolist())
         began = self._began[shard]
         seconds = self._stopwatch.seconds(began, self._ended.get(shard, began))
-        return ShardResult(shard, self._dist.rank, loss, gradients, norm, seconds)
+        is_finite &= math.isfinite(loss)
+        return ShardResult(shard, self._group.rank, loss, gradients, norm, seconds, (), is_finite)

@@ -11,15 +11,20 @@ from contextlib import closing, suppress
 from dataclasses import replace
 from itertools import chain
 
+from torch import Tensor
+
 from distroml.errors import DistroMLError
 from distroml.model.layout.versions import Move
 from distroml.runtime.training.batches.indexed import LocalBatch
 from distroml.runtime.training.health.check import CheckContext, StepRepeated
 from distroml.runtime.training.health.shard_results import Recorder, ShardResult
+from distroml.runtime.training.health.way_back import plan_way_back
 from distroml.runtime.training.recovery.transfer import gather_values, send_pieces
 from distroml.runtime.training.state.train_state import StateBlob
 from distroml.runtime.training.state.values.structures import flatten, unflatten
 from distroml.runtime.training.step.notes import StepTotals
+
+ALIGNMENT_BYTES = 64
 
 
 def places_elsewhere(nodes: Sequence[str], kinds: Sequence[Hashable], turn: int = 1) -> list[int]:
@@ -42,17 +47,18 @@ def places_elsewhere(nodes: Sequence[str], kinds: Sequence[Hashable], turn: int 
 
 
 def places_in(context: CheckContext, turn: int = 1) -> list[int]:
-    """``places_elsewhere`` for this generation, among ranks that round alike.
+    """``places_elsewhere`` for this generation, among ranks of the same platform.
 
     Where teams compute, a shard takes the same position in another team; with only one of its kind it stays.
     """
     shards, nodes = context.dist.shards, context.strategy.seat.layout.nodes
     teams = context.strategy.teams or [[shard] for shard in range(shards.count)]
     ranks = [list(map(shards.owner_of, team)) for team in teams]
-    roundings = [one.rounding for one in context.platforms] or [None] * shards.world_size
+    # The probe of their rounding tries few kernels, so a different processor counts too.
+    platforms: Sequence[Hashable] = context.platforms or [None] * shards.world_size
     others = places_elsewhere(
         [" ".join(nodes[rank] for rank in team) for team in ranks],
-        [tuple(roundings[rank] for rank in team) for team in ranks],
+        [tuple(platforms[rank] for rank in team) for team in ranks],
         turn,
     )
     moves = (
@@ -69,6 +75,7 @@ def trial(
     All ranks call it from ``Check.before_step``. If a batch cannot be sent, all shards stay at home.
     """
     dist = context.dist
+    plan_way_back(context, shards)
     if dist.count_units or not places[0]:
         return _trial(context, shards, places)
     # In a run's first step the shard in the first place sets the unit by which all are weighted.
@@ -96,6 +103,7 @@ def _trial(
             strategy.take_step(state, dist, swapped, 0, lambda: 0)
     finally:
         dist.before_update = usual
+    dist.drop_step()
     return results
 
 
@@ -116,10 +124,30 @@ def _swapped(
 
 
 def _packed(shard: LocalBatch) -> StateBlob:
-    structure, tensors = flatten(shard.batch, lambda one: one.detach().clone())
-    return StateBlob(tensors, {"structure": structure, "samples": shard.samples})
+    structure, tensors = flatten(shard.batch)
+    forms = {name: _form_of(one) for name, one in tensors.items()}
+    values = {"structure": structure, "samples": shard.samples, "forms": forms}
+    return StateBlob({name: one.detach() for name, one in tensors.items()}, values)
 
 
 def _unpacked(blob: StateBlob, shard: int, like: LocalBatch) -> LocalBatch:
-    batch = unflatten(blob.values["structure"], blob.tensors)
+    forms = blob.values["forms"]
+    tensors = {name: _in_form(one, *forms[name]) for name, one in blob.tensors.items()}
+    batch = unflatten(blob.values["structure"], tensors)
     return replace(like, batch=batch, samples=blob.values["samples"], shard=shard)
+
+
+def _form_of(tensor: Tensor) -> tuple[tuple[int, ...], int, bool]:
+    """Kernels, and so their rounding, are chosen by strides and alignment."""
+    offset = tensor.data_ptr() % ALIGNMENT_BYTES // tensor.element_size()
+    return tensor.stride(), offset, tensor.requires_grad
+
+
+def _in_form(values: Tensor, strides: Sequence[int], offset: int, requires_grad: bool) -> Tensor:
+    span = 1 + sum(
+        max(0, size - 1) * step for size, step in zip(values.shape, strides, strict=True)
+    )
+    copy = values.new_empty(offset + span).as_strided(values.shape, strides, offset)
+    once = tuple(slice(None if step else 1) for step in strides)
+    copy[once].copy_(values[once])
+    return copy.detach().requires_grad_(requires_grad)

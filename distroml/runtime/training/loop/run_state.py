@@ -78,6 +78,8 @@ class RunControl(msgspec.Struct, omit_defaults=True):
     """What its steps were computed with."""
     may_have_drifted: bool = False
     """Whether ranks that round differently have taken a step together."""
+    audits_ended: bool = False
+    """Whether passes over a step have differed by the code's own doing."""
     skips: Ranges = ()
     """The steps that it has skipped, and those that it is to skip because of a spike."""
     spikes: SpikeRecord | None = None
@@ -148,6 +150,7 @@ class Run:
         course.ended, course.asked_to_end, course.stopping = "", False, Progress()
         course.losses, course.platforms, course.may_have_drifted = LossRecord(), (), False
         course.spikes = course.spikes and course.spikes.in_another_job()
+        course.audits_ended = False
 
     def records_since(self, step: int) -> list[MetricRecord]:
         """Records that a rank with the state of ``step`` does not have yet. A step may have two."""

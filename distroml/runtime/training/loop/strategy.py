@@ -72,6 +72,10 @@ class Strategy(StepRules):
     """To be told what the passes compute, if there are ``teams``."""
     last_stages: StageRecorder | None = None
     """What it was told of the last pass; without one, which results were finite, while ``probe`` is on."""
+    shards_optimizers = False
+    """Whether its pieces hold the optimizers' state."""
+    keeps_whole_model = True
+    """Whether each rank has all parameters between steps."""
     seat: RankContext
     """Of the newest generation. Until ``take`` has been called the pieces are still those of an earlier one."""
 

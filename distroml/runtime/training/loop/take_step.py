@@ -44,7 +44,11 @@ def take_step(
         DistroMLError: ``train_step`` did what it must not; the state may be between two steps.
     """
     if undo is None and state.exchanges_after_moving:
-        undo = _undo_by_copy(adapter, state)
+        undo = undo_by_copy(adapter, state)
+    way_back = dist.way_back
+    if undo is None and way_back is not None:
+        undo = way_back.undo
+    dist.has_undo = undo is not None
     train_step = train_step or adapter.train_step
     start = dist.begin_step(state, shards, flags, ready)
     further: dict[str, Any] = {}
@@ -74,6 +78,8 @@ def take_step(
                 ) from error
             undo()
         dist.roll_back(state)
+        if way_back is not None:
+            way_back.put_back()
         raise
     return state, dist.end_step(state), further
 
@@ -101,7 +107,7 @@ def seed_part(seed: int, step: int, shard: int, part: int) -> None:
     seed_all(seed, "step", step, shard, *more)
 
 
-def _undo_by_copy(adapter: FrameworkAdapter, state: TrainState) -> Callable[[], None]:
+def undo_by_copy(adapter: FrameworkAdapter, state: TrainState) -> Callable[[], None]:
     """Copy the state, for steps that exchange gradients again after parameters have moved, as in
     adversarial training."""
     blob = adapter.serialize_state(state)

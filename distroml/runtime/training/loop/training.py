@@ -99,6 +99,7 @@ class Training:
     _has_evaluated: bool = False
     _reads_registered: bool = False
     _has_stepped: bool = False
+    _dropped_passes: int = 0
 
     def __post_init__(self) -> None:
         self._meter = TrafficMeter(self.dist.group, self.adapter.spec)
@@ -167,6 +168,7 @@ class Training:
             self.total_steps,
             self._meter.added_to(self.clock.timing()),
             evaluating,
+            signs_of_life=self._dropped_passes,
             gpu=gpu_uuid(self.dist.device),
             not_finite_step=self.run.course.losses.first_step,
         )
@@ -221,12 +223,19 @@ class Training:
     ) -> tuple[TrainState, StepTotals, dict[str, Any]]:
         """As often as the checks ask for it; each of them bounds that."""
         self.dist.before_update = partial(_before_update, self.checks)
+        self.dist.on_drop, self.dist.way_back = self._note_dropped_pass, None
         while True:
             self.strategy.refresh(self.state)
             for check in self.checks:
                 check.before_step(parts)
             with suppress(StepRepeated):
                 return self.strategy.take_step(self.state, self.dist, parts, flags, self._ready)
+            self.dist.drop_step()
+
+    def _note_dropped_pass(self) -> None:
+        """A step that takes several passes does not hang."""
+        self._dropped_passes += 1
+        self.link.progress(self.position())
 
     def _before_handing_on(self) -> None:
         for check in self.checks:

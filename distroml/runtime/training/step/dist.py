@@ -58,6 +58,7 @@ if TYPE_CHECKING:
     from distroml.runtime.control.worker_side.barriers import WorkerBarriers
     from distroml.runtime.training.batches.indexed import LocalBatch
     from distroml.runtime.training.communication.backends.pending import Pending
+    from distroml.runtime.training.health.way_back import WayBack
 
 STOP, MOVE, VACATE = 1, 2, 4
 """Flags that reach all ranks with the next step: end after it; leave this generation after it; end after it with a
@@ -140,6 +141,15 @@ class Dist(Exchanges):
         """Called at the end of each ``backward`` that has the gradients of all ranks. It may withdraw the step."""
         self.on_shard: Callable[[], None] = lambda: None
         """Called as each logical shard begins."""
+        self.on_backward: Callable[[], None] = lambda: None
+        """Called before each backward pass, when it is known which parameters are ``trained`` in it."""
+        self.on_drop: Callable[[], None] = lambda: None
+        """Called after each pass that does not count."""
+        self.way_back: WayBack | None = None
+        """What else to undo if the next step is withdrawn."""
+        self.has_undo = False
+        """Whether the present step can be undone after parameters have moved."""
+        self.has_stepped = False
 
     def attach(
         self,
@@ -192,6 +202,7 @@ class Dist(Exchanges):
         self._is_attached = False
         self._current = None  # a broken step refers to the loop: a cycle that has all buckets
         self.before_update = lambda totals: None  # the checks refer to this object
+        self.on_drop, self.way_back = lambda: None, None
         self._readback.discard()
         self._watch.close()
         self._gradients.close()
@@ -247,6 +258,7 @@ class Dist(Exchanges):
         self._take_note(unscaled(loss), metrics, share)
         if step.place == 0 and not step.adding:
             step.kept = self._gradients.set_aside()
+        self.on_backward()
         self._rules.before_backward(step.state, loss)
         with at_full_precision(self.device.type):
             rows = self._exchange(loss, step, share)
@@ -367,6 +379,11 @@ class Dist(Exchanges):
         return list(self._trained.names)
 
     @property
+    def trained_names(self) -> Mapping[nn.Parameter, str]:
+        """The parameters that get gradients in the present backward pass."""
+        return self._trained.names
+
+    @property
     def units_of_pass(self) -> Sequence[tuple[float, float]]:
         """The ``count_units`` with which the last pass over a step has weighted its parts."""
         return self._weights.units
@@ -401,12 +418,21 @@ class Dist(Exchanges):
         step = self._step()
         return step.has_mixed or self.has_moved
 
+    @property
+    def can_go_back(self) -> bool:
+        return self.has_undo or not self.is_halfway
+
+    @property
+    def calls(self) -> int:
+        """The number of the present backward pass in its step, from 1."""
+        return max(1, self._step().calls)
+
     def end_step(self, state: TrainState) -> StepTotals:
         """The step's totals, after its last part."""
         step = self._step()
         if step.totals is None:
             raise RuntimeError("the step's last shard has not ended")
-        self._current = None
+        self._current, self.way_back, self.has_stepped = None, None, True
         if self._sync is not None:
             self._sync.in_step = False
         state.exchanges_after_moving |= step.has_mixed
@@ -426,11 +452,12 @@ class Dist(Exchanges):
             self._gradients.put_back(state)
 
     def drop_step(self) -> None:
-        """After ``roll_back``: the step will not begin again."""
-        self._current = None
+        """After ``roll_back``, on all ranks: the pass does not count."""
+        self._current, self._may_repeat = None, True
         if self._sync is not None:
             self._sync.in_step = False
         self._watch.end()
+        self.on_drop()
 
     def _undo_forward(self, state: TrainState) -> None:
         self._statistics.restore()

@@ -38,6 +38,7 @@ STRATEGIES = {
     "parameter_server": 2,
 }
 """How often each is drawn. Those that need four workers cost twice as much."""
+AUDITED = ("data_parallel", "zero", "fsdp", "hsdp", *MESHED)
 SIZES = ((12, 12), (13, 13), (24, 12), (17, 12), (18, 6), (14, 12), (13, 12))
 """Samples and batch size. The last two leave workers without samples, and make no job of local steps or loaders."""
 
@@ -89,7 +90,8 @@ def draw(seed: int) -> Job:
     )
     if "lora" in job.layers and dice.chance(0.5):
         job = replace(job, file="base")
-    return _disturbed(dice, _made_sound(dice, job))
+    job = _disturbed(dice, _made_sound(dice, job))
+    return replace(job, audits=job.strategy in AUDITED and dice.chance(0.3))
 
 
 def is_sound(job: Job) -> bool:

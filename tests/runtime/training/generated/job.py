@@ -31,6 +31,8 @@ class Job(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
     kill: Death | None = None
     ranks: int = 0
     """Of the disturbed run, at its start; 0: one for each worker."""
+    audits: bool = False
+    """Whether the disturbed run audits each step."""
     strategy: str = "data_parallel"
     options: dict[str, Any] = {}
     """Further fields of ``distributed``."""
@@ -83,7 +85,7 @@ class Job(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
 
     @property
     def is_disturbed(self) -> bool:
-        return self.kill is not None or self.ranks > 0
+        return self.kill is not None or self.ranks > 0 or self.audits
 
     def text(self) -> str:
         return msgspec.json.encode(self).decode()

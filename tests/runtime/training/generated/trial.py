@@ -14,6 +14,7 @@ import torch
 from msgspec.structs import replace
 from torch import Tensor
 
+from distroml.model.jobs.incidents import FailureKind
 from distroml.runtime.checkpoint.format.manifest import MODEL_PREFIX
 from distroml.runtime.training.checkpointing.checkpointer import read_checkpoint
 from distroml.spec import JobSpec, convert_spec
@@ -84,10 +85,19 @@ def _judged(agent: AgentStub, job: Job, file: str) -> Verdict:
     except Ended as ended:
         which = "disturbed" if ended.job is job else "as data_parallel"
         return Verdict(job, "fault", f"{which}: {_without_names(ended.error)}", ended.story)
+    if alarms := _alarms(agent, calm) + _alarms(agent, disturbed):
+        return Verdict(job, "fault", "false alarm", "\n".join(alarms))
     if disturbed.digest != calm.digest:
         differences = _differences(job, found, _result(agent, disturbed))
         return Verdict(job, "fault", "disturbed: other bits", "\n".join(differences))
     return Verdict(job, "right", oracle)
+
+
+def _alarms(agent: AgentStub, played: Played) -> list[str]:
+    rank = played.ranks[0]
+    ends = [line for line in agent.log(rank).splitlines() if "audits end" in line]
+    kinds = (FailureKind.MISCALCULATION, FailureKind.NOT_FINITE)
+    return [one.reason for one in rank.anomalies if one.kind in kinds] + ends
 
 
 def _compared(agent: AgentStub, job: Job, file: str, found: Result) -> tuple[str, list[str]]:
@@ -129,7 +139,7 @@ def _has_twin(job: Job) -> bool:
     return job.precision == "fp32" or job.strategy in ("zero", "fsdp", "hsdp")
 
 
-def _spec(job: Job, start: dict[str, str] | None) -> JobSpec:
+def _spec(job: Job, start: dict[str, str] | None, *, audits: bool) -> JobSpec:
     shrinks = job.ranks or (job.kill and not job.kill.replace)
     knobs: dict[str, Any] = {"batch_size": job.batch_size, "accumulate": job.accumulate}
     if job.clip == "of_spec":
@@ -150,6 +160,7 @@ def _spec(job: Job, start: dict[str, str] | None) -> JobSpec:
             "hyperparameters": knobs,
             "checkpointing": {"every_n_steps": 2 if job.kill else job.steps},
             "init_from": start,
+            "health": {"audit_every_n_steps": 1} if audits else {},
         }
     )
 
@@ -172,7 +183,8 @@ def _run(
     before, environment = set(agent.workers), agent.env
     agent.env = environment | {VARIABLE: job.text()}
     try:
-        return play(agent, _spec(job, start), *events, nodes="abcd"[:ranks], checkpoint=checkpoint)
+        spec = _spec(job, start, audits=is_disturbed and job.audits)
+        return play(agent, spec, *events, nodes="abcd"[:ranks], checkpoint=checkpoint)
     except RankFailed as failed:
         failures = [
             w.failure for key, w in agent.workers.items() if key not in before and w.failure

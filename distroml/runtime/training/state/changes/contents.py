@@ -34,6 +34,17 @@ def members(collection: Any) -> Iterable[Any]:
     return found if isinstance(first, Tensor) and first.dim() else [first]
 
 
+def refill(collection: Any, before: Any) -> None:
+    """Give it the members that it had."""
+    if isinstance(collection, tuple):
+        return
+    collection.clear()
+    if isinstance(collection, (list, deque)):
+        collection.extend(before)
+    else:
+        collection.update(before)
+
+
 def is_data(value: object, depth: int = MAX_NESTING) -> bool:
     """Whether it is a number, a text, a tensor or an array, or a collection of them."""
     if isinstance(value, Tensor):

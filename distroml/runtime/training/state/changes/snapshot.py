@@ -5,7 +5,6 @@ Tensors are copied on write. So a teacher that stays as it is costs no memory, a
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
@@ -136,7 +135,7 @@ class Snapshot:
 
     def _add_collection(self, collection: Any, depth: int) -> None:
         if collection or not isinstance(collection, tuple):
-            self._undo.append(partial(_refill, collection, _copy(collection)))
+            self._undo.append(partial(contents.refill, collection, _copy(collection)))
         for one in contents.members(collection):
             self._add(one, depth - 1 or isinstance(one, Tensor))
 
@@ -182,13 +181,3 @@ def _put_into(table: dict[str, Any], own: dict[str, Any]) -> None:
 
 def _copy(collection: Any) -> Any:
     return dict(collection) if isinstance(collection, dict) else list(collection)
-
-
-def _refill(collection: Any, before: Any) -> None:
-    if isinstance(collection, tuple):
-        return
-    collection.clear()
-    if isinstance(collection, (list, deque)):
-        collection.extend(before)
-    else:
-        collection.update(before)

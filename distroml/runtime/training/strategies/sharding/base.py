@@ -53,8 +53,9 @@ class ShardedStrategy(Strategy, ABC):
     """Holds pieces, and has each of their holders make the same update."""
 
     torch_parts = (*Strategy.torch_parts, Part.SHARDING)
+    shards_optimizers = True
     keeps_whole_model = False
-    """Whether each rank has all parameters between steps; the held tensors are then views of them."""
+    """If it does, the held tensors are views of its parameters."""
     has_whole_gradients = False
     """Whether the exchange gives each parameter its ``grad`` instead of calling ``gradients_summed``."""
     sums_after_passes = False
