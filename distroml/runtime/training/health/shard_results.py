@@ -24,6 +24,7 @@ from distroml.runtime.training.health.stage_results import (
     norm_of,
 )
 from distroml.runtime.training.recovery.transfer import gather_values
+from distroml.runtime.training.step.dist import Dist
 from distroml.runtime.training.step.notes import StepTotals
 
 
@@ -89,7 +90,7 @@ class Recorder:
             self.close()
         self._stopwatch.wait(self._group.wait_for)
         if self._stages is not None:
-            return self._of_teams(self._stages.gather(self._group), totals)
+            return _of_teams(self._dist, self._stages.gather(self._group), totals)
         places = zip(self._began, self._dist.shards.mine, strict=True)
         spoiled = self._probe.not_finite()
         mine = [
@@ -119,17 +120,6 @@ class Recorder:
         self._seen[shard].append((name, fingerprint(values), norm_of(values)))
         self._ended[shard] = self._stopwatch.mark()
 
-    def _of_teams(self, by_shard: dict[int, Staged], totals: StepTotals) -> list[ShardResult]:
-        results = []
-        for shard, (place, stages) in sorted(by_shard.items()):
-            bits = zlib.crc32(repr([(one.forward, one.backward) for one in stages]).encode())
-            norm = math.hypot(*(one.norm for one in stages))
-            rank, seconds = self._dist.shards.owner_of(place), sum(one.seconds for one in stages)
-            loss = totals.losses[place]
-            is_finite = math.isfinite(loss) and math.isfinite(norm)
-            results.append(ShardResult(shard, rank, loss, bits, norm, seconds, stages, is_finite))
-        return results
-
     def _result(self, shard: int, loss: float, *, is_finite: bool) -> ShardResult:
         seen = sorted(self._seen.pop(shard, ()), key=lambda one: one[0])
         gradients, norm = 0, 0.0
@@ -141,3 +131,31 @@ class Recorder:
         seconds = self._stopwatch.seconds(began, self._ended.get(shard, began))
         is_finite &= math.isfinite(loss)
         return ShardResult(shard, self._group.rank, loss, gradients, norm, seconds, (), is_finite)
+
+
+def unrecorded_results(context: CheckContext, totals: StepTotals) -> list[ShardResult]:
+    """Of a pass that no ``Recorder`` has watched: only its losses, and what is finite. All ranks call it."""
+    dist, strategy = context.dist, context.strategy
+    if strategy.last_stages is not None:
+        return _of_teams(dist, strategy.last_stages.gather(context.group), totals)
+    own = [dist.shards.mine[place] for place in strategy.probe.not_finite()]
+    spoiled = {one for some in gather_values(context.group, own, list[int]) for one in some}
+    return [
+        ShardResult(
+            shard, dist.shards.owner_of(shard), loss, 0, 0.0, 0.0,
+            is_finite=math.isfinite(loss) and shard not in spoiled,
+        )
+        for shard, loss in enumerate(totals.losses)
+    ]  # fmt: skip
+
+
+def _of_teams(dist: Dist, by_shard: dict[int, Staged], totals: StepTotals) -> list[ShardResult]:
+    results = []
+    for shard, (place, stages) in sorted(by_shard.items()):
+        bits = zlib.crc32(repr([(one.forward, one.backward) for one in stages]).encode())
+        norm = math.hypot(*(one.norm for one in stages))
+        rank, seconds = dist.shards.owner_of(place), sum(one.seconds for one in stages)
+        loss = totals.losses[place]
+        is_finite = math.isfinite(loss) and math.isfinite(norm)
+        results.append(ShardResult(shard, rank, loss, bits, norm, seconds, stages, is_finite))
+    return results

@@ -212,7 +212,9 @@ def _total(tensors: Sequence[Tensor]) -> Tensor:
     with torch.no_grad():
         if len(reals) > 1 and not reals[0].is_cpu:
             return nn.utils.get_total_norm(reals, math.inf).float()
-        sums = [one.sum(dtype=None if one.dtype == torch.float64 else torch.float32) for one in reals]
+        sums = [
+            one.sum(dtype=None if one.dtype == torch.float64 else torch.float32) for one in reals
+        ]
         return torch.stack(sums).sum() if len(sums) > 1 else sums[0]
 
 

@@ -6,7 +6,6 @@ order, so they are repeated at home. After a difference the step is withdrawn, a
 
 from __future__ import annotations
 
-import math
 from collections import Counter, defaultdict
 from collections.abc import Hashable, Sequence
 from contextlib import ExitStack
@@ -32,7 +31,7 @@ from distroml.runtime.training.health.audits.verdicts import (
     may_blame,
 )
 from distroml.runtime.training.health.check import Check, CheckContext, StepRepeated
-from distroml.runtime.training.health.shard_results import Recorder, ShardResult
+from distroml.runtime.training.health.shard_results import Recorder, ShardResult, unrecorded_results
 from distroml.runtime.training.health.trials import places_in, trial
 from distroml.runtime.training.health.way_back import (
     WayBack,
@@ -181,17 +180,7 @@ class Audits(Check):
     # --- passes ------------------------------------------------------------------------------------------------
 
     def _begin_late(self, audit: Audit, totals: StepTotals) -> None:
-        """Of the pass so far only the losses are known, and which shards are finite."""
-        context, dist = self.context, self.context.dist
-        own = [dist.shards.mine[place] for place in context.strategy.probe.not_finite()]
-        spoiled = {one for some in gather_values(context.group, own, list[int]) for one in some}
-        results = [
-            ShardResult(
-                shard, dist.shards.owner_of(shard), loss, 0, 0.0, 0.0,
-                is_finite=math.isfinite(loss) and shard not in spoiled,
-            )
-            for shard, loss in enumerate(totals.losses)
-        ]  # fmt: skip
+        dist, results = self.context.dist, unrecorded_results(self.context, totals)
         audit.passes[dist.calls].append(Pass(results, is_recorded=False))
         audit.is_due = dist.calls == 1
         self._audit = audit
@@ -359,7 +348,7 @@ class Audits(Check):
     def _culprit(self, passes: Sequence[Pass], verdict: Verdict, error: Error) -> int | None:
         """None: a team has computed it, and its members were not watched."""
         wrong = passes[error.number]
-        if not wrong.is_recorded:
+        if not wrong.is_recorded and not wrong.results[error.shard].stages:
             return None if self.context.strategy.teams else error.rank
         recorded = (one.results[error.shard] for one in passes if one.is_recorded)
         sound = next(one for one in recorded if self._value_of(one) == verdict.sound[error.shard])
