@@ -34,6 +34,18 @@ _Range = Annotated[tuple[_Step, ...], Meta(min_length=2, max_length=2)]
 class Health(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only=True):
     """Checks for corruption, divergence and slow ranks."""
 
+    compare_every_n_steps: (
+        Annotated[
+            int,
+            Meta(
+                ge=0,
+                le=MAX_INTERVAL_STEPS,
+                description="steps between comparisons of the workers' copies of weights and optimizer state, beside those "
+                "before checkpoints; 0: none at all; null: as often as 1 % of the steps' time allows",
+            ),
+        ]
+        | None
+    ) = None
     audit_every_n_steps: (
         Annotated[
             int,
@@ -152,6 +164,12 @@ def given_skips(spec: JobSpec) -> Ranges:
 def check_health(spec: JobSpec) -> None:
     """Refuse an option that could not act."""
     _check_skips(spec)
+    if spec.health.compare_every_n_steps and spec.resources.workers == 1:
+        raise InvalidSpec(
+            "health.compare_every_n_steps compares the copies of several workers, and resources.workers is 1; "
+            "leave it out, or ask for more workers.",
+            field="health.compare_every_n_steps",
+        )
     _check_divergence(spec)
     if spec.health.audit_every_n_steps and not spec.resources.deterministic_kernels:
         raise InvalidSpec(

@@ -213,7 +213,11 @@ class Membership:
             save_request=self._save_request,
             on_first_step=self._on_first_step,
             data_waits=WaitMeter(self._link.data_waits.waited_s),
-            replicas=replace(self._settlement.replicas, attach=partial(self._attach, run)),
+            replicas=replace(
+                self._settlement.replicas,
+                attach=partial(self._attach, run),
+                inspectors=self._checks,
+            ),
             checks=self._checks,
             logged_skips=self._join.health.skips if self._join.health else (),
         )
@@ -229,6 +233,7 @@ class Membership:
             health=self._join.health,
             platforms=self._settlement.replicas.platforms,
             send=self._report,
+            handover=self._settlement.handover,
         )
         can_repeat = context.strategy.repeats_steps
         return [one for one in checks_of(context) if can_repeat or not one.repeats_steps]
@@ -276,6 +281,7 @@ class Membership:
             digest = gathered_digest(self._group, common, strategy.owned(run.state))
         else:
             digest = state_digest(common)
+        training.before_handing_on()  # saving and hashing take long enough for a bit to flip
         self._group.barrier()
         return WorkerOutcome(
             step=run.state.step,

@@ -14,6 +14,7 @@ from itertools import pairwise
 
 from distroml.errors import DistroMLError
 from distroml.model import Checkpoint
+from distroml.model.layout.pieces import COMMON
 from distroml.runtime.checkpoint.format.manifest import STRATEGY_PREFIX
 from distroml.runtime.checkpoint.format.shard_file import SHARDED_FORMAT
 from distroml.runtime.control.messages import Join
@@ -37,6 +38,7 @@ from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.communication.rendezvous import CollectiveBroken, NoStateHolder
 from distroml.runtime.training.loop.run_state import Run
 from distroml.runtime.training.recovery.device_transfer import Delivery
+from distroml.runtime.training.recovery.holdings import Handover
 from distroml.runtime.training.recovery.rank_status import (
     NO_STATE,
     RankStatus,
@@ -86,6 +88,7 @@ class StateRecovery:
         self.is_source = False
         """Whether the state that all resume from was this rank's."""
         self.replicas = Replicas()
+        self.handover = Handover()
 
     def settle(self, dataset: str, total_steps: int) -> str:
         """Give ``prepared`` the run that all ranks continue with.
@@ -157,6 +160,7 @@ class StateRecovery:
             # before they were delivered.
             least_done = min(one.position // 2 for one in standings)
             self._share(holder, behind, least_done)
+            self.handover = Handover({(COMMON, rank) for rank in behind})
             return f"rank {holder}"
         self._check_state_held(self._join.steps_done)
         if checkpoint is not None:

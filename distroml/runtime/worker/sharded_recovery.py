@@ -27,6 +27,7 @@ from distroml.runtime.training.checkpointing.checkpointer import (
 from distroml.runtime.training.checkpointing.former_names import present_name
 from distroml.runtime.training.communication.rendezvous import NoStateHolder
 from distroml.runtime.training.loop.run_state import Run
+from distroml.runtime.training.recovery.holdings import Handover, disputed_among, losing_a_witness
 from distroml.runtime.training.recovery.rank_status import NO_STATE, RankStatus
 from distroml.runtime.training.recovery.state_transfer import Arrived, Transfer, pack
 from distroml.runtime.training.recovery.transfer import gather_values, send_pieces
@@ -141,9 +142,24 @@ class ShardedRecovery(StateRecovery):
         arrived = send_pieces(self._group, moves, pieces, self._delivery)
         # A rank that is cut off in the barrier may be the only one that has them: the others may have passed it.
         strategy.kept.setdefault(step, {}).update(arrived)
-        self._group.barrier()
+        copied = {(COMMON, rank) for rank in behind} | {(one.piece, one.target) for one in moves}
+        self.handover = Handover(copied, self._meet_and_compare(version, pieces))
         self._take(common, pieces | arrived)
         return _named(sorted({holder, *(move.source for move in moves)}))
+
+    def _meet_and_compare(
+        self, version: Version, pieces: Mapping[int, StateBlob]
+    ) -> tuple[tuple[int, ...], ...]:
+        """A barrier, at which survivors compare the pieces that one of them gives up: it could not object later."""
+        spec, replicas = self._prepared.adapter.spec, self.replicas
+        is_on = self._join.health is not None and spec.health.compare_every_n_steps != 0
+        can_compare = is_on and replicas.round_alike and not replicas.have_drifted
+        leaving = losing_a_witness(self._layout, version.held) if can_compare else set()
+        if not leaving:
+            self._group.barrier()
+            return ()
+        mine = leaving.intersection(version.held[self._group.rank])
+        return disputed_among(self._group, {piece: pieces[piece] for piece in mine})
 
     def _pass_common(
         self, step: int, holder: int, behind: list[int], since_step: int

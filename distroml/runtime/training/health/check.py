@@ -6,8 +6,10 @@ coordinator, which only hears the outcome.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+
+from torch import Tensor
 
 from distroml.model.jobs.health import Anomaly, Remedy, RunHealth, Suspect
 from distroml.model.nodes.platforms import Platform
@@ -17,6 +19,8 @@ from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.communication.rendezvous import CollectiveBroken
 from distroml.runtime.training.loop.run_state import Run
 from distroml.runtime.training.loop.strategy import Strategy
+from distroml.runtime.training.recovery.alignment import Shipment
+from distroml.runtime.training.recovery.holdings import Handover, Held
 from distroml.runtime.training.step.dist import Dist
 from distroml.runtime.training.step.notes import StepTotals
 from distroml.runtime.training.step.stop_request import StepWithdrawn
@@ -52,6 +56,7 @@ class CheckContext:
     platforms: Sequence[Platform]
     """Of each rank."""
     send: Callable[[Anomaly], None]
+    handover: Handover = Handover()
     requests: Requests = field(default_factory=Requests)
 
     @property
@@ -106,8 +111,28 @@ class Check:
     def after_step(self, totals: StepTotals) -> None:
         """The step is complete, and was not skipped."""
 
+    def wants_meeting(self, step: int) -> bool:
+        """Whether ranks that run ahead of each other are to meet after ``step``, for ``between_steps``."""
+        return False
+
+    def between_steps(self) -> None:
+        """The ranks have met after a step, under any strategy, and have not evaluated yet."""
+
+    def before_alignment(self) -> None:
+        """This and the next two are those of an ``alignment.Inspector``."""
+
+    def on_replacing(self, shipment: Shipment, own: Held, theirs: Tensor) -> None:
+        """Only on the ranks concerned, so it must not exchange."""
+
+    def after_alignment(self) -> None:
+        """May come before ``begin``."""
+
     def before_handing_on(self) -> None:
-        """The state is about to become a checkpoint, the next generation's, or the result."""
+        """The state is about to become a checkpoint, the next generation's, or the result. May be called again."""
+
+    def fingerprints(self) -> Mapping[str, int]:
+        """What ``before_handing_on`` has just found sound, by stored name. A checkpoint's copies must still be that."""
+        return {}
 
     def close(self) -> None:
         """The generation is over, maybe within a step. No other rank may be needed."""

@@ -5,11 +5,15 @@ from __future__ import annotations
 from distroml.runtime.training.health.audits.check import Audits
 from distroml.runtime.training.health.check import Check, CheckContext
 from distroml.runtime.training.health.divergence.check import Divergence
+from distroml.runtime.training.health.holders.check import HoldersCompare, can_compare
 
 
 def checks_of(context: CheckContext) -> list[Check]:
     """Those for faults of hosts come first: what they find would explain a spike."""
-    checks: list[Check] = [Audits(context)]
+    checks: list[Check] = []
+    if can_compare(context):
+        checks.append(HoldersCompare(context))
+    checks.append(Audits(context))
     if context.strategy.spec.health.on_divergence is not None:
         checks.append(Divergence(context))
     return checks

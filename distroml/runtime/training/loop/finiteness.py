@@ -62,11 +62,11 @@ def scales_loss(adapter: object, state: TrainState) -> bool:
     )
 
 
-def trained_names(state: TrainState) -> set[str]:
+def trained_names(state: TrainState, *, frozen_too: bool = False) -> set[str]:
     """The parameters that have gradients, by their names in a checkpoint."""
     plain = plain_names(state.model)
     named = state.model.named_parameters(remove_duplicate=False)
-    return {MODEL_PREFIX + plain(name) for name, one in named if one.requires_grad}
+    return {MODEL_PREFIX + plain(name) for name, one in named if one.requires_grad or frozen_too}
 
 
 def finite_check(state: TrainState, losses: LossRecord) -> Callable[[TensorBytes], bool]:

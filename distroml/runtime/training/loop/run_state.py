@@ -24,6 +24,7 @@ from distroml.runtime.control.messages import MAX_METRIC_NAMES, MetricRecord
 from distroml.runtime.control.worker_side.user_code import run_values
 from distroml.runtime.training.batches.ledger import EMPTY_LEDGER
 from distroml.runtime.training.health.divergence.record import SpikeRecord
+from distroml.runtime.training.health.holders.record import HolderRecord
 from distroml.runtime.training.loop.early_stopping import Progress
 from distroml.runtime.training.loop.finiteness import LossRecord
 from distroml.runtime.training.state.modules import modes
@@ -80,6 +81,7 @@ class RunControl(msgspec.Struct, omit_defaults=True):
     """Whether ranks that round differently have taken a step together."""
     audits_ended: bool = False
     """Whether passes over a step have differed by the code's own doing."""
+    holders: HolderRecord = HolderRecord()
     skips: Ranges = ()
     """The steps that it has skipped, and those that it is to skip because of a spike."""
     spikes: SpikeRecord | None = None
@@ -101,6 +103,8 @@ class Run:
     course: RunControl = field(default_factory=RunControl)
     data: dict[str, Any] = field(default_factory=dict)
     """What the source of batches needs to resume from the state's step; plain values."""
+    trace: dict[int, dict[str, int | Tensor]] = field(default_factory=dict)
+    """This process's own ``holders.trace``, which no blob has."""
 
     def __post_init__(self) -> None:
         modes.begin_to_train(self.state.model)
@@ -149,6 +153,7 @@ class Run:
         course = self.course
         course.ended, course.asked_to_end, course.stopping = "", False, Progress()
         course.losses, course.platforms, course.may_have_drifted = LossRecord(), (), False
+        course.holders = HolderRecord()
         course.spikes = course.spikes and course.spikes.in_another_job()
         course.audits_ended = False
 

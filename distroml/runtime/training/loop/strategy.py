@@ -172,6 +172,13 @@ class Strategy(StepRules):
     def refresh(self, state: TrainState) -> None:
         """Derive from the pieces what the model computes with, unless it is current. May wait for other ranks."""
 
+    def outdate(self) -> None:
+        """Have the next ``refresh`` derive everything again."""
+
+    def weights(self, state: TrainState) -> Mapping[int, Sequence[Tensor]]:
+        """What steps compute with, by piece, as far as all its holders have the same until the update."""
+        return {COMMON: list(state.model.parameters())}
+
     def take_step(
         self,
         state: TrainState,

@@ -17,6 +17,7 @@ from typing import Any
 from distroml.common import step_ranges
 from distroml.common.step_ranges import Ranges, steps_text
 from distroml.model.reports import WorkerPhase
+from distroml.runtime.checkpoint.format.shard_file import TensorBytes
 from distroml.runtime.control.messages import MAX_METRIC_NAMES, MetricRecord
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.control.worker_side.data_waits import DATA_WAIT, WaitMeter
@@ -28,6 +29,7 @@ from distroml.runtime.training.checkpointing.checkpointer import Checkpointer
 from distroml.runtime.training.communication.device import gpu_uuid
 from distroml.runtime.training.health.check import Check, StepRepeated
 from distroml.runtime.training.health.divergence import skipping
+from distroml.runtime.training.health.fingerprint import verifying
 from distroml.runtime.training.loop import lr_scheduling
 from distroml.runtime.training.loop.eval_isolation import measuring
 from distroml.runtime.training.loop.eval_outcome import (
@@ -131,8 +133,7 @@ class Training:
         while not flags and not self._is_over:
             flags = self._step()
             self._note_first_step()
-        if self._has_stepped:
-            self._before_handing_on()
+        self.before_handing_on()
         return 0 if self._is_over else flags
 
     def save_last(self) -> int | None:
@@ -155,7 +156,7 @@ class Training:
             self.source.cursor(self.state.step),
             self.handled_request,
             pieces=self.strategy.owned(self.state),
-            is_finite=finite_check(self.state, self.run.course.losses),
+            is_finite=self._copy_check(),
         )
 
     def position(self, *, evaluating: bool = False) -> Position:
@@ -237,7 +238,8 @@ class Training:
         self._dropped_passes += 1
         self.link.progress(self.position())
 
-    def _before_handing_on(self) -> None:
+    def before_handing_on(self) -> None:
+        """See ``Check.before_handing_on``."""
         for check in self.checks:
             check.before_handing_on()
 
@@ -438,6 +440,8 @@ class Training:
         began_s = time.perf_counter()
         asked = save_request > self.handled_request
         ends = bool(flags) or self._is_over
+        for check in self.checks:
+            check.between_steps()
         if self._alignment_is_due():
             self._align()
         with (
@@ -543,14 +547,19 @@ class Training:
             # Also if none is saved: the speed of a disk must not change the result.
             self._align()
         if not any_busy:
-            self._before_handing_on()
+            self.before_handing_on()
             self.strategy.before_saving(self.state)
             blob, cursor = self._to_save(), self.source.cursor(step)
             pieces = self.strategy.owned(self.state)
-            is_finite = finite_check(self.state, self.run.course.losses)
+            is_finite = self._copy_check()
             self.checkpointer.save(blob, step, cursor, self.handled_request, pieces, is_finite)
         elif busy:
             self.checkpointer.leave_out(step)
+
+    def _copy_check(self) -> Callable[[TensorBytes], bool]:
+        """For the thread that writes a shard: whether a tensor is finite. It raises if the copy is not what was compared."""
+        sound = {name: one for check in self.checks for name, one in check.fingerprints().items()}
+        return verifying(sound, finite_check(self.state, self.run.course.losses))
 
     def _to_save(self) -> StateBlob:
         """A checkpoint has the values of rank 0."""

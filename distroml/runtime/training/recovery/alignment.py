@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 import torch
 from blake3 import blake3
@@ -20,10 +20,9 @@ from distroml.errors import DistroMLError
 from distroml.model.layout.pieces import COMMON
 from distroml.model.layout.versions import Move
 from distroml.runtime.checkpoint.format.manifest import OPTIMIZER_PREFIX, VALUES_PREFIX
-from distroml.runtime.checkpoint.format.regions import Region
-from distroml.runtime.checkpoint.format.whole_tensors import stored_name
 from distroml.runtime.training.loop.finiteness import trained_names
 from distroml.runtime.training.loop.strategy import Strategy
+from distroml.runtime.training.recovery.holdings import Held, held_in
 from distroml.runtime.training.recovery.state_transfer import ROUND_BYTES
 from distroml.runtime.training.recovery.transfer import gather_values, send_pieces
 from distroml.runtime.training.state.train_state import StateBlob, TrainState, param_groups_of
@@ -65,6 +64,18 @@ class Shipment(NamedTuple):
     size_bytes: int
     source: int
     targets: list[int]
+    holders: int
+
+
+class Inspector(Protocol):
+    """Looks for corrupt copies, which an alignment would spread or hide."""
+
+    def before_alignment(self) -> None:
+        """On all ranks, unless those that round identically may differ."""
+
+    def on_replacing(self, shipment: Shipment, own: Held, theirs: Tensor) -> None: ...
+
+    def after_alignment(self) -> None: ...
 
 
 class Aligned(NamedTuple):
@@ -74,7 +85,12 @@ class Aligned(NamedTuple):
     warning: str = ""
 
 
-def align(strategy: Strategy, state: TrainState, roundings: Sequence[str] = ()) -> Aligned:
+def align(
+    strategy: Strategy,
+    state: TrainState,
+    roundings: Sequence[str] = (),
+    inspectors: Sequence[Inspector] = (),
+) -> Aligned:
     """Make all copies equal. All ranks call it together, between steps.
 
     Args:
@@ -100,16 +116,18 @@ def align(strategy: Strategy, state: TrainState, roundings: Sequence[str] = ()) 
     for batch in _batches(shipments(held)):
         moves = [Move(at, one.source, to) for at, one in enumerate(batch) for to in one.targets]
         own = {
-            at: StateBlob({"": tensors[one.key][0]}, {})
+            at: StateBlob({"": tensors[one.key][0].tensor}, {})
             for at, one in enumerate(batch)
             if one.source == group.rank
         }
         for at, came in send_pieces(group, moves, own).items():
             key, theirs = batch[at].key, came.tensors[""]
             if copies[key].is_trained and not warning:
-                warning = _beyond_rounding(batch[at], tensors[key][0], theirs)
-            for tensor in tensors[key]:
-                tensor.detach().copy_(theirs)
+                warning = _beyond_rounding(batch[at], tensors[key][0].tensor, theirs)
+            for inspector in inspectors:
+                inspector.on_replacing(batch[at], tensors[key][0], theirs)
+            for one in tensors[key]:
+                one.tensor.detach().copy_(theirs)
     if plain != inventories[0].plain or not _is_live(common, strategy.serialize_state(state)):
         values = state.values
         state = strategy.restore_state(
@@ -130,7 +148,7 @@ def shipments(held: Sequence[Mapping[str, Copy]]) -> list[Shipment]:
         source = next((rank for rank in ranks if held[rank][key].is_owner), ranks[0])
         right = held[source][key]
         if targets := [rank for rank in ranks if held[rank][key].digest != right.digest]:
-            found.append(Shipment(key, right.size_bytes, source, targets))
+            found.append(Shipment(key, right.size_bytes, source, targets, len(ranks)))
     return found
 
 
@@ -150,25 +168,22 @@ def unexplained(held: Sequence[Mapping[str, Copy]], roundings: Sequence[str]) ->
 
 def _holdings(
     strategy: Strategy, state: TrainState, common: StateBlob
-) -> tuple[dict[str, list[Tensor]], dict[str, Copy]]:
+) -> tuple[dict[str, list[Held]], dict[str, Copy]]:
     """This rank's tensors by key, and what it reports about them. Its pieces may share a key."""
     seat, trained = strategy.seat, trained_names(state)
     owned = seat.layout.owned_by(seat.group.rank)
-    tensors: dict[str, list[Tensor]] = defaultdict(list)
+    tensors: dict[str, list[Held]] = defaultdict(list)
     copies: dict[str, Copy] = {}
     blobs = {COMMON: common, **strategy.give(state)}
-    for piece in sorted(blobs, key=lambda piece: piece not in owned):
-        for name, tensor in blobs[piece].tensors.items():
-            if name.startswith(USER_PREFIX) or not tensor.numel():
-                continue
-            region = blobs[piece].regions.get(name) or Region.whole(tensor.shape)
-            key = f"'{stored_name(name, region)}' ({tensor.dtype}{list(tensor.shape)})"
-            digest = blake3(tensor_view(tensor)).digest(HASH_BYTES)
-            is_trained = name in trained or name.startswith(OPTIMIZER_PREFIX)
-            first = copies.setdefault(key, Copy(digest, tensor.nbytes, piece in owned, is_trained))
-            if first.digest != digest:  # the pieces came from unlike ranks
-                tensor.detach().copy_(tensors[key][0])
-            tensors[key].append(tensor)
+    for one in sorted(held_in(blobs, USER_PREFIX), key=lambda one: one.piece not in owned):
+        name, tensor = one.whole_name, one.tensor
+        key = f"'{one.name}' ({tensor.dtype}{list(tensor.shape)})"
+        digest = blake3(tensor_view(tensor)).digest(HASH_BYTES)
+        is_trained = name in trained or name.startswith(OPTIMIZER_PREFIX)
+        first = copies.setdefault(key, Copy(digest, tensor.nbytes, one.piece in owned, is_trained))
+        if first.digest != digest:  # the pieces came from unlike ranks
+            tensor.detach().copy_(tensors[key][0].tensor)
+        tensors[key].append(one)
     return tensors, copies
 
 

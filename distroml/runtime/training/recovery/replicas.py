@@ -10,7 +10,7 @@ from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.training import arithmetic
 from distroml.runtime.training.loop.run_state import Run
 from distroml.runtime.training.loop.strategy import Strategy
-from distroml.runtime.training.recovery.alignment import align
+from distroml.runtime.training.recovery.alignment import Inspector, align
 from distroml.runtime.training.state.train_state import TrainState, optimizers_of
 
 ALIGN_EVERY_N_STEPS = 100
@@ -26,6 +26,7 @@ class Replicas:
     """Whether the copies that the ranks joined with may differ, even if these ranks round identically."""
     attach: Callable[[], None] = lambda: None
     """Trains the run's model from now on, after the adapter has made a new one."""
+    inspectors: Sequence[Inspector] = ()
     _has_noted: bool = False
     _has_warned: bool = False
 
@@ -60,11 +61,15 @@ class Replicas:
     def align(self, strategy: Strategy, run: Run, *, compares: bool = True) -> None:
         """See ``alignment.align``; ``compares``: whether a difference between ranks that round identically is a fault."""
         compares &= self.drift
+        for inspector in self.inspectors if compares else ():
+            inspector.before_alignment()
         before = objects_of(run.state)
         roundings = [one.rounding for one in self.platforms] if compares else []
-        state, warning = align(strategy, run.state, roundings)
+        state, warning = align(strategy, run.state, roundings, self.inspectors)
         run.state.become(state)
         self.follow(state, before)
+        for inspector in self.inspectors:
+            inspector.after_alignment()
         if warning and not self._has_warned:
             self._has_warned = True
             say(f"step {run.state.step}: {warning}")

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
+
+from torch import Tensor
+
 from distroml.errors import InvalidSpec
 from distroml.runtime.training.adapter.base import FrameworkAdapter
 from distroml.runtime.training.communication.backends.gloo import RankGroup
@@ -32,6 +36,10 @@ class DecoupledStrategy(Strategy):
     @property
     def repeats_steps(self) -> bool:
         return False
+
+    def weights(self, state: TrainState) -> Mapping[int, Sequence[Tensor]]:
+        """Each worker has its own."""
+        return {}
 
     def exchange(
         self, trained: TrainedParameters, group: RankGroup, shards: LogicalShards, line: Line | None

@@ -228,6 +228,14 @@ class ShardedStrategy(Strategy, ABC):
         if self.keeps_whole_model:
             self._weights.gather()
 
+    def outdate(self) -> None:
+        self.pieces.changed.update(self.pieces.cut)
+
+    def weights(self, state: TrainState) -> Mapping[int, Sequence[Tensor]]:
+        if self.keeps_whole_model:
+            return super().weights(state)
+        return {piece: list(held.values()) for piece, held in self.pieces.held.items()}
+
     def take_step(
         self,
         state: TrainState,

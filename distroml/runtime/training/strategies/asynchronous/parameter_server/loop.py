@@ -148,6 +148,7 @@ class ServerTraining(DecoupledTraining):
             or (tentative.ends_epoch if every is None else self._has_reached(every))
             or self._save_is_due(asked=False)
             or self._alignment_is_due()
+            or any(check.wants_meeting(tentative.step) for check in self.checks)
             or (self._statistics.size_bytes > 0 and self._averages_statistics)
         )
 

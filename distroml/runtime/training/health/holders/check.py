@@ -1,0 +1,347 @@
+"""``HoldersCompare``: when holders compare, and what becomes of a difference.
+
+A corrupt weight has spoiled everybody's gradients, so a difference rolls the run back. Where differences keep coming, the
+ranks are **watchful**: they compare before each update too, so that the other holders stay sound and can repair a copy in place.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping, Sequence, Set
+
+from torch import Tensor
+
+from distroml.model.layout.pieces import COMMON
+from distroml.runtime.checkpoint.format.manifest import (
+    MODEL_PREFIX,
+    OPTIMIZER_PREFIX,
+    STRATEGY_PREFIX,
+)
+from distroml.runtime.training import arithmetic
+from distroml.runtime.training.health.check import Check, CheckContext, StepRepeated
+from distroml.runtime.training.health.fingerprint import on_host, queued
+from distroml.runtime.training.health.holders.evidence import Evidence, Moment, outvoted
+from distroml.runtime.training.health.holders.exchange import Compared, Holders, Named
+from distroml.runtime.training.health.holders.inquiry import Inquiry, Jump, what_differs
+from distroml.runtime.training.health.holders.pace import TIMED_STEPS, Pace, Timing, pace_of
+from distroml.runtime.training.health.holders.record import Scope
+from distroml.runtime.training.health.holders.trace import Traced, Tracer, entry_name, step_of
+from distroml.runtime.training.health.holders.verdicts import Verdicts
+from distroml.runtime.training.loop.finiteness import trained_names
+from distroml.runtime.training.recovery.alignment import Shipment
+from distroml.runtime.training.recovery.holdings import Held, held_in
+from distroml.runtime.training.step.notes import StepTotals
+
+WATCHFUL_STEPS = 200
+"""After each difference but a run's first."""
+MAX_REPAIRS = 8
+"""Of one step."""
+FIRST_COMPARED_STEP = 2
+"""Of a generation in which ranks have copied a survivor's state: soon, but not within the time of its recovery."""
+LEAST_OWN_STEPS = 4
+"""If so many steps all computed with different weights and left equal states, the code means that, as with noise on weights."""
+
+
+def can_compare(context: CheckContext) -> bool:
+    """Not in a job of the first arithmetic, which leaves copies that have drifted apart as they are."""
+    is_off = context.strategy.spec.health.compare_every_n_steps == 0
+    return context.group.world_size > 1 and not is_off and not arithmetic.is_first()
+
+
+class HoldersCompare(Check):
+    repeats_steps = False
+
+    def __init__(self, context: CheckContext) -> None:
+        super().__init__(context)
+        roundings = [one.rounding for one in context.platforms]
+        self._is_mixed = len(set(roundings)) > 1
+        self._holders = Holders(context.group, context.strategy.seat.layout, roundings)
+        self._inquiry, self._verdicts, self._tracer = Inquiry(context), Verdicts(context), Tracer()
+        self._asked = context.strategy.spec.health.compare_every_n_steps
+        self._pace = Pace(self._asked or TIMED_STEPS)
+        self._began_step = self._agreed_step = self._compared_step = self._step
+        self._timed: tuple[int, int] | None = None
+        """The step and time from which steps are timed."""
+        self._guarded_step: int | None = None
+        """The newest step whose update was made from gradients that are known to be sound."""
+        self._agreed: Named = {}
+        self._watched: list[Held] = []
+        """While watchful, the weights and optimizer state that holders agreed on before this step."""
+        self._repairs = 0
+        self._at_onset: int | Tensor | None = None
+        self._jumps: list[Jump] = []
+        self._has_begun = self._has_aligned = self._is_guarding = False
+        context.requests.compare_holders = self.compare_now
+
+    @property
+    def _step(self) -> int:
+        return self.context.run.state.step
+
+    @property
+    def _is_on(self) -> bool:
+        return self._verdicts.record.compares(Scope.STATE)
+
+    @property
+    def _is_watchful(self) -> bool:
+        record = self._verdicts.record
+        keep_coming = record.differences > 1 and self._step < record.last_step + WATCHFUL_STEPS
+        return keep_coming or self.context.health.audits_all
+
+    # --- when ---------------------------------------------------------------------------------------------------
+
+    def begin(self) -> None:
+        self._verdicts.begin()
+        self._has_begun = True
+        self._forget_steps_after(self._step)
+        if self._is_on and (disputed := self.context.handover.disputed):
+            ranks = " and ".join(map(str, disputed[0][:2]))
+            what = f"a piece of the state that ranks {ranks} have brought along"
+            self._judge(
+                Evidence(step=self._step, moment=Moment.LATER, scope=Scope.STATE, what=what)
+            )
+        if self._has_aligned:
+            self.after_alignment()
+        self._follow_weights()
+        replay = self._verdicts.replay
+        if self._is_watchful or (replay and replay.step == self._step):
+            self.compare_now()
+
+    def wants_meeting(self, step: int) -> bool:
+        if not self._is_on:
+            return False
+        if self._is_watchful:
+            return True
+        if (replay := self._verdicts.replay) is not None:
+            return step >= replay.step
+        if self._inquiry.copied and step >= self._began_step + FIRST_COMPARED_STEP:
+            return True
+        if self._asked:
+            return step // self._asked > self._compared_step // self._asked
+        return step >= self._compared_step + self._pace.compare_every
+
+    def between_steps(self) -> None:
+        step, self._repairs = self._step, 0
+        if self._timed is None:
+            self._timed = step, time.perf_counter_ns()
+        if self.wants_meeting(step):
+            self._compare(Moment.AFTER_STEP)
+
+    def before_handing_on(self) -> None:
+        self._compare(Moment.HANDING_ON)
+
+    def compare_now(self) -> None:
+        """See ``Requests.compare_holders``."""
+        self._compare(Moment.LATER)
+
+    def fingerprints(self) -> Mapping[str, int]:
+        """An adapter may derive its other tensors anew each time."""
+        return {
+            name: value
+            for named in self._agreed.values()
+            for name, value in named.items()
+            if name.startswith((MODEL_PREFIX, OPTIMIZER_PREFIX, STRATEGY_PREFIX))
+        }
+
+    def close(self) -> None:
+        self._forget_steps_after(self._step)
+        self._tracer, self._watched = Tracer(), []
+
+    # --- between steps -----------------------------------------------------------------------------------------
+
+    def _compare(self, moment: Moment) -> None:
+        self._agreed, self._watched, self._is_guarding = {}, [], False
+        if not self._is_on or not (self._holders or self._verdicts.replay):
+            self._note_agreement(moment, [], {})
+            return
+        compared, held, named = self._read_and_compare()
+        verdicts, step = self._verdicts, self._step
+        if verdicts.replay and verdicts.replay.step == step and verdicts.wrong is None:
+            traced = None if self._at_onset is None else self._on_host([self._at_onset])[0]
+            verdicts.wrong = self._inquiry.wrong_in(verdicts.replay, held, traced)
+        if compared.state and self._is_unspoiled(compared) and self._repair(compared, held):
+            compared, held, named = self._read_and_compare()
+        if compared.trace and not compared.state and self._is_meant(compared):
+            verdicts.stop_tracing()
+        elif compared.state or compared.trace:
+            self._judge(self._evidence(compared, held, moment))
+        self._note_agreement(moment, held, named)
+        self._choose_pace(compared.timings)
+
+    def _read_and_compare(self) -> tuple[Compared, list[Held], Named]:
+        strategy, state = self.context.strategy, self.context.run.state
+        strategy.before_saving(state)
+        began_ns = time.perf_counter_ns()
+        held = list(held_in({COMMON: strategy.serialize_state(state), **strategy.give(state)}))
+        shared = [one for one in held if one.piece in self._holders.pieces]
+        if self._is_mixed:  # all else may be derived from what ranks that round differently hold
+            shared = self._weights_and_slots(shared)
+        named, trace = self._fingerprints(shared, self.context.run.trace)
+        first_step, first_ns = self._timed or (self._step, began_ns)
+        timing = Timing(
+            step_ns=(began_ns - first_ns) // max(1, self._step - first_step),
+            trace_ns=self._tracer.cost_ns,
+            reading_ns=time.perf_counter_ns() - began_ns,
+            exchange_ns=self._holders.exchange_ns,
+        )
+        return self._holders.compare(named, trace, timing), held, named
+
+    def _fingerprints(self, held: Sequence[Held], traced: Traced) -> tuple[Named, Named]:
+        entries = [one for some in traced.values() for one in some.values()]
+        found = iter(self._on_host([*entries, *queued([one.tensor for one in held])]))
+        trace = {piece: {name: next(found) for name in some} for piece, some in traced.items()}
+        named: dict[int, dict[str, int]] = {}
+        for one in held:
+            named.setdefault(one.piece, {})[one.name] = next(found)
+        return named, trace
+
+    def _on_host(self, values: Sequence[int | Tensor]) -> list[int]:
+        return on_host(values, self.context.group.wait_for)
+
+    def _weights_and_slots(self, held: Sequence[Held]) -> list[Held]:
+        weights = trained_names(self.context.run.state, frozen_too=True)
+        return [
+            one
+            for one in held
+            if one.whole_name in weights or one.name.startswith(OPTIMIZER_PREFIX)
+        ]
+
+    def _is_meant(self, compared: Compared) -> bool:
+        steps = {step_of(one.name) for one in compared.trace}
+        in_all = steps.issuperset(range(self._began_step + 1, self._step + 1))
+        return in_all and len(steps) >= LEAST_OWN_STEPS
+
+    def _note_agreement(self, moment: Moment, held: Sequence[Held], named: Named) -> None:
+        self._conclude_replay(moment)
+        self._agreed_step = self._compared_step = self._step
+        self._inquiry.copied = frozenset()
+        self.context.run.trace.clear()
+        self._follow_weights()
+        if self._is_on:
+            self._agreed = named
+        if self._is_on and self._is_watchful and self.context.strategy.repeats_steps:
+            self._watched, self._is_guarding = self._weights_and_slots(held), True
+            self._guarded_step = self._step
+
+    def _conclude_replay(self, moment: Moment) -> None:
+        """Once it is past the moment at which the difference was found."""
+        if (replay := self._verdicts.replay) is not None:
+            is_there = (self._step, moment) == (replay.step, replay.moment)
+            if self._step > replay.step or (is_there and moment is not Moment.LATER):
+                self._verdicts.conclude()
+
+    def _choose_pace(self, timings: Sequence[Timing]) -> None:
+        if self._timed is not None and self._step - self._timed[0] >= TIMED_STEPS - 1:
+            knobs = self.context.strategy.spec.distributed
+            runs_ahead = knobs.kind == "parameter_server" and knobs.max_staleness > 0
+            self._pace = pace_of(timings, self._asked, lost_steps=int(runs_ahead))
+            self._timed = self._step, time.perf_counter_ns()
+
+    def _evidence(self, compared: Compared, held: Sequence[Held], moment: Moment) -> Evidence:
+        tensors = {(one.piece, one.name): one.tensor for one in held}
+        return self._inquiry.evidence(compared, tensors, moment, self._pace.trace_every)
+
+    def _judge(self, evidence: Evidence) -> None:
+        self.context.run.trace.clear()
+        self._verdicts.on_difference(evidence, self._agreed_step)
+        self._follow_weights()
+
+    # --- within steps ------------------------------------------------------------------------------------------
+
+    def before_update(self, totals: StepTotals) -> None:
+        run, replay = self.context.run, self._verdicts.replay
+        step = run.state.step + 1
+        if self._is_guarding and self._guard(step):
+            return
+        if replay or not step % self._pace.trace_every:
+            found, name = self._tracer.take(), entry_name(self.context.group.generation, step)
+            onset = replay and replay.onset
+            if onset and onset.step == step:
+                self._at_onset = found.get(onset.piece)
+            for piece, value in found.items():
+                run.trace.setdefault(piece, {})[name] = value
+
+    def _follow_weights(self) -> None:
+        strategy, weights = self.context.strategy, dict[int, Sequence[Tensor]]()
+        if self._verdicts.record.compares(Scope.TRACE):
+            weights.update(strategy.weights(self.context.run.state))
+        if self._is_mixed and strategy.seat.layout.holders:  # each rank gathers from other holders
+            weights.pop(COMMON, None)
+        self._tracer.follow({at: one for at, one in weights.items() if at in self._holders.pieces})
+
+    def _forget_steps_after(self, step: int) -> None:
+        for entries in self.context.run.trace.values():
+            for name in [one for one in entries if step_of(one) > step]:
+                del entries[name]
+
+    def _guard(self, step: int) -> bool:
+        """Compare before the update, and return whether that was possible.
+
+        Raises:
+            StepRepeated: a copy was corrupt, and is repaired.
+        """
+        self._guarded_step = None
+        if self.context.dist.is_halfway:
+            return False
+        name, replay = entry_name(self.context.group.generation, step), self._verdicts.replay
+        found = self._tracer.take()
+        held = [one for one in self._watched if one.piece in self._holders.pieces]
+        named, trace = self._fingerprints(held, {at: {name: one} for at, one in found.items()})
+        compared = self._holders.compare(named, trace, Timing(0, 0, 0, 0))
+        if compared.state or compared.trace:
+            changed = {
+                (at, n)
+                for at, some in named.items()
+                for n in some
+                if some[n] != self._agreed[at][n]
+            }
+            if self._repair(compared, held, changed):
+                self._guarded_step = step - 1
+                raise StepRepeated
+            self._judge(self._evidence(compared, held, Moment.LATER))
+            self._is_guarding = False
+            return False
+        if replay and replay.onset and replay.onset.step == step:
+            self._at_onset = found.get(replay.onset.piece)
+        self._guarded_step = step
+        return True
+
+    def _is_unspoiled(self, compared: Compared) -> bool:
+        """Whether each update since the last agreement was made from sound gradients."""
+        return self._is_watchful and self._guarded_step == self._step and not compared.trace
+
+    def _repair(
+        self, compared: Compared, held: Sequence[Held], changed: Set[tuple[int, str]] = frozenset()
+    ) -> bool:
+        self._repairs += 1
+        if self._repairs > MAX_REPAIRS:
+            return False
+        tensors = {(one.piece, one.name): one.tensor for one in held}
+        faulty = self._verdicts.record.faulty_nodes
+        culprits = self._inquiry.repair(compared.state, tensors, changed, faulty)
+        if culprits is None:
+            return False
+        self.context.strategy.outdate()
+        suspects = self._inquiry.suspects(culprits or outvoted(compared.trace, frozenset()))
+        self._verdicts.on_repair(self._step, what_differs(compared), suspects)
+        return True
+
+    # --- alignments --------------------------------------------------------------------------------------------
+
+    def before_alignment(self) -> None:
+        self._compare(Moment.BEFORE_ALIGNMENT)
+
+    def on_replacing(self, shipment: Shipment, own: Held, theirs: Tensor) -> None:
+        is_trained = own.name.startswith((MODEL_PREFIX, OPTIMIZER_PREFIX))
+        if is_trained and (jump := self._inquiry.jump_in(shipment, own, theirs)):
+            self._jumps.append(jump)
+
+    def after_alignment(self) -> None:
+        self._has_aligned, self._agreed, self._is_guarding = True, {}, False
+        if not self._has_begun:
+            return
+        jumps, self._jumps = self._jumps, []
+        if self._verdicts.record.compares(Scope.ALIGNMENT):
+            if evidence := self._inquiry.evidence_of(jumps):
+                self._judge(evidence)
+        self._conclude_replay(Moment.IN_ALIGNMENT)
+        self._follow_weights()
