@@ -340,8 +340,8 @@ class HoldersCompare(Check):
         if not self._has_begun:
             return
         jumps, self._jumps = self._jumps, []
-        if self._verdicts.record.compares(Scope.ALIGNMENT):
-            if evidence := self._inquiry.evidence_of(jumps):
-                self._judge(evidence)
+        is_on = self._verdicts.record.compares(Scope.ALIGNMENT)
+        if is_on and (evidence := self._inquiry.evidence_of(jumps)):
+            self._judge(evidence)
         self._conclude_replay(Moment.IN_ALIGNMENT)
         self._follow_weights()

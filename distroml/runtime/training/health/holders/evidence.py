@@ -182,9 +182,9 @@ def wrong_by_replay(
 
 
 def _by_clue(clue: Clue, samples: Sequence[Sample]) -> set[Suspect]:
-    if len({one.fingerprint for one in samples}) == 1:
-        if wrong := _but_for(clue.sides, samples[0].fingerprint):
-            return wrong
+    is_whole = len({one.fingerprint for one in samples}) == 1
+    if is_whole and (wrong := _but_for(clue.sides, samples[0].fingerprint)):
+        return wrong
     right = _agreed([one.values for one in samples])
     if right is None or not all(len(side.values) == len(right) for side in clue.sides):
         return set()
