@@ -32,6 +32,7 @@ BETWEEN_RANKS = (
     "runtime/training/gradients/layout.py",
     "runtime/training/communication/backends/same_host.py",
     "runtime/training/communication/logical_shards.py",
+    "runtime/training/health/holders/exchange.py",
     "runtime/training/recovery/device_transfer.py",
     "runtime/training/recovery/rounds.py",
     "runtime/training/recovery/state_transfer.py",

@@ -147,6 +147,7 @@ class Training:
     def _save_last(self) -> int | None:
         if self.replicas.differ_at_the_end:
             self.replicas.align(self.strategy, self.run)
+            self.before_handing_on()
         if self.checkpointer is None:
             return None
         self.strategy.before_saving(self.state)

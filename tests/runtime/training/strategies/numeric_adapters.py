@@ -21,8 +21,7 @@ class Small(FrameworkAdapter):
 
     def init_distributed(self, plan: WorkerPlan) -> None:
         if plan.join and plan.join.nodes[plan.join.rank] == UNLIKE_NODE:
-            exact = Tensor.sqrt
-            Tensor.sqrt = lambda tensor: exact(tensor) * (1 + 2**-18)
+            Tensor.sqrt = lambda tensor: torch.sqrt(tensor) * (1 + 2**-18)
 
     def build_model(self, spec: Any) -> nn.Module:
         model = nn.Sequential(nn.Linear(8, 16), nn.Tanh(), nn.Linear(16, 4))

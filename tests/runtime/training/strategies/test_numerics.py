@@ -11,6 +11,7 @@ from distroml.model import FIRST_ARITHMETIC
 from distroml.runtime.training.checkpointing.checkpointer import read_checkpoint
 from distroml.runtime.training.checkpointing.digest import state_digest
 from distroml.spec import JobSpec
+from tests.runtime.training.health.holders.runs import run
 from tests.runtime.training.strategies.harness import (
     ALL,
     Kill,
@@ -48,9 +49,8 @@ def steps_of(played: Played) -> set[tuple[int, int | None]]:
 
 
 def on_nodes(agent: AgentStub, spec: JobSpec, nodes: str) -> list[StubWorker]:
-    ranks = agent.form(spec, agent.new_run(), [None] * len(nodes), 1, nodes=nodes)
-    agent.wait_exit(ranks)
-    return ranks
+    """Those that end the run. A difference of the code's own is replayed first."""
+    return run(agent, spec, nodes=nodes).ranks
 
 
 # --- nodes that round differently; ``play`` checks that all ranks end with one digest ---

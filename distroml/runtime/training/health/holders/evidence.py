@@ -133,7 +133,7 @@ def sound_side(difference: Difference, changed: Set[int], faulty: Set[int]) -> l
     sides = list(difference.sides.values())
     if changed:
         return next((one for one in sides if changed.isdisjoint(one)), None)
-    healthy = [one for one in sides if not faulty.issuperset(one)]
+    healthy = [one for one in sides if not faulty >= set(one)]
     return healthy[0] if len(healthy) == 1 else majority(difference)
 
 

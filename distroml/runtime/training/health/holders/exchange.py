@@ -23,7 +23,8 @@ from distroml.runtime.training.state.train_state import StateBlob
 
 Named = Mapping[int, Mapping[str, int]]
 """Fingerprints by piece and name."""
-_STATE, _TRACE = _KINDS = range(2)
+_STATE, _TRACE = 0, 1
+_KINDS = (_STATE, _TRACE)
 
 
 class Compared(NamedTuple):
@@ -62,7 +63,7 @@ class Holders:
 
     def compare(self, state: Named, trace: Named, timing: Timing) -> Compared:
         """All ranks call it. A piece that a rank leaves out is not compared with that rank."""
-        own = (state, trace)
+        own = [state, trace]
         row = [*timing, *[0] * (self._width - len(timing))]
         for piece, column in self._columns[self._group.rank].items():
             for kind in _KINDS:

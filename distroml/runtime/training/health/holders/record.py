@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from distroml.model.jobs.health import Suspect
 
-MAX_CULPRITS = 6
+MAX_CULPRITS = 4
 
 
 class Scope(StrEnum):

@@ -97,7 +97,7 @@ def test_the_outer_momentum_is_compared(agent: AgentStub) -> None:
 
 def test_zero_finds_a_flip_in_a_copy_that_the_next_gather_overwrites(agent: AgentStub) -> None:
     spec = small("zero", 3, distributed={"copies": 1})
-    named = [undone(agent, spec, Flip(rank, 7, "in", "copy.0.weight")) for rank in (1, 2)]
+    named = [undone(agent, spec, Flip(rank, 7, "in", "copy.")) for rank in (1, 2)]
     assert [one.blamed for one in named] == [[[1]], [[2]]]
     assert any("the weights with which step 7" in one.anomalies[0].reason for one in named)
 
