@@ -144,7 +144,7 @@ class HoldersCompare(Check):
 
     def close(self) -> None:
         self._forget_steps_after(self._step)
-        self._tracer, self._watched = Tracer(), []
+        self.context.requests.compare_holders = lambda: None  # no cycle keeps the model's buckets
 
     # --- between steps -----------------------------------------------------------------------------------------
 
