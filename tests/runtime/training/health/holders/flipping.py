@@ -51,6 +51,8 @@ def _strike(when: str, step: int, tensors: Callable[[], dict[str, Tensor]]) -> N
             if "bit" not in fault:
                 os.kill(os.getpid(), signal.SIGKILL)
             found = {name: one for name, one in tensors().items() if fault["name"] in name}
+            if fault["piece"] is not None:
+                found = _context.strategy.give(_context.run.state)[fault["piece"]].tensors
             _flip(found[min(found)].data, fault["index"], fault["bit"])
 
 
@@ -69,7 +71,7 @@ def _at_rest() -> dict[str, Tensor]:
 
 def _in_step() -> dict[str, Tensor]:
     return _held | {
-        f"copy.{name}": one for name, one in _context.run.state.model.named_parameters()
+        f"used.{name}": one for name, one in _context.run.state.model.named_parameters()
     }
 
 

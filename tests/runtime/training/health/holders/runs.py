@@ -28,9 +28,11 @@ class Flip:
     step: int = 0
     when: Literal["in", "after", "saving", "hashing"] = "after"
     name: str = "weight"
-    """Within a step, ``copy.`` and a parameter's name is what the model computes with."""
+    """Within a step, ``used.`` and a parameter's name is what the model computes with."""
     bit: int = 23
     index: int = 5
+    piece: int | None = None
+    """In the first tensor of this piece instead."""
     always: bool = False
     """Also in replays, as the job's own code would."""
     chance: float = 0.0

@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from distroml.model.jobs.health import Remedy
+from distroml.model.layout.placement import layout_of
 from distroml.runtime.training.checkpointing.checkpointer import read_checkpoint
 from distroml.runtime.training.checkpointing.digest import state_digest
 from distroml.spec import JobSpec
@@ -97,7 +98,7 @@ def test_the_outer_momentum_is_compared(agent: AgentStub) -> None:
 
 def test_zero_finds_a_flip_in_a_copy_that_the_next_gather_overwrites(agent: AgentStub) -> None:
     spec = small("zero", 3, distributed={"copies": 1})
-    named = [undone(agent, spec, Flip(rank, 7, "in", "copy.")) for rank in (1, 2)]
+    named = [undone(agent, spec, Flip(rank, 7, "in", "used.")) for rank in (1, 2)]
     assert [one.blamed for one in named] == [[[1]], [[2]]]
     assert any("the weights with which step 7" in one.anomalies[0].reason for one in named)
 
@@ -195,11 +196,16 @@ def test_a_newcomer_does_not_vote_for_the_survivor_that_it_copied(
 
 def test_a_survivor_that_gives_up_a_piece_objects_first(agent: AgentStub) -> None:
     spec = small("fsdp", 4, resources={"min_workers": 3})
-    for rank in (1, 2, 3):
-        assert (
-            BACK in undone(agent, spec, Flip(rank, 7), Death(0, 8), shrinks=True).remedies
-            or rank == 1
-        )
+    before, after = layout_of(spec, "abcd"), layout_of(spec, "bcd")
+    piece, rank = next(
+        (piece, rank)
+        for piece, ranks in enumerate(before.holders)
+        for rank in ranks
+        if 0 not in ranks and rank - 1 not in after.holders[piece]
+    )
+    (keeper,) = set(before.holders[piece]) - {rank}
+    ran = undone(agent, spec, Flip(keeper, 7, piece=piece), Death(0, 8), shrinks=True)
+    assert "have brought along" in ran.anomalies[0].reason
 
 
 def test_a_kill_in_the_replay_changes_nothing(agent: AgentStub) -> None:
