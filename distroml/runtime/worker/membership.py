@@ -236,7 +236,8 @@ class Membership:
             handover=self._settlement.handover,
         )
         can_repeat = context.strategy.repeats_steps
-        return [one for one in checks_of(context) if can_repeat or not one.repeats_steps]
+        usual = [one for one in checks_of(context) if can_repeat or not one.repeats_steps]
+        return [*context.strategy.own_checks(context), *usual]
 
     def _report(self, anomaly: Anomaly) -> None:
         if anomaly.remedy in (Remedy.ROLL_BACK, Remedy.STOP):

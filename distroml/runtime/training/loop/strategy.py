@@ -47,6 +47,7 @@ from distroml.runtime.training.step.rules import StepRules
 from distroml.runtime.training.torch_compat import Part
 
 if TYPE_CHECKING:
+    from distroml.runtime.training.health.check import Check, CheckContext
     from distroml.runtime.training.loop.training import Training
 
 
@@ -161,8 +162,12 @@ class Strategy(StepRules):
 
     @property
     def repeats_steps(self) -> bool:
-        """Whether a pass over a step can be watched, withdrawn and made again, as trials and ``StepRepeated`` need it."""
+        """Whether all ranks can withdraw a pass over a step together, as trials and ``StepRepeated`` need it."""
         return True
+
+    def own_checks(self, context: CheckContext) -> list[Check]:
+        """In place of those that it leaves out."""
+        return []
 
     @property
     def teams(self) -> list[list[int]]:

@@ -28,6 +28,7 @@ from distroml.runtime.training.loop.take_step import take_step
 from distroml.runtime.training.loop.training import Training
 from distroml.runtime.training.step.metrics import as_metrics, first_of
 from distroml.runtime.training.step.stop_request import take_stop
+from distroml.runtime.training.strategies.asynchronous.checks import DecoupledChecks
 from distroml.runtime.training.strategies.asynchronous.reports import (
     Requests,
     ShardReport,
@@ -61,19 +62,26 @@ class DecoupledTraining(Training):
     _solo: SoloDist
     _waited_s = 0.0
     _accepted = 0
+    _own_checks: DecoupledChecks | None = None
 
     def train(self) -> int:
         # Those to come are of the job that this one began from, which had another strategy.
         self.run.course.skips = step_ranges.until(self.run.course.skips, self.state.step)
         self._solo = SoloDist(self.dist, self.adapter, self.state, self._solo_rules())
+        self._solo.on_drop = self._note_dropped_pass
         try:
+            for check in self.checks:
+                if isinstance(check, DecoupledChecks):
+                    self._own_checks = check
+                    check.attach(self._solo)
             return super().train()
         finally:
             self._solo.close()
 
     def position(self, *, evaluating: bool = False) -> Position:
         """A rank that waits for its tentative steps to be accepted, one after the other, does not hang."""
-        return super().position(evaluating=evaluating)._replace(signs_of_life=self._accepted)
+        position = super().position(evaluating=evaluating)
+        return position._replace(signs_of_life=position.signs_of_life + self._accepted)
 
     def _solo_rules(self) -> SoloRules:
         return SoloRules(self.adapter.spec)
@@ -95,7 +103,8 @@ class DecoupledTraining(Training):
         if self.checkpointer is None:
             return Requests(self.flags(), waited_s=self._waited_s)
         busy = self.checkpointer.busy
-        return Requests(self.flags(), 0 if busy else self.save_request(), busy, self._waited_s)
+        request = 0 if busy else self.save_request()
+        return Requests(self.flags(), request, busy, self._waited_s)
 
     # --- by itself ---------------------------------------------------------------------------------------------
 
@@ -122,7 +131,10 @@ class DecoupledTraining(Training):
         solo, lr = self._solo, lr_metric(self.state)
         self._places = lr_scheduling.places(self.state.scheduler)
         solo.shard = shard
-        self.run.state, totals, returned = take_step(self.adapter, self.state, solo, [batch])
+        if self._own_checks is None:
+            self.run.state, totals, returned = take_step(self.adapter, self.state, solo, [batch])
+        else:
+            self.run.state, totals, returned = self._own_checks.take_step(batch)
         tentative.lr = lr if self._scheduler_moved() else lr_metric(self.state)
         if not self.run.course.schedules_itself:
             lr_scheduling.check_needs_no_loss(

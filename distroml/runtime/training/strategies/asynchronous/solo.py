@@ -2,20 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass, replace
 
 from torch import Tensor, nn
 
 from distroml.errors import DistroMLError
 from distroml.runtime.training.adapter.base import FrameworkAdapter
+from distroml.runtime.training.batches.indexed import LocalBatch
 from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.communication.logical_shards import LogicalShards
+from distroml.runtime.training.communication.staging import Readback
+from distroml.runtime.training.gradients.probe import GradientProbe
 from distroml.runtime.training.gradients.reduction import Line
 from distroml.runtime.training.gradients.trained_parameters import TrainedParameters
 from distroml.runtime.training.state.train_state import TrainState
 from distroml.runtime.training.step.dist import Dist
 from distroml.runtime.training.step.notes import StepTotals
+from distroml.runtime.training.step.rollback import StepStart
 from distroml.runtime.training.step.rules import StepRules
 
 
@@ -34,9 +39,9 @@ class OwnGradients:
 
     carries_notes = True
 
-    def __init__(self, trained: TrainedParameters) -> None:
+    def __init__(self, trained: TrainedParameters, probe: GradientProbe) -> None:
         self.waited_s, self.in_step = 0.0, False
-        self._trained = trained
+        self._trained, self._probe = trained, probe
         self._sums: dict[nn.Parameter, Tensor] = {}
 
     def follow_the_model(self) -> None:
@@ -62,6 +67,9 @@ class OwnGradients:
             self._sums = {one: one.grad for one in self._trained.all if one.grad is not None}
             for parameter in self._sums:
                 parameter.grad = None
+        elif self._probe.is_on:
+            # A GPU has been waited for before the backward pass. Its gradients would cost a second wait.
+            self._probe.look_alone((one for one in self._trained.all if one.is_cpu), Readback())
         return notes
 
     def close(self) -> None:
@@ -74,7 +82,11 @@ class SoloRules(StepRules):
     def exchange(
         self, trained: TrainedParameters, group: RankGroup, shards: LogicalShards, line: Line | None
     ) -> OwnGradients:
-        return OwnGradients(trained)
+        return OwnGradients(trained, self.probe)
+
+    def set_aside(self) -> AbstractContextManager[None]:
+        """Meanwhile the optimizers can be saved and loaded."""
+        return nullcontext()
 
 
 class SoloDist(Dist):
@@ -97,28 +109,46 @@ class SoloDist(Dist):
             optimizers=optimizers,
             strategy=rules,
         )
+        self.rules, self.own_group = rules, group
+        self._first_options: int | None = None
+        """Their digest in the step's first pass, if that did not count."""
         self._may_shrink = False  # on fewer ranks, too, each shard has a whole step of its own
         self._of_all = world
         self.options_digest = 0
         """Of the optimizers' options when the last step began."""
 
+    def begin_step(
+        self,
+        state: TrainState,
+        shards: Sequence[LocalBatch],
+        flags: int,
+        ready: Callable[[], int | None] = lambda: 0,
+    ) -> StepStart:
+        own = [replace(one, shard=self.shard) for one in shards]  # the step loop has set it
+        return super().begin_step(state, own, flags, ready)
+
     def begin_part(
         self, state: TrainState, place: int, samples: int, part: int = 0, parts: int = 1
     ) -> None:
-        shard = self.shard  # the step loop has set it
         super().begin_part(state, place, samples, part, parts)
-        self.shard = shard
         # An adapter may have kept the dist of set_up, or a group of it.
         self._of_all.before_exchange = lambda: self._may_exchange("group")
 
     def end_step(self, state: TrainState) -> StepTotals:
         step, self._of_all.before_exchange = self._step(), None
-        self.options_digest = step.start.options_digest
+        first, self._first_options = self._first_options, None
+        self.options_digest = step.start.options_digest if first is None else first
         if not step.shards[0].samples:
             self._statistics.restore()
         totals = super().end_step(state)
         self.count_units.clear()  # the next step may be of another shard
         return totals
+
+    def drop_step(self) -> None:
+        if self._first_options is None:  # other ranks have had no second pass
+            self._first_options = self._step().start.options_digest
+        self._of_all.before_exchange = None
+        super().drop_step()
 
     def _may_exchange(self, call: str) -> None:
         raise DistroMLError(

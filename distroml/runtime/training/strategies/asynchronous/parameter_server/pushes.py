@@ -120,7 +120,6 @@ class PushRules(SoloRules):
 
     @contextmanager
     def set_aside(self) -> Iterator[None]:
-        """Meanwhile the optimizers can be saved and loaded."""
         with self._lock, ExitStack() as stack:
             for one in self._idle.values():
                 stack.enter_context(one.set_aside())
