@@ -65,6 +65,7 @@ class CheckpointSummary(TypedDict):
     count: int
     newest_step: int | None
     newest_finite: NotRequired[bool | None]
+    verified_step: NotRequired[int | None]
 
 
 class PlatformView(TypedDict):
@@ -156,6 +157,9 @@ class ArchivedRunView(TypedDict):
     current_generation: GenerationView | None
     checkpoints: CheckpointSummary
     incidents: int
+    anomalies: NotRequired[dict[str, int]]
+    skipped_steps: NotRequired[list[list[int]]]
+    audits_all: NotRequired[bool]
     metrics: dict[str, float | None]
     not_finite: NotRequired[dict[str, str]]
     not_finite_step: NotRequired[int | None]
@@ -357,6 +361,7 @@ class CheckpointList(TypedDict):
     checkpoints: list[CheckpointView]
     save_request: NotRequired[int]
     saved_request: NotRequired[int]
+    verified_step: NotRequired[int | None]
 
 
 class ComingLevel(TypedDict):
@@ -929,6 +934,9 @@ class JobView(TypedDict):
     current_generation: GenerationView | None
     checkpoints: CheckpointSummary
     incidents: int
+    anomalies: NotRequired[dict[str, int]]
+    skipped_steps: NotRequired[list[list[int]]]
+    audits_all: NotRequired[bool]
     metrics: dict[str, float | None]
     not_finite: NotRequired[dict[str, str]]
     not_finite_step: NotRequired[int | None]
@@ -1044,6 +1052,15 @@ class SetAsideView(TypedDict):
     jobs: list[str]
 
 
+class MarkView(TypedDict):
+    kind: FailureKind
+    job_id: str
+    project: str
+    gpu: str | None
+    at: str
+    expires_at: str
+
+
 class NodeView(TypedDict):
     name: str
     status: NodeStatus
@@ -1062,6 +1079,7 @@ class NodeView(TypedDict):
     torch_warning: NotRequired[str]
     drained: NotRequired[bool]
     set_aside: NotRequired[SetAsideView | None]
+    marks: NotRequired[list[MarkView]]
     labels: NotRequired[dict[str, str]]
     gpus: NotRequired[int | None]
     packages: NotRequired[dict[str, bool]]
@@ -1715,7 +1733,7 @@ class WaitView(TypedDict):
     value: NotRequired[Any]
 
 
-Occasion = Literal["job.cancelled", "job.completed", "job.failed", "job.recovered"]
+Occasion = Literal["job.anomaly", "job.cancelled", "job.completed", "job.failed", "job.recovered"]
 
 
 class WebhookView(TypedDict):

@@ -224,6 +224,9 @@ FIELDS: Final[dict[str, int]] = {
     "Job.out_of_turn": 14,
     "Generation.health": 15,
     "Result.skipped_steps": 15,
+    "HostFailures.marks": 15,
+    "HostFailures.faulty_for": 15,
+    "Checkpoint.audited": 15,
     "Job.checked": 15,
     "Incident.anomaly": 15,
 }
@@ -300,6 +303,7 @@ _METADATA: Final = 10
 _PREPARED_FORMATS: Final[dict[object, int]] = {"samples": 10}
 """Formats that only ``prepare`` writes, and that no order names."""
 _SCRIPTS_WITH_GPUS: Final = 11
+_ANOMALIES: Final = 15
 _LONG_MAP: Final = 16
 """A struct that declares so many fields gets a longer header in MessagePack, however few are written. A dictionary does not."""
 
@@ -376,6 +380,10 @@ def refusal(level: int, command: AnyCommand) -> NotBuilt | None:
         needs = [*_needs_in(order.parsing, "parsing.")]
         needs += _needs_in(order.preparation, "") if order.preparation else ()
         unmet = next((need for need in needs if need.level > level), None)
+    if level < _ANOMALIES and "job.anomaly" in getattr(
+        getattr(command, "webhook", 0), "events", ()
+    ):
+        unmet = _Need("events", _ANOMALIES, is_value=True)
     if unmet is None and level < DATA_SOURCES:
         unmet = _new_source(command)
     if unmet is None:

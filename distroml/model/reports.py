@@ -63,6 +63,8 @@ class ShardFact(Struct, frozen=True, gc=False, kw_only=True):
     """The newest request for a checkpoint that the ranks had agreed on by then."""
     finite: bool | None = None
     """This share's part in ``Checkpoint.finite``."""
+    audited: bool = False
+    """As in ``Checkpoint``."""
 
 
 class WorkerFailure(Struct, frozen=True, gc=False, kw_only=True):

@@ -29,8 +29,11 @@ class Occasion(StrEnum):
     FAILED = "job.failed"
     CANCELLED = "job.cancelled"
     RECOVERED = "job.recovered"
+    ANOMALY = "job.anomaly"
 
 
+USUAL_OCCASIONS: Final = tuple(one for one in Occasion if one is not Occasion.ANOMALY)
+"""What a receiver gets that has not chosen. It may be older than the others, and not expect them."""
 TEST_EVENT: Final = "webhook.test"
 
 
@@ -38,7 +41,7 @@ class Webhook(Struct, frozen=True, gc=False, kw_only=True):
     """A receiver of notifications."""
 
     url: str
-    events: tuple[Occasion, ...] = tuple(Occasion)
+    events: tuple[Occasion, ...] = USUAL_OCCASIONS
     job_id: str | None = None
     """None: all jobs of its project."""
 

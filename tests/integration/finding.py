@@ -30,6 +30,14 @@ class Scripted(Check):
                 context.report(msgspec.convert(found, Anomaly))
 
 
+_MODELS = []
+
+
 class Finding(BuiltinAdapter):
+    def build_model(self, spec):
+        if not _MODELS or "ONE_MODEL" not in spec.env:
+            _MODELS[:] = [super().build_model(spec)]
+        return _MODELS[0]
+
     def set_up(self, dist):
         membership.checks_of = lambda context: [Scripted(context)]

@@ -84,6 +84,8 @@ def show_checkpoints(page: types.CheckpointList) -> None:
         empty=_NONE,
         right=("STEP", "EPOCH", "GENERATION", "SHARDS", "SIZE", "METRIC"),
     )
+    if (step := page.get("verified_step")) is not None:
+        say(f"Step {step} is the last verified state: a failed audit goes back to it.")
 
 
 @checkpoint.command(sort_key=1)

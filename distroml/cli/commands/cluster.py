@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from typing import TYPE_CHECKING
 
 from distroml.cli.commands.gpus import show_gpus
@@ -192,7 +193,9 @@ def _reason(row: types.NodeView) -> str:
     is_down = row["status"] in GONE
     drained = "drained, even after it comes back" if row.get("drained") and is_down else ""
     aside = set_aside["reason"] if (set_aside := row.get("set_aside")) else None
-    return "; ".join(filter(None, (aside, row["reason"], drained, left, warning)))
+    kinds = Counter(one["kind"] for one in row.get("marks", ()))
+    marks = kinds and "marks: " + ", ".join(f"{count} {kind}" for kind, count in kinds.items())
+    return "; ".join(filter(None, (aside, marks or None, row["reason"], drained, left, warning)))
 
 
 def _percent(value: float | None) -> str | None:

@@ -21,6 +21,7 @@ from distroml.cli.selectors import EVERY_JOB, Choice, check_limit
 from distroml.cli.terminal import note, say
 from distroml.client import AsyncClient
 from distroml.client.job_document import NOT_FINITE, figures, shown_status, shown_tags, steps
+from distroml.common.step_ranges import steps_text
 from distroml.common.text.sizes import size
 from distroml.model import STOPPED, Platform
 from distroml.model.nodes.gpus import short_uuid
@@ -111,7 +112,7 @@ def show_job(found: types.JobView) -> None:
     if (step := found.get("not_finite_step")) and not found.get("result"):
         say(f"{'warning':<12} the loss was first not finite at step {step}")
     layout = found.get("layout")
-    for name, value in (*_program(found), *(_strategy(layout) if layout else ())):
+    for name, value in (*_health(found), *_program(found), *(_strategy(layout) if layout else ())):
         say(f"{name:<12} {value}")
     if sent := traffic(found):
         say(f"{'sent':<12} {sent}")
@@ -123,6 +124,19 @@ def show_job(found: types.JobView) -> None:
     if workers := found.get("workers"):
         say()
         _show_workers(workers, layout["holders"] if layout else [])
+
+
+def _health(job: types.JobView) -> Iterator[tuple[str, object]]:
+    """What its checks have found, by name."""
+    if counts := job.get("anomalies"):
+        kinds = ", ".join(f"{count} {kind}" for kind, count in counts.items())
+        yield "anomalies", f"{kinds}; see 'distroml incidents {job['job_id']}'"
+    if skips := job.get("skipped_steps"):
+        yield "left out", steps_text(tuple((first, last) for first, last in skips))
+    if job.get("audits_all") and not job.get("outcome"):
+        yield "warning", "it has a rank on a faulty host, for lack of others"
+    if (step := job.get("checkpoints", {}).get("verified_step")) is not None:
+        yield "verified", f"up to the checkpoint of step {step}"
 
 
 def _program(job: types.JobView) -> Iterator[tuple[str, object]]:

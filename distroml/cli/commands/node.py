@@ -30,6 +30,10 @@ def show(name: str, /, *, ctx: Ctx) -> int:
         say(f"{one['title']}: valid to {local_time(one['expires_at'])}")
     for found in detail["findings"] or ():
         say(f"{found['severity']}: {found['problem']}. {found.get('advice', '')}".rstrip())
+    for mark in detail["node"].get("marks", ()):
+        gpu = f" on {mark['gpu']}" if mark["gpu"] else ""
+        until = local_time(mark["expires_at"])
+        say(f"mark: {mark['kind']}{gpu} in job {mark['job_id']}, until {until}")
     say()
     incidents = detail["incidents"]
     print_table(

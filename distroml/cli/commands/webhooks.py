@@ -23,7 +23,7 @@ webhook = with_subcommands("webhook")
 
 Job = Annotated[str | None, Parameter(help="only this job: its id, a prefix of it, or its name")]
 WebhookId = Annotated[str, Parameter(name="ID", help="as 'distroml webhook ls' shows it")]
-Event = Literal["completed", "failed", "cancelled", "recovered"]
+Event = Literal["completed", "failed", "cancelled", "recovered", "anomaly"]
 
 
 @webhook.command(sort_key=0)
@@ -40,7 +40,7 @@ def add(
 
     Args:
         receiver: the URL to post to; for Teams or Mattermost, end it with '#chat=teams' or '#chat=mattermost'.
-        on: an event to send; may be repeated; default: all.
+        on: an event to send; may be repeated; default: all but anomaly.
     """
 
     async def work(client: AsyncClient) -> types.WebhookView:

@@ -61,7 +61,7 @@ def successor(
         request: see ``Refounding``.
         reason: for people, as a clause.
         as_of: when the lost cluster had ``state``.
-        checkpoints: by job, those that it has now, where the lost cluster has saved further ones.
+        checkpoints: by job, those that it has now, where the lost cluster has saved further ones or rolled it back.
     """
     leap = leap_after(at - as_of)
     state = replace(state, index=state.index + leap * ENTRIES_PER_LEAP)
@@ -129,8 +129,8 @@ def _endings(state: ClusterState, reason: str, at: float) -> list[c.AnyCommand]:
 
 
 def _with_checkpoints(job: Job, checkpoints: tuple[Checkpoint, ...] | None) -> Job:
-    if not checkpoints:
-        return job
+    if not checkpoints:  # none at all if the lost cluster has rolled it back to its beginning
+        return job if checkpoints is None else replace(job, checkpoints=())
     newest = checkpoints[-1]
     return replace(
         job,

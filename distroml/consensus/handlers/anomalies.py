@@ -20,18 +20,21 @@ from distroml.consensus.handlers.change import (
     new_event,
     updated,
 )
-from distroml.consensus.handlers.rollbacks import rolled_back, withdrawn
-from distroml.consensus.state import MAX_INCIDENTS, ClusterState
+from distroml.consensus.handlers.marks import marked
+from distroml.consensus.handlers.rollbacks import as_far_as_verified, rolled_back, withdrawn
+from distroml.consensus.state import MAX_INCIDENTS, MAX_NODES, ClusterState
 from distroml.model import ASSIGNED, Cause, Generation, Incident, Job, JobStatus
 from distroml.model.commands.health import RecordAnomaly
 from distroml.model.jobs.health import (
+    HEALTH_LEVEL,
     MAX_RECORDED_KEYS,
     Anomaly,
     Remedy,
     Suspect,
 )
 from distroml.model.jobs.incidents import ANOMALIES, FailureKind, Handling, SuspectedGpu
-from distroml.model.nodes.node import find_gpu
+from distroml.model.nodes.node import faulty_hosts, find_gpu
+from distroml.spec.health import audit_interval
 
 S = JobStatus
 MAX_SETBACKS: Final = 8
@@ -44,12 +47,16 @@ def _record(state: ClusterState, context: Context, command: RecordAnomaly) -> Ch
     _check(job, anomaly)
     if job.health.has_recorded(anomaly):
         return Change(state, job_id=job.job_id)
-    anomaly = _as_the_log_knows(job, anomaly)
+    anomaly = as_far_as_verified(job, _as_the_log_knows(job, anomaly))
     incident = _incident(state, context, job, replace(command, anomaly=anomaly))
     job, change = _noted(job, anomaly), Change(state)
     if anomaly.remedy is Remedy.ROLL_BACK:
         job = rolled_back(job, anomaly)
         change = withdrawn(state, context, job, incident.number)
+    change, remarks = marked(change, context, job, anomaly, can_spare_gpus=command.can_spare_gpus)
+    way_back = _way_back(job) if anomaly.remedy is Remedy.ROLL_BACK else ""
+    told = filter(None, (incident.reason, *remarks, command.why_they_stay, way_back))
+    incident = replace(incident, reason="; ".join(told))
     event = new_event(
         context,
         "anomaly",
@@ -132,6 +139,9 @@ def _noted(job: Job, anomaly: Anomaly) -> Job:
         counts=health.counts | {anomaly.kind: health.counts.get(anomaly.kind, 0) + 1},
         recorded=tuple(sorted((*health.recorded, anomaly.key))[-MAX_RECORDED_KEYS:]),
     )
+    if anomaly.remedy is Remedy.MOVE and anomaly.generation == job.generation_number:
+        moving = {*health.moving, *(one.rank for one in anomaly.suspects)}
+        health = replace(health, moving=tuple(sorted(moving)))
     return replace(job, checked=health)
 
 
@@ -144,8 +154,6 @@ def _remedied(
         resume_step = job.highest_step if goes_back else incident.highest_step
         setbacks = job.health.setbacks.after(anomaly.step, resume_step)
         job = replace(job, checked=replace(job.health, setbacks=setbacks))
-    if goes_back:
-        incident = replace(incident, reason=f"{incident.reason}; {_way_back(job)}")
     if fatal := _fatal_reason(job, anomaly, incident):
         return _ended(state, context, job, incident, S.FAILED, fatal)
     if not (goes_back or restarts) or job.status not in ASSIGNED:
@@ -211,6 +219,22 @@ def _ended(
     )
     incidents = (*job.incidents, incident)[-MAX_INCIDENTS:]
     return moved(state, job, context, status, reason, outgoing=None, incidents=incidents)
+
+
+def checked(state: ClusterState, job: Job, generation: Generation) -> tuple[Job, Generation]:
+    """A job and its next generation, which gets what earlier anomalies mean for it."""
+    if state.level < HEALTH_LEVEL:
+        return job, generation
+    is_exposed = job.spec.script is None and faulty_hosts(state.nodes, job.project, generation)
+    run = replace(job.health.run, audits_all=bool(is_exposed))
+    firsts = job.health.first_generations
+    if firsts or (job.generation is None and audit_interval(job.spec) > 1):
+        firsts = {one.node: generation.number for one in generation.members} | firsts
+        # Pools bring ever new names. Without the table, a rollback only goes further back.
+        firsts = firsts if len(firsts) <= 2 * MAX_NODES else {}
+    if job.checked or firsts:
+        job = replace(job, checked=replace(job.health, moving=(), first_generations=firsts))
+    return job, replace(generation, health=run)
 
 
 def remark_on_anomalies(job: Job) -> str:

@@ -188,6 +188,7 @@ def _health_of_ended(health: JobHealth) -> JobHealth | None:
         run=replace(health.run, rollbacks=()),
         incidents=_of_ended(health.incidents),
         counts=health.counts,
+        cutoffs=health.cutoffs,
     )
 
 

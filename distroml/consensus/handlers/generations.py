@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from distroml.consensus import restarts
 from distroml.consensus.handlers.admission import charged, check_ranks
-from distroml.consensus.handlers.anomalies import remark_on_anomalies
+from distroml.consensus.handlers.anomalies import checked, remark_on_anomalies
 from distroml.consensus.handlers.change import (
     Change,
     Context,
@@ -43,7 +43,6 @@ from distroml.model import (
     NodeStatus,
 )
 from distroml.model import commands as c
-from distroml.model.jobs.health import HEALTH_LEVEL
 from distroml.model.jobs.owners import owners_problem
 
 S = JobStatus
@@ -51,9 +50,6 @@ _TRAINING = (S.RUNNING, S.CHECKPOINTING)
 
 
 def _form_generation(state: ClusterState, context: Context, command: c.FormGeneration) -> Change:
-    if state.level >= HEALTH_LEVEL:
-        health = find_job(state, command.job_id).health.run
-        command = replace(command, generation=replace(command.generation, health=health))
     generation = command.generation
     before = generation.number - 1
     if generation.planned:
@@ -61,7 +57,7 @@ def _form_generation(state: ClusterState, context: Context, command: c.FormGener
     job = current_job(state, command.job_id, before, S.QUEUED, S.RECOVERING)
     _check_members(state, job, generation.members)
     _check_owners(job, generation)
-    job = _with_gpus(state, job, generation)
+    job, generation = checked(state, _with_gpus(state, job, generation), generation)
     newest = job.steps_in(job.origin())
     if generation.resume_step < newest:
         raise Refused("conflict", f"step {newest} was committed since this was decided")
@@ -105,7 +101,7 @@ def _plan_generation(state: ClusterState, context: Context, command: c.FormGener
         raise Refused("wrong-status", f"job '{job.job_id}' is saving a checkpoint")
     _check_members(state, job, generation.members)
     _check_owners(job, generation)
-    job = _with_gpus(state, job, generation)
+    job, generation = checked(state, _with_gpus(state, job, generation), generation)
     return told(state, job, context, generation.reason, generation=generation, outgoing=job.at_work)
 
 

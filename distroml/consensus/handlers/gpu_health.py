@@ -44,6 +44,18 @@ def with_suspects(
     return change
 
 
+def with_quarantine(
+    change: Change, context: Context, node: str, gpu: Gpu, job_id: str, reason: str
+) -> Change | None:
+    """Without a probe, which would hardly meet an error that is rare; None if a limit forbids it."""
+    if gpu.state is GpuState.QUARANTINED:
+        return change
+    if _limit_reached(change.state, job_id, context.at):
+        return None
+    out = replace(gpu, state=GpuState.QUARANTINED, reason=reason, job_id=job_id)
+    return _with_gpu(change, context, node, out)
+
+
 def _suspected(change: Change, context: Context, node: str, gpu: Gpu, job_id: str) -> Change:
     if gpu.state is not GpuState.HEALTHY:
         return change

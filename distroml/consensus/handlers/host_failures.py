@@ -51,7 +51,7 @@ def after_completion(change: Change, context: Context, job: Job) -> Change:
         failures = change.state.nodes[name].failures
         if failures.failed_jobs and not failures.is_aside_for(job.project):
             rest = tuple(one for one in failures.failed_jobs if one.project != job.project)
-            change = _with_failures(change, name, replace(failures, failed_jobs=rest))
+            change = with_failures(change, name, replace(failures, failed_jobs=rest))
     failed_at = {name: one.decided_at for name, one in host_faults(job.incidents)}
     for name in sorted(failed_at.keys() - used):
         failed = FailedJob(failed_at[name], job.job_id, job.project)
@@ -154,7 +154,7 @@ def _judged(change: Change, context: Context, name: str, more: Iterable[FailedJo
     if is_common and _can_spare(change.state, name, ALL_PROJECTS):
         aside_for = {ALL_PROJECTS}
     failures = replace(before, failed_jobs=failed, aside_for=tuple(sorted(aside_for)))
-    change = _with_failures(change, name, failures)
+    change = with_failures(change, name, failures)
     if failures.aside_for == before.aside_for:
         return change
     reason = "set aside, since different jobs failed there and not on other nodes"
@@ -188,6 +188,6 @@ def _can_spare(state: ClusterState, name: str, project: str) -> bool:
     return all(sum(node.failures.is_aside_for(one) for node in others) < limit for one in losers)
 
 
-def _with_failures(change: Change, name: str, failures: HostFailures) -> Change:
+def with_failures(change: Change, name: str, failures: HostFailures) -> Change:
     nodes = change.state.nodes | {name: replace(change.state.nodes[name], failures=failures)}
     return replace(change, state=replace(change.state, nodes=nodes))

@@ -136,7 +136,10 @@ def _set_node_status(state: ClusterState, context: Context, command: c.SetNodeSt
     deadlines = [one for one in (node.drain_deadline, command.deadline) if one is not None]
     deadline = min(deadlines, default=None) if changed.drained and state.level >= 10 else None
     changed = replace(changed, drain_deadline=deadline)
-    if command.drained is False and (node.failures.failed_jobs or node.failures.aside_for):
+    failures = node.failures
+    if command.drained is False and (
+        failures.failed_jobs or failures.aside_for or failures.is_marked
+    ):
         changed = replace(changed, failures=HostFailures(since=context.at))
     if replace(changed, reason=node.reason, changed_at=node.changed_at) == node:
         return Change(state)

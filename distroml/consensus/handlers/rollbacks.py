@@ -9,11 +9,27 @@ from msgspec.structs import replace
 
 from distroml.consensus.handlers.change import Change, Context, moved, new_event, told
 from distroml.consensus.state import MAX_CHECKPOINTS, ClusterState
-from distroml.model import Checkpoint, CheckpointStatus, Event, Job, JobStatus
-from distroml.model.jobs.health import Anomaly
+from distroml.model import Checkpoint, CheckpointStatus, Event, FailureKind, Job, JobStatus
+from distroml.model.jobs.health import Anomaly, Cutoff, Remedy, last_verified
+from distroml.spec.health import audit_interval
 
 MAX_ROLLBACKS: Final = 8
 """Whose anomalies later generations get, each with its evidence."""
+MAX_CUTOFFS: Final = 64
+
+
+def as_far_as_verified(job: Job, anomaly: Anomaly) -> Anomaly:
+    """An audit sees few steps, so the host that it has caught has probably erred before. Less is trusted then."""
+    if anomaly.kind is not FailureKind.MISCALCULATION or anomaly.remedy is not Remedy.ROLL_BACK:
+        return anomaly
+    firsts = (job.health.first_generations.get(one.node, 0) for one in anomaly.suspects)
+    verified = last_verified(
+        job.checkpoints,
+        anomaly.trusted_step,
+        audit_interval(job.spec),
+        before_generation=min(firsts, default=0),
+    )
+    return replace(anomaly, trusted_step=verified.step if verified else 0)
 
 
 def rolled_back(job: Job, anomaly: Anomaly) -> Job:
@@ -30,12 +46,17 @@ def rolled_back(job: Job, anomaly: Anomaly) -> Job:
         valid_since=job.generation_number + 1,
         rollbacks=(*job.health.run.rollbacks, anomaly)[-MAX_ROLLBACKS:],
     )
+    cutoff = Cutoff(before_generation=run.valid_since, after_step=anomaly.trusted_step)
+    earlier = (one for one in job.health.cutoffs if one.after_step < cutoff.after_step)
     job = replace(
         job,
         checkpoints=kept,
         removed=(*job.removed, *gone)[-MAX_CHECKPOINTS:],
-        checked=replace(job.health, run=run),
+        checked=replace(job.health, run=run, cutoffs=(*earlier, cutoff)[-MAX_CUTOFFS:]),
     )
+    if job.spec.entrypoint and job.newest_checkpoint() is None:
+        # No checkpoint overwrites what the user's modules have kept, such as a model that was built on import.
+        job = replace(job, checked=replace(job.health, renewed_since=run.valid_since))
     # Steps that are done again are progress, or a crash among them would count as one without.
     return replace(job, highest_step=job.steps_in(job.origin()))
 

@@ -17,6 +17,7 @@ from distroml.model.webhooks import (
     MAX_ATTEMPTS,
     RETRY_AFTER_S,
     TEST_EVENT,
+    USUAL_OCCASIONS,
     Delivery,
     DeliveryStatus,
     JobNews,
@@ -53,6 +54,8 @@ def announced(before: ClusterState, context: Context, change: Change) -> Cluster
     state = change.state
     for job_id in dict.fromkeys(event.job_id for event in change.events if event.job_id):
         earlier, job = before.jobs.get(job_id), state.jobs.get(job_id)
+        if earlier and job and _has_anomaly_to_tell(earlier, job):
+            state = _announce(state, context, job, Occasion.ANOMALY)
         if earlier and job and (occasion := _occasion(earlier, job)):
             state = _announce(state, context, job, occasion)
     return state
@@ -70,6 +73,13 @@ def _occasion(earlier: Job, job: Job) -> Occasion | None:
     return Occasion.RECOVERED if _is_unrecovered(earlier) and not _is_unrecovered(job) else None
 
 
+def _has_anomaly_to_tell(earlier: Job, job: Job) -> bool:
+    """The first ten of each kind, then the 100th, 1000th and so on: a flood must not push other notifications out."""
+    before = earlier.health.counts
+    grown = (count for kind, count in job.health.counts.items() if count > before.get(kind, 0))
+    return any(count <= 10 or str(count).rstrip("0") == "1" for count in grown)
+
+
 def _is_unrecovered(job: Job) -> bool:
     return bool(job.incidents) and job.incidents[-1].recovered_at is None
 
@@ -84,16 +94,16 @@ def _announce(state: ClusterState, context: Context, job: Job, occasion: Occasio
         for webhook_id, one in outbox.webhooks.items()
         if occasion in one.events and one.job_id in (None, job.job_id)
     }
-    if job.spec.webhook is not None:
+    if job.spec.webhook is not None and occasion in USUAL_OCCASIONS:
         receivers[job.spec.webhook] = None
-    news = _summary(job)
+    news, suffix = _summary(job, occasion), "-anomaly" * (occasion is Occasion.ANOMALY)
     if job.terminal and state.refoundings and job.submit_index < state.refoundings[-1].index:
         news = replace(news, reason=f"{news.reason} ({_PERHAPS_AGAIN})")
     outbox = _queued(
         outbox,
         (
             Delivery(
-                delivery_id=f"{job.job_id}-{context.index}-{number}",
+                delivery_id=f"{job.job_id}-{context.index}-{number}{suffix}",
                 webhook_id=webhook_id,
                 url=url,
                 event=occasion.value,
@@ -104,14 +114,16 @@ def _announce(state: ClusterState, context: Context, job: Job, occasion: Occasio
             for number, (url, webhook_id) in enumerate(receivers.items())
         ),
     )
-    if job.terminal:
+    if job.terminal and occasion is not Occasion.ANOMALY:
         left = {key: one for key, one in outbox.webhooks.items() if one.job_id != job.job_id}
         outbox = replace(outbox, webhooks=left)
     return _with(state, job.project, outbox).state
 
 
-def _summary(job: Job) -> JobNews:
-    if job.terminal:
+def _summary(job: Job, occasion: Occasion) -> JobNews:
+    if occasion is Occasion.ANOMALY:
+        reason, step = job.all_incidents[-1].reason, job.all_incidents[-1].cause.step
+    elif job.terminal:
         reason, step = job.reason, job.result.step if job.result else None
     else:
         reason, step = job.incidents[-1].reason, job.incidents[-1].resume_step

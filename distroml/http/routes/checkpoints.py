@@ -127,6 +127,7 @@ async def checkpoints_response(job: Job, read: ReadSeries) -> web.Response:
             checkpoints=[views.checkpoint_view(one, diverged) for one in job.checkpoints],
             save_request=job.save_request,
             saved_request=job.saved_request,
+            verified_step=job_views.verified_step(job),
         )
     )
 

@@ -108,7 +108,7 @@ async def get_nodes(call: Call, query: Read) -> web.StreamResponse:
     services = call.services
     raft = services.raft()
     shown = views.node_views(
-        services.state(), services.observed(), raft, services.name, call.caller
+        services.state(), services.observed(), raft, services.name, call.caller, call.now
     )
     return json_response(shown)
 

@@ -23,7 +23,14 @@ from distroml.http.server.limits import Query, Read
 from distroml.http.views import webhooks as views
 from distroml.model.accounts import Role
 from distroml.model.commands import webhooks as c
-from distroml.model.webhooks import Occasion, Outbox, Webhook, ping_id_at, webhook_id_at
+from distroml.model.webhooks import (
+    USUAL_OCCASIONS,
+    Occasion,
+    Outbox,
+    Webhook,
+    ping_id_at,
+    webhook_id_at,
+)
 from distroml.runtime.integrations.webhooks.destinations import checked_url, parse_rule
 from distroml.runtime.integrations.webhooks.message import new_secret
 from distroml.spec import Name
@@ -38,8 +45,8 @@ class NewWebhook(Struct, frozen=True, forbid_unknown_fields=True):
     url: WebhookUrl
     project: Name | None = None
     job_id: Name | None = None
-    events: Annotated[tuple[Occasion, ...], Meta(min_length=1, max_length=len(Occasion))] = tuple(
-        Occasion
+    events: Annotated[tuple[Occasion, ...], Meta(min_length=1, max_length=len(Occasion))] = (
+        USUAL_OCCASIONS
     )
 
 

@@ -9,7 +9,7 @@ from typing import Annotated
 from msgspec import UNSET, Meta, Struct, UnsetType, structs
 
 from distroml.http.services import Series
-from distroml.http.views.jobs import Timestamp, not_finite, timestamp
+from distroml.http.views.jobs import Timestamp, VerifiedStep, not_finite, timestamp
 from distroml.model import Checkpoint, Job, JobStatus
 from distroml.model.reports import DataCursor
 from distroml.runtime.checkpoint.format.data_position import DataPosition, position_in
@@ -59,6 +59,7 @@ class CheckpointList(Struct, frozen=True, kw_only=True):
     saved_request: Annotated[
         int, Meta(description="the newest of these requests that a committed checkpoint satisfied")
     ] = 0
+    verified_step: VerifiedStep = None
 
 
 class SaveRequestView(Struct, frozen=True, kw_only=True):

@@ -10,7 +10,7 @@ from msgspec import Meta, Struct
 from distroml.consensus.state import ClusterState
 from distroml.http.services import ObservedNode, RaftView
 from distroml.http.views.jobs import Pid, Timestamp, WorkerPid, pid_of, timestamp
-from distroml.model import GONE, Node, NodeStatus
+from distroml.model import GONE, FailureKind, Node, NodeStatus
 from distroml.model.accounts import ALL_PROJECTS, Caller, Role
 from distroml.model.nodes.inventory import Inventory
 from distroml.model.reports import StepTiming
@@ -32,6 +32,17 @@ class SetAsideView(Struct, frozen=True, kw_only=True):
     jobs: Annotated[
         list[str], Meta(description="those that failed there, as far as the caller may see them")
     ]
+
+
+class MarkView(Struct, frozen=True, kw_only=True):
+    """An anomaly that a job has blamed on a node."""
+
+    kind: FailureKind
+    job_id: str
+    project: str
+    gpu: Annotated[str | None, Meta(description="its UUID; null if the rank had none")]
+    at: Timestamp
+    expires_at: Timestamp
 
 
 class NodeView(Struct, frozen=True, kw_only=True):
@@ -62,6 +73,9 @@ class NodeView(Struct, frozen=True, kw_only=True):
     set_aside: Annotated[
         SetAsideView | None, Meta(description="null: not for any project that the caller may see")
     ] = None
+    marks: Annotated[
+        list[MarkView], Meta(description="of the projects that the caller may see, oldest first")
+    ] = []
     labels: Annotated[dict[str, str], Meta(description="as it last reported them")] = {}
     gpus: Annotated[int | None, Meta(description="null: not known")] = None
     packages: Annotated[
@@ -215,12 +229,13 @@ def node_views(
     raft: RaftView,
     self_name: str,
     caller: Caller,
+    now: float,
 ) -> NodeList:
     """All registered nodes by name."""
     used = state.slots_used()
     return NodeList(
         [
-            node_view(node, observed, raft, self_name, caller, used.get(name, 0))
+            node_view(node, observed, raft, self_name, caller, used.get(name, 0), now)
             for name, node in sorted(state.nodes.items())
         ]
     )
@@ -233,6 +248,7 @@ def node_view(
     self_name: str,
     caller: Caller,
     slots_used: int,
+    now: float,
 ) -> NodeView:
     """One of them."""
     name, seen = node.name, _current(node, observed)
@@ -257,6 +273,7 @@ def node_view(
         torch_warning=report.torch_warning if report else "",
         drained=node.drained,
         set_aside=set_aside_view(node, caller),
+        marks=_marks(node, caller, now),
         labels=has.labels,
         gpus=has.gpus,
         packages=has.packages,
@@ -283,8 +300,9 @@ def set_aside_view(node: Node, caller: Caller) -> SetAsideView | None:
     failures = node.failures
     is_for_all = ALL_PROJECTS in failures.aside_for
     projects = [one for one in failures.aside_for if is_for_all or caller.may(Role.READ, one)]
+    faulty_for = [one for one in failures.faulty_for if caller.may(Role.READ, one)]
     if not projects:
-        return None
+        return _faulty_view(node, faulty_for) if faulty_for else None
     failed = (one for one in failures.failed_jobs if failures.is_aside_for(one.project))
     jobs = [one.job_id for one in failed if caller.may(Role.READ, one.project)]
     whom = "" if is_for_all else f" for project{'s'[: len(projects) > 1]} {', '.join(projects)}"
@@ -293,7 +311,34 @@ def set_aside_view(node: Node, caller: Caller) -> SetAsideView | None:
         f"set aside{whom}: different jobs failed here and not on other nodes{which}. "
         f"'distroml drain {node.name} --undo' takes it back"
     )
+    projects += [one for one in faulty_for if not failures.is_aside_for(one)]
     return SetAsideView(reason=reason, projects=projects, jobs=jobs)
+
+
+def _faulty_view(node: Node, projects: list[str]) -> SetAsideView:
+    marks = (one for one in node.failures.marks if one.is_fault and one.project in projects)
+    jobs = list(dict.fromkeys(one.job_id for one in marks))
+    which = f" ({named(jobs)})" if jobs else ""
+    reason = (
+        f"set aside for project{'s'[: len(projects) > 1]} {', '.join(projects)}: it has given wrong results "
+        f"repeatedly{which}. 'distroml drain {node.name} --undo' takes it back"
+    )
+    return SetAsideView(reason=reason, projects=projects, jobs=jobs)
+
+
+def _marks(node: Node, caller: Caller, now: float) -> list[MarkView]:
+    return [
+        MarkView(
+            kind=one.kind,
+            job_id=one.job_id,
+            project=one.project,
+            gpu=one.gpu or None,
+            at=timestamp(one.at),
+            expires_at=timestamp(one.expires_at),
+        )
+        for one in node.failures.marks_at(now)
+        if caller.may(Role.READ, one.project)
+    ]
 
 
 def _secret_names(has: Inventory, caller: Caller) -> dict[str, list[str]] | None:

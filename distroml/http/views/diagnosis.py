@@ -172,6 +172,13 @@ def _nodes(facts: _Facts) -> Iterator[Finding]:
                 f"it is set aside for {whose}, since different jobs failed there and not elsewhere",
                 f"'distroml nodes' names them. Fix the host, then {undo}.",
             )
+        if projects := node.failures.faulty_for:
+            yield Finding(
+                "warning",
+                name,
+                f"it is set aside for the jobs of {', '.join(projects)}, since it has given them wrong results",
+                f"'distroml node show {name}' has the incidents. Fix the host, then {undo}.",
+            )
     for name, seen in facts.heard.items():
         if unfit := seen.report.unfit:
             yield Finding(

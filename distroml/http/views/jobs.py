@@ -21,6 +21,7 @@ from distroml.http.views.layouts import LayoutView, layout_view
 from distroml.http.views.pins import PinView, pin_views
 from distroml.http.views.positions import Facts
 from distroml.model import WAITING, WITHOUT_SLOTS, Generation, Job, JobStatus, levels
+from distroml.model.jobs.incidents import FailureKind
 from distroml.model.jobs.job import is_strict
 from distroml.model.reports import Standby, StepTiming, WorkerFact, first_not_finite
 from distroml.runtime.history.newest import Newest
@@ -105,12 +106,19 @@ class GenerationView(Struct, frozen=True, kw_only=True):
     spares: Annotated[list[str], Meta(description="nodes of its prepared processes")] = []
 
 
+VerifiedStep = Annotated[
+    int | None,
+    Meta(description="of the checkpoint that a failed audit would go back to; null: none so far"),
+]
+
+
 class CheckpointSummary(Struct, frozen=True, kw_only=True):
     """Committed checkpoints in short."""
 
     count: int
     newest_step: int | None
     newest_finite: Annotated[bool | None, Meta(description="its finite; null: not known")] = None
+    verified_step: VerifiedStep = None
 
 
 class PlatformView(Struct, frozen=True, kw_only=True):
@@ -216,6 +224,16 @@ class JobView(Struct, frozen=True, kw_only=True):
     current_generation: GenerationView | None
     checkpoints: CheckpointSummary
     incidents: Annotated[int, Meta(description="number of failures and anomalies so far")]
+    anomalies: Annotated[
+        dict[FailureKind, int], Meta(description="how many of each kind its ranks have found")
+    ] = {}
+    skipped_steps: Annotated[
+        list[list[int]],
+        Meta(description="[first, last] of the steps whose batches it leaves out after anomalies"),
+    ] = []
+    audits_all: Annotated[
+        bool, Meta(description="it has a rank on a faulty host, for lack of others")
+    ] = False
     metrics: Annotated[Metrics, Meta(description="newest value of each metric")]
     not_finite: NotFinite = {}
     not_finite_step: NotFiniteStep = None
@@ -322,8 +340,12 @@ def job_view(
             count=len(job.checkpoints),
             newest_step=saved.step if saved else None,
             newest_finite=saved.finite if saved else None,
+            verified_step=verified_step(job),
         ),
         incidents=job.incident_count,
+        anomalies=job.health.counts,
+        skipped_steps=[list(one) for one in job.health.run.skips],
+        audits_all=bool(job.at_work and job.at_work.health and job.at_work.health.audits_all),
         result=_result_view(job),
         trackers={name: _tracker_view(one) for name, one in job.trackers.items()},
         trace_id=span.hex_ids["trace_id"] if span and span.sampled else None,
@@ -334,6 +356,12 @@ def job_view(
         spec=job.spec,
         **progress_of(job, facts, newest, now, level),
     )
+
+
+def verified_step(job: Job) -> int | None:
+    """That of its last verified state."""
+    verified = job.verified_checkpoint()
+    return verified.step if verified else None
 
 
 def progress_of(job: Job, facts: Facts, newest: Newest, now: float, level: int) -> Progress:

@@ -102,7 +102,7 @@ def node_detail(
 ) -> NodeDetail:
     """Of a registered node. ``found`` is None for a caller who may not see the diagnosis."""
     node = state.nodes[name]
-    view = node_view(node, observed, raft, self_name, caller, state.slots_used().get(name, 0))
+    view = node_view(node, observed, raft, self_name, caller, state.slots_used().get(name, 0), now)
     seen = {name: observed[name]} if view.heartbeat_age_s is not None else {}
     condition = (seen[name].report.condition if seen else None) or Condition()
     gpus = gpu_list(state, seen, only=name)

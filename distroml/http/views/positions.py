@@ -33,7 +33,8 @@ def present(job: Job, mine: list[WorkerFact]) -> tuple[int, int]:
     """(steps completed, epoch) of an active job."""
     if job.spec.script and job.release and job.status in WITHOUT_SLOTS:
         return job.release.step, 0
-    return max([_saved_position(job), *((fact.step, fact.epoch) for fact in mine)])
+    sound = (fact for fact in mine if not job.is_rolled_back(fact.generation))
+    return max([_saved_position(job), *((fact.step, fact.epoch) for fact in sound)])
 
 
 def at_end(job: Job, newest: Newest, level: int) -> tuple[int, int]:

@@ -19,3 +19,7 @@ class RecordAnomaly(Command, frozen=True, gc=False, kw_only=True):
     """Steps that the present ranks have completed."""
     culprits: tuple[Culprit, ...] = ()
     """The processes of its suspects, if they are to be replaced."""
+    can_spare_gpus: bool = False
+    """Whether the job could go on at once without the GPUs of the suspects."""
+    why_they_stay: str = ""
+    """Why suspects that are to move cannot do so now."""

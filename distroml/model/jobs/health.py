@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Final
 
 from msgspec import Struct
 
 from distroml.model.jobs.incidents import FailureKind, Incident
 from distroml.model.jobs.incidents import Remedy as Remedy
+from distroml.model.jobs.saved import Checkpoint, CheckpointStatus
 
 HEALTH_LEVEL: Final = 15
 MAX_EVIDENCE_BYTES: Final = 4096
 MAX_RECORDED_KEYS: Final = 128
 """More than a worker reports at once."""
+AUDITS_TO_VERIFY: Final = 33
+"""An audit has a host compute twice. One that errs in one pass of ten gets through so many with a chance of 0.9 ** 66 < 0.1 %."""
 
 AnomalyKey = tuple[int, int, FailureKind, Remedy]
 
@@ -65,6 +69,16 @@ class RunHealth(Struct, frozen=True, gc=False, kw_only=True):
     """A rank is on a faulty host for lack of others, so every step is audited."""
 
 
+class Cutoff(Struct, frozen=True, gc=False, kw_only=True):
+    """Which checkpoints a rollback has taken out of use."""
+
+    before_generation: int
+    after_step: int
+
+    def covers(self, checkpoint: Checkpoint) -> bool:
+        return checkpoint.generation < self.before_generation and checkpoint.step > self.after_step
+
+
 class Setbacks(Struct, frozen=True, gc=False, kw_only=True):
     """How anomalies have ended a run's generations since it last got further than ever."""
 
@@ -95,6 +109,14 @@ class JobHealth(Struct, frozen=True, gc=False, kw_only=True):
     recorded: tuple[AnomalyKey, ...] = ()
     """Those of the newest anomalies, in order: ranks report each again and again."""
     setbacks: Setbacks = Setbacks()
+    renewed_since: int = 0
+    """The first generation after the last rollback that replaced all processes."""
+    cutoffs: tuple[Cutoff, ...] = ()
+    """Of the newest rollbacks, without those that a later one has gone beyond."""
+    moving: tuple[int, ...] = ()
+    """Ranks of the newest generation that are to go to other nodes when there is room."""
+    first_generations: dict[str, int] = {}
+    """In which each node first had a rank; empty if that is not known of the whole run, or no audit could ask."""
 
     def has_recorded(self, anomaly: Anomaly) -> bool:
         """One that is older than all remembered ones counts as recorded, unless its remedy is evidently missing."""
@@ -104,3 +126,29 @@ class JobHealth(Struct, frozen=True, gc=False, kw_only=True):
         is_full = len(self.recorded) >= MAX_RECORDED_KEYS
         is_forgotten = is_full and anomaly.key < self.recorded[0]
         return is_forgotten or anomaly.key in self.recorded
+
+
+def is_verified(step: int, until_step: int, interval: int) -> bool:
+    """Whether enough audits lie after a step and up to a later one. Each window of ``interval`` steps has one."""
+    if interval <= 1:  # nothing is audited, or everything before its update
+        return interval == 1
+    return until_step // interval - -(-step // interval) >= AUDITS_TO_VERIFY
+
+
+def last_verified(
+    checkpoints: Sequence[Checkpoint], until_step: int, interval: int, *, before_generation: int = 0
+) -> Checkpoint | None:
+    """The newest checkpoint that a faulty host has most probably not touched; None: only the beginning is such a state.
+
+    Args:
+        checkpoints: by step.
+        until_step: all audits have passed up to it.
+        before_generation: the first in which that host had a rank; 0: not known.
+    """
+    for one in reversed(checkpoints):
+        if one.status is not CheckpointStatus.COMMITTED or one.step > until_step:
+            continue
+        has_stood = one.audited and is_verified(one.step, until_step, interval)
+        if has_stood or one.generation < before_generation:
+            return one
+    return None

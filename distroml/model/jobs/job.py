@@ -8,13 +8,14 @@ from distroml.model.datasets.dataset import DatasetVersion, PinnedDataset
 from distroml.model.jobs.accounting.timelines import Timeline
 from distroml.model.jobs.accounting.timesheets import Timesheet
 from distroml.model.jobs.generations import Generation
-from distroml.model.jobs.health import JobHealth
+from distroml.model.jobs.health import JobHealth, last_verified
 from distroml.model.jobs.incidents import Culprit, Incident
 from distroml.model.jobs.saved import Checkpoint, CheckpointStatus, KeptFolder
 from distroml.model.jobs.statuses import LIMITABLE, STOPPED, TERMINAL, JobStatus
 from distroml.model.jobs.traces import SpanContext, parse_traceparent
 from distroml.model.nodes.platforms import PlatformUse
 from distroml.spec import JobSpec
+from distroml.spec.health import audit_interval
 from distroml.spec.labels import Labels
 from distroml.spec.tracking import Progress
 
@@ -284,6 +285,10 @@ class Job(Struct, frozen=True, gc=False, kw_only=True):
             return False
         return until - running_at >= ENDURANCE_S and self.restarts < MAX_ENDURED_RESTARTS
 
+    def has_discarded(self, generation: int) -> bool:
+        """Whether no process that had a rank in that generation gets another."""
+        return 0 < generation < self.health.renewed_since
+
     def is_to_blame(self, node: str, worker: int) -> bool:
         """Whether a process caused a generation to fail."""
         culprit = Culprit(node, worker)
@@ -306,6 +311,13 @@ class Job(Struct, frozen=True, gc=False, kw_only=True):
         """The newest committed checkpoint not known to be corrupt."""
         good = [c for c in self.checkpoints if c.status is CheckpointStatus.COMMITTED]
         return max(good, key=lambda c: c.step, default=None)
+
+    def verified_checkpoint(self) -> Checkpoint | None:
+        """Its last verified state, as of its newest checkpoint; None if it has none yet, or audits nothing."""
+        newest = self.newest_checkpoint()
+        if newest is None or not newest.audited:
+            return None
+        return last_verified(self.checkpoints, newest.step, audit_interval(self.spec))
 
     def newest_finite_checkpoint(self) -> Checkpoint | None:
         """The newest committed checkpoint not known to be corrupt, or to have NaN or infinity."""

@@ -42,6 +42,8 @@ class Checkpoint(Struct, frozen=True, gc=False, kw_only=True):
     """Whether its weights, its optimizers' state and the loss of its step are finite; None: not known."""
     not_finite_step: int | None = None
     """The first step up to its own whose loss was NaN or infinite."""
+    audited: bool = False
+    """Whether its ranks were auditing steps as often as the job's specification says."""
 
 
 class Basis(StrEnum):

@@ -7,8 +7,8 @@ from enum import StrEnum
 
 from msgspec import Struct
 
-from distroml.model.jobs.generations import Member
-from distroml.model.nodes.gpus import Gpu
+from distroml.model.jobs.generations import Generation, Member
+from distroml.model.nodes.gpus import Gpu, GpuState
 from distroml.model.nodes.host_failures import HostFailures
 from distroml.model.nodes.locations import NOWHERE, Location
 
@@ -56,6 +56,21 @@ class Node(Struct, frozen=True, gc=False, kw_only=True):
     def holds(self, member: Member) -> bool:
         """Whether a worker that was given to the node in ``member.incarnation`` may still run there."""
         return (self.workers_since or self.incarnation) <= member.incarnation <= self.incarnation
+
+
+def faulty_hosts(nodes: Mapping[str, Node], project: str, generation: Generation) -> list[str]:
+    """The nodes of a generation that err for its project, or on which a rank has a GPU that was quarantined for that."""
+    found = set()
+    for member in generation.members:
+        node = nodes.get(member.node)
+        if node is None or not node.failures.is_marked:
+            continue
+        gpu = node.gpu(uuid := generation.gpu_of(member))
+        is_out = gpu is not None and gpu.state is GpuState.QUARANTINED
+        has_erred = any(one.is_fault and one.gpu == uuid for one in node.failures.marks)
+        if project in node.failures.faulty_for or (is_out and has_erred):
+            found.add(node.name)
+    return sorted(found)
 
 
 def find_gpu(nodes: Mapping[str, Node], name: str, uuid: str) -> Gpu | None:

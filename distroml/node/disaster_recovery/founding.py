@@ -12,13 +12,13 @@ from distroml.common.text.quantities import counted, first_of
 from distroml.consensus.disaster_recovery.refounding import refound
 from distroml.consensus.disaster_recovery.successor import leap_after, successor
 from distroml.consensus.state import ClusterState, encode_state
-from distroml.errors import DistroMLError
+from distroml.errors import DistroMLError, StoreError
 from distroml.model import Checkpoint, Job
 from distroml.node.config.checked import NodeConfig
 from distroml.node.disaster_recovery.backup_files import checkpoints_on_disks, trees_on_disks
 from distroml.runtime.checkpoint.commit import metric_of
 from distroml.runtime.checkpoint.format.manifest import checkpoints_directory
-from distroml.runtime.checkpoint.inspection import survey
+from distroml.runtime.checkpoint.inspection import cutoffs_of, survey
 from distroml.runtime.checkpoint.reader import read_manifest
 from distroml.runtime.checkpoint.replicas.gathering import shard_files
 from distroml.runtime.storage.blobs import roots
@@ -110,9 +110,10 @@ def later_checkpoints(state: ClusterState, stores: Stores) -> dict[str, tuple[Ch
         if job.generation is None or job.spec.script is not None or name in failed:
             continue
         try:
-            if checkpoints := _as_stored(job, stores):
+            if (checkpoints := _as_stored(job, stores)) is not None:
                 later[job.job_id] = checkpoints
-                _log.info("job %s has saved step %d since", job.job_id, checkpoints[-1].step)
+                step = checkpoints[-1].step if checkpoints else 0
+                _log.info("job %s resumes from step %d, as its store has it", job.job_id, step)
         except (DistroMLError, OSError) as error:
             failed.add(name)
             _log.warning(
@@ -124,21 +125,27 @@ def later_checkpoints(state: ClusterState, stores: Stores) -> dict[str, tuple[Ch
     return later
 
 
-def _as_stored(job: Job, stores: Stores) -> tuple[Checkpoint, ...]:
-    """Empty if it has saved nothing later."""
+def _as_stored(job: Job, stores: Stores) -> tuple[Checkpoint, ...] | None:
+    """None if it has neither saved anything later nor been rolled back."""
     name, metric = job.spec.checkpointing.store, job.spec.checkpointing.best_metric
     store, below = stores.of(name), checkpoints_directory(job.job_id, job.run_id)
     whole = survey(store, name, thorough=False, stopped=lambda: False, below=below).found
     there = {one.checkpoint.directory for one in whole}
-    newest = max((one.step for one in job.checkpoints), default=job.committed_step)
+    try:
+        cutoffs = cutoffs_of(store, below)
+    except ValueError as error:
+        raise StoreError(f"{below}: {error}.") from None
+    sound = [one for one in job.checkpoints if not any(cut.covers(one) for cut in cutoffs)]
+    passed = -1 if cutoffs or job.health.cutoffs else job.committed_step
+    newest = max((one.step for one in sound), default=passed)
     later = [
         replace(one, committed_at=time.time(), metric=metric_of(read_manifest(store, one), metric))
         for one in (each.checkpoint for each in whole)
         if one.step > newest and not job.is_rolled_back(one.generation)
     ]
     # In the store "local", other nodes may have what this one lacks.
-    kept = [one for one in job.checkpoints if name == LOCAL or one.directory in there]
-    return (*kept, *later) if later else ()
+    kept = [one for one in sound if name == LOCAL or one.directory in there]
+    return (*kept, *later) if later or len(sound) < len(job.checkpoints) else None
 
 
 def _has_checkpoint(store: FileStore, checkpoint: Checkpoint) -> bool:

@@ -308,6 +308,7 @@ def _between_generations(
         if one.usable
         and own.status is not NodeStatus.LOST
         and not job.is_to_blame(own.name, one.worker)
+        and not job.has_discarded(one.told)
         and not access.is_anothers(one.gpu, job)
     ][: max(0, free_slots)]
     return Duties(
@@ -339,6 +340,7 @@ def _ranks(
         if one.told >= since and rank in ranks and not rejoins and fits:
             ranks[rank] = one.worker
     able = [one for one in processes if one.usable and one.told < number]
+    able = [one for one in able if not job.has_discarded(one.told)]
     if generation.planned and job.outgoing:
         # Moving: their old rank is beyond the new size. New: spawned for this change, or spares.
         size = len(generation.members)

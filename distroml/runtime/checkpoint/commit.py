@@ -107,6 +107,7 @@ def write_manifest(
         store=store_name,
         save_request=max(shard.save_request for shard in shards),
         finite=False if False in finite else None if None in finite else True,
+        audited=all(shard.audited for shard in shards),
     )
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 import re
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator
+from functools import cache, partial
 
 import msgspec
 from msgspec import Struct
@@ -15,6 +16,7 @@ from msgspec.structs import replace
 
 from distroml.errors import UNDECODABLE, CorruptCheckpoint, StoreError
 from distroml.model import Checkpoint
+from distroml.model.jobs.health import Cutoff
 from distroml.runtime.checkpoint.commit import record_of
 from distroml.runtime.checkpoint.format.manifest import (
     LATEST_FILE,
@@ -22,6 +24,11 @@ from distroml.runtime.checkpoint.format.manifest import (
     ShardRecord,
     checkpoint_directory,
     decode_manifest,
+)
+from distroml.runtime.checkpoint.format.rollbacks import (
+    MAX_ROLLBACKS_BYTES,
+    ROLLBACKS_FILE,
+    decode_rollbacks,
 )
 from distroml.runtime.checkpoint.format.shard_check import damage
 from distroml.runtime.checkpoint.reader import read_manifest
@@ -152,24 +159,31 @@ def survey(
         Stop: ``stopped`` returned True.
     """
     files: dict[str, set[str]] = defaultdict(set)
+    rolled_back: set[str] = set()
     for path in store.list(below):
         directory, _, file = path.rpartition("/")
         if _PLACE.match(directory):
             files[directory].add(file)
+        elif file == ROLLBACKS_FILE:
+            rolled_back.add(directory)
     if len(files) > MAX_FOUND:
         raise StoreError(
             f"The store has {len(files)} checkpoints, the limit of one import is {MAX_FOUND}; "
             "name a part of it in the URL."
         )
     latest = {parent: _latest(store, parent) for parent in {_parent(name) for name in files}}
+    cutoffs_in = cache(partial(cutoffs_of, store))
     found: list[Found] = []
     unusable: list[Unusable] = []
     for directory in sorted(files):
         if stopped():
             raise Stop
         try:
-            newest = latest[_parent(directory)]
-            found.append(_inspect(store, name, directory, files[directory], newest))
+            parent = _parent(directory)
+            cutoffs = cutoffs_in(parent) if parent in rolled_back else ()
+            found.append(
+                _inspect(store, name, directory, files[directory], latest[parent], cutoffs)
+            )
         except ValueError as error:
             unusable.append(Unusable(directory=directory, reason=str(error)))
     return _consistent(store, found, unusable, thorough=thorough, stopped=stopped)
@@ -210,15 +224,24 @@ def _consistent(
 
 
 def _inspect(
-    store: CheckpointStore, name: str, directory: str, files: set[str], latest: tuple[str, str]
+    store: CheckpointStore,
+    name: str,
+    directory: str,
+    files: set[str],
+    latest: tuple[str, str],
+    cutoffs: tuple[Cutoff, ...],
 ) -> Found:
     """The checkpoint in a directory. Raises ValueError with the reason if there is none."""
     reasons = []
     for file in _manifests(files, latest[1] if latest[0] == directory.rpartition("/")[2] else ""):
         try:
-            return _found(store, name, directory, file)
+            found = _found(store, name, directory, file)
         except ValueError as error:
             reasons.append(f"{file}: {error}")
+            continue
+        if not any(one.covers(found.checkpoint) for one in cutoffs):
+            return found
+        reasons.append(f"{file}: a rollback has taken it out of use")
     raise ValueError("; ".join(reasons) or "it has no manifest: it was never completed")
 
 
@@ -260,6 +283,15 @@ def _found(store: CheckpointStore, name: str, directory: str, file: str) -> Foun
             record_of(manifest, directory, file, data, metric=DEFAULT_METRIC), store=name
         ),
     )
+
+
+def cutoffs_of(store: CheckpointStore, parent: str) -> tuple[Cutoff, ...]:
+    """What the store says of the rollbacks of a run. Raises ValueError if that is damaged."""
+    path = f"{parent}/{ROLLBACKS_FILE}"
+    try:
+        return decode_rollbacks(store.read(path, 0, min(store.size(path), MAX_ROLLBACKS_BYTES)))
+    except MissingFile:
+        return ()
 
 
 def _latest(store: CheckpointStore, parent: str) -> tuple[str, str]:

@@ -158,13 +158,14 @@ def _on_job(state: ClusterState, turn: Turn, job: Job, preempts: list[Decision])
     if any(isinstance(one.action, FailGeneration | FormGeneration) for one in found):
         return found
     if any(isinstance(one.action, FinishRun | ReleaseSlots) for one in found):
-        return found + _retire(state, job)
+        is_over = any(isinstance(one.action, FinishRun) for one in found)
+        return found + _retire(state, job, is_over=is_over)
     later = reach_limit(turn, job) or preempts or requeue_if_full(turn, job)
     return found + _retire(state, job) + later
 
 
-def _retire(state: ClusterState, job: Job) -> list[Decision]:
-    gone = surplus(state, job)
+def _retire(state: ClusterState, job: Job, *, is_over: bool = False) -> list[Decision]:
+    gone = surplus(state, job, is_over=is_over)
     if not gone:
         return []
     policy = describe_policy(job.spec.checkpointing)

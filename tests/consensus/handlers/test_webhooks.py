@@ -19,6 +19,8 @@ from distroml.model.webhooks import (
 )
 from distroml.runtime.integrations.webhooks.notifier import due
 from tests.builders import Log, fail, form, members, running, submit
+from tests.consensus.handlers.test_anomalies import record
+from tests.consensus.handlers.test_anomalies import running as training
 
 URL, OTHER = "https://a.example/x", "https://b.example/x"
 
@@ -137,3 +139,18 @@ def test_a_secret_stays_until_it_is_rotated_and_then_for_a_day():
         log.ok(w.SetWebhookSecret(project="default", secret=secret, rotate=rotate), at=0.0)
     assert outbox(log).secrets_at(1.0) == ("second", "first")
     assert outbox(log).secrets_at(OLD_SECRET_S) == ("second",)
+
+
+def test_anomalies_go_only_to_those_who_ask_and_a_flood_is_thinned():
+    log = training(webhook="https://example.org/own")
+    add(log)
+    add(log, f"{URL}/health", events=(Occasion.ANOMALY,))
+    for step in range(1, 121):
+        log.ok(record(step))
+    sent = [(one.url, one.event, one.job.step) for one in outbox(log).pending.values()]
+    assert sent == [(f"{URL}/health", "job.anomaly", step) for step in (*range(1, 11), 100)]
+
+
+def test_older_nodes_are_spared_a_webhook_for_anomalies():
+    asked = w.AddWebhook(project="default", webhook=Webhook(url=URL, events=(Occasion.ANOMALY,)))
+    assert Log(level=14)(asked).outcome.error == "not-built"

@@ -21,6 +21,7 @@ from distroml.runtime.checkpoint.format.manifest import (
     MAX_MANIFEST_BYTES,
     decode_manifest,
 )
+from distroml.runtime.checkpoint.format.rollbacks import ROLLBACKS_FILE
 from distroml.runtime.checkpoint.format.shard_check import damage, header_of
 from distroml.runtime.checkpoint.replicas.arriving import Arriving
 from distroml.runtime.checkpoint.replicas.wire import ABSENT, MAX_PATHS, File, check_file
@@ -99,7 +100,7 @@ class LocalReplicas:
 
     def part(self, path: str, offset: int, length: int) -> tuple[bytes, int]:
         """Bytes of a file and its size, ``ABSENT`` where there is none."""
-        if not path.endswith(f"/checkpoints/{LATEST_FILE}"):
+        if not path.endswith((f"/checkpoints/{LATEST_FILE}", f"/checkpoints/{ROLLBACKS_FILE}")):
             check_file(File(path, "0" * 64, 0))
         try:
             return self.store.read(path, offset, length), self.store.size(path)

@@ -35,7 +35,9 @@ from distroml.errors import DistroMLError, OutcomeUnknown, StoreError, TooManyRe
 from distroml.model import Event, Job
 from distroml.model.commands import AnyCommand
 from distroml.model.commands.housekeeping import ConfirmDeletions
+from distroml.model.jobs.health import Cutoff
 from distroml.runtime.checkpoint.format.manifest import checkpoints_directory
+from distroml.runtime.checkpoint.format.rollbacks import ROLLBACKS_FILE, encode_rollbacks
 from distroml.runtime.coordinator.checkpoints.garbage import (
     begun_with,
     cleaner_of,
@@ -134,6 +136,8 @@ class Collector:
         """Directories being deleted, including those of hung calls."""
         self._seen_since_s: dict[str, dict[str, float]] = {}
         """When each unneeded directory was first seen, by job."""
+        self._noted: dict[str, tuple[Cutoff, ...]] = {}
+        """The rollbacks that this node has written to the store, by job."""
         self._landed: set[str] = set()
         """Jobs that received files from other nodes since their last scan."""
         self.task: asyncio.Task[None] | None = None
@@ -197,7 +201,7 @@ class Collector:
 
     def _forget_others(self, state: ClusterState) -> None:
         """Drop jobs and stores that the state does not know any more."""
-        for known in (self._scans, self._seen_since_s):
+        for known in (self._scans, self._seen_since_s, self._noted):
             for job_id in known.keys() - state.jobs.keys():
                 del known[job_id]
         self._landed.difference_update(self._landed - state.jobs.keys())
@@ -319,6 +323,7 @@ class Collector:
         deleted, store_name = 0, job.spec.checkpointing.store
         try:
             store = self._stores.of(store_name)
+            await self._note_rollbacks(store, job, found)
             for one in gone[:most]:
                 await self._make_sure(store_name)
                 if self._is_garbage(job_id, one.directory, found[one.directory]):
@@ -347,6 +352,17 @@ class Collector:
         self._scans[job_id] = _Scan(job.change_index, again_s, sweep_s, now_s)
         self._troubles.pop(job.spec.checkpointing.store, None)
         return deleted
+
+    async def _note_rollbacks(
+        self, store: CheckpointStore, job: Job, found: dict[str, int]
+    ) -> None:
+        """Write down beside the run's checkpoints which of them must not be used, for those who have no log."""
+        cutoffs = job.health.cutoffs
+        if found and cutoffs and self._noted.get(job.job_id) != cutoffs:
+            path = f"{checkpoints_directory(job.job_id, job.run_id)}/{ROLLBACKS_FILE}"
+            write = partial(store.put_latest, path, encode_rollbacks(cutoffs))
+            await self._call(job.spec.checkpointing.store, write)
+            self._noted[job.job_id] = cutoffs
 
     async def _make_sure(self, name: str) -> None:
         """Confirm that this node's state is current enough to delete files in this store.

@@ -11,7 +11,9 @@ from collections.abc import Sequence
 from distroml.consensus.protected_checkpoints import indispensable, leaving
 from distroml.consensus.state import MAX_CHECKPOINTS, ClusterState
 from distroml.model import Checkpoint, CheckpointStatus, Job
+from distroml.model.jobs.health import is_verified
 from distroml.spec import Checkpointing
+from distroml.spec.health import audit_interval
 
 
 def kept(checkpoints: Sequence[Checkpoint], policy: Checkpointing) -> frozenset[int]:
@@ -42,12 +44,31 @@ def kept(checkpoints: Sequence[Checkpoint], policy: Checkpointing) -> frozenset[
     return frozenset(sorted(newest | multiples | best | broken)[-MAX_CHECKPOINTS:])
 
 
-def surplus(state: ClusterState, job: Job) -> tuple[Checkpoint, ...]:
-    """Checkpoints of an active job that neither the policy nor anything else keeps, by step."""
+def kept_for_audits(job: Job) -> frozenset[int]:
+    """Steps of its last verified state, and of the checkpoint that will succeed that, while an audit may still fail.
+
+    The successor is simply the next one that is left, so it stays the same until it is verified.
+    """
+    newest, total = job.newest_checkpoint(), job.total_steps
+    if newest is None or not newest.audited:
+        return frozenset()
+    verified = job.verified_checkpoint()
+    steps = {verified.step} if verified else set()
+    good = (o for o in job.checkpoints if o.audited and o.status is CheckpointStatus.COMMITTED)
+    following = next((one.step for one in good if one.step > max(steps, default=-1)), None)
+    if following and (not total or is_verified(following, total, audit_interval(job.spec))):
+        steps.add(following)
+    return frozenset(steps)
+
+
+def surplus(state: ClusterState, job: Job, *, is_over: bool = False) -> tuple[Checkpoint, ...]:
+    """Checkpoints of an active job that neither the policy nor anything else keeps, by step. If it ``is_over``, no audit follows."""
     if len(job.checkpoints) <= job.spec.checkpointing.keep_last or job.imported:
         return ()
     wanted = kept(job.checkpoints, job.spec.checkpointing)
     going = {one.step for one in job.checkpoints} - wanted
+    if going and not is_over:
+        going -= kept_for_audits(job)
     if going:
         going -= set(indispensable(state, job))
     return leaving(job.checkpoints, going) if going else ()

@@ -8,10 +8,11 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from distroml.model import Culprit, Job
+from distroml.model import Culprit, Job, Member
 from distroml.model.commands.health import RecordAnomaly
 from distroml.model.jobs.health import Anomaly, AnomalyKey, Remedy
 from distroml.runtime.coordinator.decisions import Decision, Turn, WriteManifest, at_work, running
+from distroml.runtime.coordinator.lifecycle.resizing import can_do_without, room_elsewhere
 from distroml.runtime.coordinator.monitoring.facts import Facts
 
 MAX_PER_TURN: Final = 64
@@ -65,19 +66,31 @@ def recorded_first(
 def _record(turn: Turn, job: Job, anomaly: Anomaly) -> Decision:
     run, work = running(job, turn.facts), at_work(job, turn.facts)
     finders = work if work.generation.number == anomaly.generation else run
-    culprits: tuple[Culprit, ...] = ()
-    if anomaly.remedy is Remedy.RESTART and finders.generation.number == anomaly.generation:
-        suspects = {one.rank for one in anomaly.suspects} & finders.ranks.keys()
-        culprits = tuple(
-            Culprit(member.node, finders.ranks[member.rank].worker)
-            for member in finders.generation.members
-            if member.rank in suspects
-        )
+    ranks = {one.rank for one in anomaly.suspects if finders.key[1] == anomaly.generation}
+    suspects = [one for one in finders.generation.members if one.rank in ranks]
+    replaced = suspects if anomaly.remedy is Remedy.RESTART else ()
+    has_gpus = any(map(finders.generation.gpu_of, suspects))
     command = RecordAnomaly(
         job_id=job.job_id,
         anomaly=anomaly,
         # A rank's position reaches its agent later than what it has found.
         highest_step=max(run.highest_step, work.highest_step, anomaly.step - 1),
-        culprits=culprits,
+        culprits=tuple(
+            Culprit(one.node, finders.ranks[one.rank].worker)
+            for one in replaced
+            if one.rank in finders.ranks
+        ),
+        can_spare_gpus=has_gpus and can_do_without(turn, job, suspects),
+        why_they_stay=_why_they_stay(turn, job, anomaly, suspects),
     )
     return Decision(action=command, reason=anomaly.reason, together=True)
+
+
+def _why_they_stay(turn: Turn, job: Job, anomaly: Anomaly, suspects: list[Member]) -> str:
+    if anomaly.remedy is not Remedy.MOVE:
+        return ""
+    if anomaly.generation != job.generation_number:
+        return "nothing moves for this, since the job has other ranks by now"
+    if not suspects or turn.survey.unheard or room_elsewhere(turn, job, suspects):
+        return ""
+    return "no suitable node has a free slot now"

@@ -27,9 +27,14 @@ from distroml.runtime.coordinator.decisions import (
     running,
 )
 from distroml.runtime.coordinator.gpu_allocation.pools import GpuNeed, names_of, need_of
+from distroml.runtime.coordinator.health.hosts import (
+    audits_are_outdated,
+    marked_hosts,
+    remark_on_hosts,
+)
 from distroml.runtime.coordinator.lifecycle.completion import finish
 from distroml.runtime.coordinator.lifecycle.failure_cause import MAX_REASON_BYTES, clip
-from distroml.runtime.coordinator.lifecycle.resizing import unusable_gpus
+from distroml.runtime.coordinator.lifecycle.resizing import is_settled, unusable_gpus
 from distroml.runtime.coordinator.lifecycle.retries import avoided_by, should_leave
 from distroml.runtime.coordinator.lifecycle.scripts import holds_state
 from distroml.runtime.coordinator.monitoring.facts import (
@@ -75,7 +80,11 @@ def request_of(
     left = _left_of(job, facts, seen) if recovering else ()
     waited_s = now.monotonic_s - sighting_of(job, facts).since_s if job.ruled_out else 0.0
     barred = barred_for(job, seen, patient=waited_s < settings.other_host_wait_s)
-    avoided = avoided_by(job) if job.incidents else ()
+    failed_on = avoided_by(job) if job.incidents else ()
+    marked = marked_hosts(job, seen, now.wall_s)
+    retries_elsewhere = recovering and should_leave(job)
+    avoided = tuple(dict.fromkeys(failed_on + marked if retries_elsewhere else marked + failed_on))
+    leaves = retries_elsewhere or (recovering and bool(marked))
     request = Request(
         job_id=job.job_id,
         workers=resources.workers,
@@ -100,7 +109,7 @@ def request_of(
         barred=barred.nodes,
         barred_why=barred.why,
         avoided=avoided,
-        leaves=recovering and should_leave(job) and not _has_state_on(job, left, avoided[0]),
+        leaves=leaves and not _has_state_on(job, left, avoided[0]),
     )
     if job.spec.time_limit_s is not None:
         request = replace(request, left_s=time_left_s(job, facts, now))
@@ -323,8 +332,13 @@ def _form(turn: Turn, job: Job, placement: Placement, done: int | None) -> Decis
         gpus=_assigned(placement.gpus),
         locations=_locations(turn, placement),
     )
+    return _formed(turn, job, generation, out_of_turn=placement.out_of_turn)
+
+
+def _formed(turn: Turn, job: Job, generation: Generation, *, out_of_turn: bool = False) -> Decision:
+    reason = generation.reason + remark_on_hosts(turn, job, generation)
     command = FormGeneration(
-        job_id=job.job_id, generation=generation, out_of_turn=placement.out_of_turn
+        job_id=job.job_id, generation=replace(generation, reason=reason), out_of_turn=out_of_turn
     )
     return Decision(action=command, reason=reason)
 
@@ -396,7 +410,9 @@ def change(turn: Turn, run: Running) -> list[Decision]:
     """Begin a planned change: ranks or spares of a running job belong elsewhere, and there is capacity for them."""
     job, placement = run.job, turn.changes.get(run.job.job_id)
     if placement is None:
-        return []
+        is_due = audits_are_outdated(turn, job, run.generation) and is_settled(turn, job)
+        what = "keeps its ranks, and changes how much they audit"
+        return [_plan(turn, run, _as_it_is(run.generation), what)] if is_due else []
     if placement.keeps_ranks_of(run.generation):
         reason = f"{describe(placement.spares)} as spares" if placement.spares else "no spares"
         command = PlaceSpares(
@@ -426,9 +442,13 @@ def undo(turn: Turn, run: Running, why: str) -> list[Decision]:
     outgoing = run.job.outgoing
     if outgoing is None:
         return []
-    placement = Placement(outgoing.members, spares=outgoing.spares, gpus=outgoing.gpus)
-    owned = Ownership(placement, outgoing.owners, outgoing.homes)
-    return [_plan(turn, run, owned, clip(f"stays as it was: {why}", MAX_REASON_BYTES))]
+    what = clip(f"stays as it was: {why}", MAX_REASON_BYTES)
+    return [_plan(turn, run, _as_it_is(outgoing), what)]
+
+
+def _as_it_is(generation: Generation) -> Ownership:
+    placement = Placement(generation.members, spares=generation.spares, gpus=generation.gpus)
+    return Ownership(placement, generation.owners, generation.homes)
 
 
 def _plan(turn: Turn, run: Running, owned: Ownership, what: str) -> Decision:
@@ -451,5 +471,4 @@ def _plan(turn: Turn, run: Running, owned: Ownership, what: str) -> Decision:
         gpus=_assigned(placement.gpus),
         locations=_locations(turn, placement),
     )
-    command = FormGeneration(job_id=run.job.job_id, generation=generation)
-    return Decision(action=command, reason=reason)
+    return _formed(turn, run.job, generation)

@@ -26,10 +26,15 @@ from distroml.model.reports import WorkerOutcome
 from distroml.runtime.coordinator.checkpoints.progress import Progress
 from distroml.runtime.coordinator.decisions import Decision, Running, Turn
 from distroml.runtime.coordinator.gpu_allocation.pools import need_of
+from distroml.runtime.coordinator.health.hosts import asked_to_move
 from distroml.runtime.coordinator.lifecycle.completion import final_checkpoint_problem
 from distroml.runtime.coordinator.lifecycle.failing import fail_generation, made_up
 from distroml.runtime.coordinator.lifecycle.failure_cause import ranks_text
-from distroml.runtime.coordinator.lifecycle.resizing import unusable_gpus
+from distroml.runtime.coordinator.lifecycle.resizing import (
+    is_settled,
+    room_elsewhere,
+    unusable_gpus,
+)
 from distroml.runtime.coordinator.lifecycle.scripts import holds_state
 from distroml.runtime.coordinator.monitoring.worker_versions import by_version, free_slots
 from distroml.runtime.coordinator.scheduling.eligibility import barred_for, closed_to
@@ -115,7 +120,7 @@ def _room(turn: Turn, run: Running, staying: Sequence[Member]) -> int:
 
 def ask_to_vacate(turn: Turn, run: Running) -> list[Decision]:
     """Have the ranks save a checkpoint and end, unless they are asked already or need not leave."""
-    if run.generation.vacated or not has_no_successor(turn, run):
+    if run.generation.vacated or not (has_no_successor(turn, run) or _saves_to_move(turn, run)):
         return []
     if going := _to_replace(turn, run):
         return _replace(turn, run, going)
@@ -129,6 +134,17 @@ def ask_to_vacate(turn: Turn, run: Running) -> list[Decision]:
     reason = f"generation {number}: {_left(turn, run)}; {then}"
     command = VacateGeneration(job_id=run.job.job_id, generation=number, reason=reason)
     return [Decision(action=command, reason=reason)]
+
+
+def _saves_to_move(turn: Turn, run: Running) -> bool:
+    """Whether ranks that asked for other nodes have the only copy of a piece, and all ranks beside them could go too."""
+    job, asking = run.job, {one.node for one in asked_to_move(run.job)}
+    if not asking or job.job_id in turn.changes or job.is_to_end or not is_settled(turn, job):
+        return False
+    going = [one for one in run.generation.members if one.node in asking]
+    staying = [one for one in run.generation.members if one not in going]
+    is_needed = not staying or not hold_all_pieces(job.spec, run.generation, staying)
+    return is_needed and room_elsewhere(turn, job, going) >= len(going)
 
 
 def _to_replace(turn: Turn, run: Running) -> list[Member]:

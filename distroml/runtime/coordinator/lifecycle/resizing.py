@@ -1,4 +1,4 @@
-"""Where ranks and spares of running jobs should be, given what is free: growth, drained nodes and GPUs, spares.
+"""Where ranks and spares of running jobs should be, given what is free: growth, drained, faulty and slow nodes, GPUs, spares.
 
 Pure; used by ``reconciler``, once the queue was served. A change is made by a planned generation: nobody
 loses a step, and it counts as no restart. The state comes from the ranks that stay, so at least one does, and a holder of
@@ -17,6 +17,7 @@ from distroml.model import Job, JobStatus, Member
 from distroml.runtime.coordinator.decisions import Turn
 from distroml.runtime.coordinator.gpu_allocation.pools import GpuPool, need_of
 from distroml.runtime.coordinator.gpu_allocation.ranks import gpus_for
+from distroml.runtime.coordinator.health.hosts import asked_to_move, no_better
 from distroml.runtime.coordinator.monitoring.facts import sighting_of
 from distroml.runtime.coordinator.monitoring.worker_versions import free_slots, of_version
 from distroml.runtime.coordinator.scheduling.eligibility import barred_for, closed_to
@@ -100,7 +101,7 @@ def changes(turn: Turn) -> dict[str, Placement]:
     jobs = [
         job
         for job in turn.active
-        if (job.spec.resources.spares or _may_change(turn, job)) and _is_settled(turn, job)
+        if (job.spec.resources.spares or _may_change(turn, job)) and is_settled(turn, job)
     ]
     if not jobs:
         return {}
@@ -119,7 +120,11 @@ def changes(turn: Turn) -> dict[str, Placement]:
         tenant = tenants[job.project]
         if not _may_change(turn, job):
             continue
-        placement = _moved(turn, job, slots) or _grown(turn, job, slots, tenant)
+        placement = (
+            _moved(turn, job, slots)
+            or _sped_up(turn, job, slots)
+            or _grown(turn, job, slots, tenant)
+        )
         if placement is None or job.generation is None:
             continue
         twice = _counted_twice(job.generation.members, placement)
@@ -181,7 +186,7 @@ def _spare_changes(
     return found
 
 
-def _is_settled(turn: Turn, job: Job) -> bool:
+def is_settled(turn: Turn, job: Job) -> bool:
     """Whether all its ranks train on nodes that are reachable, and no change is under way."""
     if job.spec.script is not None:
         return False  # no rank could hand its state to another: it starts again as a whole (``migration``)
@@ -199,7 +204,7 @@ def _may_change(turn: Turn, job: Job) -> bool:
     generation = job.generation
     if generation is None:
         return False
-    if len(generation.members) < job.spec.resources.workers:
+    if len(generation.members) < job.spec.resources.workers or job.health.moving:
         return True
     evicting = turn.survey.evicting
     return bool(evicting) and any(
@@ -242,6 +247,40 @@ def _moved(turn: Turn, job: Job, slots: _FreeSlots) -> Placement | None:
     if not going or not staying or size < job.spec.resources.fewest:
         return None
     return _resized(turn, job, staying, size, slots.beside(members, version))
+
+
+def _sped_up(turn: Turn, job: Job, slots: _FreeSlots) -> Placement | None:
+    """Other nodes for the ranks that asked for them. The job does not shrink for it: that would slow it down as well."""
+    assert job.generation is not None  # only settled jobs are considered
+    members, going = job.generation.members, asked_to_move(job)
+    if not going:
+        return None
+    slots = _better(turn, job, slots, going)
+    going = going[: _room(turn, job, slots, [one for one in members if one not in going])]
+    staying = [one for one in members if one not in going]
+    if not going or not staying or not hold_all_pieces(job.spec, job.generation, staying):
+        return None
+    hosts = slots.beside(members, turn.survey.worker_protocol(members))
+    return _resized(turn, job, staying, len(members), hosts)
+
+
+def _better(turn: Turn, job: Job, slots: _FreeSlots, going: list[Member]) -> _FreeSlots:
+    return _FreeSlots(closed_to(no_better(turn, job, going), slots.open_to(job, turn.survey).hosts))
+
+
+def room_elsewhere(turn: Turn, job: Job, going: list[Member]) -> int:
+    """How many of these ranks could move to better nodes now."""
+    assert job.generation is not None  # they are its ranks
+    staying = [one for one in job.generation.members if one not in going]
+    return _room(turn, job, _better(turn, job, _FreeSlots(turn.schedule.left), going), staying)
+
+
+def can_do_without(turn: Turn, job: Job, going: list[Member]) -> bool:
+    """Whether it could go on at once without the GPUs of these ranks. Their slots stay its own."""
+    assert job.generation is not None  # they are its ranks
+    staying = [one for one in job.generation.members if one not in going]
+    slots = _FreeSlots(turn.schedule.left).open_to(job, turn.survey, going)
+    return len(staying) + _room(turn, job, slots, staying) >= job.spec.resources.fewest
 
 
 def _room(turn: Turn, job: Job, slots: _FreeSlots, staying: Sequence[Member]) -> int:

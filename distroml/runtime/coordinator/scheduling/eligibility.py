@@ -9,12 +9,13 @@ from typing import TYPE_CHECKING, NamedTuple
 from msgspec.structs import replace
 
 from distroml.common.missing_packages import lack_of
-from distroml.model import GONE, Job, JobStatus
+from distroml.model import GONE, WAITING, Job, JobStatus
 from distroml.model.nodes.inventory import EXTRAS, Inventory
 from distroml.model.nodes.locations import location_of
 from distroml.runtime.coordinator.gpu_allocation.pools import need_of
 from distroml.runtime.coordinator.gpu_allocation.reasons import why_none_suits
 from distroml.runtime.coordinator.scheduling.needs import Needs, framework_packages, needs_of
+from distroml.runtime.coordinator.scheduling.occupancy import is_alive, may_go_on
 from distroml.runtime.coordinator.scheduling.pending_reason import MAX_NAMED, named
 from distroml.runtime.coordinator.scheduling.topology.reasons import TO_RELAX
 from distroml.runtime.coordinator.scheduling.topology.wishes import most_ranks, wish_of
@@ -25,6 +26,8 @@ from distroml.spec.node_labels import NAME_LABEL, Term, selector_text, terms_of
 if TYPE_CHECKING:
     from distroml.runtime.coordinator.scheduling.node_survey import NodeView, Survey
     from distroml.runtime.coordinator.scheduling.placement import Host
+
+_SET_ASIDE = "set aside: {} ('distroml nodes' shows why)"
 
 
 class Barred(NamedTuple):
@@ -46,7 +49,7 @@ def barred_for(job: Job, survey: Survey, *, patient: bool = True) -> Barred:
     key = (needs, own)
     if key not in survey.barred:
         survey.barred[key] = _barred(needs, own, survey.views)
-    barred = survey.barred[key]
+    barred = _with_faulty(job, survey, survey.barred[key]) if survey.marked else survey.barred[key]
     if not job.ruled_out or not patient:
         return barred
     nodes = barred.nodes | frozenset(job.ruled_out)
@@ -56,17 +59,43 @@ def barred_for(job: Job, survey: Survey, *, patient: bool = True) -> Barred:
     return Barred(nodes, "; ".join(filter(None, (why, barred.why))))
 
 
-def fits_without(job: Job, survey: Survey, nodes: Set[str]) -> bool:
-    """Whether the other nodes could hold a job once their slots are free."""
+def _with_faulty(job: Job, survey: Survey, barred: Barred) -> Barred:
+    """A job may use a faulty host if it could never start otherwise, or would stand still after a failure.
+
+    Survivors there may have the only state, so they leave later, by a planned change.
+    """
+    faulty = survey.faulty_for(job.project)
+    has_failed = job.status is JobStatus.RECOVERING and not (job.at_work and job.at_work.vacated)
+    if not faulty or (has_failed and not job.is_rolled_back(job.generation_number)):
+        return barred
+    nodes = barred.nodes | frozenset(faulty)
+    if job.status in WAITING and not fits_without(job, survey, nodes, at_once=has_failed):
+        return barred
+    why = _SET_ASIDE.format(named(faulty))
+    return Barred(nodes, "; ".join(filter(None, (why, barred.why))))
+
+
+def fits_without(job: Job, survey: Survey, nodes: Set[str], *, at_once: bool = False) -> bool:
+    """Whether the other nodes could hold a job once their slots are free, or ``at_once`` on those that are."""
     need = need_of(job)
     hosts = [host.with_gpus(need) for host in survey.hosts if not host.closed]
+    if at_once:
+        hosts = [replace(host, slots=_soon_free(job, survey, host)) for host in hosts]
     if job.spec.topology.required and not job.spec.resources.one_node:
         empty = (replace(one, free=one.slots) for one in hosts if one.node not in nodes)
         return most_ranks(wish_of(job.spec), empty) >= job.spec.resources.fewest
-    slots = {host.node: host.slots for host in hosts} | survey.returning
+    slots = {host.node: host.slots for host in hosts} | ({} if at_once else survey.returning)
     others = [count for name, count in slots.items() if name not in nodes]
     resources = job.spec.resources
     return (max(others, default=0) if resources.one_node else sum(others)) >= resources.fewest
+
+
+def _soon_free(job: Job, survey: Survey, host: Host) -> int:
+    """With the slots of its own processes that are being ended."""
+    report = survey.views[host.node].report
+    own = (one for one in (report.workers if report else ()) if one.run_id == job.run_id)
+    ending = sum(is_alive(one) and not may_go_on(one, host.node, job) for one in own)
+    return max(0, min(host.slots, host.free + ending))
 
 
 def suits(needs: Needs, name: str, has: Inventory) -> bool:
@@ -114,7 +143,7 @@ def _barred(needs: Needs, own: Set[str], views: Mapping[str, NodeView]) -> Barre
         if not causes and needs.gpus and name not in own and _is_listing_gpus(view):
             causes = ["the GPUs of {} are being listed"]
         if not causes and name not in own and view.node.failures.is_aside_for(needs.project):
-            causes = ["set aside: {} ('distroml nodes' shows why)"]
+            causes = [_SET_ASIDE]
         for cause in causes:
             by_cause[cause].append(name)
     nodes = frozenset(name for names in by_cause.values() for name in names)

@@ -17,6 +17,7 @@ from distroml.consensus.state import ClusterState
 from distroml.model import FailureKind, Job, Member, Node, NodeStatus, levels
 from distroml.model.commands import SetNodeStatus
 from distroml.model.commands.cluster import LocateNode
+from distroml.model.nodes.host_failures import HostFailures
 from distroml.model.nodes.inventory import Inventory
 from distroml.model.nodes.locations import NOWHERE, TIERS, Location, location_of
 from distroml.model.reports import NodeReport
@@ -132,7 +133,7 @@ class _Finding(Struct, frozen=True, gc=False, kw_only=True):
     frees: bool
     evicts: bool
     is_usual: bool
-    """It takes work, nothing leaves it, and the log has its status and location."""
+    """It takes work, has no marks, nothing leaves it, and the log has its status and location."""
 
 
 class _Basis(Struct, frozen=True, kw_only=True):
@@ -163,6 +164,8 @@ class Survey(Struct, frozen=True, kw_only=True):
     """Of the nodes that have one, as they will be in the log after this turn."""
     evicting: frozenset[str] = frozenset()
     """The nodes on which ranks may be ``to_move``."""
+    marked: dict[str, HostFailures] = {}
+    """Of the nodes that anomalies were blamed on."""
     unusual: dict[str, NodeView] = {}
     """The ``views`` of all nodes but those that simply take work, as the log has them."""
     basis: _Basis = _Basis()
@@ -239,7 +242,18 @@ class Survey(Struct, frozen=True, kw_only=True):
             return False
         if self.views[member.node].status is NodeStatus.DRAINING:
             return True
+        # A script would have to start again, and has no checks that could have blamed the host.
+        if job.spec.script is None and member.node in self.faulty_for(job.project):
+            return True
         return self.is_out_of_use(member.node, self.gpu_of(job, member))
+
+    def faulty_for(self, project: str) -> list[str]:
+        """The nodes that are set aside since they gave its jobs wrong bits."""
+        return [name for name, one in self.marked.items() if project in one.faulty_for]
+
+    def slow_for(self, project: str, wall_s: float) -> list[str]:
+        """The nodes that have slowed its jobs down lately."""
+        return [name for name, one in self.marked.items() if one.is_slow_for(project, wall_s)]
 
     def gpu_of(self, job: Job, member: Member) -> str:
         """That of a rank of the newest generation: as assigned, or as claimed before the node's GPUs were known."""
@@ -311,6 +325,11 @@ def survey(
         returning={n: v.node.slots for n, v in absent.items() if _may_return(v, now, settings)},
         freeing=tuple(name for name, one in unusual.items() if one.frees),
         evicting=frozenset(name for name, one in unusual.items() if one.evicts),
+        marked={
+            name: failures
+            for name, one in unusual.items()
+            if (failures := one.view.node.failures).is_marked
+        },
         unusual={name: one.view for name, one in unusual.items()},
         basis=_Basis(
             findings=findings,
@@ -358,6 +377,7 @@ def _finding(view: NodeView, revision: int, assigned: Assignments, locates: bool
     host = _host(view, report, location, assigned) if report and _may_host(view) else None
     frees = _frees(view, (host.free if host else 0) + assigned.used.get(node.name, 0))
     evicts = view.status is NodeStatus.DRAINING or _has_gpus_to_leave(view, assigned)
+    evicts = evicts or bool(node.failures.faulty_for)
     is_logged = not view.changed and location == node.location
     return _Finding(
         view=view,
@@ -367,7 +387,7 @@ def _finding(view: NodeView, revision: int, assigned: Assignments, locates: bool
         host=host,
         frees=frees,
         evicts=evicts,
-        is_usual=host is not None and is_logged and not frees and not evicts,
+        is_usual=host is not None and is_logged and not (frees or evicts or node.failures.marks),
     )
 
 

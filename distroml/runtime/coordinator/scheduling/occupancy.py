@@ -162,6 +162,7 @@ def may_go_on(fact: WorkerFact, node: str, job: Job) -> bool:
     """Whether a process on ``node`` can be a rank of the job's next generation: it is alive and did
     not cause a failure."""
     sound = is_alive(fact) and fact.failure is None and fact.outcome is None
+    sound = sound and not job.has_discarded(fact.generation)
     return sound and fact.run_id == job.run_id and not job.is_to_blame(node, fact.worker)
 
 

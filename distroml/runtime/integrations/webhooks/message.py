@@ -58,5 +58,9 @@ def _sentence(delivery: Delivery) -> str:
     job = delivery.job
     if job is None:
         return "This is a test of a DistroML webhook."
-    what = "has recovered from" if delivery.event == Occasion.RECOVERED else f"is {job.outcome}"
+    told = {
+        Occasion.RECOVERED.value: "has recovered from",
+        Occasion.ANOMALY.value: "has an anomaly",
+    }
+    what = told.get(delivery.event, f"is {job.outcome}")
     return f"Job {job.name} ({job.job_id}) {what}: {job.reason}"

@@ -97,6 +97,8 @@ class Checkpointer:
         """Whether the slowness of the latest shard has been reported."""
         self._begun_step = self._save_request = 0
         """The step and save request of the latest shard."""
+        self.is_audited = False
+        """For ``ShardFact.audited``; the step loop knows."""
         self._room_bytes: int | None = None
         """What the buffer may take; found out once it is needed."""
 
@@ -247,7 +249,9 @@ class Checkpointer:
 
     def _durable(self, identity: ShardIdentity, shard: ShardFact) -> None:
         # The next shard is begun only when this one's writer has ended, so the request is still that of this one.
-        durable = msgspec.structs.replace(shard, save_request=self._save_request)
+        durable = msgspec.structs.replace(
+            shard, save_request=self._save_request, audited=self.is_audited
+        )
         self._link.send(ShardDurable(generation=identity.generation, shard=durable))
 
     def _abandoned(self, identity: ShardIdentity, step: int, reason: str) -> None:

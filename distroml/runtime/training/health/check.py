@@ -89,6 +89,11 @@ class Check:
     def __init__(self, context: CheckContext) -> None:
         self.context = context
 
+    @property
+    def is_auditing(self) -> bool:
+        """Whether it audits one step in ``audit_interval``. Earlier checkpoints then become verified as the run goes on."""
+        return False
+
     def begin(self) -> None:
         """The ranks have agreed on the state."""
 

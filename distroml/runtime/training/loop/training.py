@@ -243,6 +243,8 @@ class Training:
         """See ``Check.before_handing_on``."""
         for check in self.checks:
             check.before_handing_on()
+        if self.checkpointer is not None:
+            self.checkpointer.is_audited = any(check.is_auditing for check in self.checks)
 
     def _batches(self, ranks: Ranks) -> list[LocalBatch]:
         """This rank's shards of the next step, with how long it waited for them."""

@@ -4,12 +4,20 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+from msgspec.structs import replace
+
+from distroml.common import step_ranges
+from distroml.model import FailureKind
+from distroml.model.jobs.health import JobHealth, Remedy, RunHealth
 from distroml.model.reports import Former, WorkerFact, WorkerPhase
 from distroml.runtime.agent.processes.local_worker import LocalWorker
+from distroml.runtime.agent.processes.worker_facts import MAX_ANOMALIES, ProtocolViolation
 from distroml.runtime.agent.processes.worker_server import MAX_WRITE_BACKLOG_BYTES
 from distroml.runtime.control import messages as control
 from distroml.runtime.control.messages import Join
 from distroml.runtime.control.protocol import address_key
+from tests.consensus.handlers.test_anomalies import anomaly
 from tests.runtime.coordinator.scenes import shard
 
 
@@ -162,3 +170,30 @@ def test_the_keys_of_the_largest_job_come_in_frames_that_the_worker_takes(tmp_pa
     local.link.sent.clear()
     local.send_keys(keys)
     assert local.link.sent == []
+
+
+def test_a_flood_of_anomalies_loses_no_skip_and_no_rollback(tmp_path: Path) -> None:
+    local, rollback = training(tmp_path), anomaly(1, Remedy.ROLL_BACK)
+    for found in (rollback, *(anomaly(step, skips=((step, step),)) for step in range(2, 500))):
+        local.take(control.AnomalyFound(anomaly=found))
+    held = local.fact.anomalies
+    assert (len(held), held[0]) == (MAX_ANOMALIES, rollback)
+    assert step_ranges.merged(*(one.skips for one in held)) == ((2, 499),)
+    local.forget_anomalies(JobHealth(recorded=tuple(one.key for one in held[1:])))
+    assert local.fact.anomalies == (rollback,)
+
+
+@pytest.mark.parametrize("fields", [{"kind": FailureKind.EXIT}, {"skips": ((3, 2),)}, {"step": -1}])
+def test_an_anomaly_that_the_log_could_not_take_is_a_violation(tmp_path: Path, fields) -> None:
+    with pytest.raises(ProtocolViolation):
+        training(tmp_path).take(control.AnomalyFound(anomaly=anomaly(**fields)))
+
+
+def test_a_state_from_before_a_rollback_is_not_reported_however_late_it_parks(
+    tmp_path: Path,
+) -> None:
+    local = training(tmp_path)
+    parks(local)
+    local.tell(replace(join(2), health=RunHealth(valid_since=2)))
+    parks(local)
+    assert (local.fact.has_state, local.fact.step) == (False, 0)
