@@ -91,6 +91,8 @@ class Audits(Check):
         super().__init__(context)
         self._adapter, self._spec = context.strategy.adapter, context.strategy.spec
         self._every = audit_interval(self._spec, has_own_step=has_own_step(self._adapter))
+        self._is_scheduled = self._every > 0
+        """Whether it audits also without a faulty host."""
         self._may_audit = self._spec.health.audit_every_n_steps != 0 and self._has_exact_kernels
         if context.health.audits_all and self._may_audit:
             self._every = 1
@@ -108,6 +110,10 @@ class Audits(Check):
         self._totals: StepTotals | None = None
 
     # --- the step loop's calls ---------------------------------------------------------------------------------
+
+    @property
+    def is_auditing(self) -> bool:
+        return self._is_scheduled and not self.context.run.course.audits_ended
 
     def begin(self) -> None:
         context = self.context
