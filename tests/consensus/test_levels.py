@@ -205,8 +205,9 @@ def _struct(name: str) -> Any:
     from distroml import model, spec
     from distroml.model.datasets import dataset, task_jobs
     from distroml.model.jobs.accounting import timesheets
+    from distroml.model.nodes import host_failures
 
-    places = (c, model, spec, dataset, task_jobs, timesheets, msgspec, ClusterState)
+    places = (c, model, spec, dataset, task_jobs, timesheets, host_failures, msgspec, ClusterState)
     return (
         ClusterState
         if name == "ClusterState"

@@ -17,7 +17,7 @@ from distroml.consensus.accounting.timesheets import counted
 from distroml.consensus.handlers.leftovers import with_leftovers_of
 from distroml.consensus.state import MAX_ENDED_BYTES, MAX_ENDED_INCIDENTS, ClusterState
 from distroml.model import TERMINAL, TRANSITIONS, Event, Incident, Job, JobStatus, levels
-from distroml.model.jobs.health import JobHealth
+from distroml.model.jobs.health import HEALTH_LEVEL, JobHealth
 
 
 class Refused(Exception):
@@ -203,6 +203,8 @@ def moved(
         changes.setdefault("finished_at", context.at)
         changes["incidents"] = _of_ended(changes.get("incidents", job.incidents))
         changes["checked"] = _health_of_ended(job.health)
+        if state.level >= HEALTH_LEVEL:  # only a run that goes on can be given up
+            changes["first_strike"] = ""
     generation = changes.get("generation", job.generation)
     event = new_event(
         context,
