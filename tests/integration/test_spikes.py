@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -137,3 +138,22 @@ async def test_a_spike_after_an_update_that_cannot_be_undone_is_rolled_back(
         given = await ended(client, spec_of("", {"skip_steps": [1, 5]}, **fields))
         assert result_of(found) == result_of(given)
         assert [one["remedy"] for one in await spikes_of(client, found)] == ["roll_back", "none"]
+
+
+async def test_a_damaged_weight_is_not_taken_for_bad_data(
+    start_cluster: StartCluster, tmp_path: Path
+) -> None:
+    fields = {
+        "entrypoint": f"{ADAPTERS}:Erring",
+        "params": {"at": 33, "mark": str(tmp_path / "struck")},
+    }
+    spec = spec_of("", {"on_divergence": "skip"}, steps=40, workers=3, **fields)
+    async with (
+        start_cluster(nodes=2, slots=2, arguments=SLOW_NODES) as cluster,
+        cluster.client() as client,
+    ):
+        hit, calm = await ended(client, spec), await ended(client, spec)
+        assert hit["status"] == "COMPLETED", hit["reason"]
+        assert hit["result"]["state_digest"] == calm["result"]["state_digest"]
+        incidents = (await client.incidents(hit["job_id"]))["incidents"]
+        assert {one["cause"]["kind"] for one in incidents} == {"corrupt_state"}

@@ -45,7 +45,7 @@ from distroml.runtime.training.loop.step_metrics import StepMetrics
 from distroml.runtime.training.loop.strategy import Strategy
 from distroml.runtime.training.loop.timing import StepClock
 from distroml.runtime.training.loop.traffic_meter import TrafficMeter
-from distroml.runtime.training.recovery.replicas import ALIGN_EVERY_N_STEPS, Replicas, objects_of
+from distroml.runtime.training.recovery.replicas import ALIGN_EVERY_N_STEPS, Replicas
 from distroml.runtime.training.recovery.transfer import gather_values
 from distroml.runtime.training.state import lr_schedule
 from distroml.runtime.training.state.precision import computing_in
@@ -188,12 +188,10 @@ class Training:
         lr = lr_metric(self.state)
         self._places = lr_scheduling.places(self.state.scheduler)
         flags = self.flags() | EARLY_STOP * run.course.asked_to_end
-        objects = objects_of(self.state) if run.course.spikes else ()
         try:
             run.state, totals, returned = self._take_step(parts, flags)
         except skipping.StepSkipped:
             dist.drop_step()
-            self.replicas.follow(self.state, objects)
             for check in self.checks:
                 check.before_skip(self._save_and_wait)
             return self._skip(skipping.Passed(parts[0].epoch, parts[0].ends_epoch))

@@ -11,7 +11,7 @@ from distroml.runtime.training import arithmetic
 from distroml.runtime.training.loop.run_state import Run
 from distroml.runtime.training.loop.strategy import Strategy
 from distroml.runtime.training.recovery.alignment import Inspector, align
-from distroml.runtime.training.state.train_state import TrainState, optimizers_of
+from distroml.runtime.training.state.train_state import optimizers_of
 
 ALIGN_EVERY_N_STEPS = 100
 
@@ -63,22 +63,14 @@ class Replicas:
         compares &= self.drift
         for inspector in self.inspectors if compares else ():
             inspector.before_alignment()
-        before = objects_of(run.state)
+        before = (run.state.model, *optimizers_of(run.state).values())
         roundings = [one.rounding for one in self.platforms] if compares else []
         state, warning = align(strategy, run.state, roundings, self.inspectors)
         run.state.become(state)
-        self.follow(state, before)
+        if before != (state.model, *optimizers_of(state).values()):
+            self.attach()
         for inspector in self.inspectors:
             inspector.after_alignment()
         if warning and not self._has_warned:
             self._has_warned = True
             say(f"step {run.state.step}: {warning}")
-
-    def follow(self, state: TrainState, before: tuple[object, ...]) -> None:
-        """The adapter has restored ``state``, maybe with other ``objects_of`` it than before."""
-        if before != objects_of(state):
-            self.attach()
-
-
-def objects_of(state: TrainState) -> tuple[object, ...]:
-    return (state.model, *optimizers_of(state).values())

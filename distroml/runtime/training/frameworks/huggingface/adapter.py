@@ -16,6 +16,7 @@ import transformers
 from msgspec.structs import replace
 from torch import Tensor, nn
 
+from distroml.common.step_ranges import count, until
 from distroml.errors import InvalidDataset
 from distroml.runtime.control.messages import WorkerPlan
 from distroml.runtime.control.worker_side.console import say
@@ -54,6 +55,7 @@ from distroml.spec import InitFrom, JobSpec
 from distroml.spec.datasets import dataset_text
 from distroml.spec.frameworks.huggingface import CAUSAL, CLASSIFICATION, MASKED, SEQ2SEQ
 from distroml.spec.frameworks.trainer_arguments import ARGS
+from distroml.spec.health import given_skips
 
 _TASKS: Final[dict[str, type[Task]]] = {
     CAUSAL: CausalTask,
@@ -224,12 +226,15 @@ class HuggingFaceAdapter(FrameworkAdapter):
         self, state: TrainState, batch: Batch, dist: Dist
     ) -> tuple[TrainState, dict[str, Any]]:
         # Later the weights come from the state, whatever has become of the files.
-        if state.step == 0 and not self._have_same_weights:
+        if not self._have_same_weights and self._is_untrained(state):
             raise source.refusal(
                 self._section,
                 "has other weights on some nodes. Set huggingface.revision, or copy its folder again",
             )
         return super().train_step(state, batch, dist)
+
+    def _is_untrained(self, state: TrainState) -> bool:
+        return count(until(given_skips(self.spec), state.step)) == state.step
 
     def forward(self, module: nn.Module, batch: Batch) -> Any:
         if self.companions.problem is not None:

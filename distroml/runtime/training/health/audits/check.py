@@ -7,7 +7,7 @@ order, so they are repeated at home. After a difference the step is withdrawn, a
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Hashable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from typing import NamedTuple
@@ -35,6 +35,7 @@ from distroml.runtime.training.health.shard_results import Recorder, ShardResult
 from distroml.runtime.training.health.trials import places_in, trial
 from distroml.runtime.training.health.way_back import (
     WayBack,
+    all_can_go_back,
     has_own_step,
     plan_way_back,
     restores_in_place,
@@ -160,6 +161,11 @@ class Audits(Check):
             audit.passes[call].append(Pass(results))
             self._decide(audit, call)
 
+    def before_skip(self, save: Callable[[], None]) -> None:
+        """The state is sound, so a NaN in the next step has a cause of its own."""
+        self._forget_step()
+        self._not_finite_step = None
+
     def after_step(self, totals: StepTotals) -> None:
         self._forget_step()
 
@@ -196,9 +202,7 @@ class Audits(Check):
 
     def _withdraw(self, audit: Audit, call: int) -> None:
         """Returns if the step cannot be undone."""
-        dist = self.context.dist
-        can_go_back = dist.can_go_back and (restores_in_place(self._adapter) or not dist.is_halfway)
-        if all(gather_values(self.context.group, can_go_back, bool)):
+        if all_can_go_back(self.context):
             audit.repeats[call] += 1
             raise StepRepeated
         self._is_given_up = True

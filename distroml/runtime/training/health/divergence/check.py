@@ -15,8 +15,8 @@ from distroml.runtime.training.health.divergence.detector import History, spike_
 from distroml.runtime.training.health.divergence.record import SpikeRecord
 from distroml.runtime.training.health.divergence.responses import Past, Response, Spike, respond
 from distroml.runtime.training.health.divergence.skipping import StepSkipped
+from distroml.runtime.training.health.way_back import all_can_go_back
 from distroml.runtime.training.loop.finiteness import scales_loss
-from distroml.runtime.training.recovery.transfer import gather_values
 from distroml.runtime.training.step.notes import StepTotals
 from distroml.spec.health import given_skips
 
@@ -75,7 +75,7 @@ class Divergence(Check):
         if self._spike is not None or not (finding := self._finding(totals, call)):
             return
         step = self.context.run.state.step + 1
-        if not self._can_withdraw():
+        if not all_can_go_back(self.context):
             self._spike = Spike(step, finding, is_applied=True)
             return
         self.context.requests.audit()
@@ -126,13 +126,6 @@ class Divergence(Check):
             if seen is not None:
                 histories[call] = histories[call].after(*seen, self._rule)
         return tuple(histories)
-
-    def _can_withdraw(self) -> bool:
-        """Once parameters have moved, that needs the copy with which ranks begin their steps after the first such one."""
-        context = self.context
-        if not context.dist.is_halfway:
-            return True
-        return all(gather_values(context.group, context.run.state.exchanges_after_moving, bool))
 
     def _respond_if_overdue(self) -> None:
         if finding := self._record.overdue:

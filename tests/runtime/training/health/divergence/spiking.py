@@ -2,6 +2,7 @@
 
 import math
 import time
+from pathlib import Path
 
 import torch
 from torch import nn
@@ -52,6 +53,23 @@ class Paced(Builtin):
     def loss(self, outputs, batch):
         time.sleep(0.02)
         return super().loss(outputs, batch)
+
+
+class Erring(Paced):
+    """On rank 1, once in a run, the loss of step ``params.at`` is multiplied by ``params.by``; without that, a weight is damaged."""
+
+    def train_step(self, state, batch, dist):
+        params, loss = self.spec.params, self.loss(self.forward(state.module, batch), batch)
+        is_due = (dist.rank, dist.step + 1) == (1, params["at"])
+        strikes = is_due and not Path(params["mark"]).exists()
+        if strikes:
+            Path(params["mark"]).touch()
+        state.optimizer.zero_grad()
+        dist.backward(loss * float(params.get("by", 1) if strikes else 1))
+        state.optimizer.step()
+        if strikes and "by" not in params:
+            next(state.model.parameters()).data.mul_(1e6)
+        return state, {}
 
 
 def samples():

@@ -147,3 +147,20 @@ def test_other_frameworks_leave_no_trace_of_a_spike(agent, framework, entrypoint
     listed = outcome(skip_steps=found.skipped_steps)
     assert found.skipped_steps
     assert (found.state_digest, found.sample_digest) == (listed.state_digest, listed.sample_digest)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("by", "kind"), [("1000", "miscalculation"), ("nan", "not_finite")])
+def test_a_host_that_errs_right_after_a_bad_batch_costs_no_batch(agent, tmp_path, by, kind):
+    params = {"spoiled": "25:nan", "at": 26, "by": by, "mark": str(tmp_path / "struck")}
+
+    def erring(**health):
+        spec = spoiled("", workers=3, fields={"steps": 28}, **health)
+        return play(agent, replace(spec, entrypoint=f"{ADAPTERS}:Erring", params=params))
+
+    played = erring(on_divergence="skip")
+    assert result_of(played) == result_of(erring(skip_steps=[25]))
+    found = [
+        (one.step, one.kind, [s.rank for s in one.suspects]) for one in played.ranks[0].anomalies
+    ]
+    assert found == [(25, "spike", []), (26, kind, [1])]
