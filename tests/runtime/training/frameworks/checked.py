@@ -6,9 +6,13 @@ import tempfile
 from contextlib import closing
 from pathlib import Path
 
+from msgspec.structs import replace
+
+from distroml.model.jobs.incidents import FailureKind
 from distroml.spec import convert_spec
+from distroml.spec.health import Health
 from tests.runtime.training.frameworks.extras import with_extras
-from tests.runtime.training.strategies.faults import Fault, disturbed
+from tests.runtime.training.strategies.faults import Fault, disturbed, found
 from tests.runtime.worker import agent_stub
 
 
@@ -27,10 +31,12 @@ def assert_errors_are_found(framework: str, entrypoint: str, folder: Path) -> No
         tempfile.TemporaryDirectory(prefix="dml-") as directory,
         closing(agent_stub.AgentStub(Path(directory))) as agent,
     ):
+        nan = disturbed(agent, spec, Fault("nan", 0, [3])).played
+        audited = replace(spec, health=Health(audit_every_n_steps=1))
+        flip = disturbed(agent, audited, Fault("flip", 1, [4])).played
+        agent.health = None
         calm = disturbed(agent, spec).played
-        run = disturbed(agent, spec, Fault("flip", 1, [4]), only_trials=True)
-    assert [(one["step"], one["culprit"]) for one in run.trials if one["culprit"] is not None] == [
-        (4, 1)
-    ]
-    assert run.played.digest == calm.digest
-    assert run.played.outcome.metrics == calm.outcome.metrics
+    assert found(nan) == [(FailureKind.NOT_FINITE, 3, [0])]
+    assert found(flip) == [(FailureKind.MISCALCULATION, 4, [1])]
+    assert nan.digest == flip.digest == calm.digest
+    assert nan.outcome.metrics == flip.outcome.metrics == calm.outcome.metrics

@@ -11,6 +11,8 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from distroml.model.jobs.health import Anomaly
+from distroml.model.jobs.incidents import FailureKind
 from distroml.spec import JobSpec
 from tests.runtime.training.strategies.harness import BUILTIN, Kill, Played, job, play
 from tests.runtime.worker.agent_stub import AgentStub
@@ -93,3 +95,12 @@ def disturbed(
         assert len(list(Path(directory).glob("struck-*"))) == len(faults)
         lines = Path(directory, "trials").read_text().splitlines() if only_trials else []
     return Disturbed(played, list(map(json.loads, lines)))
+
+
+def anomalies(played: Played) -> list[Anomaly]:
+    told = {one.key: one for rank in played.ranks for one in rank.anomalies}
+    return [told[key] for key in sorted(told)]
+
+
+def found(played: Played) -> list[tuple[FailureKind, int, list[int]]]:
+    return [(one.kind, one.step, [who.rank for who in one.suspects]) for one in anomalies(played)]

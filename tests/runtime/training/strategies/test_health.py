@@ -6,7 +6,6 @@ from typing import Any
 
 import pytest
 
-from distroml.model.jobs.health import Anomaly
 from distroml.model.jobs.incidents import FailureKind
 from distroml.spec import JobSpec
 from tests.runtime.training.strategies.faults import (
@@ -15,9 +14,10 @@ from tests.runtime.training.strategies.faults import (
     STRATEGIES,
     Fault,
     disturbed,
+    found,
     job_under,
 )
-from tests.runtime.training.strategies.harness import Kill, Played, job, play, undisturbed
+from tests.runtime.training.strategies.harness import Kill, job, play, undisturbed
 from tests.runtime.worker import trained_kinds
 from tests.runtime.worker.agent_stub import AgentStub
 from tests.standin.counting import counted
@@ -32,15 +32,6 @@ OTHERS = [name for name in STRATEGIES if name not in ("data_parallel", "zero", "
 
 def calm(agent: AgentStub, name: str, **fields: Any) -> str:
     return undisturbed(agent, job_under(name, health=UNCHECKED, **fields)).digest
-
-
-def anomalies(played: Played) -> list[Anomaly]:
-    told = {one.key: one for rank in played.ranks for one in rank.anomalies}
-    return [told[key] for key in sorted(told)]
-
-
-def found(played: Played) -> list[tuple[FailureKind, int, list[int]]]:
-    return [(one.kind, one.step, [who.rank for who in one.suspects]) for one in anomalies(played)]
 
 
 @pytest.mark.quick("local_sgd")
