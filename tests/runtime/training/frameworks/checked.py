@@ -31,6 +31,10 @@ def assert_errors_are_found(framework: str, entrypoint: str, folder: Path) -> No
         tempfile.TemporaryDirectory(prefix="dml-") as directory,
         closing(agent_stub.AgentStub(Path(directory))) as agent,
     ):
+        agent.env = {
+            "JAX_COMPILATION_CACHE_DIR": str(agent.directory / "compiled"),
+            "JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS": "0",
+        }
         nan = disturbed(agent, spec, Fault("nan", 0, [3])).played
         audited = replace(spec, health=Health(audit_every_n_steps=1))
         flip = disturbed(agent, audited, Fault("flip", 1, [4])).played

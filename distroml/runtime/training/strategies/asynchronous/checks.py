@@ -67,6 +67,10 @@ class DecoupledChecks(Check):
         )
         self._audits = {shard: Audits(self._alone) for shard in world.dist.shards.mine}
 
+    @property
+    def is_auditing(self) -> bool:
+        return any(one.is_auditing for one in self._audits.values())
+
     def begin(self) -> None:
         for audits in self._audits.values():
             audits.begin()
