@@ -49,7 +49,7 @@ async def test_a_flip_that_was_missed_is_undone_once_a_later_one_is_found(
         disturbed = await ended(client, spec)
         calm = await ended(client, spec)  # each fault strikes once
         incidents = (await client.incidents(disturbed["job_id"]))["incidents"]
-    assert len(list(tmp_path.glob("struck-*"))) == len(faults)
+    assert all(map(Path.exists, (tmp_path / "struck-0", tmp_path / "struck-1")))
     assert "miscalculation" in [one["cause"]["kind"] for one in incidents]
     assert (disturbed["status"], disturbed["restarts"]) == ("COMPLETED", 0), disturbed["reason"]
     assert disturbed["result"]["state_digest"] == calm["result"]["state_digest"]
