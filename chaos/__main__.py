@@ -20,11 +20,11 @@ import msgspec
 
 from chaos import machine, mutants, run, schedule
 from chaos.cluster import CannotStart
-from chaos.kinds import BY_NAME, Kind, Need, UnknownFault, chosen, possible
+from chaos.kinds import BY_NAME, Family, Kind, Need, UnknownFault, chosen, possible
 from chaos.network import NetworkUnusable
 from chaos.objects import NoObjects, missing_for_objects
 from chaos.records import JobEnded, Violation, read_history
-from chaos.specs import DATASET, SCRIPTS, TRAINED, WITH_TORCH
+from chaos.specs import DATASET, SCRIPTS, TRAINED, WATCHED, WITH_TORCH
 from chaos.tally import Tally
 
 HELD, BROKEN, NOTHING = 0, 1, 2
@@ -117,7 +117,7 @@ def _parser() -> argparse.ArgumentParser:
 
 
 def _common(parser: argparse.ArgumentParser, *, scripts: str, dataset: bool) -> None:
-    parser.add_argument("--faults", default="all", metavar="WHICH", help="families and kinds, comma-separated (default: all)")  # fmt: skip
+    parser.add_argument("--faults", default="all", metavar="WHICH", help="families and kinds, comma-separated; all leaves out health (default: all)")  # fmt: skip
     parser.add_argument("--nodes", type=int, choices=(3, 5), default=3, help="voters (default: 3)")
     parser.add_argument("--jobs", type=_jobs, default=2, metavar="N", help="training jobs at a time (default: 2)")  # fmt: skip
     parser.add_argument("--scripts", type=_scripts, default=scripts, metavar="WHICH", help=f"script jobs that take turns beside them: all, none, or some of {','.join(SCRIPTS)} (default: {scripts})")  # fmt: skip
@@ -154,10 +154,18 @@ def _plan(given: argparse.Namespace, seed: int, kinds: Sequence[Kind]) -> run.Pl
         schedule=schedule.draw(seed, given.duration, given.nodes, kinds),
         kinds=tuple(kind.name for kind in kinds),
         jobs=given.jobs,
-        specs=(*TRAINED, DATASET) if given.dataset else tuple(TRAINED),
+        specs=(*_trained(kinds), DATASET) if given.dataset else _trained(kinds),
         scripts=given.scripts,
         namespaces=not given.no_namespaces,
     )
+
+
+def _trained(kinds: Sequence[Kind]) -> tuple[str, ...]:
+    """Silent faults need their own jobs, which take the place of the others unless faults of stores need those."""
+    families = {kind.family for kind in kinds}
+    if Family.HEALTH not in families:
+        return tuple(TRAINED)
+    return (*WATCHED, *TRAINED) if Family.STORE in families else tuple(WATCHED)
 
 
 def _judge(given: argparse.Namespace) -> int:

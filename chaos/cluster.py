@@ -111,11 +111,18 @@ class ChaosNode:
         if self._failures.pop(fault, None) is not None:
             self._write_failpoints()
 
+    @property
+    def errs(self) -> bool:
+        """Whether a fault has it miscalculate again and again."""
+        harms = (harm for one in self._failures.values() for harm in one.harms)
+        return any(not one.once and one.hurts is not failpoints.Hurts.SPEED for one in harms)
+
     def _write_failpoints(self) -> None:
         every = self._failures.values()
         together = failpoints.Failpoints(
             syncs=tuple(sync for one in every for sync in one.syncs),
             wall_offset_s=sum(one.wall_offset_s for one in every),
+            harms=tuple(harm for one in every for harm in one.harms),
         )
         failpoints.write(self.failpoints_path, together)
 
@@ -215,6 +222,7 @@ class Cluster:
         namespaces: bool = True,
         objects: bool = True,
         flags: Sequence[str] = (),
+        racks: bool = False,
     ) -> None:
         folder = folder.absolute()  # nodes have other working directories
         self.folder = folder
@@ -236,6 +244,8 @@ class Cluster:
         self._slots = slots
         self._mutant = tuple(mutant)
         self._flags = list(flags)
+        self._racks = racks
+        """Each node is in a rack of its own, so that jobs can ask to be spread."""
         self._began_s = time.monotonic()
         self._keeper: asyncio.Task[None] | None = None
         self.network = Network(self._mark, self._names) if not self.without else None
@@ -293,6 +303,7 @@ class Cluster:
         self.store_dir.mkdir()
         logs = self.folder / "nodes"
         logs.mkdir()
+        (self.folder / failpoints.HARMS).mkdir()
         key = self.folder / "nodes/cluster.key"
         key.touch(mode=0o600)
         key.write_text(new_key())
@@ -305,6 +316,7 @@ class Cluster:
             command += [sys.executable, "-m", "chaos.under_test.node"]
             command += ["--name", name, "--peers", peers, "--http", f"{host}:{HTTP_PORT}"]
             command += ["--slots", str(self._slots)]
+            command += ["--labels", f"rack={name}"] if self._racks else []
             command += ["--data-dir", str(disk.path / "data"), "--cluster-key-file", str(key)]
             command += (["--insecure"] if self.network else []) + self._flags
             url = f"http://{host}:{HTTP_PORT}"

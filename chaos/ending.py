@@ -14,7 +14,7 @@ from chaos.scripts.saves import RESULT
 from chaos.specs import SCRIPTS
 from chaos.target import Target
 from distroml.model import TERMINAL
-from distroml.model.jobs.incidents import FailureKind
+from distroml.model.jobs.incidents import ANOMALIES, FailureKind, Remedy
 
 END_TIMEOUT_S = 120.0
 READ_TIMEOUT_S = 30.0
@@ -128,6 +128,10 @@ def incident_of(job_id: str, view: dict[str, Any], now_s: float, offset_s: float
         highest_step=view["highest_step"],
         culprit=_culprit(view["cause"]),
         recovered=total_ms is not None,
+        kind=view["cause"]["kind"],
+        blamed=(view["cause"]["node"] or "") if view["cause"]["kind"] in ANOMALIES else "",
+        ends_generation=view["ends_generation"],
+        rolls_back=view["remedy"] == Remedy.ROLL_BACK,
     )
 
 

@@ -22,6 +22,8 @@ class Family(StrEnum):
     STORE = "store"
     TIME = "time"
     CLUSTER = "cluster"
+    HEALTH = "health"
+    """Silent faults: nothing crashes."""
 
 
 class Need(StrEnum):
@@ -426,7 +428,49 @@ ON_REQUEST: tuple[Kind, ...] = (
     ),
 )
 """Neither ``all`` nor a family means these, so that known seeds keep their schedules."""
-BY_NAME = {kind.name: kind for kind in (*KINDS, *ON_REQUEST)}
+_BITS = (12, 22, 30)
+"""Of a float32: a small change, half of the value, and one that overflows."""
+_UNTIL_TAKEN_BACK = (1.0, 5.0)
+"""Of a fault that strikes once: then its host may have ranks again, if it was set aside."""
+SILENT: tuple[Kind, ...] = (
+    Kind(
+        name="state-flipped",
+        family=Family.HEALTH,
+        does="flips one bit of a weight or of the optimizer's state in a node's memory",
+        lasts_s=_UNTIL_TAKEN_BACK,
+        choices={"hurts": ("weight", "optimizer"), "bit": _BITS},
+    ),
+    Kind(
+        name="result-flipped",
+        family=Family.HEALTH,
+        does="flips one bit of an activation or a gradient, of a job that audits every step",
+        lasts_s=_UNTIL_TAKEN_BACK,
+        choices={"hurts": ("activation", "gradient"), "bit": _BITS},
+    ),
+    Kind(
+        name="nan-once",
+        family=Family.HEALTH,
+        does="one forward pass on a node gives NaN",
+        lasts_s=_UNTIL_TAKEN_BACK,
+        choices={"hurts": ("loss",)},
+    ),
+    Kind(
+        name="host-errs",
+        family=Family.HEALTH,
+        does="a node flips a bit in each pass of the jobs that have audits",
+        lasts_s=(1.0, 6.0),
+        choices={"hurts": ("activation", "gradient"), "bit": (12, 22)},
+    ),
+    Kind(
+        name="host-slow",
+        family=Family.HEALTH,
+        does="each pass on a node takes many times as long",
+        lasts_s=(4.0, 12.0),
+        choices={"hurts": ("speed",)},
+    ),
+)
+"""Not part of ``all`` either: they need jobs of their own."""
+BY_NAME = {kind.name: kind for kind in (*KINDS, *ON_REQUEST, *SILENT)}
 
 
 class UnknownFault(Exception):
@@ -434,7 +478,7 @@ class UnknownFault(Exception):
 
 
 def chosen(words: str) -> tuple[Kind, ...]:
-    """The kinds that a comma-separated list of families and kinds means; ``all`` means all.
+    """The kinds that a comma-separated list of families and kinds means; ``all`` means ``KINDS``.
 
     Raises:
         UnknownFault: a word is neither.
@@ -447,7 +491,8 @@ def chosen(words: str) -> tuple[Kind, ...]:
             "nor a kind that 'python -m chaos list-faults' shows, nor 'all'"
         )
     usual = (k for k in KINDS if {"all", k.family.value, k.name} & set(wanted))
-    return (*usual, *(kind for kind in ON_REQUEST if kind.name in wanted))
+    silent = (k for k in SILENT if {k.family.value, k.name} & set(wanted))
+    return (*usual, *(kind for kind in ON_REQUEST if kind.name in wanted), *silent)
 
 
 def possible(kinds: Iterable[Kind], has: Collection[Need]) -> tuple[Kind, ...]:

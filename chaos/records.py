@@ -14,6 +14,8 @@ from typing import Any
 import msgspec
 from msgspec import Struct
 
+from chaos.under_test.failpoints import Hurts
+
 
 class Outcome(StrEnum):
     """What the client knows of an operation."""
@@ -47,7 +49,7 @@ class FaultBegan(Struct, frozen=True, kw_only=True, tag="fault"):
     kind: str
     """A name of ``python -m chaos list-faults``."""
     family: str
-    """process, script, network, disk, store or time."""
+    """process, script, network, disk, store, time, cluster or health."""
     nodes: tuple[str, ...]
     """Whom it hits."""
     detail: dict[str, Any]
@@ -174,7 +176,7 @@ class MemorySeen(Struct, frozen=True, kw_only=True, tag="memory"):
 
 
 class Incident(Struct, frozen=True, kw_only=True, tag="incident"):
-    """A recovery, as the API tells it after the run."""
+    """A recovery, or an anomaly that needed none, as the API tells it after the run."""
 
     at_s: float
     job_id: str
@@ -194,6 +196,30 @@ class Incident(Struct, frozen=True, kw_only=True, tag="incident"):
     """The process whose end it was, or its report of lost state; empty where it was no process."""
     recovered: bool = True
     """The next generation came to train."""
+    kind: str = ""
+    blamed: str = ""
+    """The node that a health check names."""
+    ends_generation: bool = True
+    rolls_back: bool = False
+
+
+class Trained(Struct, frozen=True, kw_only=True, tag="trained"):
+    """A process of a job that silent faults can strike began to compute in a generation, as it wrote that down itself."""
+
+    at_s: float
+    job_id: str
+    generation: int
+    node: str
+    pid: int
+
+
+class Harmed(Trained, frozen=True, kw_only=True, tag="harmed"):
+    """A silent fault was about to strike one of its passes."""
+
+    fault: int
+    hurts: Hurts
+    step: int
+    """Counted from 1."""
 
 
 class JobEnded(Struct, frozen=True, kw_only=True, tag="job_ended"):
@@ -298,6 +324,8 @@ Record = (
     | EventSeen
     | MemorySeen
     | Incident
+    | Trained
+    | Harmed
     | JobEnded
     | ScriptRan
     | StateDigest

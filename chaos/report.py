@@ -75,7 +75,7 @@ def summary(history: History, violations: Sequence[Violation]) -> Json:
         "checkers": {name: sum(one.checker == name for one in violations) for name in CHECKERS},
         "faults": _faults(history),
         "operations": _operations(history),
-        "recoveries": _recoveries(of(history, Incident)),
+        "recoveries": _recoveries([one for one in of(history, Incident) if one.ends_generation]),
         "goodput": _goodput(history),
         "leaders": {
             "terms": len({one.term for one in of(history, LeaderSeen)}),

@@ -12,6 +12,7 @@ import logging
 import os
 import platform
 import signal
+import time
 from collections.abc import AsyncIterator, Iterator, Sequence
 from pathlib import Path
 
@@ -23,6 +24,7 @@ from chaos import aftermath, dataset, leftovers, operating, report
 from chaos.checkers import Limits, counts, judge
 from chaos.cluster import HTTP_PORT, PEER_PORT, SLOTS, CannotStart, Cluster
 from chaos.ending import END_TIMEOUT_S
+from chaos.faults import silent
 from chaos.kinds import BY_NAME, Need
 from chaos.observers import Observers
 from chaos.play import Missed, Player
@@ -38,7 +40,7 @@ from chaos.records import (
 )
 from chaos.schedule import Schedule
 from chaos.shipping import witnessed
-from chaos.specs import DATASET, OBJECTS, TRAINED, kept_in
+from chaos.specs import DATASET, OBJECTS, TRAINED, WATCHED, kept_in
 from chaos.under_test.edits import Edit
 from chaos.workload import Workload
 
@@ -110,6 +112,7 @@ async def _play(plan: Plan, folder: Path, references: Sequence[JobEnded]) -> Pla
         mutant=plan.edits,
         namespaces=plan.namespaces,
         objects=not set(plan.specs).isdisjoint((DATASET, *kept_in(OBJECTS))),
+        racks=not WATCHED.keys().isdisjoint(plan.specs),
     )
     async with cluster:
         cluster.history.write(
@@ -160,6 +163,8 @@ async def _play(plan: Plan, folder: Path, references: Sequence[JobEnded]) -> Pla
             cluster.history.write(leftover)
         for start in witnessed(cluster.folder, cluster.clock()):
             cluster.history.write(start)
+        for told in silent.witnessed(cluster.folder, cluster.clock() - time.monotonic()):
+            cluster.history.write(told)
         cluster.history.write(Ended(at_s=cluster.clock()))
     return player
 

@@ -94,6 +94,31 @@ _ON_DATASET: Spec = {
     "seed": 17,
 }
 
+COMPARED, SHARDED_STATE, AUDITED, SAMPLED = "compared", "compared-zero", "audited", "sampled"
+SAMPLED_EVERY = 10
+
+
+def _watched(seed: int, audit_every: int, steps: int = 400, **fields: Any) -> Spec:
+    return {
+        "entrypoint": "chaos.under_test.harmed:Harmed",
+        "resources": {"workers": 3},
+        "topology": {"spread": "rack"},
+        "hyperparameters": {"batch_size": 24, "epochs": 100, "optimizer": "adamw"},
+        "health": {"audit_every_n_steps": audit_every},
+        "steps": steps,
+        "seed": seed,
+        **fields,
+    }
+
+
+WATCHED: dict[str, Spec] = {
+    COMPARED: _watched(18, audit_every=0),
+    SHARDED_STATE: _watched(19, audit_every=0, distributed={"strategy": "zero"}),
+    AUDITED: _watched(20, audit_every=1, steps=200),
+    SAMPLED: _watched(21, audit_every=SAMPLED_EVERY),
+}
+"""Silent faults strike these. A run has them only with such faults."""
+
 SCRIPTS: dict[str, Spec] = {
     "plain": {
         "script": "python -m chaos.scripts.plain --steps 160",
@@ -140,7 +165,7 @@ def spec_of(name: str, stores: Mapping[str, str]) -> Spec:
     Args:
         stores: URLs of the stores that all nodes see, by kind.
     """
-    spec = (TRAINED | SCRIPTS | {VICTIM: _VICTIM, DATASET: _ON_DATASET})[name]
+    spec = (TRAINED | WATCHED | SCRIPTS | {VICTIM: _VICTIM, DATASET: _ON_DATASET})[name]
     found = [stores[kind] for kind in _STORES.get(name, ()) if kind in stores]
     when = {} if name in SCRIPTS else _SAVING
     saving = {**when, "store": found[0]} if found else when

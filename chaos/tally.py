@@ -40,7 +40,9 @@ class Tally(Struct, kw_only=True):
                     faults[kind] += 1
                 case Operation(outcome=outcome):
                     operations[outcome.value] += 1
-                case Incident(total_ms=total_ms, steps_lost=lost, recovered=recovered):
+                case Incident(
+                    total_ms=total_ms, steps_lost=lost, recovered=recovered, ends_generation=True
+                ):
                     self.steps_lost += lost or 0
                     self.unfinished += not recovered
                     if total_ms is not None:

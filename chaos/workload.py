@@ -17,7 +17,7 @@ from chaos.ending import read_ended, until_ended
 from chaos.following import TYPES, Follower
 from chaos.records import JobEnded
 from chaos.shipping import ship
-from chaos.specs import SCRIPTS, TRAINED, VICTIM, spec_of
+from chaos.specs import SCRIPTS, TRAINED, VICTIM, WATCHED, spec_of
 from chaos.target import Target
 
 REFERENCE_TIMEOUT_S = 300.0
@@ -90,12 +90,17 @@ class Workload:
                 return [await self._reference(api, client, one) for one in names if one not in have]
 
             async with asyncio.TaskGroup() as group:
-                lanes = [group.create_task(play(one)) for one in (self._names, self._scripts)]
+                lanes = [group.create_task(play(one)) for one in self._lanes()]
         references += [one for lane in lanes for one in lane.result()]
         for one in references:
             self._target.history.write(one)
         self._prepared = True
         return references
+
+    def _lanes(self) -> list[Sequence[str]]:
+        """The references that are played one after the other. Those of silent faults mostly sleep, so they need not wait."""
+        usual = [name for name in self._names if name not in WATCHED]
+        return [usual, self._scripts, *([name] for name in self._names if name in WATCHED)]
 
     async def _reference(self, api: Api, client: Recorder, name: str) -> JobEnded:
         job_id = await self._submit(client, name)

@@ -11,6 +11,7 @@ from chaos.checkers import (
     checkpoints,
     comeback,
     counts,
+    culprits,
     fencing,
     jobs_kept,
     leaders,
@@ -25,6 +26,7 @@ from chaos.checkers import (
     samples,
     save_requests,
     saves,
+    sound_checkpoints,
     streams,
 )
 from chaos.checkers.facts import MAX_VIOLATIONS, History, Limits
@@ -44,6 +46,8 @@ _MODULES = (
     save_requests,
     samples,
     same_result,
+    sound_checkpoints,
+    culprits,
     one_generation,
     saves,
     pinned_code,

@@ -3,11 +3,12 @@
 Jobs of one name have the same specification and seed. Judged against the job of that name which was played before the
 faults: the final weights and optimizer state, the rolling digest of the sample ids at the end, and the loss of each step
 are the same, bit for bit. Of a script, the file with its result is the same, and each loss that was told: its saves do not wait
-for its metrics, so a node may take some of those with it.
+for its metrics, so a node may take some of those with it. A job is excused if a silent fault left nothing to be found (``Damage.unknowable``).
 """
 
 from __future__ import annotations
 
+from chaos.checkers.damage import Damage
 from chaos.checkers.facts import History, Limits, of, violation
 from chaos.records import JobEnded, Violation
 from chaos.specs import SCRIPTS
@@ -19,10 +20,10 @@ def check(history: History, limits: Limits) -> list[Violation]:
     """All jobs that ended in other bits."""
     ends = of(history, JobEnded)
     references = {one.spec_name: one for one in ends if one.undisturbed}
-    found = []
+    found, excused = [], Damage(history).unknowable
     for one in ends:
         reference = references.get(one.spec_name)
-        if one.undisturbed or one.state != "COMPLETED":
+        if one.undisturbed or one.state != "COMPLETED" or one.job_id in excused:
             continue
         if reference is None:
             what = f"job {one.job_id} ({one.spec_name}) has no undisturbed run to be compared with"

@@ -5,12 +5,14 @@ and the result carry it. Judged by:
 
 - at every step of which a digest is known it is that of the undisturbed run: the steps up to there have consumed the same
   samples in the same order, none twice and none left out;
-- a step that was done again after a restore, and each rank that told of a step, told the loss of the undisturbed run;
+- a step that was done again after a restore, and each rank that told of a step, told the loss of the undisturbed run,
+  unless a silent fault had damaged the state;
 - a job that completed, and is no script, did all its steps: each from the first to the last has its loss, once.
 """
 
 from __future__ import annotations
 
+from chaos.checkers.damage import Damage
 from chaos.checkers.facts import History, Limits, of, violation
 from chaos.checkers.items import metric
 from chaos.records import JobEnded, Streamed, Violation
@@ -24,7 +26,7 @@ def check(history: History, limits: Limits) -> list[Violation]:
     ends = of(history, JobEnded)
     references = {one.spec_name: one for one in ends if one.undisturbed}
     disturbed = {one.job_id: one for one in ends if not one.undisturbed}
-    found = []
+    found, damage = [], Damage(history)
     for one in disturbed.values():
         reference = references.get(one.spec_name)
         if reference is not None:
@@ -34,7 +36,7 @@ def check(history: History, limits: Limits) -> list[Violation]:
         ended = disturbed.get(stream.job_id)
         reference = references.get(ended.spec_name) if ended is not None else None
         if reference is not None and stream.stream == "metrics":
-            found += _told(reference, stream)
+            found += _told(reference, stream, damage)
     return found
 
 
@@ -66,12 +68,14 @@ def _whole(one: JobEnded) -> list[Violation]:
     return [violation(NAME, what, [one], job_id=one.job_id)]
 
 
-def _told(reference: JobEnded, stream: Streamed) -> list[Violation]:
+def _told(reference: JobEnded, stream: Streamed, damage: Damage) -> list[Violation]:
     found = []
     for item in stream.items:
         generation, rank, step, _, loss = metric(item)
         expected = reference.losses.get(step)
         if loss and expected is not None and loss != expected:
+            if damage.affects(stream.job_id, generation, step):
+                continue
             what = (
                 f"rank {rank} of generation {generation} of job {stream.job_id} told another loss of step {step} "
                 "than the undisturbed run"

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from chaos.faults import cluster, disk, network, process, script, store, time
+from chaos.faults import cluster, disk, network, process, script, silent, store, time
 from chaos.faults.strike import Inflict
 
 INFLICT: dict[str, Inflict] = {
@@ -13,5 +13,6 @@ INFLICT: dict[str, Inflict] = {
     **store.INFLICT,
     **time.INFLICT,
     **cluster.INFLICT,
+    **silent.INFLICT,
 }
 """Name of a kind -> what does it."""

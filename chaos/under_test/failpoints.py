@@ -1,4 +1,4 @@
-"""Failures that only the process itself can have: an fsync that fails or is slow, a wall clock that jumps.
+"""Failures that only the process itself can have: an fsync that fails or is slow, a wall clock that jumps, wrong arithmetic.
 
 The harness writes a small JSON file per node; the node's processes look at it when they are about to sync a file or to
 tell the time. So a failure comes and goes while they run, and outlives a restart as a broken disk would.
@@ -10,6 +10,7 @@ import errno
 import os
 import time
 from collections.abc import Callable
+from enum import StrEnum
 from pathlib import Path
 
 import msgspec
@@ -19,6 +20,32 @@ VARIABLE = "CHAOS_FAILPOINTS"
 """Path of the file; without it nothing is put in."""
 LOOK_AGAIN_S = 0.02
 """The file is looked at no more often than this."""
+HARMS = "harms"
+"""In the folder of a run: where workers write down what they suffer."""
+
+
+class Hurts(StrEnum):
+    """What a silent fault strikes."""
+
+    WEIGHT = "weight"
+    OPTIMIZER = "optimizer"
+    ACTIVATION = "activation"
+    GRADIENT = "gradient"
+    NAN = "loss"
+    SPEED = "speed"
+
+
+class Harm(Struct, frozen=True, kw_only=True):
+    """What happens to the passes of ``chaos.under_test.harmed``."""
+
+    fault: int
+    hurts: Hurts
+    bit: int = 0
+    """Of a float32."""
+    jobs: tuple[str, ...]
+    """By name."""
+    once: bool
+    """Only to the pass that creates the file ``claim_of`` the fault."""
 
 
 class SyncFault(Struct, frozen=True, kw_only=True):
@@ -36,6 +63,16 @@ class Failpoints(Struct, frozen=True, kw_only=True):
 
     syncs: tuple[SyncFault, ...] = ()
     wall_offset_s: float = 0.0
+    harms: tuple[Harm, ...] = ()
+
+
+def harms_folder(path: Path) -> Path:
+    """Of the run that a node's file belongs to."""
+    return path.parent.parent / HARMS
+
+
+def claim_of(folder: Path, fault: int) -> Path:
+    return folder / f"{fault}.claimed"
 
 
 def write(path: Path, failpoints: Failpoints) -> None:

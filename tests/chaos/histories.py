@@ -14,6 +14,7 @@ from chaos.records import (
     EventSeen,
     FaultBegan,
     FaultEnded,
+    Harmed,
     Incident,
     JobEnded,
     JobSeen,
@@ -28,6 +29,7 @@ from chaos.records import (
     StateDigest,
     Streamed,
 )
+from chaos.under_test.failpoints import Hurts
 
 STEPS = 6
 JOB, REFERENCE = "job-1", "job-0"
@@ -130,6 +132,13 @@ def ran(generation: int, rank: int = 0, **changes: object) -> ScriptRan:
         submitted="c",
         save_step=10 * (generation - 1),
         save_sha256="s",
+    )
+    return replace(whole, **changes)
+
+
+def harmed(**changes: object) -> Harmed:
+    whole = Harmed(
+        at_s=2.9, job_id=JOB, generation=1, node="b", pid=1, fault=1, hurts=Hurts.WEIGHT, step=3
     )
     return replace(whole, **changes)
 

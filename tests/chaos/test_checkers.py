@@ -278,6 +278,8 @@ BREAKAGES: dict[str, tuple[str, Breakage]] = {
     "a script with another result": ("same_result", _as_script(model_sha256="n")),
     "a script with another loss": ("same_result", _as_script(losses={1: "0x0p+0"})),
     "a script that wrote nothing down": ("counts", _set(JobEnded, 1, spec_name="plain")),
+    "a checkpoint with a flipped weight": ("sound_checkpoints", _add(h.harmed(step=2))),
+    "a false alarm": ("culprits", _set(Incident, kind="miscalculation", blamed="a")),
     "a process left over": ("leftovers", _add(Leftover(at_s=7.0, kind="process", what="pid 12"))),
     "an agent that is too large": ("memory", _set(MemorySeen, rss_bytes=2**30)),
     "too many open files": ("memory", _set(MemorySeen, files=5000)),

@@ -11,7 +11,17 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from chaos.faults import INFLICT
-from chaos.kinds import BY_NAME, KINDS, ON_REQUEST, Family, Need, UnknownFault, chosen, possible
+from chaos.kinds import (
+    BY_NAME,
+    KINDS,
+    ON_REQUEST,
+    SILENT,
+    Family,
+    Need,
+    UnknownFault,
+    chosen,
+    possible,
+)
 from chaos.schedule import (
     CALM_S,
     FIRST_S,
@@ -68,7 +78,7 @@ def test_few_faults_are_open_at_once_and_a_minority_loses_its_directory(
     assert 2 * minority(nodes) < nodes
 
 
-@given(SEEDS, st.sets(st.sampled_from(sorted(Family)), min_size=1))
+@given(SEEDS, st.sets(st.sampled_from(sorted({kind.family for kind in KINDS})), min_size=1))
 def test_families_take_turns(seed: int, families: set[Family]) -> None:
     kinds = [kind for kind in KINDS if kind.family in families]
     planned = draw(seed, 600, 3, kinds).planned
@@ -87,13 +97,14 @@ def test_a_kind_that_may_come_once_does_not_end_the_schedule() -> None:
 
 def test_every_kind_can_be_inflicted_and_says_what_it_does() -> None:
     assert INFLICT.keys() == BY_NAME.keys()
-    assert len(BY_NAME) == len(KINDS) + len(ON_REQUEST)
+    assert len(BY_NAME) == len(KINDS) + len(ON_REQUEST) + len(SILENT)
     assert all(kind.does for kind in KINDS)
 
 
 def test_what_was_asked_for_is_found_by_family_and_by_name() -> None:
     assert chosen("all") == KINDS
     assert chosen("all,job-pause") == (*KINDS, BY_NAME["job-pause"])
+    assert chosen("health,all") == (*KINDS, *SILENT)
     assert {kind.name for kind in chosen("time, worker-kill")} == {"clock-jump", "worker-kill"}
     with pytest.raises(UnknownFault, match="worker-kil: neither a family"):
         chosen("worker-kil")

@@ -1,0 +1,106 @@
+"""A node that flips a bit in one step of ten: how soon it is named, and whether the run ends with the calm bits."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import Literal
+
+import msgspec
+from msgspec import Struct
+
+from bench.health.workload import Scale, job_of, nodes_at
+from bench.parts import Bench
+from bench.processes import Broken
+from bench.strategies.workload import completed
+from bench.table import Aim, Row, alone
+from distroml.client import AsyncClient
+from distroml.spec.health import AUDIT_EVERY_N_STEPS
+
+NODES, WORKERS = 4, 3
+ONE_IN = 10
+FIRST_STEP = 30
+NAMED_WITHIN_STEPS = 200
+STEPS = 300
+OFTEN = 3
+"""The longest interval of audits with which such a node is named in time with 99.9 %, if it strikes activations."""
+FLIPS, FAULTY, STRUCK = "flips.json", "faulty", "struck"
+"""Files: the ``Flips``, a link to the name of the node, and a line for each step that it struck."""
+
+
+class Flips(Struct, frozen=True):
+    """What the faulty node does."""
+
+    of: Literal["weights", "activations"]
+    is_periodic: bool
+    """In each tenth step; otherwise in each pass with a chance of a tenth."""
+
+    @property
+    def audit_every(self) -> int:
+        return AUDIT_EVERY_N_STEPS if self.of == "weights" else OFTEN
+
+    def __str__(self) -> str:
+        return f"{self.of}, {'periodically' if self.is_periodic else 'at random'}"
+
+
+CASES = (
+    Flips("weights", is_periodic=False),
+    Flips("weights", is_periodic=True),
+    Flips("activations", is_periodic=False),
+    Flips("activations", is_periodic=True),
+)
+
+
+async def measure(bench: Bench[Scale]) -> list[Row]:
+    """Each case beside the calm run with the same seed."""
+    named: dict[Flips, list[float]] = {flips: [] for flips in CASES}
+    wrong = 0
+    async with nodes_at(bench.directory / "nodes", NODES) as client:
+        for seed in range(bench.scale.rounds):
+            calm = await completed(client, job_of(WORKERS, STEPS, seed=seed))
+            for number, flips in enumerate(CASES):
+                bench.say(f"flipped {flips}")
+                directory = bench.directory / f"{seed}-{number}"
+                steps, digest = await _struck(client, directory, flips, seed)
+                named[flips].append(steps)
+                wrong += digest != calm["result"]["state_digest"]
+    rows = [
+        alone(
+            f"{flips}: first flip to incident, worst",
+            [max(steps)],
+            unit="steps",
+            aim=Aim("ours", "<=", NAMED_WITHIN_STEPS),
+            note=f"{flips}: one step in {flips.audit_every} is audited; the rounds took {steps} steps",
+        )
+        for flips, steps in named.items()
+    ]
+    quantity = f"of these {len(CASES) * bench.scale.rounds} runs, with other bits than the calm one"
+    return [*rows, alone(quantity, [wrong], unit="runs", aim=Aim("ours", "<=", 0))]
+
+
+async def _struck(client: AsyncClient, directory: Path, flips: Flips, seed: int) -> tuple[int, str]:
+    """The steps from the first flip to the incident that names its node, and the digest of the result.
+
+    Raises:
+        Broken: no incident names the node, or one names another.
+    """
+    directory.mkdir()
+    (directory / FLIPS).write_bytes(msgspec.json.encode(flips))
+    spec = job_of(
+        WORKERS,
+        STEPS,
+        seed=seed,
+        entrypoint="bench.health.adapter:Flipping",
+        model_options={"directory": str(directory)},
+        health={"audit_every_n_steps": flips.audit_every},
+    )
+    job = await completed(client, spec)
+    faulty = os.readlink(directory / FAULTY)
+    await client.drain(faulty, undo=True)
+    incidents = (await client.incidents(job["job_id"]))["incidents"]
+    blaming = [one for one in incidents if one["cause"]["node"] and one["cause"]["kind"] != "slow_host"]  # fmt: skip
+    if {one["cause"]["node"] for one in blaming} != {faulty}:
+        reasons = [one["reason"] for one in incidents]
+        raise Broken(f"node {faulty} flipped {flips}, and the incidents are {reasons}")
+    first = int((directory / STRUCK).read_text().split()[0])
+    return max(0, blaming[0]["highest_step"] - first) + 1, str(job["result"]["state_digest"])
