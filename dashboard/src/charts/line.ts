@@ -23,7 +23,9 @@ export interface Line {
 
 export interface Mark {
   x: number;
-  kind: "failure" | "checkpoint" | "chosen";
+  /** Where a band ends. */
+  until?: number;
+  kind: "failure" | "anomaly" | "rollback" | "skipped" | "checkpoint" | "chosen";
   /** Shown when the cursor is near. */
   text: string;
 }
@@ -31,6 +33,8 @@ export interface Mark {
 export const isNumber = (value: unknown): value is number => Number.isFinite(value);
 
 export const isWithin = (x: number, [low, high]: Range) => x >= low && x <= high;
+
+export const touches = ({ x, until = x }: Mark, [low, high]: Range) => until >= low && x <= high;
 
 export function rangeOf(values: Iterable<number>): Range | null {
   let [low, high] = [Infinity, -Infinity];

@@ -13,8 +13,13 @@ export const HEIGHTS = { small: 180, large: 300 };
 /** A failure often comes a little after the last point. The axis grows by this share at most to show it. */
 const REACH = 0.25;
 
-function markOf({ step, time, ...mark }: Moment, axis: Axis, curve: Curve | undefined): Mark {
-  if (axis === "step" || !curve) return { ...mark, x: step };
+function markOf({ step, lastStep, time, ...mark }: Moment, axis: Axis, curve: Curve | undefined): Mark {
+  const until = lastStep === undefined ? undefined : placeOn(axis, curve, lastStep);
+  return { ...mark, x: placeOn(axis, curve, step, time), until };
+}
+
+function placeOn(axis: Axis, curve: Curve | undefined, step: number, time?: number): number {
+  if (axis === "step" || !curve) return step;
   const near =
     curve.points[
       nearest(
@@ -22,7 +27,7 @@ function markOf({ step, time, ...mark }: Moment, axis: Axis, curve: Curve | unde
         step,
       )
     ];
-  return { ...mark, x: xOf({ step, time: time ?? near?.time ?? NaN }, axis, curve.origin) };
+  return xOf({ step, time: time ?? near?.time ?? NaN }, axis, curve.origin);
 }
 
 function withMarks([low, high]: Range, marks: readonly Mark[]): Range | null {

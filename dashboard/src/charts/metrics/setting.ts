@@ -5,8 +5,10 @@ import type { Source } from "./model/source";
 import { type View, viewOf } from "./model/view";
 
 /** Something that happened at a step, to be marked on any axis. Without a `time`, it gets that of the nearest point. */
-export interface Moment extends Omit<Mark, "x"> {
+export interface Moment extends Omit<Mark, "x" | "until"> {
   step: number;
+  /** Makes it a band. */
+  lastStep?: number;
   time?: number;
 }
 

@@ -1,6 +1,6 @@
 import { type KeyboardEvent, type PointerEvent, useState } from "react";
 import styles from "../charts.module.css";
-import { isWithin, placeOf, type Range } from "../line";
+import { isWithin, placeOf, type Range, touches } from "../line";
 import { penOf, useLook } from "../palette";
 import { useCursor } from "../SharedCursor";
 import { Swatch } from "../Swatch";
@@ -64,7 +64,7 @@ export function Cursor({ label, picture, onZoom }: Props) {
   const distance = (one: Reading) => (one.colour === picture.highlight ? -1 : Math.abs(heightOf(one) - (active ?? 1)));
   const closest = all.toSorted((a, b) => distance(a) - distance(b)).slice(0, MAX_READINGS);
   const readings = closest.toSorted((a, b) => heightOf(b) - heightOf(a));
-  const notes = picture.marks.filter((mark) => Math.abs(mark.x - at) <= slack).slice(0, 3);
+  const notes = picture.marks.filter((mark) => touches(mark, [at - slack, at + slack])).slice(0, 3);
   const isSingle = !(picture.named ?? lines.length > 1);
   const place = isSingle ? (readings[0]?.x ?? at) : at;
   const words = readings.map((one) => (isSingle ? read(one.y) : `${one.name} ${read(one.y)}`));

@@ -1,7 +1,7 @@
 // Lines and marks on the canvas. uPlot's own series would need the same x for all lines, and take NaN for a number.
 
 import type uPlot from "uplot";
-import { isNumber, isWithin, type Line } from "../line";
+import { isNumber, type Line, touches } from "../line";
 import { type Look, penOf } from "../palette";
 import { isDrawable, type Picture, shareOf } from "./picture";
 
@@ -60,15 +60,21 @@ export function paint({ ctx, bbox }: uPlot, picture: Picture, look: Look) {
   ctx.clip();
   ctx.lineJoin = "round";
   const [bad, ok, warn] = [themeColour("bad"), themeColour("ok"), themeColour("warn")];
-  for (const { x, kind } of marks.filter((mark) => isWithin(mark.x, range))) {
+  for (const { x, until, kind } of marks.filter((mark) => touches(mark, range))) {
     const path = new Path2D();
-    if (kind === "checkpoint") {
+    if (until !== undefined) {
+      const [left, right] = [xOf(Math.max(x, range[0])), xOf(Math.min(until, range[1]))];
+      if (kind === "rollback") pen(bad, 1, 0.1);
+      else pen(themeColour("soft"), 1, 0.3);
+      ctx.fillRect(left - 1.5 * unit, top, right - left + 3 * unit, bbox.height);
+    } else if (kind === "checkpoint") {
       pen(ok, 1);
       dot(path, xOf(x), bottom, 3);
       ctx.fill(path);
     } else {
       // A chosen step is a band, since a line would hide a spike at it.
       if (kind === "chosen") pen(warn, 8, 0.25);
+      else if (kind === "anomaly") pen(warn, 1.5, 1, [1.5, 3]);
       else pen(bad, 1.25, 0.85, [4, 4]);
       path.moveTo(xOf(x), top);
       path.lineTo(xOf(x), bottom);

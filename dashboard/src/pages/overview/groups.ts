@@ -19,6 +19,7 @@ const TITLES = new Map([
   ["job_stalled", "Stalled"],
   ["job_waits_for_data", "Waits for data"],
   ["job_not_finite", "Loss not finite"],
+  ["job_anomaly", "Health check"],
   ["gpus", "GPUs"],
 ]);
 

@@ -14,7 +14,8 @@ import { Loaded } from "@/ui/Loaded";
 import { Notice } from "@/ui/Notice";
 import type { TabProps } from "../job";
 import styles from "./charts.module.css";
-import { keyTo, useCatalogue, useJobSource, useMoments, whyNoCurve } from "./jobCurves";
+import { useCatalogue, useJobSource, useMoments, whyNoCurve } from "./jobCurves";
+import { keyTo } from "./moments";
 import { RankChoice, RankLegend, ranksFrom, separateRanks, whoReports } from "./Ranks";
 
 /** On each side of a step to which a link leads. */

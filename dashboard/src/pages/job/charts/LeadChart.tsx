@@ -9,7 +9,8 @@ import { Card, Empty } from "@/ui/Card";
 import { Loaded } from "@/ui/Loaded";
 import type { TabProps } from "../job";
 import styles from "./charts.module.css";
-import { keyTo, useCatalogue, useJobSource, useMoments, whyNoCurve } from "./jobCurves";
+import { useCatalogue, useJobSource, useMoments, whyNoCurve } from "./jobCurves";
+import { keyTo } from "./moments";
 import { NO_RANKS } from "./Ranks";
 
 const PLAIN = viewOf(new URLSearchParams());

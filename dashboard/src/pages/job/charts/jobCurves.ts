@@ -10,6 +10,7 @@ import type { Moment } from "@/charts/metrics/setting";
 import { mayReport, onBeat } from "@/charts/metrics/useCurves";
 import { count } from "@/model/format";
 import type { Job } from "../job";
+import { ofIncident, ofSkipped } from "./moments";
 
 const refreshMs = (job: Job) => () => mayReport(job) && POLL_MS;
 
@@ -57,18 +58,14 @@ export function useJobSource(job: Job, ranks: readonly number[]): Source {
   return { key: [job_id, ranks], curves: ranks.length || 1, refreshMs: refreshMs(job), read };
 }
 
-/** Failures and checkpoints. */
+/** Incidents, batches that are left out, and checkpoints. */
 export function useMoments(job: Job): Moment[] {
   const options = onBeat(refreshMs(job));
   const incidents = api.useQuery("get", "/api/jobs/{job_id}/incidents", ofJob(job), options).data?.incidents ?? [];
   const saved = api.useQuery("get", "/api/jobs/{job_id}/checkpoints", ofJob(job), options).data?.checkpoints ?? [];
   return [
-    ...incidents.map<Moment>(({ highest_step, observed_at, reason }) => ({
-      kind: "failure",
-      step: highest_step,
-      time: Date.parse(observed_at),
-      text: `Failure after step ${count(highest_step)}: ${reason}`,
-    })),
+    ...incidents.flatMap(ofIncident),
+    ...(job.skipped_steps ?? []).map(ofSkipped),
     ...saved.map<Moment>(({ step, committed_at }) => ({
       kind: "checkpoint",
       step,
@@ -77,10 +74,3 @@ export function useMoments(job: Job): Moment[] {
     })),
   ];
 }
-
-const MEANINGS = { failure: "dashed: a failure", checkpoint: "dot: a committed checkpoint" };
-
-export const keyTo = (moments: readonly Moment[]) =>
-  Object.entries(MEANINGS)
-    .flatMap(([kind, meaning]) => (moments.some((one) => one.kind === kind) ? meaning : []))
-    .join(" · ");

@@ -16,7 +16,7 @@ export function Restart({ job, generation }: { job: Job; generation: number }) {
       <b>Generation {generation}</b>
       {incident ? (
         <>
-          {" after a failure: "}
+          {incident.remedy === "roll_back" ? " after a rollback: " : " after a failure: "}
           <Link to={to.job(job.job_id, { incident: incident.number })}>{incident.reason}</Link>
         </>
       ) : (

@@ -1,4 +1,5 @@
 import { useEffect, useRef } from "react";
+import { anomalyTitle } from "@/model/anomalies";
 import { count, duration, joined, plural } from "@/model/format";
 import { isDone } from "@/model/statuses";
 import { Notice } from "@/ui/Notice";
@@ -93,8 +94,9 @@ function IncidentItem({ job, timeline, failure, incident, isChosen, isOpen }: It
   const next = timeline.periods.find(
     ({ generation, part }) => part === "recovering" && generation === incident?.next_generation,
   );
+  const isLastCrash = timeline.failures.findLast(({ wentOn }) => !wentOn) === failure;
   return (
-    <li ref={item} data-tone="bad" aria-current={isChosen || undefined}>
+    <li ref={item} data-tone={failure.wentOn ? "warn" : "bad"} aria-current={isChosen || undefined}>
       <details open={isOpen}>
         <summary className={styles.event}>
           <span className={styles.number}>
@@ -102,7 +104,7 @@ function IncidentItem({ job, timeline, failure, incident, isChosen, isOpen }: It
             {failure.number}
           </span>
           <b>{withoutGeneration(failure.reason)}</b>
-          <small>{outcomeOf(job, failure, incident)}</small>
+          <small>{joined(anomalyTitle(failure.kind), outcomeOf(job, failure, incident, isLastCrash))}</small>
           <Time at={failure.observed_at} />
         </summary>
         <div className={`stack tight ${styles.details}`}>
@@ -120,16 +122,18 @@ function IncidentItem({ job, timeline, failure, incident, isChosen, isOpen }: It
   );
 }
 
-function outcomeOf(job: Job, failure: Failure, incident: Incident | undefined): string {
+function outcomeOf(job: Job, failure: Failure, incident: Incident | undefined, isLast: boolean): string {
   const cost = failure.lost_s !== null && `cost ${duration(failure.lost_s)}`;
   if (!incident) return joined(cost);
+  if (failure.wentOn) return "training was not interrupted";
   if (!incident.recovered_at) {
-    const isLast = incident.number === job.incidents;
     return joined(!isLast ? "The recovery failed too" : isDone(job) ? "Not recovered" : "Not recovered yet", cost);
   }
   const total = incident.phases_ms.total;
+  const took = total === undefined ? "" : ` in ${duration(total / 1000)}`;
+  const how = incident.remedy === "roll_back" ? `Rolled back to step ${count(incident.resume_step)}` : "Recovered";
   return joined(
-    `Recovered as generation ${incident.next_generation}${total === undefined ? "" : ` in ${duration(total / 1000)}`}`,
+    `${incident.remedy ? how.toLowerCase() : how} as generation ${incident.next_generation}${took}`,
     incident.steps_lost !== null &&
       (incident.steps_lost ? `${plural(incident.steps_lost, "step")} done again` : "no step lost"),
     cost,

@@ -1,11 +1,11 @@
-import { useEffect, useRef } from "react";
+import { useEffect, useMemo, useRef } from "react";
 import { Card } from "@/ui/Card";
 import { Loaded } from "@/ui/Loaded";
 import { useAddress } from "@/ui/useAddress";
 import { LeadChart } from "../charts/LeadChart";
 import type { TabProps } from "../job";
 import { EventList } from "./EventList";
-import { fatalOf } from "./events";
+import { fatalOf, withAnomalies } from "./events";
 import { IncidentDetails } from "./IncidentDetails";
 import { Lanes } from "./lanes/Lanes";
 import { useIncidents, useTimeline } from "./past";
@@ -15,6 +15,10 @@ import styles from "./story.module.css";
 export default function StoryTab({ job }: TabProps) {
   const [timeline, incidents] = [useTimeline(job), useIncidents(job)];
   const known = incidents.data ?? [];
+  const whole = useMemo(
+    () => timeline.data && withAnomalies(timeline.data, incidents.data ?? []),
+    [timeline.data, incidents.data],
+  );
   const fatal = fatalOf(job, known);
   const top = useRef<HTMLElement>(null);
   const [query] = useAddress();
@@ -23,7 +27,7 @@ export default function StoryTab({ job }: TabProps) {
     if (isFatalChosen) top.current?.scrollIntoView({ block: "nearest" });
   }, [isFatalChosen]);
   const past = {
-    data: timeline.data && incidents.data && timeline.data,
+    data: incidents.data && whole,
     error: timeline.error ?? incidents.error,
   };
   return (
@@ -48,7 +52,7 @@ export default function StoryTab({ job }: TabProps) {
         </section>
       )}
       <Summary job={job} timeline={timeline.data} />
-      {timeline.data && <Lanes job={job} timeline={timeline.data} incidents={known} isOld={timeline.isOld} />}
+      {whole && <Lanes job={job} timeline={whole} incidents={known} isOld={timeline.isOld} />}
       <div className="columns">
         <Card title="What happened">
           <Loaded query={past}>{(data) => <EventList job={job} timeline={data} incidents={known} />}</Loaded>

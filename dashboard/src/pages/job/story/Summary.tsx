@@ -1,4 +1,5 @@
 import { Link } from "react-router";
+import { stepsInWords } from "@/model/anomalies";
 import { now } from "@/model/clock";
 import { bytesRead, worksOnDataset } from "@/model/datasetJobs";
 import { bytes, count, duration, figure, joined, percent, plural } from "@/model/format";
@@ -54,6 +55,14 @@ export function Summary({ job, timeline }: Props) {
         {job.not_finite_step != null && (
           <Notice tone="bad">The loss was NaN or infinite at step {count(job.not_finite_step)}.</Notice>
         )}
+        {job.audits_all && !isDone(job) && (
+          <Notice>
+            It cannot run without a host that miscalculates, so each step is computed twice and compared.
+          </Notice>
+        )}
+        {job.skipped_steps?.length ? (
+          <Notice tone="idle">Batches left out: {stepsInWords(job.skipped_steps)}.</Notice>
+        ) : null}
         {job.layout?.warning && <Notice>{job.layout.warning}</Notice>}
         {stragglers?.isSevere && (
           <Notice>

@@ -9,6 +9,11 @@ test("an incident from which a job recovered is not why it failed", () => {
   expect(fatalOf({ status: "CANCELLED", generation: 1 }, incidents)).toBeUndefined();
 });
 
+test("nor is an anomaly after which it trained on", () => {
+  const incidents = [{ number: 1, generation: 1, ends_generation: false }] as Incident[];
+  expect(fatalOf({ status: "FAILED", generation: 1 }, incidents)).toBeUndefined();
+});
+
 test("output is the traceback, else the last lines as a terminal left them", () => {
   const cause = { kind: "exit", last_lines: ["1%\r\x1b[1;31m99%\x1b[0m\r", "a\tb\u202e"] } as Incident["cause"];
   expect(outputOf(cause)).toEqual(["99%", "a\tb\ufffd"]);

@@ -17,8 +17,19 @@ type Life = Pick<Job, "status" | "outcome" | "generation" | "created_at" | "star
 
 /** The incident that has ended a job. One from which it recovered is not why it failed later. */
 export function fatalOf(job: Pick<Job, "status" | "generation">, incidents: readonly Incident[]) {
-  const last = incidents.at(-1);
+  const last = incidents.findLast((one) => one.ends_generation !== false);
   return job.status === "FAILED" && last?.generation === job.generation ? last : undefined;
+}
+
+/** With the anomalies that ended no generation among its failures. */
+export function withAnomalies(timeline: Timeline, incidents: readonly Incident[]): Timeline {
+  const more = incidents
+    .filter((one) => one.ends_generation === false)
+    .map(({ number, cause, reason, observed_at, decided_at }): Failure => {
+      const { kind, rank = null, node = null } = cause;
+      return { number, kind, reason, rank, node, observed_at, decided_at, lost_s: null, wentOn: true };
+    });
+  return { ...timeline, failures: [...timeline.failures, ...more].sort((a, b) => a.number - b.number) };
 }
 
 /** Newest first. Checkpoints are left to the lanes, since they would push all else out of view. */

@@ -8,9 +8,10 @@ import { every } from "@/api/queries";
 import { isDone } from "@/model/statuses";
 import type { Job } from "../job";
 
-export type Timeline = Schema["TimelineView"];
+/** `wentOn`: an anomaly that ended no generation. The node lists those only among the incidents. */
+export type Failure = Schema["FailureView"] & { wentOn?: true };
+export type Timeline = Omit<Schema["TimelineView"], "failures"> & { failures: Failure[] };
 export type Period = Schema["PeriodView"];
-export type Failure = Schema["FailureView"];
 export type Incident = Schema["IncidentView"];
 
 /** Goodput changes with time alone. */

@@ -164,6 +164,7 @@ function Marks({ timeline, span, msPerPx, onZoom }: Pick<Props, "timeline" | "sp
             key={first.number}
             type="button"
             className={styles.pin}
+            data-tone={group.every(({ wentOn }) => wentOn) ? "warn" : "bad"}
             aria-label={name}
             aria-current={group.some(({ number }) => String(number) === query.get("incident")) || undefined}
             title={name}

@@ -57,11 +57,12 @@ export function folded({ first, last }: Ranks, failed: readonly number[]): Ranks
 }
 
 export function lanesOf(timeline: Timeline, shown: Ranks): Lane[] {
-  const failed = timeline.failures.flatMap(({ rank }) => rank ?? []);
+  const crashes = timeline.failures.filter(({ wentOn }) => !wentOn);
+  const failed = crashes.flatMap(({ rank }) => rank ?? []);
   const lanes = folded(shown, failed).map((ranks): Lane => ({ ...ranks, stays: [], failures: [] }));
   const nodes: string[] = [];
   const placed = new Map<Lane, string[]>();
-  const failures = new Map(timeline.failures.map((failure) => [failure.decided_at, failure]));
+  const failures = new Map(crashes.map((failure) => [failure.decided_at, failure]));
   for (const generation of timeline.generations) {
     nodes.length = generation.world_size;
     for (const { first_rank, last_rank, node } of generation.placed) nodes.fill(node, first_rank, last_rank + 1);
@@ -79,7 +80,7 @@ export function lanesOf(timeline: Timeline, shown: Ranks): Lane[] {
   }
   for (const lane of lanes) {
     lane.failures.push(
-      ...timeline.failures.filter(({ rank }) => rank !== null && rank >= lane.first && rank <= lane.last),
+      ...crashes.filter(({ rank }) => rank !== null && rank >= lane.first && rank <= lane.last),
     );
   }
   return lanes;

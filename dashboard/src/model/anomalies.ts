@@ -1,0 +1,26 @@
+// Failures that crash nothing, in words.
+
+import type { Schema } from "@/api/client";
+import { count } from "./format";
+
+const TITLES: Partial<Record<Schema["FailureKind"], string>> = {
+  corrupt_state: "Damaged state",
+  not_finite: "Not finite",
+  miscalculation: "Miscalculation",
+  spike: "Loss spike",
+  slow_host: "Slow host",
+  heavy_data: "Heavy data",
+  slow_rank: "Slow rank",
+};
+const MOST_RANGES = 6;
+
+/** Nothing for a crash. */
+export const anomalyTitle = (kind: Schema["FailureKind"]) => TITLES[kind];
+
+/** Such as "steps 4, 10 to 12"; each range is a first and a last step. */
+export function stepsInWords(ranges: readonly (readonly number[])[]): string {
+  const words = ranges.map(([first, last]) => (first === last ? count(first) : `${count(first)} to ${count(last)}`));
+  const more = words.length > MOST_RANGES ? `, and ${count(words.length - MOST_RANGES)} more` : "";
+  const isOne = ranges.length === 1 && ranges[0]?.[0] === ranges[0]?.[1];
+  return `${isOne ? "step" : "steps"} ${words.slice(0, MOST_RANGES).join(", ")}${more}`;
+}

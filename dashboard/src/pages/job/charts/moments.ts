@@ -1,0 +1,42 @@
+// What is marked on the charts of a job.
+
+import type { Schema } from "@/api/client";
+import type { Moment } from "@/charts/metrics/setting";
+import { anomalyTitle, stepsInWords } from "@/model/anomalies";
+import { count } from "@/model/format";
+
+/** A rollback also gets a band over the steps that it undid. */
+export function ofIncident(incident: Schema["IncidentView"]): Moment[] {
+  const { cause, highest_step, resume_step, observed_at, reason, remedy } = incident;
+  const title = anomalyTitle(cause.kind);
+  const step = title ? (cause.step ?? highest_step) : highest_step;
+  const found: Moment = {
+    kind: incident.ends_generation === false ? "anomaly" : "failure",
+    step,
+    time: Date.parse(observed_at),
+    text: `${title ? `${title} at` : "Failure after"} step ${count(step)}: ${reason}`,
+  };
+  if (remedy !== "roll_back" || resume_step === null) return [found];
+  const text = `Rolled back from step ${count(step)} to ${count(resume_step)}`;
+  return [found, { kind: "rollback", step: resume_step, lastStep: step, text }];
+}
+
+export const ofSkipped = ([first = 0, last = first]: readonly number[]): Moment => ({
+  kind: "skipped",
+  step: first,
+  lastStep: last,
+  text: `Left out: ${stepsInWords([[first, last]])}`,
+});
+
+const MEANINGS = {
+  failure: "dashed: a failure",
+  anomaly: "dotted: found while it trained on",
+  rollback: "red band: rolled back",
+  skipped: "grey band: batches left out",
+  checkpoint: "dot: a committed checkpoint",
+};
+
+export const keyTo = (moments: readonly Moment[]) =>
+  Object.entries(MEANINGS)
+    .flatMap(([kind, meaning]) => (moments.some((one) => one.kind === kind) ? meaning : []))
+    .join(" · ");
