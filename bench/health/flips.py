@@ -78,14 +78,18 @@ async def measure(bench: Bench[Scale]) -> list[Row]:
     return [*rows, alone(quantity, [wrong], unit="runs", aim=Aim("ours", "<=", 0))]
 
 
+def _prepare(directory: Path, flips: Flips) -> None:
+    directory.mkdir()
+    (directory / FLIPS).write_bytes(msgspec.json.encode(flips))
+
+
 async def _struck(client: AsyncClient, directory: Path, flips: Flips, seed: int) -> tuple[int, str]:
     """The steps from the first flip to the incident that names its node, and the digest of the result.
 
     Raises:
         Broken: no incident names the node, or one names another.
     """
-    directory.mkdir()
-    (directory / FLIPS).write_bytes(msgspec.json.encode(flips))
+    _prepare(directory, flips)
     spec = job_of(
         WORKERS,
         STEPS,

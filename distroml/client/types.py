@@ -163,6 +163,8 @@ class ArchivedRunView(TypedDict):
     metrics: dict[str, float | None]
     not_finite: NotRequired[dict[str, str]]
     not_finite_step: NotRequired[int | None]
+    skipped_steps: NotRequired[list[list[int]]]
+    audits_all: NotRequired[bool]
     result: ResultView | None
     trackers: NotRequired[dict[str, TrackerView]]
     trace_id: NotRequired[str | None]
@@ -940,6 +942,8 @@ class JobView(TypedDict):
     metrics: dict[str, float | None]
     not_finite: NotRequired[dict[str, str]]
     not_finite_step: NotRequired[int | None]
+    skipped_steps: NotRequired[list[list[int]]]
+    audits_all: NotRequired[bool]
     result: ResultView | None
     trackers: NotRequired[dict[str, TrackerView]]
     trace_id: NotRequired[str | None]

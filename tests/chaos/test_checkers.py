@@ -56,7 +56,7 @@ def _lose(kind: type, number: int = 0) -> Breakage:
     return lambda history: h.changed(history, kind, lambda _: None, number)
 
 
-def _set(kind: type, number: int = 0, **values: object) -> Breakage:
+def _set(kind: type, number: int = 0, /, **values: object) -> Breakage:
     return lambda history: h.changed(history, kind, lambda one: replace(one, **values), number)
 
 

@@ -27,6 +27,8 @@ def _view(observed_at: str, total_ms: float | None) -> dict[str, Any]:
         "next_generation": 2,
         "resume_step": 10,
         "highest_step": 10,
+        "ends_generation": True,
+        "remedy": None,
         "cause": KILLED,
     }
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 
@@ -29,9 +30,10 @@ def broken(
 ) -> set[str]:
     """The checkers that object. Generation 1 has the processes 1 to 3, and ends after step 3 with ``incident``."""
     history: list[Record] = []
-    for one in h.good():
+    renamed = msgspec.json.encode(h.good()).replace(b'"digits"', f'"{name}"'.encode())
+    for one in msgspec.json.decode(renamed, type=list[Record]):
         if isinstance(one, JobEnded):
-            one = replace(one, spec_name=name, model_sha256=digest if one.job_id == h.JOB else "m")
+            one = replace(one, model_sha256=digest if one.job_id == h.JOB else "m")
         elif isinstance(one, Incident):
             one = replace(one, **incident)
         elif isinstance(one, Streamed) and one.stream == "metrics":

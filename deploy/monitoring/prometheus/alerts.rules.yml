@@ -257,6 +257,25 @@ groups:
             Run `distroml checkpoint now {{ $labels.job_id }}`. If that fails, the error names the disk or store to
             repair. A script has to save by itself, in its working directory; tell its owner.
 
+      # By its time, not by a counter: a series that begins at 1 shows no increase.
+      - alert: DistroMLJobAnomaly
+        expr: time() - max by (cluster, project, job_id, name, kind, reason) (distroml_job_anomaly_timestamp_seconds) < 3600
+        labels: {severity: warning}
+        annotations:
+          summary: "A health check of job {{ $labels.name }} has found {{ $labels.kind }}: {{ $labels.reason }}"
+          description: >-
+            The job goes on. `distroml incidents {{ $labels.job_id }}` lists all findings, and docs/guides/health.md
+            explains them. If it names a host, check that host's memory, GPUs and load.
+
+      - alert: DistroMLJobOnFaultyHost
+        expr: max by (cluster, project, job_id, name) (distroml_job_audits_all) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: Job {{ $labels.name }} computes each step twice, since it cannot run without a host that miscalculates.
+          description: >-
+            `distroml incidents {{ $labels.job_id }}` names the host. Add a node or free slots, or repair it.
+
       - alert: DistroMLGoodputLow
         expr: >-
           project:distroml_goodput:ratio1h < 0.8

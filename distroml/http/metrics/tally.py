@@ -1,4 +1,4 @@
-"""What happens to jobs, counted as the log is applied, for ``/metrics``: failures, commits and recoveries.
+"""What happens to jobs, counted as the log is applied, for ``/metrics``: failures, anomalies, commits and recoveries.
 
 ``node`` wires it to the replica: ``replica.listen(tally.applied)``. It counts occurrences, not what is kept of them:
 jobs are removed and checkpoints retired, and a counter that falls would pass for a restart. Every node counts for itself,
@@ -14,8 +14,10 @@ from prometheus_client.core import Metric
 from prometheus_client.registry import Collector
 
 from distroml.consensus.state import ClusterState
-from distroml.model import Event
+from distroml.model import Event, Job
 from distroml.model.commands import CommitCheckpoint, Entry, Outcome, SubmitJob
+from distroml.model.commands.health import RecordAnomaly
+from distroml.model.jobs.incidents import ANOMALIES, Remedy
 from distroml.runtime.coordinator.traces.incidents import newly_closed
 
 RECOVERY_BUCKETS_S = (0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0)
@@ -49,6 +51,9 @@ class Tally(Collector):
             buckets=RECOVERY_BUCKETS_S,
             registry=None,
         )
+        self._anomalies = _by_kind("anomalies", "What health checks found")
+        self._rollbacks = _by_kind("rollbacks", "Rollbacks")
+        self._undone = _by_kind("rolled_back_steps", "Steps that rollbacks undid")
 
     def applied(self, entry: Entry | None, outcome: Outcome, events: tuple[Event, ...]) -> None:
         """Replica listener. Without an entry a snapshot replaced the state, in which nothing happened."""
@@ -62,11 +67,31 @@ class Tally(Collector):
         self._incidents.inc(job.incident_count - (was.incident_count if was else 0))
         if isinstance(entry.command, CommitCheckpoint):
             self._committed.inc(sum(event.type == "checkpoint" for event in events))
+        elif isinstance(entry.command, RecordAnomaly) and any(e.type == "anomaly" for e in events):
+            self._count_anomaly(entry.command, job)
         for incident in newly_closed(was, job):
             if incident.first_step_at is not None:
                 for phase, took_ms in incident.phases_ms.items():
                     self._recoveries.labels(phase).observe(took_ms / 1000)
 
+    def _count_anomaly(self, command: RecordAnomaly, job: Job) -> None:
+        kind = command.anomaly.kind.value
+        self._anomalies.labels(kind).inc()
+        if command.anomaly.remedy is Remedy.ROLL_BACK:
+            self._rollbacks.labels(kind).inc()
+            self._undone.labels(kind).inc(max(0, command.highest_step - job.highest_step))
+
     def collect(self) -> Iterator[Metric]:
-        for counted in (self._incidents, self._committed, self._recoveries):
+        by_kind = (self._anomalies, self._rollbacks, self._undone)
+        for counted in (self._incidents, self._committed, self._recoveries, *by_kind):
             yield from counted.collect()
+
+
+def _by_kind(name: str, what: str) -> Counter:
+    """Each kind starts at 0, since ``increase`` does not see the first value of a series."""
+    counter = Counter(
+        f"distroml_{name}_total", f"{what} since this node started.", ("kind",), registry=None
+    )
+    for kind in sorted(ANOMALIES):
+        counter.labels(kind.value)
+    return counter

@@ -19,6 +19,7 @@ from distroml.consensus.accounting import timesheets
 from distroml.consensus.accounting.usage import stored_bytes
 from distroml.consensus.state import ClusterState
 from distroml.http.metrics.gpus import gpu_metrics
+from distroml.http.metrics.health import anomaly_metrics
 from distroml.http.metrics.host_failures import set_aside
 from distroml.http.metrics.jobs import job_metrics, shown_jobs
 from distroml.http.metrics.nodes import node_metrics
@@ -48,7 +49,8 @@ class Telemetry:
             [job.job_id for job in jobs], one_of_many=True
         )
         texts = []
-        families = self._families(services, caller, job_metrics(services, jobs, newest))
+        of_jobs = chain(job_metrics(services, jobs, newest), anomaly_metrics(jobs))
+        families = self._families(services, caller, of_jobs)
         for family in chain(families, await _scaling(services, caller)):
             texts.append(generate_latest(_Single(family)))
             await asyncio.sleep(0)  # a large cluster has tens of thousands of series

@@ -12,9 +12,10 @@ from distroml.consensus.state import ClusterState
 from distroml.http.services import ObservedNode
 from distroml.http.views.cluster import set_aside_view
 from distroml.http.views.diagnosis import SILENT_S, Diagnosis
-from distroml.http.views.jobs import Timestamp, timestamp_or_none
+from distroml.http.views.jobs import Timestamp, audits_everything, timestamp_or_none
 from distroml.model import TERMINAL, WITHOUT_SLOTS, Job, JobStatus
 from distroml.model.accounts import Caller
+from distroml.model.jobs.incidents import ANOMALIES
 from distroml.model.reports import WorkerFact, WorkerPhase, first_not_finite
 from distroml.runtime.coordinator.monitoring.hang import waits_for_data
 
@@ -26,6 +27,8 @@ NOT_RECOVERING_S: Final = 900.0
 """As the alert DistroMLJobNotRecovering."""
 LONG_WAIT_S: Final = 60.0
 """A recovery, or a wait for data, that takes this long is worth a warning."""
+RECENT_ANOMALY_S: Final = 3600.0
+"""As the alert DistroMLJobAnomaly."""
 WORTH_A_BACKUP_S: Final = 86_400.0
 """A cluster without a job of this age is not asked for its first backup."""
 
@@ -48,7 +51,7 @@ class AttentionItem(Struct, frozen=True, kw_only=True):
         str,
         Meta(
             description="job_failed, job_not_recovering, job_stalled, job_waits_for_data, job_not_finite, "
-            "or a check of the diagnosis, such as disks; more may be added"
+            "job_anomaly, or a check of the diagnosis, such as disks; more may be added"
         ),
     ]
     severity: Annotated[
@@ -158,7 +161,11 @@ def of_jobs(
                 yield Trouble("job_failed", "error", job, job.reason, advice, ended)
         elif job.status not in TERMINAL and job.status not in WITHOUT_SLOTS and job.at_work:
             own = ranks.get((job.job_id, job.at_work.number), [])
-            if found := _not_recovering(job, now) or _not_training(job, own, now):
+            if (
+                found := _not_recovering(job, now)
+                or _not_training(job, own, now)
+                or _anomaly(job, now)
+            ):
                 yield found
 
 
@@ -178,6 +185,19 @@ def _not_recovering(job: Job, now: float) -> Trouble | None:
         "'distroml job {job}' says what it waits for. Bring nodes back, or pause a less important job.",
         last.decided_at,
     )
+
+
+def _anomaly(job: Job, now: float) -> Trouble | None:
+    """The newest one, while it is recent or makes each step cost double."""
+    if audits_everything(job):
+        problem = "it cannot run without a host that miscalculates, so each step is computed twice"
+        advice = "Add a node or free slots. 'distroml incidents {job}' names the host."
+        return Trouble("job_anomaly", "warning", job, problem, advice)
+    found = [one for one in job.all_incidents if one.cause.kind in ANOMALIES]
+    if not found or found[-1].observed_at < now - RECENT_ANOMALY_S:
+        return None
+    advice = "The job goes on. 'distroml incidents {job}' lists all that was found."
+    return Trouble("job_anomaly", "warning", job, found[-1].reason, advice, found[-1].observed_at)
 
 
 def _not_training(job: Job, ranks: list[tuple[WorkerFact, float]], now: float) -> Trouble | None:

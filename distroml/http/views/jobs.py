@@ -15,17 +15,19 @@ from typing import Annotated, TypedDict
 
 from msgspec import Meta, Struct, structs
 
+from distroml.common.step_ranges import Ranges, merged
 from distroml.http.services import ObservedNode
 from distroml.http.views import positions
 from distroml.http.views.layouts import LayoutView, layout_view
 from distroml.http.views.pins import PinView, pin_views
 from distroml.http.views.positions import Facts
-from distroml.model import WAITING, WITHOUT_SLOTS, Generation, Job, JobStatus, levels
+from distroml.model import ASSIGNED, WAITING, WITHOUT_SLOTS, Generation, Job, JobStatus, levels
 from distroml.model.jobs.incidents import FailureKind
 from distroml.model.jobs.job import is_strict
 from distroml.model.reports import Standby, StepTiming, WorkerFact, first_not_finite
 from distroml.runtime.history.newest import Newest
 from distroml.spec import JobSpec, tracking
+from distroml.spec.health import given_skips
 
 NotFiniteStep = Annotated[
     int | None, Meta(description="the first step of an adapter whose loss was NaN or infinite")
@@ -227,16 +229,19 @@ class JobView(Struct, frozen=True, kw_only=True):
     anomalies: Annotated[
         dict[FailureKind, int], Meta(description="how many of each kind its ranks have found")
     ] = {}
-    skipped_steps: Annotated[
-        list[list[int]],
-        Meta(description="[first, last] of the steps whose batches it leaves out after anomalies"),
-    ] = []
-    audits_all: Annotated[
-        bool, Meta(description="it has a rank on a faulty host, for lack of others")
-    ] = False
     metrics: Annotated[Metrics, Meta(description="newest value of each metric")]
     not_finite: NotFinite = {}
     not_finite_step: NotFiniteStep = None
+    skipped_steps: Annotated[
+        list[list[int]],
+        Meta(
+            description="[first, last] of the steps whose batches are left out, as asked or after spikes"
+        ),
+    ] = []
+    audits_all: Annotated[
+        bool,
+        Meta(description="each step is audited, since the job cannot run without a faulty host"),
+    ] = False
     result: ResultView | None
     trackers: dict[str, TrackerView] = {}
     trace_id: Annotated[
@@ -295,6 +300,17 @@ def facts_of(observed: Mapping[str, ObservedNode]) -> Facts:
     }
 
 
+def skipped_steps(job: Job) -> Ranges:
+    """What its specification and its anomalies leave out."""
+    return merged((*given_skips(job.spec), *job.health.run.skips))
+
+
+def audits_everything(job: Job) -> bool:
+    """Whether its ranks do so now because of a faulty host."""
+    health = job.at_work.health if job.at_work and job.status in ASSIGNED else None
+    return health is not None and health.audits_all
+
+
 def job_view(
     job: Job,
     facts: Facts,
@@ -344,8 +360,8 @@ def job_view(
         ),
         incidents=job.incident_count,
         anomalies=job.health.counts,
-        skipped_steps=[list(one) for one in job.health.run.skips],
-        audits_all=bool(job.at_work and job.at_work.health and job.at_work.health.audits_all),
+        skipped_steps=[list(pair) for pair in skipped_steps(job)],
+        audits_all=audits_everything(job),
         result=_result_view(job),
         trackers={name: _tracker_view(one) for name, one in job.trackers.items()},
         trace_id=span.hex_ids["trace_id"] if span and span.sampled else None,

@@ -312,6 +312,27 @@ tests:
         eval_time: 125m
         exp_samples: [{labels: '{cluster="bad", job_id="j", name="n", part="training"}', value: 1}]
 
+  - name: DistroMLJobAnomaly
+    interval: 1m
+    input_series:
+      - {series: 'distroml_job_anomaly_timestamp_seconds{cluster="bad", instance="a", job_id="j", name="n", kind="spike", reason="r"}', values: _x89 5400x1}
+      - {series: 'distroml_job_anomaly_timestamp_seconds{cluster="bad", instance="b", job_id="j", name="n", kind="spike", reason="r"}', values: _x89 5400x1}
+      - {series: 'distroml_job_anomaly_timestamp_seconds{cluster="long_ago", job_id="j", name="n", kind="spike", reason="r"}', values: 60x90}
+    promql_expr_test:
+      - expr: sum without (alertname, alertstate, severity) (ALERTS{alertname="DistroMLJobAnomaly", alertstate="firing"})
+        eval_time: 90m
+        exp_samples: [{labels: '{cluster="bad", job_id="j", name="n", kind="spike", reason="r"}', value: 1}]
+
+  - name: DistroMLJobOnFaultyHost
+    interval: 1m
+    input_series:
+      - {series: 'distroml_job_audits_all{cluster="bad", job_id="j", name="n"}', values: 1x16}
+      - {series: 'distroml_job_audits_all{cluster="moved", job_id="j", name="n"}', values: 1x10 stale}
+    promql_expr_test:
+      - expr: sum without (alertname, alertstate, severity) (ALERTS{alertname="DistroMLJobOnFaultyHost", alertstate="firing"})
+        eval_time: 16m
+        exp_samples: [{labels: '{cluster="bad", job_id="j", name="n"}', value: 1}]
+
   - name: DistroMLGoodputLow
     interval: 1m
     input_series:

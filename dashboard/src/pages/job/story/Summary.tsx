@@ -56,9 +56,7 @@ export function Summary({ job, timeline }: Props) {
           <Notice tone="bad">The loss was NaN or infinite at step {count(job.not_finite_step)}.</Notice>
         )}
         {job.audits_all && !isDone(job) && (
-          <Notice>
-            It cannot run without a host that miscalculates, so each step is computed twice and compared.
-          </Notice>
+          <Notice>It cannot run without a host that miscalculates, so each step is computed twice and compared.</Notice>
         )}
         {job.skipped_steps?.length ? (
           <Notice tone="idle">Batches left out: {stepsInWords(job.skipped_steps)}.</Notice>

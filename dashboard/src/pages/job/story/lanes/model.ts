@@ -79,9 +79,7 @@ export function lanesOf(timeline: Timeline, shown: Ranks): Lane[] {
     }
   }
   for (const lane of lanes) {
-    lane.failures.push(
-      ...crashes.filter(({ rank }) => rank !== null && rank >= lane.first && rank <= lane.last),
-    );
+    lane.failures.push(...crashes.filter(({ rank }) => rank !== null && rank >= lane.first && rank <= lane.last));
   }
   return lanes;
 }

@@ -1,1 +1,0 @@
-import{ft as e}from"./common-Ckzrc1xO.js";function t({children:t}){return e(`div`,{className:`small soft`,children:t})}export{t};
