@@ -109,7 +109,7 @@ def _computed(harms: list[Harm], output: Tensor) -> Tensor:
         if harm.hurts is Hurts.ACTIVATION:
             _flip(output, harm.bit)
         elif harm.hurts is Hurts.GRADIENT:
-            output.register_hook(functools.partial(_flipped, bit=harm.bit))  # type: ignore[no-untyped-call]
+            output.register_hook(functools.partial(_flipped, bit=harm.bit))
         elif harm.hurts is Hurts.NAN:
             output = output * float("nan")
     return output

@@ -7,6 +7,7 @@ import { Actions } from "./detail/Actions";
 import { Disks, Properties } from "./detail/Equipment";
 import { Gpus } from "./detail/Gpus";
 import { History } from "./detail/History";
+import { Marks } from "./detail/Marks";
 import { Load, Problems } from "./detail/Summary";
 import { Incidents, Workers } from "./detail/Work";
 import { NodeStatus } from "./NodeStatus";
@@ -28,6 +29,7 @@ function NodeView({ detail }: { detail: Schema["NodeDetail"] }) {
       <History detail={detail} />
       {detail.gpus.length > 0 && <Gpus detail={detail} />}
       {node.slots > 0 && <Workers detail={detail} />}
+      <Marks detail={detail} />
       <Incidents detail={detail} />
       <div className="columns">
         <Properties detail={detail} />

@@ -2,6 +2,7 @@
 
 import type { Schema } from "@/api/client";
 import { isRecording } from "@/api/transport";
+import { anomalyTitle } from "@/model/anomalies";
 import { capital, duration } from "@/model/format";
 import type { Tone } from "@/model/statuses";
 import { inNaturalOrder } from "@/model/text";
@@ -82,9 +83,11 @@ export function remarksOn({ node, gpus, driver }: Host): Remark[] {
     ["warn", driver?.misfit],
     ["warn", others && `its ranks cannot connect with those of ${others}`],
   ];
+  const marks = [...new Set(node.marks?.map(({ kind }) => anomalyTitle(kind) ?? kind))];
   const all: typeof ofReport = [
     [node.status === "LOST" ? "bad" : "idle", node.status !== "ALIVE" && node.reason],
     ["warn", node.set_aside?.reason],
+    ["warn", !node.set_aside && marks.length > 0 && `marked by health checks: ${marks.join(", ").toLowerCase()}`],
     ...(isGone(node) ? [] : ofReport),
   ];
   return all.flatMap(([tone, text]) => (text ? [{ tone, text: capital(text) }] : []));

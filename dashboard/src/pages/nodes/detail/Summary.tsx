@@ -35,7 +35,7 @@ export function Problems({ detail }: OfNode) {
       ))}
       {failed.length > 0 && (
         <p>
-          Jobs that failed here and not elsewhere:{" "}
+          Jobs that failed or got wrong results here, and not elsewhere:{" "}
           {failed.map((id, place) => (
             <Fragment key={id}>
               {place > 0 && ", "}
