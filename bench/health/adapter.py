@@ -1,4 +1,4 @@
-"""The built-in adapter, for ranks that measure their CPU time or sit on a node that flips bits.
+"""The built-in adapter, for ranks that measure their time or sit on a node that flips bits.
 
 ``model_options.directory`` has their files.
 """
@@ -7,7 +7,9 @@ from __future__ import annotations
 
 import os
 import random
+import statistics
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -17,9 +19,11 @@ import torch
 from torch import Tensor, nn
 from torch.optim.lr_scheduler import LambdaLR
 
+from bench.health.costs import TIMES, WARM_STEPS, Times
 from bench.health.flips import FAULTY, FIRST_STEP, FLIPS, ONE_IN, STRUCK, Flips
 from distroml.runtime.control.messages import WorkerPlan
 from distroml.runtime.training.adapter.builtin.adapter import BuiltinAdapter
+from distroml.runtime.training.health.holders.check import HoldersCompare
 from distroml.runtime.training.state.train_state import TrainState
 from distroml.runtime.training.step.dist import Dist
 from distroml.spec import JobSpec
@@ -34,18 +38,62 @@ _node: list[str] = []
 """Not in the adapter, whose attributes are part of the training state."""
 
 
+class _Clock:
+    """Times the steps of this process, and the comparisons in them."""
+
+    def __init__(self) -> None:
+        self.passes = 0
+        self._comparing_s = self._began_cpu_s = self._ended_s = 0.0
+        self._steps: list[tuple[float, int]] = []
+
+    def timing(self, hook: Callable[..., None]) -> Callable[..., None]:
+        def timed(*arguments: Any) -> None:
+            began_s = time.perf_counter()
+            hook(*arguments)
+            self._comparing_s += time.perf_counter() - began_s
+
+        return timed
+
+    def after_step(self, done: int) -> None:
+        now_s = time.perf_counter()
+        if done == WARM_STEPS:
+            self._comparing_s, self._began_cpu_s = 0.0, time.process_time()
+        elif done > WARM_STEPS:
+            self._steps.append((now_s - self._ended_s, self.passes))
+        self._ended_s, self.passes = now_s, 0
+
+    def times(self) -> Times:
+        usual_s = statistics.median(took_s for took_s, _ in self._steps)
+        audits_s = [took_s - usual_s for took_s, passes in self._steps if passes > 1]
+        return Times(
+            cpu_s=time.process_time() - self._began_cpu_s,
+            all_s=sum(took_s for took_s, _ in self._steps),
+            comparing_s=self._comparing_s,
+            auditing_s=sum(audits_s),
+            audits=len(audits_s),
+        )
+
+
+_clock = _Clock()
+
+
 class Timed(BuiltinAdapter):
-    """Appends the CPU time of its process from step ``model_options.from_step`` to the last one to the file ``cpu``."""
+    """Appends its ``Times`` to the file ``TIMES``. A scheduler that keeps the learning rate serves as the hook after each step."""
+
+    def init_distributed(self, plan: WorkerPlan) -> None:
+        for name in ("before_step", "before_update", "after_step", "before_handing_on"):
+            setattr(HoldersCompare, name, _clock.timing(getattr(HoldersCompare, name)))
+
+    def forward(self, module: nn.Module, batch: Any) -> Any:
+        _clock.passes += module.training
+        return super().forward(module, batch)
 
     def build_scheduler(self, spec: JobSpec, optimizer: Any) -> Any:
-        began_s: list[float] = []
-
         def factor(done: int) -> float:
-            if done == spec.model_options["from_step"]:
-                began_s.append(time.process_time())
-            elif done == spec.steps:
-                with (_directory(spec) / "cpu").open("a") as file:
-                    file.write(f"{time.process_time() - began_s[0]}\n")
+            _clock.after_step(done)
+            if done == spec.steps:
+                with (_directory(spec) / TIMES).open("ab") as file:
+                    file.write(msgspec.json.encode(_clock.times()) + b"\n")
             return 1.0
 
         return LambdaLR(optimizer, factor)

@@ -8,6 +8,7 @@ from bench.strategies.workload import completed
 from bench.table import Aim, Row, alone
 
 NODES = 3
+OFTEN = {"audit_every_n_steps": 10, "compare_every_n_steps": 10}
 OLDER_PROCESSOR = {"ATEN_CPU_CAPABILITY": "default", "MKL_ENABLE_INSTRUCTIONS": "SSE4_2"}
 """With these, torch leaves out the newer vector instructions, and rounds differently."""
 CLUSTERS = {"equal": {}, "different": {"b": OLDER_PROCESSOR}}
@@ -19,7 +20,7 @@ async def measure(bench: Bench[Scale]) -> list[Row]:
     for name, environ in CLUSTERS.items():
         bench.say(f"{steps:,} steps on {name} processors")
         async with nodes_at(bench.directory / name, NODES, node_environ=environ) as client:
-            job = await completed(client, job_of(NODES, steps))
+            job = await completed(client, job_of(NODES, steps, health=OFTEN))
             found = (await client.incidents(job["job_id"]))["incidents"]
         rows.append(
             alone(

@@ -56,7 +56,7 @@ async def measure(bench: Bench[Scale]) -> list[Row]:
     named: dict[Flips, list[float]] = {flips: [] for flips in CASES}
     wrong = 0
     async with nodes_at(bench.directory / "nodes", NODES) as client:
-        for seed in range(bench.scale.rounds):
+        for seed in range(bench.scale.flip_rounds):
             calm = await completed(client, job_of(WORKERS, STEPS, seed=seed))
             for number, flips in enumerate(CASES):
                 bench.say(f"flipped {flips}")
@@ -74,7 +74,7 @@ async def measure(bench: Bench[Scale]) -> list[Row]:
         )
         for flips, steps in named.items()
     ]
-    quantity = f"of these {len(CASES) * bench.scale.rounds} runs, with other bits than the calm one"
+    quantity = f"of these {len(CASES) * bench.scale.flip_rounds} runs, with other bits than the calm one"
     return [*rows, alone(quantity, [wrong], unit="runs", aim=Aim("ours", "<=", 0))]
 
 

@@ -20,17 +20,21 @@ class Scale(Struct, frozen=True, kw_only=True):
     """How much is measured."""
 
     rounds: int
+    timed_steps: tuple[int, int]
+    """Of a job of each model whose costs are measured."""
+    flip_rounds: int
     calm_steps: int
     """Of a job in which nothing may be found."""
 
 
-FULL = Scale(rounds=3, calm_steps=10_000)
-QUICK = Scale(rounds=1, calm_steps=300)
+FULL = Scale(rounds=5, timed_steps=(2000, 400), flip_rounds=2, calm_steps=10_000)
+QUICK = Scale(rounds=1, timed_steps=(200, 100), flip_rounds=1, calm_steps=300)
 
 
 def job_of(workers: int, steps: int, **fields: Any) -> JobSpec:
     """The default model on the synthetic dataset, unless ``fields`` say otherwise."""
     document = {"name": "bench-health", "resources": {"workers": workers}, "steps": steps}
+    document["hyperparameters"] = {"epochs": steps}
     return convert_spec(document | fields)
 
 
