@@ -132,6 +132,7 @@ def incident_of(job_id: str, view: dict[str, Any], now_s: float, offset_s: float
         blamed=(view["cause"]["node"] or "") if view["cause"]["kind"] in ANOMALIES else "",
         ends_generation=view["ends_generation"],
         rolls_back=view["remedy"] == Remedy.ROLL_BACK,
+        step=view["cause"].get("step"),
     )
 
 

@@ -15,6 +15,7 @@ from msgspec import Struct
 
 from chaos import run
 from chaos.schedule import Planned, Schedule
+from chaos.specs import AUDITED, COMPARED
 from chaos.under_test.edits import Edit
 
 NODES = 3
@@ -289,6 +290,36 @@ MUTANTS: tuple[Mutant, ...] = (
         specs=(),
         jobs=0,
         scripts=("plain",),
+    ),
+    Mutant(
+        name="holders-agree",
+        breaks="a difference between the holders of a weight is ignored",
+        edits=(
+            Edit(
+                module="distroml.runtime.training.health.holders.check",
+                old="        elif compared.state or compared.trace:",
+                new="        elif False:",
+            ),
+        ),
+        caught_by=("sound_checkpoints",),
+        duration_s=6.0,
+        planned=_every("state-flipped", (2.0,), hurts="weight", bit=12),
+        specs=(COMPARED,),
+    ),
+    Mutant(
+        name="audits-see-losses-only",
+        breaks="an audit does not compare gradients",
+        edits=(
+            Edit(
+                module="distroml.runtime.training.health.audits.check",
+                old="(result.loss, result.gradients) if",
+                new="result.loss if",
+            ),
+        ),
+        caught_by=("culprits",),
+        duration_s=6.0,
+        planned=_every("result-flipped", (2.0,), hurts="gradient", bit=22),
+        specs=(AUDITED,),
     ),
 )
 BY_NAME = {mutant.name: mutant for mutant in MUTANTS}

@@ -201,6 +201,8 @@ class Incident(Struct, frozen=True, kw_only=True, tag="incident"):
     """The node that a health check names."""
     ends_generation: bool = True
     rolls_back: bool = False
+    step: int | None = None
+    """In or after which an anomaly was found."""
 
 
 class Trained(Struct, frozen=True, kw_only=True, tag="trained"):

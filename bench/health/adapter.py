@@ -81,7 +81,7 @@ class Timed(BuiltinAdapter):
     """Appends its ``Times`` to the file ``TIMES``. A scheduler that keeps the learning rate serves as the hook after each step."""
 
     def init_distributed(self, plan: WorkerPlan) -> None:
-        for name in ("before_step", "before_update", "after_step", "before_handing_on"):
+        for name in ("before_update", "between_steps", "before_handing_on"):
             setattr(HoldersCompare, name, _clock.timing(getattr(HoldersCompare, name)))
 
     def forward(self, module: nn.Module, batch: Any) -> Any:

@@ -54,13 +54,19 @@ async def measure(bench: Bench[Scale]) -> list[Row]:
                 bench.say(f"{name}: round {number + 1}")
                 for side in in_turn(list(SIDES), number):
                     fields = {"health": SIDES[side], "seed": number}
-                    found[side].append(await _timed(client, bench.directory, options, steps, fields))
+                    found[side].append(
+                        await _timed(client, bench.directory, options, steps, fields)
+                    )
             rows += _rows(name, steps, found["on"], found["off"])
     return rows
 
 
 async def _timed(
-    client: AsyncClient, directory: Path, options: dict[str, int], steps: int, fields: dict[str, Any]
+    client: AsyncClient,
+    directory: Path,
+    options: dict[str, int],
+    steps: int,
+    fields: dict[str, Any],
 ) -> list[Times]:
     spec = job_of(
         WORKERS,

@@ -74,7 +74,9 @@ async def measure(bench: Bench[Scale]) -> list[Row]:
         )
         for flips, steps in named.items()
     ]
-    quantity = f"of these {len(CASES) * bench.scale.flip_rounds} runs, with other bits than the calm one"
+    quantity = (
+        f"of these {len(CASES) * bench.scale.flip_rounds} runs, with other bits than the calm one"
+    )
     return [*rows, alone(quantity, [wrong], unit="runs", aim=Aim("ours", "<=", 0))]
 
 

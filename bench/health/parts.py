@@ -4,13 +4,15 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from bench.health import alarms
+from bench.health import alarms, costs, flips
 from bench.health.workload import FULL, QUICK, Scale
 from bench.parts import Part, Say, run_parts, with_rounds
 from bench.table import Row
 
 OPTIONS = frozenset({"rounds"})
 PARTS: dict[str, Part[Scale]] = {
+    "costs": costs.measure,
+    "flips": flips.measure,
     "alarms": alarms.measure,
 }
 

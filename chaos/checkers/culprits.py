@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 
-from chaos.checkers.damage import OF_STATE, Damage
+from chaos.checkers.damage import OF_RESULTS, OF_STATE, Damage
 from chaos.checkers.facts import History, Limits, of, violation
 from chaos.records import FaultBegan, Harmed, Incident, Violation
 from chaos.specs import SAMPLED, SAMPLED_EVERY
@@ -17,7 +17,7 @@ from chaos.under_test.failpoints import Hurts
 from distroml.model.jobs.incidents import ANOMALIES, HOST_FAULTS, FailureKind
 
 NAME = "culprits"
-SLOW_STEPS = 100
+SLOW_STEPS = 60
 """A host that is slow in so many steps of one generation must be named."""
 NO_VERDICTS = frozenset({FailureKind.SLOW_RANK, FailureKind.HEAVY_DATA})
 """They blame no host, and a busy machine may cause them."""
@@ -33,8 +33,10 @@ def check(history: History, limits: Limits) -> list[Violation]:
 def _unnamed(history: History) -> list[Violation]:
     damage = Damage(history)
     by_generation: dict[tuple[str, int], list[Harmed]] = defaultdict(list)
+    began_in: dict[tuple[int, str], int] = {}
     for one in of(history, Harmed):
         by_generation[one.job_id, one.generation].append(one)
+        began_in.setdefault((one.fault, one.job_id), one.generation)
     found = []
     for (job_id, generation), harms in by_generation.items():
         # The passes that time a slow host are not compared, so only a damaged state is sure to be found beside it.
@@ -48,16 +50,7 @@ def _unnamed(history: History) -> list[Violation]:
             continue
         if len({one.step for one in harms}) < _least_steps(first, damage.names.get(job_id, "")):
             continue
-        kinds = {FailureKind.SLOW_HOST} if first.hurts is Hurts.SPEED else HOST_FAULTS
-        since = min(
-            one.generation
-            for one in of(history, Harmed)
-            if (one.job_id, one.fault) == (job_id, first.fault)
-        )
-        if not any(
-            one.kind in kinds and one.generation >= since and one.blamed == first.node
-            for one in incidents
-        ):
+        if not any(_names(one, first, began_in[first.fault, job_id]) for one in incidents):
             what = (
                 f"node {first.node} harmed the {first.hurts} of job {job_id} in step {first.step} of generation "
                 f"{generation}, and no incident names it"
@@ -66,10 +59,19 @@ def _unnamed(history: History) -> list[Violation]:
     return found
 
 
+def _names(incident: Incident, harm: Harmed, since_generation: int) -> bool:
+    """Slowness is reported once in a run, and a rank that has moved is not tested again."""
+    if incident.blamed != harm.node:
+        return False
+    if harm.hurts is Hurts.SPEED:
+        return incident.kind in (FailureKind.SLOW_HOST, FailureKind.SLOW_RANK)
+    return incident.kind in HOST_FAULTS and incident.generation >= since_generation
+
+
 def _least_steps(harm: Harmed, spec_name: str) -> int:
     if harm.hurts is Hurts.SPEED:
         return SLOW_STEPS
-    is_sampled = spec_name == SAMPLED and harm.hurts in (Hurts.ACTIVATION, Hurts.GRADIENT)
+    is_sampled = spec_name == SAMPLED and harm.hurts in OF_RESULTS
     return 2 * SAMPLED_EVERY if is_sampled else 1
 
 

@@ -11,6 +11,7 @@ from chaos.under_test.failpoints import Hurts
 from distroml.model.jobs.incidents import FailureKind
 
 OF_STATE = frozenset({Hurts.WEIGHT, Hurts.OPTIMIZER})
+OF_RESULTS = frozenset({Hurts.ACTIVATION, Hurts.GRADIENT})
 
 
 class Damage:
@@ -39,8 +40,18 @@ class Damage:
         )
 
     def _lasts(self, harm: Harmed) -> bool:
-        is_sampled = self.names.get(harm.job_id) == SAMPLED
-        return harm.hurts in OF_STATE or (is_sampled and harm.hurts in (Hurts.ACTIVATION, Hurts.GRADIENT))  # fmt: skip
+        if harm.hurts in OF_STATE:
+            return not self._is_repaired(harm)
+        return self.names.get(harm.job_id) == SAMPLED and harm.hurts in OF_RESULTS
+
+    def _is_repaired(self, harm: Harmed) -> bool:
+        """Ranks that compare before each update need no rollback."""
+        return any(
+            (one.kind, one.generation) == (FailureKind.CORRUPT_STATE, harm.generation)
+            and one.step in (harm.step - 1, harm.step)
+            and not one.rolls_back
+            for one in self.incidents[harm.job_id]
+        )
 
     def _found_in(self, harm: Harmed) -> int | None:
         """The generation that was rolled back for it."""

@@ -75,3 +75,13 @@ async def test_the_story_has_anomalies_whether_or_not_they_ended_a_generation(
         "rank 2 is slow"
     )
     await tab.screenshot("overview-anomalies")
+
+
+async def test_a_node_shows_its_marks(tab: Tab, api: Api) -> None:
+    troubled(api.node)
+    await tab.page.goto(f"{api.base}/#/nodes/b")
+    await expect(tab.rows("Marks")).to_have_text([re.compile("Damaged statejobdefault")])
+    await expect(tab.rows("Incidents")).to_have_text([re.compile("other bits in the weight")])
+    await tab.screenshot("node-marks")
+    await tab.page.goto(f"{api.base}/#/nodes")
+    await tab.shows("Marked by health checks: slow host")

@@ -135,9 +135,19 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: Node {{ $labels.node }} is set aside, since different jobs failed there and not elsewhere.
+          summary: Node {{ $labels.node }} is set aside, since different jobs failed there and not elsewhere, or it gave wrong results.
           description: >-
             `distroml nodes` says which. Fix the host, then run `distroml drain {{ $labels.node }} --undo`.
+
+      # It outlasts the job, unlike DistroMLJobAnomaly.
+      - alert: DistroMLNodeGaveWrongBits
+        expr: max by (cluster, node) (distroml_node_marks{kind!="slow_host"}) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: Node {{ $labels.node }} has damaged a weight or miscalculated within the last day.
+          description: >-
+            `distroml node show {{ $labels.node }}` has the incidents. Check its memory and GPUs. If it happens again,
+            the node is set aside.
 
       - alert: DistroMLGpuQuarantined
         expr: |

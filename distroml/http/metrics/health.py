@@ -2,16 +2,31 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator, Sequence
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
+from distroml.consensus.state import ClusterState
 from distroml.http.metrics.jobs import JOB_LABELS, job_labels
 from distroml.http.views.jobs import audits_everything, skipped_steps
 from distroml.model import Job
 from distroml.model.jobs.incidents import ANOMALIES
 
 MAX_REASON_CHARACTERS = 300
+
+
+def node_marks(state: ClusterState, now: float) -> Metric:
+    """Jobs of all projects contribute to it."""
+    gauge = GaugeMetricFamily(
+        "distroml_node_marks",
+        "Anomalies that are blamed on a node, until they expire. Absent if there is none.",
+        labels=("node", "kind"),
+    )
+    for name, node in sorted(state.nodes.items()):
+        for kind, count in Counter(one.kind for one in node.failures.marks_at(now)).items():
+            gauge.add_metric((name, kind.value), count)
+    return gauge
 
 
 def anomaly_metrics(jobs: Sequence[Job]) -> Iterator[Metric]:

@@ -19,7 +19,7 @@ from distroml.consensus.accounting import timesheets
 from distroml.consensus.accounting.usage import stored_bytes
 from distroml.consensus.state import ClusterState
 from distroml.http.metrics.gpus import gpu_metrics
-from distroml.http.metrics.health import anomaly_metrics
+from distroml.http.metrics.health import anomaly_metrics, node_marks
 from distroml.http.metrics.host_failures import set_aside
 from distroml.http.metrics.jobs import job_metrics, shown_jobs
 from distroml.http.metrics.nodes import node_metrics
@@ -72,6 +72,7 @@ class Telemetry:
         if has_timesheets:
             yield node_failures(state)
         yield set_aside(state)
+        yield node_marks(state, time.time())
         yield from self.requests.collect()
         yield from self._server(services)
         yield from _counters(services)

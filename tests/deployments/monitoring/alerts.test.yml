@@ -161,6 +161,16 @@ tests:
         eval_time: 6m
         exp_samples: [{labels: '{cluster="bad", node="b"}', value: 1}]
 
+  - name: DistroMLNodeGaveWrongBits
+    interval: 1m
+    input_series:
+      - {series: 'distroml_node_marks{cluster="bad", node="b", kind="corrupt_state"}', values: 1x1}
+      - {series: 'distroml_node_marks{cluster="slow", node="b", kind="slow_host"}', values: 1x1}
+    promql_expr_test:
+      - expr: sum without (alertname, alertstate, severity) (ALERTS{alertname="DistroMLNodeGaveWrongBits", alertstate="firing"})
+        eval_time: 1m
+        exp_samples: [{labels: '{cluster="bad", node="b"}', value: 1}]
+
   - name: DistroMLGpuQuarantined
     interval: 1m
     input_series:

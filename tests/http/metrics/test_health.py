@@ -55,6 +55,8 @@ async def test_each_kind_has_its_count_and_its_newest_reason(api: Api) -> None:
     assert (host["node"], host["reason"][:22], len(host["reason"])) == ("a", 'generation 1: "second"', 300)  # fmt: skip
     assert (spike["node"], at) == ("", node.job(job_id).incidents[0].observed_at)
     assert [value for _, value in await series(api, "job_skipped_steps")] == [6]
+    ((marked, _),) = await series(api, "node_marks")
+    assert marked == {"node": "a", "kind": "slow_host"}
 
 
 async def test_a_job_shows_the_steps_that_it_was_told_to_leave_out_and_those_it_found(

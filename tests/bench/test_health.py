@@ -1,0 +1,50 @@
+"""The benchmark of health checks measures what it says, in short runs."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from bench.health import alarms, costs, flips, workload
+from bench.health.workload import QUICK, Scale
+from bench.parts import Bench
+from distroml.local_cluster import LocalCluster
+from tests.warm.client import warm
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def bench(tmp_path: Path) -> Bench[Scale]:
+    return Bench(scale=replace(QUICK, calm_steps=100), directory=tmp_path, say=print)
+
+
+@pytest.fixture
+def warm_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(
+        workload, "LocalCluster", lambda at, **rest: LocalCluster(at, **warm(**rest))
+    )
+
+
+@pytest.mark.usefixtures("warm_nodes")
+async def test_both_checks_are_timed(bench: Bench[Scale]) -> None:
+    comparing, auditing, cpu, *larger = await costs.measure(bench)
+    assert comparing.ours > 0 and cpu.ratio and len(larger) == 3
+    assert auditing.note == "default model: 2 of 200 steps were audited"
+
+
+@pytest.mark.usefixtures("warm_nodes")
+async def test_a_node_that_flips_bits_is_named_and_changes_no_result(
+    bench: Bench[Scale], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(flips, "CASES", flips.CASES[1:3])
+    *named, wrong = await flips.measure(bench)
+    assert (len(named), wrong.ours) == (2, 0)
+
+
+async def test_no_processor_raises_a_false_alarm(bench: Bench[Scale]) -> None:
+    """Its nodes start cold, since torch chooses its instructions as it is imported."""
+    rows = await alarms.measure(bench)
+    assert [(row.ours, row.note) for row in rows] == [(0, ""), (0, "")]
