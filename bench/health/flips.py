@@ -15,6 +15,7 @@ from bench.processes import Broken
 from bench.strategies.workload import completed
 from bench.table import Aim, Row, alone
 from distroml.client import AsyncClient
+from distroml.model.jobs.incidents import HOST_FAULTS
 from distroml.spec.health import AUDIT_EVERY_N_STEPS
 
 NODES, WORKERS = 4, 3
@@ -104,9 +105,10 @@ async def _struck(client: AsyncClient, directory: Path, flips: Flips, seed: int)
     faulty = os.readlink(directory / FAULTY)
     await client.drain(faulty, undo=True)
     incidents = (await client.incidents(job["job_id"]))["incidents"]
-    blaming = [one for one in incidents if one["cause"]["node"] and one["cause"]["kind"] != "slow_host"]  # fmt: skip
-    if {one["cause"]["node"] for one in blaming} != {faulty}:
+    blaming = [one["cause"] for one in incidents if one["cause"]["kind"] in HOST_FAULTS]
+    blaming = [one for one in blaming if one["node"]]
+    if {one["node"] for one in blaming} != {faulty}:
         reasons = [one["reason"] for one in incidents]
         raise Broken(f"node {faulty} flipped {flips}, and the incidents are {reasons}")
     first = int((directory / STRUCK).read_text().split()[0])
-    return max(0, blaming[0]["highest_step"] - first) + 1, str(job["result"]["state_digest"])
+    return max(0, (blaming[0]["step"] or 0) - first) + 1, str(job["result"]["state_digest"])

@@ -15,6 +15,8 @@ from distroml.client import AsyncClient
 from distroml.local_cluster import LocalCluster
 from distroml.spec import JobSpec, convert_spec
 
+SAMPLES = 1920
+
 
 class Scale(Struct, frozen=True, kw_only=True):
     """How much is measured."""
@@ -34,6 +36,8 @@ QUICK = Scale(rounds=1, timed_steps=(200, 100), flip_rounds=1, calm_steps=300)
 def job_of(workers: int, steps: int, **fields: Any) -> JobSpec:
     """The default model on the synthetic dataset, unless ``fields`` say otherwise."""
     document = {"name": "bench-health", "resources": {"workers": workers}, "steps": steps}
+    # Generating samples, which the first epoch does, and evaluating would hide what a step costs.
+    document |= {"dataset_options": {"samples": SAMPLES}, "evaluate_every_n_steps": steps}
     document["hyperparameters"] = {"epochs": steps}
     return convert_spec(document | fields)
 
