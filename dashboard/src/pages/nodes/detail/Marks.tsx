@@ -23,7 +23,9 @@ export function Marks({ detail: { node, incidents, gpus } }: OfNode) {
           { heading: "Found", cell: (one) => anomalyTitle(one.kind) ?? one.kind },
           { heading: "Job", kind: "text", cell: (one) => <Link to={to.job(one.job_id)}>{nameOf(one.job_id)}</Link> },
           { heading: "Project", cell: (one) => one.project },
-          ...(marks.some(({ gpu }) => gpu) ? [{ heading: "GPU", cell: (one: (typeof marks)[number]) => indexOf(one.gpu) }] : []),
+          ...(marks.some(({ gpu }) => gpu)
+            ? [{ heading: "GPU", cell: (one: (typeof marks)[number]) => indexOf(one.gpu) }]
+            : []),
           { heading: "Expires", cell: (one) => <Time at={one.expires_at} /> },
         ]}
       />
