@@ -81,9 +81,10 @@ test-slow: $(FRAMEWORKS_STAMP) $(NPM_STAMP) $(EXTRAS_STAMP) network-tools chromi
 test-deploy: $(FRAMEWORKS_STAMP) deploy-tools ## the tests with containers, Kubernetes, Slurm, databases and trackers
 	@KUBE_APISERVER="$${KUBE_APISERVER-$$(command -v "$(OWN_APISERVER)")}" $(BIN)/python -m pytest tests/deployments $(SHARE) $(ARGS)
 
-test-chaos: $(STAMP) network-tools ## known faults must be caught; then a minute of faults from a fixed seed, and one from a new seed
+test-chaos: $(STAMP) network-tools ## known faults must be caught; then a minute of faults from a fixed seed, one from a new seed, and silent faults
 	@$(BIN)/python -m chaos mutants --short
 	@$(BIN)/python -m chaos run --seed 1250,fresh --duration 60
+	@$(BIN)/python -m chaos run --seed 2635 --duration 25 --faults health,worker-kill --scripts none
 
 check: $(STAMP) check-dashboard ## lint, format, types and import rules
 	@$(BIN)/ruff check .

@@ -35,7 +35,7 @@ class Damage:
         return any(
             one.job_id == job_id
             and one.step <= step
-            and one.generation <= generation <= (self._found_in(one) or generation)
+            and one.generation <= generation <= (self.found_in(one) or generation)
             for one in self.lasting
         )
 
@@ -53,7 +53,7 @@ class Damage:
             for one in self.incidents[harm.job_id]
         )
 
-    def _found_in(self, harm: Harmed) -> int | None:
+    def found_in(self, harm: Harmed) -> int | None:
         """The generation that was rolled back for it."""
         found = (
             one.generation
@@ -66,7 +66,7 @@ class Damage:
 
     def _is_unknowable(self, harm: Harmed) -> bool:
         """No audit sampled it, or a kill took the damaged copy or all that it could be compared with."""
-        if self._found_in(harm) is not None:
+        if self.found_in(harm) is not None:
             return False
         if harm.hurts not in OF_STATE:
             return not any(

@@ -27,6 +27,8 @@ def check(history: History, limits: Limits) -> list[Violation]:
     committed = in_use | set(_commits(history))
     found = {}
     for harm in damage.lasting:
+        if harm.hurts not in OF_STATE and damage.found_in(harm) is None:
+            continue
         for job_id, generation, step in committed if harm.hurts in OF_STATE else in_use:
             if (job_id, generation) == (harm.job_id, harm.generation) and step >= harm.step:
                 what = (

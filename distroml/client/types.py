@@ -158,8 +158,6 @@ class ArchivedRunView(TypedDict):
     checkpoints: CheckpointSummary
     incidents: int
     anomalies: NotRequired[dict[str, int]]
-    skipped_steps: NotRequired[list[list[int]]]
-    audits_all: NotRequired[bool]
     metrics: dict[str, float | None]
     not_finite: NotRequired[dict[str, str]]
     not_finite_step: NotRequired[int | None]
@@ -937,8 +935,6 @@ class JobView(TypedDict):
     checkpoints: CheckpointSummary
     incidents: int
     anomalies: NotRequired[dict[str, int]]
-    skipped_steps: NotRequired[list[list[int]]]
-    audits_all: NotRequired[bool]
     metrics: dict[str, float | None]
     not_finite: NotRequired[dict[str, str]]
     not_finite_step: NotRequired[int | None]
