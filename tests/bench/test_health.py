@@ -31,7 +31,8 @@ def warm_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.usefixtures("warm_nodes")
 async def test_both_checks_are_timed(bench: Bench[Scale]) -> None:
     comparing, auditing, cpu, *larger = await costs.measure(bench)
-    assert comparing.ours > 0 and cpu.ratio and len(larger) == 3
+    assert min(comparing.ours, cpu.ours, cpu.peer or 0) > 0
+    assert len(larger) == 3
     assert auditing.note == "default model: 2 of 200 steps were audited"
 
 
