@@ -23,9 +23,11 @@ from distroml.runtime.training.health.stage_results import (
     first_to_differ,
     norm_of,
 )
-from distroml.runtime.training.recovery.transfer import gather_values
+from distroml.runtime.training.recovery.transfer import gather_short, gather_values
 from distroml.runtime.training.step.dist import Dist
 from distroml.runtime.training.step.notes import StepTotals
+
+RESULT_BYTES = 64
 
 
 class ShardResult(Struct, frozen=True, array_like=True):
@@ -97,7 +99,9 @@ class Recorder:
             self._result(shard, totals.losses[place], is_finite=at not in spoiled)
             for at, (shard, place) in enumerate(places)
         ]
-        of_ranks = gather_values(self._group, mine, list[ShardResult])
+        of_ranks = gather_short(
+            self._group, mine, list[ShardResult], RESULT_BYTES * self._dist.shards.most
+        )
         return sorted((one for some in of_ranks for one in some), key=lambda one: one.shard)
 
     def close(self) -> None:

@@ -19,12 +19,16 @@ from distroml.runtime.training.batches.indexed import LocalBatch
 from distroml.runtime.training.health.check import CheckContext, StepRepeated
 from distroml.runtime.training.health.shard_results import Recorder, ShardResult
 from distroml.runtime.training.health.way_back import plan_way_back
-from distroml.runtime.training.recovery.transfer import gather_values, send_pieces
+from distroml.runtime.training.recovery.state_transfer import allocate, pack
+from distroml.runtime.training.recovery.transfer import gather_if_short, gather_short, send_pieces
 from distroml.runtime.training.state.train_state import StateBlob
 from distroml.runtime.training.state.values.structures import flatten, unflatten
+from distroml.runtime.training.state.values.tensor_bytes import flat_bytes, tensor_view
 from distroml.runtime.training.step.notes import StepTotals
 
 ALIGNMENT_BYTES = 64
+MIN_ROOM_BYTES, MAX_ROOM_BYTES, GATHERED_BYTES = 64, 32 * 1024, 256 * 1024
+"""Batches that fit go to all ranks at once."""
 
 
 def places_elsewhere(nodes: Sequence[str], kinds: Sequence[Hashable], turn: int = 1) -> list[int]:
@@ -115,12 +119,38 @@ def _swapped(
     own: dict[int, StateBlob] = {}
     with suppress(DistroMLError):
         own = {shard: _packed(one) for shard, one in zip(dist.shards.mine, shards, strict=True)}
-    if not all(gather_values(context.group, bool(own), bool)):
-        return shards
-    moves = [Move(shard, owner_of(shard), owner_of(place)) for shard, place in enumerate(places)]
-    here = own | send_pieces(context.group, [one for one in moves if one.source != one.target], own)
     wanted = [places.index(place) for place in dist.shards.mine]
+    # A step with small batches is short, and each further exchange would cost as much as the trial.
+    room_bytes = max(MIN_ROOM_BYTES, min(MAX_ROOM_BYTES, GATHERED_BYTES // dist.world_size))
+    is_small = (
+        sum(one.nbytes for blob in own.values() for one in blob.tensors.values()) < room_bytes
+    )
+    mine = {shard: _as_bytes(blob) for shard, blob in own.items()} if is_small else {}
+    told = gather_if_short(context.group, mine, dict[int, list[bytes]], room_bytes)
+    if told is not None and all(told):
+        here = {shard: _from_bytes(*told[owner_of(shard)][shard]) for shard in wanted}
+    elif all(gather_short(context.group, bool(own), bool)):
+        moves = (
+            Move(shard, owner_of(shard), owner_of(place)) for shard, place in enumerate(places)
+        )
+        here = own | send_pieces(
+            context.group, [one for one in moves if one.source != one.target], own
+        )
+    else:
+        return shards
     return [_unpacked(here[shard], shard, shards[0]) for shard in wanted]
+
+
+def _as_bytes(blob: StateBlob) -> list[bytes]:
+    packed = pack(blob, 0)
+    return [packed.header, *(bytes(tensor_view(one)) for one in packed.tensors)]
+
+
+def _from_bytes(header: bytes, *contents: bytes) -> StateBlob:
+    landing = allocate(header)
+    for tensor, content in zip(landing.tensors, contents, strict=True):
+        flat_bytes(tensor).numpy().data[:] = content
+    return landing.arrived.blob
 
 
 def _packed(shard: LocalBatch) -> StateBlob:

@@ -12,6 +12,7 @@ from torch import Tensor
 from distroml.model.layout.versions import Move
 from distroml.runtime.training import torch_compat
 from distroml.runtime.training.communication.backends.gloo import RankGroup
+from distroml.runtime.training.communication.backends.same_host import HostLine
 from distroml.runtime.training.communication.device import CPU
 from distroml.runtime.training.recovery.device_transfer import THROUGH_THE_HOST, Delivery, exchange
 from distroml.runtime.training.recovery.rounds import in_rounds, joined, staging_buffer
@@ -19,6 +20,7 @@ from distroml.runtime.training.recovery.state_transfer import ROUND_BYTES, alloc
 from distroml.runtime.training.state.train_state import StateBlob
 
 _T = TypeVar("_T")
+_SIZE_BYTES = 4
 
 
 def send_pieces(
@@ -65,6 +67,27 @@ def send_pieces(
 def gather_values(group: RankGroup, mine: _T, kind: type[_T]) -> list[_T]:
     """A small value of each rank, in rank order."""
     return exchange_values(group, [mine] * group.world_size, kind)
+
+
+def gather_if_short(group: RankGroup, mine: _T, kind: type[_T], room_bytes: int) -> list[_T] | None:
+    """``gather_values`` in one exchange, which on one host needs no Gloo; None on all ranks if one value needs more room."""
+    if group.world_size == 1:
+        return [mine]
+    encoded = msgspec.msgpack.encode(mine)
+    fitting = encoded if len(encoded) <= room_bytes else b""
+    row = len(fitting).to_bytes(_SIZE_BYTES) + fitting.ljust(room_bytes)
+    copies = torch.frombuffer(bytearray(row * group.world_size), dtype=torch.uint8)
+    gathered = torch.empty_like(copies)
+    HostLine.of(group).all_gather_into(gathered, copies)
+    data = memoryview(gathered.numpy())
+    rows = (data[at : at + len(row)] for at in range(0, len(data), len(row)))
+    parts = [one[_SIZE_BYTES:][: int.from_bytes(one[:_SIZE_BYTES])] for one in rows]
+    return [msgspec.msgpack.decode(one, type=kind) for one in parts] if all(parts) else None
+
+
+def gather_short(group: RankGroup, mine: _T, kind: type[_T], room_bytes: int = 64) -> list[_T]:
+    """``gather_values`` for values that usually fit into so many bytes."""
+    return gather_if_short(group, mine, kind, room_bytes) or gather_values(group, mine, kind)
 
 
 def exchange_values(group: RankGroup, to_each: Sequence[Any], kind: type[_T]) -> list[_T]:

@@ -41,7 +41,7 @@ from distroml.runtime.training.health.way_back import (
     restores_in_place,
 )
 from distroml.runtime.training.loop.finiteness import scales_loss
-from distroml.runtime.training.recovery.transfer import gather_values
+from distroml.runtime.training.recovery.transfer import gather_short
 from distroml.runtime.training.step.notes import StepTotals
 from distroml.spec.health import audit_interval
 
@@ -381,7 +381,7 @@ class Audits(Check):
     def _agree(self) -> Standing:
         """A failure may have cut some ranks off from what others have seen."""
         if self._standing is None or (self._spec.entrypoint and not self._standing.have_ended):
-            told = gather_values(self.context.group, self._own_standing(), Standing)
+            told = gather_short(self.context.group, self._own_standing(), Standing)
             self._standing = Standing(*map(any, zip(*told, strict=True)))
         return self._standing
 
