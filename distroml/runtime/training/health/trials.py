@@ -10,6 +10,7 @@ from collections.abc import Hashable, Sequence
 from contextlib import closing, suppress
 from dataclasses import replace
 from itertools import chain
+from typing import Any
 
 from torch import Tensor
 
@@ -154,10 +155,32 @@ def _from_bytes(header: bytes, *contents: bytes) -> StateBlob:
 
 
 def _packed(shard: LocalBatch) -> StateBlob:
+    """Raises ``DistroMLError`` if the batch would not arrive as it is."""
     structure, tensors = flatten(shard.batch)
+    try:
+        is_whole = _is_alike(shard.batch, unflatten(structure, tensors))
+    except Exception:  # from the constructor of a container of the user's
+        is_whole = False
+    if not is_whole:
+        raise DistroMLError("A batch has more than its items.")
     forms = {name: _form_of(one) for name, one in tensors.items()}
     values = {"structure": structure, "samples": shard.samples, "forms": forms}
     return StateBlob({name: one.detach() for name, one in tensors.items()}, values)
+
+
+def _is_alike(value: Any, copy: Any) -> bool:
+    """In all but values: a subclass or an attribute would be lost."""
+    if type(value) is not type(copy):
+        return False
+    if isinstance(value, Tensor):
+        return type(value) is Tensor and not vars(value) and value.is_leaf
+    if hasattr(value, "__dict__") and not _is_alike(vars(value), vars(copy)):
+        return False
+    if isinstance(value, dict):
+        return value.keys() == copy.keys() and all(
+            _is_alike(value[key], copy[key]) for key in value
+        )
+    return not isinstance(value, list | tuple) or all(map(_is_alike, value, copy))
 
 
 def _unpacked(blob: StateBlob, shard: int, like: LocalBatch) -> LocalBatch:

@@ -138,6 +138,33 @@ def _named(pair):
     return {"inputs": pair[0], "targets": pair[1].clone()}
 
 
+class _Annotated(dict):
+    weight: float
+
+
+class AnnotatesBatches(Plain):
+    """They have more than their items, so they cannot be sent."""
+
+    def collate(self, samples):
+        batch = _Annotated(enumerate(torch.utils.data.default_collate(samples)))
+        batch.weight = 0.5
+        return batch
+
+    def loss(self, outputs, batch):
+        return super().loss(outputs, batch) * batch.weight
+
+
+class LargeBatches(Plain):
+    """They go from rank to rank, and are no dense tensors."""
+
+    def collate(self, samples):
+        inputs, targets = torch.utils.data.default_collate(samples)
+        return inputs[:, :, None].expand(-1, -1, 1024).mT, targets
+
+    def forward(self, module, batch):
+        return module(batch[0].mean(1))
+
+
 class KeepsValues(Plain):
     """Everything beside weights that a step can change before its backward pass."""
 

@@ -192,6 +192,15 @@ def test_repetition_decides_without_a_third_node(agent, nodes):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("call", [1, 2, 3, 4])
+def test_each_part_of_an_accumulated_batch_is_audited(agent, call):
+    fields = {"workers": 2, "hyperparameters": {"accumulate": 2}}
+    played = play(agent, erring("Plain", f"flip 1 4 {call}", ALL, **fields))
+    assert played.digest == calm(agent, **fields)
+    assert found(played) == [marked("miscalculation", 4, 1)]
+
+
+@pytest.mark.slow
 def test_a_sampled_audit_asks_for_a_rollback(agent):
     spec = erring(health={"audit_every_n_steps": 4})
     step = next_audited(5, 4, spec.seed)
@@ -255,6 +264,8 @@ def test_code_that_differs_by_itself_ends_audits_once_and_blames_no_host(
 
 TRACES = {
     "ChangesBatches": 2,
+    "AnnotatesBatches": 2,
+    "LargeBatches": 2,
     "KeepsValues": 2,
     "CarriesOver": 1,
     "SchedulesFirst": 1,
