@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 import zlib
 from collections import defaultdict
-from collections.abc import Callable
 from contextlib import ExitStack, closing
 from functools import partial
 
@@ -15,7 +14,7 @@ from torch import Tensor
 
 from distroml.runtime.training.communication.stopwatch import Mark, Stopwatch
 from distroml.runtime.training.health.check import CheckContext
-from distroml.runtime.training.health.fingerprint import fingerprint
+from distroml.runtime.training.health.fingerprint import on_host, queued
 from distroml.runtime.training.health.stage_results import (
     Staged,
     StageRecorder,
@@ -61,13 +60,13 @@ class ShardResult(Struct, frozen=True, array_like=True):
 
 
 class Recorder:
-    """Watches one pass over a step, from before it until ``results`` or ``close``."""
+    """Watches one pass over a step, from before it until ``results`` or ``close``. A trial in between is not seen."""
 
     def __init__(self, context: CheckContext) -> None:
         self._dist = dist = context.dist
         self._group, self._probe = context.group, context.strategy.probe
         self._watched: set[Tensor] = set()
-        self._seen: dict[int, list[tuple[str, Tensor, Tensor]]] = defaultdict(list)
+        self._seen: dict[int, list[tuple[str, int | Tensor, Tensor]]] = defaultdict(list)
         self._began: dict[int, Mark] = {}
         self._ended: dict[int, Mark] = {}
         self._hooks = ExitStack()
@@ -80,7 +79,7 @@ class Recorder:
             return
         self._hooks.callback(setattr, dist, "on_shard", dist.on_shard)
         self._hooks.callback(setattr, dist, "on_backward", dist.on_backward)
-        dist.on_shard, dist.on_backward = partial(self._on_shard, dist.on_shard), self._watch
+        dist.on_shard, dist.on_backward = self._on_shard, self._watch
 
     def results(self, totals: StepTotals, *, goes_on: bool = False) -> list[ShardResult]:
         """Those of all shards, in their order. All ranks call it, once the gradients are summed.
@@ -114,14 +113,13 @@ class Recorder:
                 self._watched.add(parameter)
                 self._hooks.enter_context(parameter.register_hook(partial(self._on_gradient, name)))
 
-    def _on_shard(self, usual: Callable[[], None]) -> None:
-        usual()
+    def _on_shard(self) -> None:
         self._began[self._dist.shard] = self._stopwatch.mark()
 
     def _on_gradient(self, name: str, gradient: Tensor) -> None:
         shard, values = self._dist.shard, gradient.detach()
         values = values.coalesce().values() if values.is_sparse else values
-        self._seen[shard].append((name, fingerprint(values), norm_of(values)))
+        self._seen[shard].append((name, queued([values])[0], norm_of(values)))
         self._ended[shard] = self._stopwatch.mark()
 
     def _result(self, shard: int, loss: float, *, is_finite: bool) -> ShardResult:
@@ -129,7 +127,7 @@ class Recorder:
         gradients, norm = 0, 0.0
         if seen:
             _, fingerprints, norms = zip(*seen, strict=True)
-            gradients = zlib.crc32(torch.stack(fingerprints).cpu().numpy().tobytes())
+            gradients = zlib.crc32(repr(on_host(fingerprints)).encode())
             norm = math.hypot(*torch.stack([one.float() for one in norms]).tolist())
         began = self._began[shard]
         seconds = self._stopwatch.seconds(began, self._ended.get(shard, began))

@@ -21,7 +21,7 @@ from distroml.runtime.training.batches.indexed import LocalBatch
 from distroml.runtime.training.communication.device import CPU
 from distroml.runtime.training.health.check import CheckContext
 from distroml.runtime.training.loop.take_step import undo_by_copy
-from distroml.runtime.training.recovery.transfer import gather_values
+from distroml.runtime.training.recovery.transfer import gather_short
 from distroml.runtime.training.state.changes import contents
 from distroml.runtime.training.state.changes.place import Place
 from distroml.runtime.training.state.changes.places import places_of
@@ -97,7 +97,7 @@ def all_can_go_back(context: CheckContext) -> bool:
     """Whether the present step can still be withdrawn. All ranks call it."""
     dist, adapter = context.dist, context.strategy.adapter
     can_go_back = dist.can_go_back and (restores_in_place(adapter) or not dist.is_halfway)
-    return all(gather_values(context.group, can_go_back, bool))
+    return all(gather_short(context.group, can_go_back, bool))
 
 
 def has_own_step(adapter: FrameworkAdapter) -> bool:

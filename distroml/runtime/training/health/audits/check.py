@@ -7,9 +7,10 @@ order, so they are repeated at home. After a difference the step is withdrawn, a
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Callable, Hashable, Sequence
-from contextlib import ExitStack
+from collections.abc import Callable, Hashable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
+from functools import cached_property
 from typing import NamedTuple
 
 import torch
@@ -134,12 +135,7 @@ class Audits(Check):
                 self._next_audited = next_audited(step + 1, self._every, self._spec.seed)
                 if not self._agree().have_ended:
                     self._audit = Audit(is_sampled=self._every > 1)
-            if (
-                self._audit is None
-                and self._spec.entrypoint
-                and self._may_repeat
-                and not dist.way_back
-            ):
+            if self._audit is None and self._spec.entrypoint and self._may_repeat:
                 dist.way_back = WayBack(self.context, shards, is_planned=False)
         if self._audit is not None:
             self._prepare(self._audit, shards)
@@ -222,15 +218,14 @@ class Audits(Check):
             doubted, audit.doubted = audit.doubted, None
             if self._comes_of_the_code(audit, shards, *doubted):
                 self._end(findings.DEPENDS_ON_RANK)
-        if audit.is_due and self._may_swap:
+        if audit.is_due and self._may_swap and (turns := self._places_elsewhere):
             trials = sum(one.is_trial for one in audit.passes[1])
-            turns = self._places_elsewhere()
-            if turns:
-                results = trial(context, shards, turns[trials % len(turns)])
-                audit.passes[1].append(Pass(results, is_trial=True))
+            results = trial(context, shards, turns[trials % len(turns)])
+            audit.passes[1].append(Pass(results, is_trial=True))
         audit.is_due = False
         self._recorder = Recorder(context)
 
+    @cached_property
     def _places_elsewhere(self) -> list[list[int]]:
         """On the next node and on the one after it, as far as that is not at home."""
         turns = [places_in(self.context, turn) for turn in (1, 2)]
@@ -248,20 +243,24 @@ class Audits(Check):
             rank = owner_of(places[shard])
             return nodes[rank] != nodes[error.rank], rank != error.rank
 
-        places = max([at_home, *self._places_elsewhere()], key=distance)
+        places = max([at_home, *self._places_elsewhere], key=distance)
         if owner_of(places[shard]) != error.rank and not context.strategy.teams:
-            with ExitStack() as stack:
-                stack.callback(self._pose_as, context.group.rank)
-                stack.callback(setattr, context.dist, "on_shard", context.dist.on_shard)
-                context.dist.on_shard = lambda: self._pose_as(error.rank)
+            with self._posing_as(error.rank):
                 if self._value_of(trial(context, shards, places)[shard]) != sound:
                     return True
         is_at_home = owner_of(shard) == error.rank
         return is_at_home and self._value_of(trial(context, shards, at_home)[shard]) == sound
 
-    def _pose_as(self, rank: int) -> None:
+    @contextmanager
+    def _posing_as(self, rank: int) -> Iterator[None]:
+        """To the user's code only: exchanges go by the group."""
         nodes, dist = self.context.strategy.seat.layout.nodes, self.context.dist
+        own = dist.rank, dist.local_rank
         dist.rank, dist.local_rank = rank, nodes[:rank].count(nodes[rank])
+        try:
+            yield
+        finally:
+            dist.rank, dist.local_rank = own
 
     # --- decisions ---------------------------------------------------------------------------------------------
 

@@ -93,13 +93,15 @@ def judge(passes: Sequence[Pass], repeats: int) -> Verdict:
 def sound_value(results: Sequence[Result]) -> Hashable | None:
     """The value of one shard that was repeated, and that more units gave than any other; None: there is none yet."""
     known = [one for one in results if one.value is not None]
+    if len({one.value for one in known}) == 1:
+        return known[0].value if len(known) > 1 else None
     by_unit = len({one.unit for one in known}) > 1
     votes = [(one.unit if by_unit else one.rank, one.value) for one in known]
     voters: dict[Hashable, set[Hashable]] = defaultdict(set)
     for voter, value in votes:
         voters[value].add(voter)
     counts = _repeated(known)
-    # No fault makes the same finite bits of NaN twice.
+    # No fault turns NaN into the same finite bits twice.
     strength = {value: (len(voters[value]), value != NOT_FINITE) for value in counts}
     best = [value for value in counts if strength[value] == max(strength.values())]
     if len(best) > 1 and all(voters[value] == voters[best[0]] for value in best):

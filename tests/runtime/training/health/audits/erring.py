@@ -10,6 +10,10 @@ import torch
 from torch import nn
 
 import distroml
+from distroml.runtime.training.health.check import Check
+from distroml.runtime.training.health.checks import checks_of
+from distroml.runtime.training.health.trials import places_in, trial
+from distroml.runtime.worker import membership
 
 NAN = float("nan")
 _passes = Counter()
@@ -59,6 +63,19 @@ class Plain(distroml.FrameworkAdapter):
 
     def set_up(self, dist):
         _here.update(dist=dist, rank=dist.rank, faults=self.spec.params.get("faults", ""))
+
+
+class Tried(Plain):
+    """Another check makes a trial between an audit's and the pass at home."""
+
+    def set_up(self, dist):
+        super().set_up(dist)
+        membership.checks_of = lambda context: [*checks_of(context), _Trying(context)]
+
+
+class _Trying(Check):
+    def before_step(self, shards):
+        trial(self.context, shards, places_in(self.context))
 
 
 class OwnStep(Plain):

@@ -305,6 +305,12 @@ def test_a_later_backward_pass_is_audited_too(agent):
 
 
 @pytest.mark.slow
+def test_an_audit_does_not_see_the_trial_of_another_check(agent):
+    played = play(agent, erring("Tried", "", ALL))
+    assert (played.digest, found(played)) == (calm(agent), [])
+
+
+@pytest.mark.slow
 def test_each_dropped_pass_is_a_sign_of_life(agent):
     slow = play(agent, erring("Plain", "", ALL))
     assert slow.ranks[0].signs_of_life >= 7
