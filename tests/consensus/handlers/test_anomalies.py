@@ -199,3 +199,12 @@ def test_skips_are_merged_and_the_final_reason_says_so() -> None:
 )
 def test_what_no_rank_can_have_found_is_refused(fields: dict[str, Any], error: str) -> None:
     assert running()(record(**fields)).outcome.error == error
+
+
+def test_below_its_level_ranks_check_nothing_and_nothing_is_recorded() -> None:
+    log = Log(level=14)
+    for command in (node("a"), node("b"), submit("job-1", workers=3)):
+        log.ok(command)
+    trains(log, 1, 10)
+    assert log(record()).outcome.error == "not-built"
+    assert (log.job().generation.health, log.job().checked) == (None, None)
