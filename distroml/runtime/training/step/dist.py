@@ -141,6 +141,8 @@ class Dist(Exchanges):
         """Called at the end of each ``backward`` that has the gradients of all ranks. It may withdraw the step."""
         self.on_shard: Callable[[], None] = lambda: None
         """Called as each logical shard begins."""
+        self.balance = 0
+        """Travels with the next step's notes; see ``holders.exchange.Holders.balance``."""
         self.on_backward: Callable[[], None] = lambda: None
         """Called before each backward pass, when it is known which parameters are ``trained`` in it."""
         self.on_drop: Callable[[], None] = lambda: None
@@ -313,6 +315,7 @@ class Dist(Exchanges):
         if not self.rounds_alike:
             start.options_digest = 0
         notes = [ShardNote(one.ids_digest, one.data_wait_s) for one in shards]
+        notes[0].balance = self.balance
         self._current = OpenStep(state, self.step, shards, flags, ready, start, notes)
         self._gradients.put_back(state)
         self._versions = self._trained.versions()

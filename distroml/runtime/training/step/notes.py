@@ -36,6 +36,7 @@ class Fixed(NamedTuple):
     parameters: float
     options: float
     """A hash of the optimizers' options when the step began."""
+    balance: float
     data_wait_s: float
     counted: float
     adds_up: float
@@ -77,6 +78,8 @@ class StepTotals:
     """One of the parts."""
     losses: tuple[float, ...] = ()
     """Of each shard, summed over what it counted."""
+    balance: int = 0
+    """The sum of all ranks' ``Dist.balance``."""
     has_finite_gradients: bool = True
     """Those of each shard in the newest backward pass, if a ``GradientProbe`` has looked."""
 
@@ -105,6 +108,7 @@ class ShardNote:
     """One for each part."""
     sums: dict[str, float] = field(default_factory=dict)
     """Each metric's sum over the samples."""
+    balance: int = 0
     parameters: int = 0
     """A fingerprint of the parameters, where they changed before this exchange."""
 
@@ -136,7 +140,7 @@ def write(
     shares, part = note.shares, representative(note.shares)
     fixed = Fixed(
         step, note.loss_sum, sum(one.samples for one in shares), flags, waited_s, *note.ids, save_request,
-        note.parameters, options, note.data_wait_s, sum(one.counted for one in shares),
+        note.parameters, options, note.balance, note.data_wait_s, sum(one.counted for one in shares),
         add_up(shares, is_first_step=step == 0), part.samples, part.counted, part.factor,
     )  # fmt: skip
     values = [*fixed, *part.divisors, *(note.sums[name] for name in sorted(note.sums))]
@@ -196,6 +200,7 @@ def read(rows: Tensor, names: Sequence[str], step: int) -> tuple[StepTotals, lis
         counted=counted,
         adds_up=all(note.adds_up for note in notes) and add_up(parts, is_first_step=step == 0),
         part=representative(parts),
+        balance=int(sum(note.balance for note in notes)),
         losses=tuple(note.loss_sum for note in notes),
     )
     return totals, [note.samples for note in notes]

@@ -7,13 +7,19 @@ from __future__ import annotations
 
 import os
 import random
+import tempfile
 import time
+from contextlib import closing
+from pathlib import Path
 
 from msgspec.structs import replace
 
 from distroml.model import Checkpoint
 from distroml.model.reports import WorkerOutcome, WorkerPhase
 from distroml.spec import JobSpec
+from tests.runtime.training.frameworks.extras import with_extras
+from tests.runtime.training.health.holders import runs
+from tests.runtime.training.strategies.harness import job
 from tests.runtime.worker.agent_stub import AgentStub, StubWorker
 
 KILLS = int(os.environ.get("KILLS", "3"))
@@ -131,3 +137,15 @@ def assert_as_calm(
         told = {item for one in run.everybody for item in one.series(name).items()}
         assert told, name
         assert told <= ranks[0].series(name).items(), name
+
+
+def assert_undoes_a_flip(framework: str, entrypoint: str, folder: Path, name: str) -> None:
+    """In the tensor of that ``name``, on one of two workers of an agent of its own."""
+    spec = job(workers=2, framework=framework, entrypoint=entrypoint, env=with_extras(folder))
+    with (
+        tempfile.TemporaryDirectory(prefix="dml-") as directory,
+        closing(AgentStub(Path(directory))) as agent,
+    ):
+        calm, struck = runs.run(agent, spec), runs.run(agent, spec, runs.Flip(1, 7, name=name))
+    assert (calm.anomalies, len(calm.digests)) == ([], 1)
+    assert (struck.blamed, struck.digests) == ([[], [1]], calm.digests)

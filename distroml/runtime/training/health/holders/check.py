@@ -18,10 +18,16 @@ from distroml.runtime.checkpoint.format.manifest import (
     STRATEGY_PREFIX,
 )
 from distroml.runtime.training import arithmetic
+from distroml.runtime.training.communication.device import CPU
 from distroml.runtime.training.health.check import Check, CheckContext, StepRepeated
 from distroml.runtime.training.health.fingerprint import on_host, queued
 from distroml.runtime.training.health.holders.evidence import Evidence, Moment, outvoted
-from distroml.runtime.training.health.holders.exchange import Compared, Holders, Named
+from distroml.runtime.training.health.holders.exchange import (
+    BALANCE_MODULUS,
+    Compared,
+    Holders,
+    Named,
+)
 from distroml.runtime.training.health.holders.inquiry import Inquiry, Jump, what_differs
 from distroml.runtime.training.health.holders.pace import TIMED_STEPS, Pace, Timing, pace_of
 from distroml.runtime.training.health.holders.record import Scope
@@ -71,6 +77,8 @@ class HoldersCompare(Check):
         self._at_onset: int | Tensor | None = None
         self._jumps: list[Jump] = []
         self._has_begun = self._has_aligned = self._is_guarding = False
+        self._is_unbalanced = False
+        """Whether the notes of a step have shown that traces differ."""
         context.requests.compare_holders = self.compare_now
 
     @property
@@ -114,6 +122,8 @@ class HoldersCompare(Check):
         if (replay := self._verdicts.replay) is not None:
             return step >= replay.step
         if self._inquiry.copied and step >= self._began_step + FIRST_COMPARED_STEP:
+            return True
+        if self._is_unbalanced and step >= self._began_step + LEAST_OWN_STEPS:
             return True
         if self._asked:
             return step // self._asked > self._compared_step // self._asked
@@ -215,6 +225,7 @@ class HoldersCompare(Check):
         self._agreed_step = self._compared_step = self._step
         self._inquiry.copied = frozenset()
         self.context.run.trace.clear()
+        self.context.dist.balance, self._is_unbalanced = 0, False
         self._follow_weights()
         if self._is_on:
             self._agreed = named
@@ -248,8 +259,9 @@ class HoldersCompare(Check):
     # --- within steps ------------------------------------------------------------------------------------------
 
     def before_update(self, totals: StepTotals) -> None:
-        run, replay = self.context.run, self._verdicts.replay
-        step = run.state.step + 1
+        run, dist, replay = self.context.run, self.context.dist, self._verdicts.replay
+        step, dist.balance = run.state.step + 1, 0
+        self._is_unbalanced |= totals.balance % BALANCE_MODULUS != 0
         if self._is_guarding and self._guard(step):
             return
         if replay or not step % self._pace.trace_every:
@@ -259,6 +271,8 @@ class HoldersCompare(Check):
                 self._at_onset = found.get(onset.piece)
             for piece, value in found.items():
                 run.trace.setdefault(piece, {})[name] = value
+            if dist.device == CPU:  # elsewhere it would cost a wait
+                dist.balance = self._holders.balance(found)
 
     def _follow_weights(self) -> None:
         strategy, weights = self.context.strategy, dict[int, Sequence[Tensor]]()

@@ -23,6 +23,8 @@ from distroml.runtime.training.state.train_state import StateBlob
 
 Named = Mapping[int, Mapping[str, int]]
 """Fingerprints by piece and name."""
+BALANCE_MODULUS = 2**31 - 1
+"""A prime, so small that a float adds up the balances of all ranks exactly."""
 _STATE, _TRACE = 0, 1
 _KINDS = (_STATE, _TRACE)
 
@@ -55,11 +57,20 @@ class Holders:
             for columns in (self._columns[rank] for rank in ranks):
                 columns[piece] = len(Timing._fields) + len(_KINDS) * len(columns)
         self._width = len(Timing._fields) + len(_KINDS) * max(map(len, self._columns))
+        self._factors = {
+            piece: 1 - len(ranks) if ranks[0] == group.rank else 1
+            for piece, ranks in self._circles
+            if group.rank in ranks
+        }
         self.pieces = self._columns[group.rank].keys()
         """Those that this rank compares."""
 
     def __bool__(self) -> bool:
         return bool(self._circles)
+
+    def balance(self, own: Mapping[int, int | Tensor]) -> int:
+        """One number for this rank's fingerprints by piece. Those of all ranks add up to a multiple of the modulus if holders agree."""
+        return sum(self._factors[piece] * int(one) for piece, one in own.items()) % BALANCE_MODULUS
 
     def compare(self, state: Named, trace: Named, timing: Timing) -> Compared:
         """All ranks call it. A piece that a rank leaves out is not compared with that rank."""

@@ -10,7 +10,12 @@ import pytest
 
 from distroml.spec import convert_spec
 from tests.runtime.training.frameworks.extras import with_extras
-from tests.runtime.training.frameworks.jobs import KILLS, Disturbed, assert_as_calm
+from tests.runtime.training.frameworks.jobs import (
+    KILLS,
+    Disturbed,
+    assert_as_calm,
+    assert_undoes_a_flip,
+)
 from tests.runtime.worker.agent_stub import AgentStub
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600 + 60 * KILLS)]
@@ -49,3 +54,8 @@ def test_kills_a_spare_fewer_ranks_and_fewer_processors_change_no_bit(agent: Age
 
         agent.env = {"ONE_PROCESSOR": "1"}
         assert_as_calm(run, world_size=1, agent=agent)
+
+
+@pytest.mark.usefixtures("jax_imported", "quick_compiler")
+def test_a_flipped_bit_is_undone() -> None:
+    assert_undoes_a_flip("jax", "jax_adapters:Noisy", Path(__file__).parent, "kernel")

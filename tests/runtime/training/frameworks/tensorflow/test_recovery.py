@@ -11,7 +11,13 @@ from msgspec.structs import replace
 
 from distroml.spec import convert_spec
 from tests.runtime.training.frameworks.extras import with_extras
-from tests.runtime.training.frameworks.jobs import KILLS, TIMEOUT_S, Disturbed, outcome_of
+from tests.runtime.training.frameworks.jobs import (
+    KILLS,
+    TIMEOUT_S,
+    Disturbed,
+    assert_undoes_a_flip,
+    outcome_of,
+)
 from tests.runtime.worker.agent_stub import AgentStub
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(TIMEOUT_S + 60 * KILLS)]
@@ -53,3 +59,8 @@ def test_kills_a_spare_and_fewer_processors_change_no_bit(agent: AgentStub) -> N
         told = {item for one in run.everybody for item in one.series(name).items()}
         assert told, name
         assert told <= ranks[0].series(name).items(), name
+
+
+@pytest.mark.usefixtures("keras_imported")
+def test_a_flipped_bit_is_undone() -> None:
+    assert_undoes_a_flip("tensorflow", "keras_adapters:Noisy", Path(__file__).parent, "kernel")

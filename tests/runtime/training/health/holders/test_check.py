@@ -117,9 +117,11 @@ def test_no_checkpoint_or_result_has_a_bit_that_flips_after_the_comparison(
 # --- between checkpoints ---
 
 
-def test_holders_compare_without_checkpoints(agent: AgentStub) -> None:
-    ran = undone(agent, small(workers=3, steps=40, **UNSAVED), Flip(2, 3))
-    assert [one.step for one in ran.anomalies] == [32]
+@pytest.mark.parametrize(("name", "step"), [("data_parallel", 8), ("fsdp", 8), ("local_sgd", 32)])
+def test_holders_compare_without_checkpoints(agent: AgentStub, name: str, step: int) -> None:
+    """The notes of the step after a traced one show a difference."""
+    ran = undone(agent, small(name, steps=40, **UNSAVED), Flip(1, 6))
+    assert ran.anomalies[0].step == step
 
 
 @pytest.mark.parametrize("name", ["data_parallel", "parameter_server"])
@@ -206,6 +208,11 @@ def test_a_survivor_that_gives_up_a_piece_objects_first(agent: AgentStub) -> Non
     (keeper,) = set(before.holders[piece]) - {rank}
     ran = undone(agent, spec, Flip(keeper, 7, piece=piece), Death(0, 8), shrinks=True)
     assert "have brought along" in ran.anomalies[0].reason
+
+
+def test_a_flip_is_found_before_its_rank_dies(agent: AgentStub) -> None:
+    ran = undone(agent, small(), Flip(1, 6, "in"), Death(1, 9))
+    assert ran.remedies.count(BACK) == 1
 
 
 def test_a_kill_in_the_replay_changes_nothing(agent: AgentStub) -> None:

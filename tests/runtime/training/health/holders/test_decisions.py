@@ -1,6 +1,7 @@
 """What follows from a difference and its replay, and how often holders compare."""
 
 import math
+from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -27,7 +28,7 @@ from distroml.runtime.training.health.holders.evidence import (
     sound_side,
     wrong_by_replay,
 )
-from distroml.runtime.training.health.holders.exchange import Holders
+from distroml.runtime.training.health.holders.exchange import BALANCE_MODULUS, Holders
 from distroml.runtime.training.health.holders.inquiry import MAX_NAME_CHARACTERS
 from distroml.runtime.training.health.holders.pace import MAX_TRACED_STEPS, Timing, pace_of
 from distroml.runtime.training.health.holders.record import MAX_CULPRITS, HolderRecord, Scope
@@ -161,6 +162,20 @@ def test_slow_steps_are_all_compared_and_an_interval_is_kept():
     timings = [Timing(10**9, 10**6, 4 * 10**6, 10**5), Timing(10**9, 10**6, 4 * 10**6, 10**9)]
     assert pace_of(timings, None) == (1, 1)
     assert pace_of([Timing(10**6, 10**6, 10**6, 0)], 5) == (5, 5)
+
+
+@given(
+    st.lists(st.integers(-(2**62), 2**62), min_size=3, max_size=3),
+    st.integers(0, 2),
+    st.integers(0, 61),
+)
+def test_balances_cancel_out_only_while_holders_agree(sound, culprit, bit):
+    layout = Layout(tuple("abc"), ((0, 1), (1, 2), (2, 0, 1)))
+    ranks = [Holders(SimpleNamespace(rank=rank), layout, [""] * 3) for rank in range(3)]
+    held = [{piece: sound[piece] for piece in layout.held_by(rank)} for rank in range(3)]
+    assert sum(map(Holders.balance, ranks, held)) % BALANCE_MODULUS == 0
+    held[culprit][2] ^= 1 << bit
+    assert sum(map(Holders.balance, ranks, held)) % BALANCE_MODULUS != 0
 
 
 class Echo:
