@@ -86,6 +86,12 @@ def test_a_checkpoint_costs_one_wait(gpu_agent: AgentStub) -> None:
     assert counts.most_waits == 2, counts.callers
 
 
+def test_a_comparison_of_holders_costs_one_wait(gpu_agent: AgentStub) -> None:
+    fields = {"checkpointing": {"enabled": False}, "health": {"compare_every_n_steps": 4}}
+    counts = counted(gpu_agent, job(workers=2, resources=GPUS, steps=6, **fields, **NORMALIZED))
+    assert sorted(one.total() for one in counts.steps) == [1, 1, 1, 1, 2, 2], counts.callers
+
+
 def test_no_rank_updates_from_the_garbage_of_another(gpu_agent: AgentStub) -> None:
     spec = job(workers=2, resources=GPUS, steps=6, entrypoint=f"{device_adapters.__name__}:Garbage")
     played = play(gpu_agent, spec, Kill(1, step=device_adapters.GARBAGE_STEP, exchange=1000))

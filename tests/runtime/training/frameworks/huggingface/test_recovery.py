@@ -6,11 +6,13 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 import random
 import signal
 import time
 from collections.abc import Callable
+from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
@@ -23,6 +25,8 @@ from distroml.client import Json
 from tests.runtime.datasets.tasks.chat_models import PLAIN, said, write_lines
 from tests.runtime.training.frameworks.huggingface import models
 from tests.runtime.training.frameworks.huggingface.conftest import WAIT_S, Node
+from tests.runtime.training.health.holders.runs import Flip
+from tests.runtime.training.strategies.harness import BUILTIN
 from tests.warm.client import ROOT
 
 KILLS = int(os.environ.get("KILLS", "3"))
@@ -158,3 +162,24 @@ def test_the_example_loses_a_rank_and_learns_to_answer_and_to_stop(
     written = model.generate(**prompt, max_new_tokens=30)[0, prompt["input_ids"].shape[1] :]
     assert tokenizer.decode(written[:-1]) == answer
     assert model.dtype == torch.float32
+
+
+def test_a_flipped_bit_in_a_frozen_weight_is_undone(node: Node, tmp_path: Path) -> None:
+    dataset = node.dataset(models.chats(30))
+    section = {"model": models.llama(tmp_path / "model"), "lora": {"r": 2}, "args": ARGS}
+    faults = [asdict(Flip(1, 7, "in", "model.norm.weight"))]
+    told = {"entrypoint": BUILTIN, "directory": str(tmp_path), "faults": faults}
+    struck = node.train(
+        dataset,
+        section,
+        steps=12,
+        env={"FLIPPING": json.dumps(told), "PYTHONPATH": str(ROOT)},
+        dataset_options={"transform": f"{models.__package__}.flipped:unchanged"},
+    )
+    calm = node.train(dataset, section, steps=12)
+    assert struck["result"]["state_digest"] == calm["result"]["state_digest"]
+    causes = [one["cause"] for one in node.client.incidents(struck["job_id"])["incidents"]]
+    assert {(one["kind"], one["rank"]) for one in causes} == {
+        ("corrupt_state", None),
+        ("corrupt_state", 1),
+    }
