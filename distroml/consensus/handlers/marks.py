@@ -38,6 +38,8 @@ def marked(
 ) -> Marked:
     """With one mark for each node, or GPU, of the suspects."""
     remarks: list[str] = []
+    if anomaly.acquits:
+        change = _acquitted(change, job, anomaly.kind)
     if anomaly.kind not in HOST_FAULTS and anomaly.kind is not FailureKind.SLOW_HOST:
         return Marked(change, remarks)
     for name, uuid in dict.fromkeys((one.node, one.gpu) for one in anomaly.suspects):
@@ -54,6 +56,16 @@ def marked(
             change, more = _taken_out(change, context, name, mark, can_spare_gpus=can_spare_gpus)
             remarks += more
     return Marked(change, remarks)
+
+
+def _acquitted(change: Change, job: Job, kind: FailureKind) -> Change:
+    """A host that is set aside stays so: other jobs' marks may have contributed."""
+    for name, node in change.state.nodes.items():
+        marks = node.failures.marks
+        kept = tuple(one for one in marks if (one.job_id, one.kind) != (job.job_id, kind))
+        if kept != marks:
+            change = with_failures(change, name, replace(node.failures, marks=kept))
+    return change
 
 
 def _sort(mark: Mark) -> tuple[str, str, bool]:

@@ -42,6 +42,8 @@ class Anomaly(Struct, frozen=True, gc=False, kw_only=True):
     """Empty if no host is at fault, or it is not known which."""
     is_faulty: bool = False
     """The suspects err repeatedly, so their hosts or GPUs are set aside. Otherwise they get a mark."""
+    acquits: bool = False
+    """What the run has found of this kind was its code's own, so hosts lose the marks that they got for it."""
     remedy: Remedy = Remedy.NONE
     trusted_step: int = 0
     """For a rollback: the newest step whose state is not affected."""

@@ -72,6 +72,14 @@ def steps(log: Log) -> list[int]:
     return [one.step for one in log.job().checkpoints]
 
 
+def test_a_host_loses_its_mark_for_what_turns_out_to_be_the_codes_own() -> None:
+    log = running()
+    log.ok(record(5, Remedy.NONE, 2))
+    log.ok(record(6, Remedy.NONE, 2, kind=K.NOT_FINITE))
+    log.ok(record(7, acquits=True))
+    assert [one.kind for one in log.state.nodes["b"].failures.marks] == [K.NOT_FINITE]
+
+
 def test_an_anomaly_is_one_incident_among_the_failures_and_ends_nothing() -> None:
     log = running()
     for command in (

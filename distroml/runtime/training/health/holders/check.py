@@ -145,9 +145,10 @@ class HoldersCompare(Check):
 
     def fingerprints(self) -> Mapping[str, int]:
         """An adapter may derive its other tensors anew each time."""
+        agreed = self._agreed if self._agreed_step == self._step else {}
         return {
             name: value
-            for named in self._agreed.values()
+            for named in agreed.values()
             for name, value in named.items()
             if name.startswith((MODEL_PREFIX, OPTIMIZER_PREFIX, STRATEGY_PREFIX))
         }

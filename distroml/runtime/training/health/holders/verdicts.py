@@ -126,6 +126,7 @@ class Verdicts:
             evidence.step,
             f"holders differ in {evidence.what} at step {evidence.step}, and {why}: it is the code's own, and no host "
             f"is at fault. {_CONSEQUENCES[evidence.scope]}",
+            acquits=True,
         )
 
     def _roll_back(self, evidence: Evidence, trusted_step: int) -> NoReturn:
@@ -170,7 +171,9 @@ class Verdicts:
     def _are_faulty(self, suspects: Sequence[Suspect]) -> bool:
         return bool(suspects) and self.record.faulty_nodes.issuperset(one.node for one in suspects)
 
-    def _report(self, step: int, reason: str, suspects: tuple[Suspect, ...] = ()) -> None:
+    def _report(
+        self, step: int, reason: str, suspects: tuple[Suspect, ...] = (), *, acquits: bool = False
+    ) -> None:
         context, is_faulty = self._context, self._are_faulty(suspects)
         moves = is_faulty and not context.health.audits_all
         context.report(
@@ -181,6 +184,7 @@ class Verdicts:
                 reason=reason + ", and not for the first time" * is_faulty,
                 suspects=suspects,
                 is_faulty=is_faulty,
+                acquits=acquits,
                 remedy=Remedy.MOVE if moves else Remedy.NONE,
             )
         )

@@ -60,7 +60,10 @@ def _flip(tensor: Tensor, index: int, bit: int) -> None:
     place = torch.unravel_index(torch.tensor(index % tensor.numel(), device="cpu"), tensor.shape)
     element = tensor[tuple(map(int, place))]
     mask = torch.tensor(1 << bit, device="cpu").to(torch.int32)
+    wait = (lambda: None) if tensor.is_cpu else torch.accelerator.synchronize
+    wait()  # the stand-in refuses races between streams
     element.copy_((element.cpu().view(torch.int32) ^ mask).view(torch.float32))
+    wait()
 
 
 def _at_rest() -> dict[str, Tensor]:

@@ -146,6 +146,7 @@ def test_a_difference_that_comes_again_is_left_to_the_code(agent: AgentStub, wor
     ran = run(agent, small(workers=workers), Flip(1, 7, "in", always=True))
     assert (ran.remedies, ran.blamed[-1]) == ([BACK, NONE], [])
     assert "the code's own" in ran.anomalies[-1].reason
+    assert [one.acquits for one in ran.anomalies] == [False, True]
     off = small(workers=workers, health={"compare_every_n_steps": 0})
     assert ran.digests == run(agent, off, Flip(1, 7, "in")).digests
     assert len(ran.digests) == 2
