@@ -89,7 +89,7 @@ def test_a_checkpoint_costs_one_wait(gpu_agent: AgentStub) -> None:
 def test_a_comparison_of_holders_costs_one_wait(gpu_agent: AgentStub) -> None:
     health = {"compare_every_n_steps": 4, "audit_every_n_steps": 0}
     fields = {"checkpointing": {"enabled": False}, "health": health}
-    counts = counted(gpu_agent, job(workers=2, resources=GPUS, steps=6, **fields, **NORMALIZED))
+    counts = counted(gpu_agent, job(workers=2, resources=GPUS, steps=6, **fields))
     assert sorted(one.total() for one in counts.steps) == [1, 1, 1, 1, 2, 2], counts.callers
 
 
