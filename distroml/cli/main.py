@@ -29,12 +29,13 @@ EXIT_DEFECT = DistroMLError.exit_code
 EXIT_INTERRUPTED = 130
 _UNWRITABLE = {errno.EPIPE, errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO}
 """Errors from writing the output; commands handle these themselves for any other call."""
-_NOT_ON_WINDOWS = frozenset({"up", "down", "slurm"})
+_NOT_ON_WINDOWS = frozenset({"up", "down", "slurm", "replay"})
 
 EPILOGUE = """Exit codes:
   0    done; a job that was followed is COMPLETED
   1    a job that was followed is FAILED, CANCELLED or STOPPED,
-       a dataset operation failed, or doctor or selftest found an error
+       a dataset operation failed, doctor or selftest found an error,
+       or a replay did not match
   2    invalid usage, or an invalid job specification
   3    no such job, project or other resource
   4    the job's state does not allow it
@@ -89,6 +90,7 @@ _GROUPS = {
         "logs:logs": "Print the output of a job's workers.",
         "incidents:incidents": "List a job's failures and recoveries.",
         "stacks:stacks": "Show the Python stack traces of a job's ranks.",
+        "replay:replay": "Compute a past step here, with the job's code, and find what is not finite.",
         "execute:exec": "Run a command in a job's directory and environment.",
         "webhooks:webhook": "Notify other services when jobs end or recover.",
     },

@@ -1373,6 +1373,71 @@ class RegistrationView(TypedDict):
     checkpoint_step: int | None
 
 
+class InitialCheckpoint(TypedDict):
+    job_id: str
+    step: int
+    weights_only: bool
+
+
+class Extent(TypedDict):
+    files: int
+    chunks: int
+    samples: int
+    size_bytes: int
+    largest_chunk_bytes: int
+
+
+class DatasetVersion(TypedDict):
+    project: str
+    name: str
+    version: int
+    url: str
+    format: str
+    digest: str
+    index: str
+    extent: Extent
+    skipped: NotRequired[int]
+    shuffle: NotRequired[bool]
+    shard_size: NotRequired[int | None]
+    created_at: NotRequired[float]
+    created_by: NotRequired[str]
+    log_index: NotRequired[int]
+
+
+class PinnedDataset(TypedDict):
+    dataset: DatasetVersion
+    lanes: Lanes
+    weight: NotRequired[float]
+
+
+class Platform(TypedDict):
+    processor: str
+    instructions: str
+    gpu: NotRequired[str]
+    torch: str
+    threads: int
+    rounding: str
+
+
+class PlatformUse(TypedDict):
+    platform: Platform
+    first_step: int
+    last_step: NotRequired[int | None]
+
+
+class ReplayInputs(TypedDict):
+    job_id: str
+    run_id: str
+    arithmetic: int
+    initial: InitialCheckpoint | None
+    datasets: list[PinnedDataset]
+    opened: dict[str, DatasetVersion]
+    lineage: list[list[DatasetVersion]]
+    skips: list[list[Any]]
+    platforms: list[PlatformUse]
+    sources: dict[str, str]
+
+
 class Slots(TypedDict):
     total: int
     used: int

@@ -244,9 +244,10 @@ class Uploads(Protocol):
 
 
 class JobFiles(Protocol):
-    """What scripts have written, on whichever node or store it is. Raises ``FilesAway`` and ``FilesLost``."""
+    """Jobs' code and what scripts have written, on whichever node or store. Raises ``FilesAway`` and ``FilesLost``."""
 
     async def tree(self, job: Job) -> Tree: ...
+    async def code(self, job: Job) -> Tree: ...
     def contents(self, job: Job, entry: Entry) -> AsyncGenerator[bytes]: ...
 
 

@@ -76,6 +76,17 @@ class RecordCalls(Calls):
         source = job_path(job_id, "files", quote(path))
         return await self._transport.download(source, Path(target), timeout_s=timeout_s)
 
+    async def download_code(
+        self, job_id: str, target: str | Path, *, timeout_s: float = LONG_TIMEOUT_S
+    ) -> int:
+        """Fetch the code that was uploaded with a job as a tar archive, atomically. Returns its size in bytes."""
+        source = job_path(job_id, "code")
+        return await self._transport.download(source, Path(target), timeout_s=timeout_s)
+
+    async def replay_inputs(self, job_id: str) -> types.ReplayInputs:
+        """What a job's bits depend on beside its specification, its code and its checkpoints."""
+        return await self._call("GET", job_path(job_id, "replay"))
+
     async def incidents(self, job_id: str) -> types.IncidentList:
         """What failed, why, and how long each recovery took."""
         return await self._call("GET", job_path(job_id, "incidents"))
@@ -92,5 +103,7 @@ class BlockingRecordCalls:
     logs = blocking(RecordCalls.logs)
     files = blocking(RecordCalls.files)
     download_file = blocking(RecordCalls.download_file)
+    download_code = blocking(RecordCalls.download_code)
+    replay_inputs = blocking(RecordCalls.replay_inputs)
     incidents = blocking(RecordCalls.incidents)
     timeline = blocking(RecordCalls.timeline)

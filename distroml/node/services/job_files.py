@@ -1,4 +1,4 @@
-"""What scripts have written, as the API reaches it from this node."""
+"""Jobs' code and what scripts have written, as the API reaches it from this node."""
 
 from __future__ import annotations
 
@@ -33,6 +33,11 @@ class JobFiles:
         tree = await asyncio.to_thread(as_listed, job.folder, parts, has_ended=job.terminal)
         self._last = (key, tree)
         return tree
+
+    async def code(self, job: Job) -> Tree:
+        """With all of its files on this node."""
+        fetcher, name = self._blobs.fetcher, job.spec.code
+        return await fetcher.whole(name, fetcher.search(name, job)) if name else Tree()
 
     def contents(self, job: Job, entry: Entry) -> AsyncGenerator[bytes]:
         return downloads.contents(self._blobs, job, entry)

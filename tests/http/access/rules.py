@@ -85,6 +85,8 @@ freeLeftovers              401      404  403    200   200  200
 
 uploadCode                 401      422  403    200   200  200
 offerCode                  401      200  403    200   200  200
+getCode                    401      404  403    200   200  200
+getReplayInputs            401      404  200    200   200  200
 listFiles                  401      404  200    200   200  200
 getFile                    401      404  200    200   200  200
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import hashlib
 import inspect
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Protocol, runtime_checkable
 
 import numpy as np
@@ -66,6 +66,8 @@ class LocalBatch:
     """How long its rank waited for registered datasets in this step."""
     shard: int | None = None
     """The logical shard that it is, if it stands in the place of another one."""
+    ids: Indices | None = field(default=None, compare=False)
+    """The index of each sample in the dataset, if it has one."""
 
 
 class Ranks(Protocol):
@@ -168,6 +170,7 @@ class IndexedBatches(BatchSource):
             epoch=cursor.epoch,
             ends_epoch=cursor.batch == self.batches_per_epoch - 1,
             ids_digest=digest_ids(ids.tobytes() if end > begin else b""),
+            ids=ids,
         )
 
     def _check_length(self, epoch: int) -> None:

@@ -133,6 +133,7 @@ class RegisteredBatches(BatchSource):
                     epoch=cursor.epoch,
                     ends_epoch=cursor.batch == self.batches_per_epoch - 1,
                     ids_digest=digest_ids(b"" if share.is_stand_in else share.ids.tobytes()),
+                    ids=share.ids,
                 )
             )
         return parts

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Any
 
 from distroml.errors import DistroMLError
@@ -19,6 +20,22 @@ from distroml.runtime.training.step.notes import StepTotals
 from distroml.runtime.training.step.stop_request import StepWithdrawn
 from distroml.runtime.training.step.weighting.shares import declared_by
 
+TrainStep = Callable[[TrainState, Any, Dist], Any]
+Observer = Callable[[TrainStep, int, TrainState, Any, Dist], Any]
+"""Calls a ``train_step`` for the part of a shard that has this number, and returns what that returns."""
+
+_observer: Observer | None = None
+
+
+def observe(observer: Observer | None) -> None:
+    """Have each call of ``train_step`` in this process go through ``observer``, as in a replay."""
+    global _observer
+    _observer = observer
+
+
+def observed(train_step: TrainStep, part: int) -> TrainStep:
+    return train_step if _observer is None else partial(_observer, train_step, part)
+
 
 def take_step(
     adapter: FrameworkAdapter,
@@ -28,7 +45,7 @@ def take_step(
     flags: int = 0,
     ready: Callable[[], int | None] = lambda: 0,
     undo: Callable[[], None] | None = None,
-    train_step: Callable[[TrainState, Any, Dist], Any] | None = None,
+    train_step: TrainStep | None = None,
 ) -> tuple[TrainState, StepTotals, dict[str, Any]]:
     """Compute this rank's shards of a batch and change the parameters.
 
@@ -64,7 +81,7 @@ def take_step(
                         computing_in(adapter.spec.precision, dist.device.type),
                         start.adding_groups_once(state),
                     ):
-                        given = train_step(state, moved(part, dist.device), dist)
+                        given = observed(train_step, number)(state, moved(part, dist.device), dist)
                 except ShardDone:
                     continue
                 state, further = _checked(given, state)

@@ -23,7 +23,7 @@ from distroml.runtime.training.batches.indexed import LocalBatch
 from distroml.runtime.training.communication.device import moved
 from distroml.runtime.training.communication.staging import Readback
 from distroml.runtime.training.health.stage_results import StageRecorder
-from distroml.runtime.training.loop.take_step import parts_in, seed_part
+from distroml.runtime.training.loop.take_step import observed, parts_in, seed_part
 from distroml.runtime.training.state.precision import computing_in
 from distroml.runtime.training.state.seeding import seed_all
 from distroml.runtime.training.state.train_state import TrainState
@@ -313,7 +313,7 @@ class Passes:
         seed_part(spec.seed, state.step, one.of_shard, one.part)
         try:
             with computing_in(spec.precision, device.type):
-                self._adapter.train_step(state, moved(batch, device), dist)
+                observed(self._adapter.train_step, one.part)(state, moved(batch, device), dist)
         except calls.StageDone:
             return
         raise calls.needs_one_pass("returned without dist.backward")

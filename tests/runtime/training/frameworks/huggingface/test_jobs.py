@@ -90,3 +90,15 @@ def test_the_asynchronous_strategies_train(node: Node, tmp_path: Path) -> None:
         )
         assert job["result"]["metrics"]["perplexity"] < models.VOCABULARY / 4
         AutoModelForCausalLM.from_pretrained(node.export(job))
+
+
+def test_a_step_is_replayed(node: Node, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    args = {"per_device_train_batch_size": 1, "save_steps": 2}
+    section = {"model": models.llama(tmp_path / "model"), "lora": {"r": 2}, "args": args}
+    dataset = node.dataset(models.chats(8))
+    fields = {"dataset_options": {"evaluate_on": dataset}, "distributed": {"strategy": "fsdp"}}
+    job = node.train(dataset, section, steps=4, **fields)
+    assert node.cli("replay", job["job_id"], "--step", 4) == 0
+    told = capsys.readouterr().out
+    assert "the state after step 4." in told
+    assert "Nothing in it is NaN or infinite." in told

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 from pathlib import Path
 from typing import Any
 
@@ -11,6 +12,7 @@ import pytest
 
 from distroml.cli.main import run
 from distroml.local_cluster import LocalCluster
+from tests.cli.conftest import program
 from tests.integration.jobs import SLOW_NODES
 from tests.runtime.training.frameworks.dying import MARKER
 from tests.runtime.training.frameworks.extras import TIMEOUT_S, with_extras
@@ -81,3 +83,22 @@ async def test_jobs_train_as_plain_loops_do_and_orbax_restores_them(
         await asyncio.to_thread(
             run_forked, warm_address, EXAMPLES, "plain_loops", file, environ=with_extras(HERE)
         )
+
+
+async def test_a_step_of_the_example_is_replayed(tmp_path: Path) -> None:
+    flags = [*SLOW_NODES, f"--start-timeout-ms={TIMEOUT_S * 1000}"]
+    options = warm(nodes=1, slots=2, arguments=flags, environ=with_extras())
+    async with LocalCluster(tmp_path / "nodes", **options) as cluster, cluster.client() as client:
+        spec = {
+            "framework": "jax",
+            "entrypoint": "flax_rings:Rings",
+            "code": await client.upload_code(EXAMPLES),
+            "resources": {"workers": 2},
+            "checkpointing": {"every_n_steps": 4},
+            "steps": 7,
+        }
+        job = await client.wait((await client.submit(spec))["job_id"], TIMEOUT_S)
+        words = ("--url", cluster.urls[0], "replay", job["job_id"], "--step", 7)
+        process = program(*words, env=os.environ | with_extras())
+        out, err = await asyncio.to_thread(process.communicate, timeout=TIMEOUT_S)
+    assert "bit for bit: the loss of 3 steps, the state after step 7." in out, out + err

@@ -1,0 +1,145 @@
+"""What ``distroml replay`` needs of a job beside its checkpoints and metrics."""
+
+from __future__ import annotations
+
+import contextlib
+import tarfile
+from contextlib import aclosing
+from typing import Any
+
+import msgspec
+from aiohttp import web
+
+from distroml.common import step_ranges
+from distroml.consensus.state import ClusterState
+from distroml.errors import FilesAway, FilesLost, NotFound, StoreError
+from distroml.http.handling.attachments import attachment, send
+from distroml.http.handling.table import Access, Call, ResponseSpec, Route, job_of, json_response
+from distroml.http.server.limits import BYTES_TYPE, Read
+from distroml.model import CheckpointStatus, Job, PlatformUse
+from distroml.model.datasets.dataset import DatasetVersion, resolve
+from distroml.model.trees import Entry
+from distroml.runtime.control.replay_order import InitialCheckpoint, ReplayInputs
+from distroml.runtime.control.worker_side.user_code import CODE_VALUE
+
+
+async def get_inputs(call: Call, query: Read) -> web.StreamResponse:
+    """What a job's bits depend on beside its specification, its code and its checkpoints."""
+    job = job_of(call)
+    platforms, sources = _recorded_in(await _newest_values(call, job))
+    return json_response(
+        ReplayInputs(
+            job_id=job.job_id,
+            run_id=job.run_id,
+            arithmetic=job.arithmetic,
+            initial=_initial(job),
+            datasets=job.datasets,
+            opened=_opened(call.services.state(), job),
+            lineage=job.lineage,
+            skips=_skips(job),
+            platforms=job.result.platforms if job.result else platforms,
+            sources=sources,
+        )
+    )
+
+
+async def _newest_values(call: Call, job: Job) -> dict[str, Any]:
+    """They only explain a difference, so a replay does without them."""
+    good = [one for one in job.checkpoints if one.status is CheckpointStatus.COMMITTED]
+    if good:
+        with contextlib.suppress(StoreError):
+            return (await call.services.files.describe(good[-1])).values
+    return {}
+
+
+def _recorded_in(values: dict[str, Any]) -> tuple[tuple[PlatformUse, ...], dict[str, str]]:
+    """Platforms and sources. A script's checkpoint may have anything under these names."""
+    try:
+        platforms = values.get("distroml", {}).get("course", {}).get("platforms", ())
+        return (
+            msgspec.convert(platforms, tuple[PlatformUse, ...]),
+            msgspec.convert(values.get(CODE_VALUE, {}), dict[str, str]),
+        )
+    except (AttributeError, msgspec.ValidationError):
+        return (), {}
+
+
+def _skips(job: Job) -> step_ranges.Ranges:
+    return step_ranges.merged(job.health.run.skips, job.result.skipped_steps if job.result else ())
+
+
+def _initial(job: Job) -> InitialCheckpoint | None:
+    if job.initial is None:
+        return None
+    return InitialCheckpoint(
+        job_id=job.initial.directory.partition("/")[0],
+        step=job.initial.step,
+        weights_only=job.takes_weights_only,
+    )
+
+
+def _opened(state: ClusterState, job: Job) -> dict[str, DatasetVersion]:
+    found = {}
+    for asked, reference in job.opened.items():
+        with contextlib.suppress(NotFound):
+            found[asked] = resolve(state.datasets, job.project, reference)
+    return found
+
+
+async def get_code(call: Call, query: Read) -> web.StreamResponse:
+    """The code that was uploaded with a job, verified: where a copy turns out damaged on the way, the connection breaks."""
+    job, files = job_of(call), call.services.job_files
+    if job.spec.code is None:
+        raise NotFound(f"Job '{job.job_id}' was submitted without code.")
+    entries = (await files.code(job)).entries
+    response = attachment(f"{job.job_id}-code.tar", None)
+    await response.prepare(call.request)
+    for entry in entries:
+        await send(call, response, _header(entry))
+        if entry.blob:
+            async with aclosing(files.contents(job, entry)) as chunks:
+                async for chunk in chunks:
+                    await send(call, response, chunk)
+            await send(call, response, bytes(-entry.size_bytes % tarfile.BLOCKSIZE))
+    await send(call, response, bytes(2 * tarfile.BLOCKSIZE))
+    return response
+
+
+def _header(entry: Entry) -> bytes:
+    member = tarfile.TarInfo(entry.path)
+    member.mode = 0o755 if entry.executable or not entry.blob else 0o644
+    if entry.blob:
+        member.size = entry.size_bytes
+    else:
+        member.type = tarfile.SYMTYPE if entry.link else tarfile.DIRTYPE
+        member.linkname = entry.link
+    return member.tobuf(tarfile.PAX_FORMAT)
+
+
+ROUTES = (
+    Route(
+        method="GET",
+        path="/api/jobs/{job_id}/replay",
+        name="getReplayInputs",
+        summary="What is needed to compute a job's steps again",
+        tag="jobs",
+        access=Access.READ,
+        handler=get_inputs,
+        query=Read,
+        responses=(ResponseSpec(200, "Datasets, arithmetic and platforms", ReplayInputs),),
+    ),
+    Route(
+        method="GET",
+        path="/api/jobs/{job_id}/code",
+        name="getCode",
+        summary="Download the code that was uploaded with a job",
+        tag="code",
+        # Code may hold credentials. Those who submit can read it anyway, with a job or exec.
+        access=Access.SUBMIT,
+        handler=get_code,
+        query=Read,
+        responses=(ResponseSpec(200, "A tar archive", content_type=BYTES_TYPE),),
+        errors=(FilesAway, FilesLost, StoreError),
+        head=False,
+    ),
+)

@@ -1,0 +1,231 @@
+"""Fetches what a replay needs into a directory, through the API alone, and writes its order."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import shutil
+import tarfile
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from distroml.client import AsyncClient
+from distroml.client.calls.datasets import absolute
+from distroml.errors import Conflict, InvalidRequest, NotFound, PermissionDenied, StoreError
+from distroml.model import trees
+from distroml.sdk.replay import choosing
+
+if TYPE_CHECKING:
+    from distroml.client import types
+
+MAX_POINTS = 10_000
+MAX_COMPARED = 3
+"""Checkpoints on the way that are fetched to compare with; the newest."""
+HISTORY_LAG_S = 3.0
+POLL_S = 0.2
+
+Document = dict[str, Any]
+
+
+@dataclass(frozen=True)
+class Wanted:
+    """What the command line said."""
+
+    step: int
+    from_step: int | None = None
+    code: Path | None = None
+    datasets: Sequence[str] = ()
+
+
+@dataclass
+class Fetcher:
+    client: AsyncClient
+    job: types.JobView
+    wanted: Wanted
+    directory: Path
+    tell: Callable[[str], None]
+
+    @property
+    def _job_id(self) -> str:
+        return self.job["job_id"]
+
+    async def write_order(self) -> None:
+        """As ``runtime.control.replay_order.Order``, which a client cannot import."""
+        step, result = self.wanted.step, self.job["result"]
+        inputs = await self._inputs()
+        initial = inputs["initial"]
+        beginning = initial["step"] if initial and not initial["weights_only"] else 0
+        listed = (await self.client.checkpoints(self._job_id))["checkpoints"]
+        kept = [one["step"] for one in listed if one["status"] == "COMMITTED"]
+        choosing.check_step(self.job, step, beginning + 1, await self._last_step(beginning, kept))
+        starts = choosing.starts(kept, step, self.wanted.from_step, beginning)
+        read = [*(one["dataset"] for one in inputs["datasets"]), *inputs["opened"].values()]
+        places = choosing.places_of(self.wanted.datasets, [_reference(one) for one in read])
+        code_dir = await self._code()
+        from_step, start = await self._start(starts, initial)
+        final = result["state_digest"] if result and result["step"] == step else ""
+        compared = [one for one in kept if from_step < one <= step - bool(final)]
+        order = {
+            "inputs": inputs,
+            "spec": self.job["spec"],
+            "step": step,
+            "from_step": from_step,
+            "start": start,
+            "compared": await self._compared(compared[-MAX_COMPARED:]),
+            "final_digest": final,
+            "code_dir": code_dir,
+            "indexes": await self._indexes([*read, *(v for one in inputs["lineage"] for v in one)]),
+            "places": {name: absolute(place) for name, place in places.items()},
+            "losses": await self._losses(from_step + 1),
+        }
+        (self.directory / "order.json").write_bytes(msgspec.json.encode(order))
+        origin = f"the checkpoint of step {from_step}" if from_step > beginning else "its beginning"
+        self.tell(f"Replaying step {step} of job {self._job_id} from {origin}.")
+
+    async def _inputs(self) -> types.ReplayInputs:
+        try:
+            return await self.client.replay_inputs(self._job_id)
+        except NotFound:
+            await self.client.job(self._job_id)
+            raise Conflict("This cluster's version cannot serve a replay; upgrade it.") from None
+
+    async def _last_step(self, beginning: int, kept: Sequence[int]) -> int:
+        """History may be ahead of what the job's record says, after a failure."""
+        last = max(self.job["step"], beginning, *kept)
+        later = await self.client.metrics(self._job_id, name="loss", from_step=last + 1)
+        return max([last, *(step for one in later["series"] for step in one["steps"])])
+
+    # --- checkpoints -------------------------------------------------------------------------------------------
+
+    async def _start(
+        self, starts: Sequence[int], initial: types.InitialCheckpoint | None
+    ) -> tuple[int, Document | None]:
+        for step in starts:
+            is_own = step > (initial["step"] if initial and not initial["weights_only"] else 0)
+            if not is_own:
+                return step, None if initial is None else await self._initial(initial)
+            try:
+                return step, await self._export(self._job_id, step)
+            except (NotFound, StoreError) as error:
+                if step == starts[-1]:
+                    raise
+                self.tell(f"The checkpoint of step {step} cannot be used: {error.detail}")
+        raise AssertionError("there is always a start")
+
+    async def _initial(self, initial: types.InitialCheckpoint) -> Document:
+        try:
+            return await self._export(initial["job_id"], initial["step"])
+        except NotFound:
+            raise NotFound(
+                f"Job {self._job_id} began from the checkpoint of step {initial['step']} of job {initial['job_id']}, which is gone. "
+                f"Only steps after one of its own checkpoints can be replayed: see 'distroml checkpoint ls {self._job_id}'."
+            ) from None
+
+    async def _compared(self, steps: Sequence[int]) -> list[Document]:
+        found = []
+        for step in steps:
+            try:
+                found.append(await self._export(self._job_id, step))
+            except (NotFound, StoreError) as error:
+                self.tell(f"The checkpoint of step {step} is not compared: {error.detail}")
+        return found
+
+    async def _export(self, job_id: str, step: int) -> Document:
+        detail = await self.client.checkpoint(job_id, step)
+        path = self.directory / f"{job_id}-{step}.safetensors"
+        await self.client.export_checkpoint(job_id, step, path, everything=True, values=True)
+        names = {_whole_name(one) for one in detail["tensors"]}
+        return {**detail, "tensors": None, "path": str(path), "names": sorted(names)}
+
+    # --- code, data and history --------------------------------------------------------------------------------
+
+    async def _code(self) -> str:
+        if (own := self.wanted.code) is not None:
+            if not own.is_dir():
+                raise InvalidRequest(f"--code {own}: this is not a directory.")
+            return str(own.absolute())
+        if not self.job["spec"].get("code"):
+            return ""
+        archive, target = self.directory / "code.tar", self.directory / "code"
+        try:
+            await self.client.download_code(self._job_id, archive)
+        except PermissionDenied:
+            raise PermissionDenied(
+                f"Only those who may submit to project '{self.job['project']}' can read the code of its jobs. If you have a copy, "
+                "name it with --code DIRECTORY."
+            ) from None
+        await asyncio.to_thread(unpack, archive, target)
+        return str(target)
+
+    async def _indexes(self, versions: Sequence[types.DatasetVersion]) -> dict[str, str]:
+        """Without those that were removed: the process says so if it needs one."""
+        found = {}
+        for number, reference in enumerate(dict.fromkeys(map(_reference, versions))):
+            path = self.directory / f"index-{number}"
+            try:
+                await self.client.download_dataset_index(
+                    reference, path, project=self.job["project"]
+                )
+            except NotFound:
+                continue
+            found[reference] = str(path)
+        return found
+
+    async def _losses(self, first: int) -> dict[int, str]:
+        """A running job's newest steps reach history a little later."""
+        last = self.wanted.step
+        losses: dict[int, str] = {}
+        for begin in range(first, last + 1, MAX_POINTS):
+            losses |= await self._page(begin, min(last, begin + MAX_POINTS - 1))
+        deadline = time.monotonic() + HISTORY_LAG_S * (self.job["status"] == "RUNNING")
+        while last not in losses and time.monotonic() < deadline:
+            await asyncio.sleep(POLL_S)
+            losses |= await self._page(max(first, last - MAX_POINTS + 1), last)
+        return losses
+
+    async def _page(self, first: int, last: int) -> dict[int, str]:
+        page = await self.client.metrics(
+            self._job_id, name="loss", from_step=first, to_step=last, max_points=MAX_POINTS
+        )
+        losses = {}
+        for series in page["series"]:
+            special = series.get("not_finite", {})
+            for step, value in zip(series["steps"], series["values"], strict=True):
+                losses[step] = float(
+                    special.get(str(step), math.nan) if value is None else value
+                ).hex()
+        return losses
+
+
+def _reference(version: types.DatasetVersion) -> str:
+    return f"{version['name']}@{version['version']}"
+
+
+def _whole_name(tensor: types.TensorView) -> str:
+    """A region is stored as ``name[0:8]``."""
+    is_part = "region" in tensor and tensor["shape"] != tensor["region"]["shape"]
+    return tensor["name"].rpartition("[")[0] if is_part else tensor["name"]
+
+
+def unpack(archive: Path, target: Path) -> None:
+    """Raises ``InvalidTree`` for an archive that would write outside of ``target``."""
+    with tarfile.open(archive) as tar:
+        members = tar.getmembers()
+        entries = (trees.Entry(path=one.name, link=one.linkname) for one in members)
+        trees.check_code(trees.check(trees.tree_of(entries)))
+        target.mkdir()
+        for member in members:
+            path = target / member.name
+            (path if member.isdir() else path.parent).mkdir(parents=True, exist_ok=True)
+            if member.issym():
+                path.symlink_to(member.linkname)
+            elif member.isfile() and (contents := tar.extractfile(member)):
+                with path.open("xb") as file:
+                    shutil.copyfileobj(contents, file)
+                path.chmod(member.mode & 0o755)
+    archive.unlink()
