@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from bench.health import alarms, costs, flips
+from bench.health import alarms, costs, flips, slow_ranks
 from bench.health.workload import FULL, QUICK, Scale
 from bench.parts import Part, Say, run_parts, with_rounds
 from bench.table import Row
@@ -14,6 +14,7 @@ PARTS: dict[str, Part[Scale]] = {
     "costs": costs.measure,
     "flips": flips.measure,
     "alarms": alarms.measure,
+    "slow": slow_ranks.measure,
 }
 
 

@@ -27,10 +27,12 @@ class Scale(Struct, frozen=True, kw_only=True):
     flip_rounds: int
     calm_steps: int
     """Of a job in which nothing may be found."""
+    slow_steps_s: tuple[float, ...] = (0.05, 0.2)
+    """How long steps take before a rank becomes slow."""
 
 
 FULL = Scale(rounds=5, timed_steps=(2000, 400), flip_rounds=2, calm_steps=10_000)
-QUICK = Scale(rounds=1, timed_steps=(200, 100), flip_rounds=1, calm_steps=300)
+QUICK = Scale(rounds=1, timed_steps=(200, 100), flip_rounds=1, calm_steps=300, slow_steps_s=(0.05,))
 
 
 def job_of(workers: int, steps: int, **fields: Any) -> JobSpec:

@@ -272,6 +272,7 @@ VALUES: Final[dict[str, dict[object, int]]] = {
     "topology.pack": {"zone": 14, "rack": 14, "switch": 14},
     "topology.spread": {"zone": 14, "rack": 14, "switch": 14},
     "health.on_divergence": {"stop": 15, "skip": 15, "rollback": 15},
+    "health.slow_ranks": dict.fromkeys(("move", "report", "off"), 15),
     "parsing.format": {"audio": 10, "npy": 10},
 }
 """Every choice in a specification, with the level that introduced it. Older nodes would read a newer one and ignore it."""

@@ -37,6 +37,7 @@ _CHOICES: dict[str, tuple[tuple[str, ...], tuple[str, ...]]] = {
     "hyperparameters.optimizer": (("adam", "adamw", "sgd"), ()),
     "checkpointing.best_is": (("min", "max"), ()),
     "early_stopping.best_is": (("min", "max"), ()),
+    "health.slow_ranks": (("move", "report", "off"), ()),
     "precision": (("fp32", "bf16", "fp16"), ()),
     "checkpointing.compression": (("none", "zstd"), ()),
     "model": (("mlp", "cnn", "transformer"), ()),

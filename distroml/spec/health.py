@@ -8,7 +8,7 @@ from msgspec import Meta, Struct
 
 from distroml.common.step_ranges import Ranges, merged
 from distroml.errors import InvalidSpec
-from distroml.spec.strategies import MAX_INTERVAL_STEPS
+from distroml.spec.strategies import MAX_INTERVAL_STEPS, mesh_shape
 
 if TYPE_CHECKING:
     from distroml.spec import JobSpec
@@ -133,6 +133,16 @@ class Health(Struct, frozen=True, gc=False, forbid_unknown_fields=True, kw_only=
             description="rollback: after so many recent rollbacks the next spike fails the job",
         ),
     ] = 3
+    slow_ranks: (
+        Annotated[
+            str,
+            Meta(
+                description="what happens to a rank that keeps the others waiting: move (it leaves a slow host), report or off; "
+                "null: move, if the strategy allows it"
+            ),
+        ]
+        | None
+    ) = None
     skip_steps: Annotated[
         tuple[_Step | _Range, ...],
         Meta(
@@ -171,12 +181,28 @@ def check_health(spec: JobSpec) -> None:
             field="health.compare_every_n_steps",
         )
     _check_divergence(spec)
+    _check_slow_ranks(spec)
     if spec.health.audit_every_n_steps and not spec.resources.deterministic_kernels:
         raise InvalidSpec(
             "health.audit_every_n_steps compares bits, which differ from pass to pass while "
             "resources.deterministic_kernels is false; leave out one of them.",
             field="health.audit_every_n_steps",
         )
+
+
+def _check_slow_ranks(spec: JobSpec) -> None:
+    if spec.health.slow_ranks in (None, "off"):
+        return
+    if spec.distributed.kind in _WITHOUT_COMMON_STEPS:
+        lack = f"with the strategy '{spec.distributed.kind}' workers take no step together"
+    elif spec.resources.workers == mesh_shape(spec).pipeline * mesh_shape(spec).tensor:
+        lack = "no two workers of this job do the same work"
+    else:
+        return
+    raise InvalidSpec(
+        f"health.slow_ranks compares workers that compute different shards of a step, and {lack}. Leave it out.",
+        field="health.slow_ranks",
+    )
 
 
 def _check_skips(spec: JobSpec) -> None:

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from bench.health import alarms, costs, flips, workload
+from bench.health import alarms, costs, flips, slow_ranks, workload
 from bench.health.workload import QUICK, Scale
 from bench.parts import Bench
 from distroml.local_cluster import LocalCluster
@@ -49,3 +49,16 @@ async def test_no_processor_raises_a_false_alarm(bench: Bench[Scale]) -> None:
     """Its nodes start cold, since torch chooses its instructions as it is imported."""
     rows = await alarms.measure(bench)
     assert [(row.ours, row.note) for row in rows] == [(0, ""), (0, "")]
+
+
+@pytest.mark.usefixtures("warm_nodes")
+async def test_only_a_slow_host_with_a_free_slot_moves_a_rank(bench: Bench[Scale]) -> None:
+    back, heavy, stuck = await slow_ranks.measure(bench)
+    assert "rank 2 on node c has a slow host" in back.note
+    assert (heavy.ours, stuck.ours) == (0, 0)
+
+
+def test_the_speed_is_back_with_the_first_of_ten_fast_steps() -> None:
+    calm = [float(step) for step in range(1, slow_ranks.STEPS + 1)]
+    slowed = [at + 2 * min(15, max(0, at - slow_ranks.ONSET)) for at in calm]
+    assert slow_ranks.steps_until_back(slowed, calm) == 15

@@ -1,10 +1,12 @@
-"""How much of a node's CPU time and memory is in use, by any process."""
+"""How much of a node's CPU time and memory is in use, by any process, and how long a thread has waited for a CPU."""
 
 from __future__ import annotations
 
 import os
 import time
+import zlib
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 
 from msgspec import Struct
@@ -61,6 +63,31 @@ class Usage:
             self._use = Use(percent, memory_in_use(self._capacity, self._root))
             self._measured_s, self._cpu_s = now_s, cpu_s
         return self._use
+
+
+class RunQueue:
+    """For how long the thread that created it was ready to run while others had the CPUs."""
+
+    def __init__(self) -> None:
+        self._file: int | None = None
+        with suppress(OSError):
+            self._file = os.open("/proc/thread-self/schedstat", os.O_RDONLY)
+
+    def waited_s(self) -> float:
+        """In all; 0 if the kernel does not count it."""
+        return 0.0 if self._file is None else int(os.pread(self._file, 128, 0).split()[1]) / 1e9
+
+    def close(self) -> None:
+        if self._file is not None:
+            os.close(self._file)
+            self._file = None
+
+
+def processors_id() -> int:
+    """Equal in processes that run on the same CPUs of the same machine, also in different containers."""
+    machine = read_text(Path("/proc/sys/kernel/random/boot_id")) or os.uname().nodename
+    allowed = sorted(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else []
+    return zlib.crc32(f"{machine} {allowed}".encode())
 
 
 def _meter(capacity: Capacity, root: Path) -> Callable[[], float]:

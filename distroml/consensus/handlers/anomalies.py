@@ -32,7 +32,7 @@ from distroml.model.jobs.health import (
     Remedy,
     Suspect,
 )
-from distroml.model.jobs.incidents import ANOMALIES, FailureKind, Handling, SuspectedGpu
+from distroml.model.jobs.incidents import ANOMALIES, SLOWNESS, FailureKind, Handling, SuspectedGpu
 from distroml.model.nodes.node import faulty_hosts, find_gpu
 from distroml.spec.health import audit_interval
 
@@ -40,6 +40,8 @@ S = JobStatus
 MAX_SETBACKS: Final = 8
 """Generations that anomalies may end without progress. Finding out whose fault it is takes a few."""
 MAX_SKIPPED_RANGES: Final = 1024
+MAX_SLOWNESS: Final = 16
+"""Anomalies about slow ranks that later generations are told of."""
 
 
 def _record(state: ClusterState, context: Context, command: RecordAnomaly) -> Change:
@@ -49,6 +51,8 @@ def _record(state: ClusterState, context: Context, command: RecordAnomaly) -> Ch
         return Change(state, job_id=job.job_id)
     anomaly = as_far_as_verified(job, _as_the_log_knows(job, anomaly))
     incident = _incident(state, context, job, replace(command, anomaly=anomaly))
+    if any(_is_same_cause(anomaly, one) for one in job.health.run.slowness):
+        return _still_slow(state, context, job, anomaly)
     job, change = _noted(job, anomaly), Change(state)
     if anomaly.remedy is Remedy.ROLL_BACK:
         job = rolled_back(job, anomaly)
@@ -69,6 +73,18 @@ def _record(state: ClusterState, context: Context, command: RecordAnomaly) -> Ch
     )
     remedied = _remedied(change.state, context, job, anomaly, incident)
     return replace(remedied, events=(event, *change.events, *remedied.events))
+
+
+def _is_same_cause(anomaly: Anomaly, slowness: Anomaly) -> bool:
+    is_alike = (anomaly.kind, anomaly.remedy) == (slowness.kind, slowness.remedy)
+    return is_alike and anomaly.evidence == slowness.evidence != b""
+
+
+def _still_slow(state: ClusterState, context: Context, job: Job, anomaly: Anomaly) -> Change:
+    """Each generation asks anew for a move that has not come about. That is no further incident."""
+    health = replace(_noted(job, anomaly).health, counts=job.health.counts)
+    change = Change(updated(state, job, context, checked=health), job_id=job.job_id)
+    return marked(change, context, job, anomaly, can_spare_gpus=False).change
 
 
 def _check(job: Job, anomaly: Anomaly) -> None:
@@ -139,6 +155,10 @@ def _noted(job: Job, anomaly: Anomaly) -> Job:
         counts=health.counts | {anomaly.kind: health.counts.get(anomaly.kind, 0) + 1},
         recorded=tuple(sorted((*health.recorded, anomaly.key))[-MAX_RECORDED_KEYS:]),
     )
+    if anomaly.kind in SLOWNESS and not anomaly.remedy.ends_generation:
+        others = (one for one in health.run.slowness if not _is_same_cause(anomaly, one))
+        slowness = (*others, replace(anomaly, reason=""))[-MAX_SLOWNESS:]
+        health = replace(health, run=replace(health.run, slowness=slowness))
     if anomaly.remedy is Remedy.MOVE and anomaly.generation == job.generation_number:
         moving = {*health.moving, *(one.rank for one in anomaly.suspects)}
         health = replace(health, moving=tuple(sorted(moving)))

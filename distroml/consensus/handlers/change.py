@@ -185,7 +185,7 @@ def _health_of_ended(health: JobHealth) -> JobHealth | None:
     if not health.counts:
         return None
     return JobHealth(
-        run=replace(health.run, rollbacks=()),
+        run=replace(health.run, rollbacks=(), slowness=()),
         incidents=_of_ended(health.incidents),
         counts=health.counts,
         cutoffs=health.cutoffs,

@@ -67,6 +67,8 @@ class RunHealth(Struct, frozen=True, gc=False, kw_only=True):
     """Those that caused the newest rollbacks, the oldest first."""
     skips: tuple[tuple[int, int], ...] = ()
     """Those of all anomalies, merged and in order."""
+    slowness: tuple[Anomaly, ...] = ()
+    """The newest about slow ranks, the oldest first, so that no cause is reported again."""
     audits_all: bool = False
     """A rank is on a faulty host for lack of others, so every step is audited."""
 

@@ -70,6 +70,8 @@ HOST_FAULTS = frozenset(
 _KINDS = tuple(FailureKind)
 ANOMALIES = frozenset(_KINDS[_KINDS.index(FailureKind.CORRUPT_STATE) :])
 """What ranks find by their own checks; those kinds come last."""
+SLOWNESS = frozenset({FailureKind.SLOW_HOST, FailureKind.HEAVY_DATA, FailureKind.SLOW_RANK})
+"""The anomalies that cost only time."""
 BLAMELESS = ANOMALIES | frozenset(
     {
         FailureKind.NODE_LEFT,

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 from hypothesis import strategies as st
 
-from distroml.consensus.handlers.anomalies import MAX_SETBACKS
+from distroml.consensus.handlers.anomalies import MAX_SETBACKS, MAX_SLOWNESS
 from distroml.consensus.state import MAX_INCIDENTS
 from distroml.model import FailureKind, JobStatus
 from distroml.model import commands as c
@@ -216,3 +216,24 @@ def test_below_its_level_ranks_check_nothing_and_nothing_is_recorded() -> None:
     trains(log, 1, 10)
     assert log(record()).outcome.error == "not-built"
     assert (log.job().generation.health, log.job().checked) == (None, None)
+
+
+def test_a_host_that_is_still_slow_in_a_later_generation_is_left_without_a_further_incident() -> (
+    None
+):
+    log, slow = running(), {"kind": K.SLOW_HOST, "evidence": b"host b 2"}
+    log.ok(record(12, Remedy.MOVE, 2, **slow))
+    log.ok(fail("job-1", 1))
+    trains(log, 2)
+    (told,) = log.job().generation.health.slowness
+    assert (told.evidence, log.job().health.moving) == (b"host b 2", ())
+    log.ok(record(40, Remedy.MOVE, 2, generation=2, **slow))
+    health = log.job().health
+    assert (health.moving, len(health.incidents), health.counts) == ((2,), 1, {K.SLOW_HOST: 1})
+
+
+def test_only_the_newest_causes_of_slowness_are_remembered() -> None:
+    log = running()
+    for step in range(1, MAX_SLOWNESS + 3):
+        log.ok(record(step, kind=K.HEAVY_DATA, evidence=b"%d" % step))
+    assert [one.step for one in log.job().health.run.slowness] == list(range(3, MAX_SLOWNESS + 3))

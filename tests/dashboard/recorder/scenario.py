@@ -119,6 +119,7 @@ class Scenario:
             name,
             resources={"workers": 4},
             model_options={"channels": 24, "slow_rank": 3, "delay_s": delay_s},
+            health={"slow_ranks": "off"},  # the sleep would follow its rank to any other node
             hyperparameters={"lr": 0.003, "epochs": 100},
             checkpointing={"every_n_steps": 100, "keep_last": 6},
             tags={"stage": "final"},

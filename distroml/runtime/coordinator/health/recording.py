@@ -93,4 +93,4 @@ def _why_they_stay(turn: Turn, job: Job, anomaly: Anomaly, suspects: list[Member
         return "nothing moves for this, since the job has other ranks by now"
     if not suspects or turn.survey.unheard or room_elsewhere(turn, job, suspects):
         return ""
-    return "no suitable node has a free slot now"
+    return "no suitable node has a free slot now: add a node, or free a slot"

@@ -14,6 +14,8 @@ from typing import Any
 
 import torch
 
+Clock = Callable[[], float]
+"""Seconds, for work on the CPU."""
 Mark = int
 """A moment, by its number among those of one stopwatch."""
 
@@ -24,7 +26,8 @@ _NOTHING = nullcontext()
 class Stopwatch:
     """Runs for the thread that made it, until ``close``."""
 
-    def __init__(self, device: torch.device) -> None:
+    def __init__(self, device: torch.device, clock: Clock = time.perf_counter) -> None:
+        self._clock = clock
         self._stream = None if device.type == "cpu" else torch.accelerator.current_stream()
         self._thread = threading.current_thread()
         self._moments: list[float | torch.Event] = []
@@ -35,7 +38,7 @@ class Stopwatch:
     def mark(self) -> Mark:
         """Now; on a GPU, when it has done all that was launched so far. The host does not wait."""
         if self._stream is None:
-            self._moments.append(time.perf_counter())
+            self._moments.append(self._clock())
         else:
             event = torch.Event(self._stream.device, enable_timing=True)
             event.record(self._stream)

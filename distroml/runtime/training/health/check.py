@@ -97,8 +97,14 @@ class Check:
     def begin(self) -> None:
         """The ranks have agreed on the state."""
 
+    def after_reading(self, seconds: float) -> None:
+        """This rank took so long to get its shards of the next step."""
+
     def before_step(self, shards: Sequence[LocalBatch]) -> None:
         """This rank is about to compute these shards; again after ``StepRepeated``."""
+
+    def after_trials(self) -> None:
+        """All checks have had ``before_step``, and the pass that counts begins."""
 
     def before_update(self, totals: StepTotals) -> None:
         """The step's gradients are summed, and no optimizer has used them.

@@ -6,6 +6,7 @@ from distroml.runtime.training.health.audits.check import Audits
 from distroml.runtime.training.health.check import Check, CheckContext
 from distroml.runtime.training.health.divergence.check import Divergence
 from distroml.runtime.training.health.holders.check import HoldersCompare, can_compare
+from distroml.runtime.training.health.slow.check import SlowRanks, can_examine
 
 
 def checks_of(context: CheckContext) -> list[Check]:
@@ -16,4 +17,6 @@ def checks_of(context: CheckContext) -> list[Check]:
     checks.append(Audits(context))
     if context.strategy.spec.health.on_divergence is not None:
         checks.append(Divergence(context))
+    if can_examine(context):
+        checks.insert(0, SlowRanks(context))  # it times steps without what the others add
     return checks

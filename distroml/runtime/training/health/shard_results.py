@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import time
 import zlib
 from collections import defaultdict
 from contextlib import ExitStack, closing
@@ -12,7 +13,7 @@ import torch
 from msgspec import Struct
 from torch import Tensor
 
-from distroml.runtime.training.communication.stopwatch import Mark, Stopwatch
+from distroml.runtime.training.communication.stopwatch import Clock, Mark, Stopwatch
 from distroml.runtime.training.health.check import CheckContext
 from distroml.runtime.training.health.fingerprint import on_host, queued
 from distroml.runtime.training.health.stage_results import (
@@ -62,7 +63,7 @@ class ShardResult(Struct, frozen=True, array_like=True):
 class Recorder:
     """Watches one pass over a step, from before it until ``results`` or ``close``. A trial in between is not seen."""
 
-    def __init__(self, context: CheckContext) -> None:
+    def __init__(self, context: CheckContext, clock: Clock = time.perf_counter) -> None:
         self._dist = dist = context.dist
         self._group, self._probe = context.group, context.strategy.probe
         self._watched: set[Tensor] = set()
@@ -70,7 +71,7 @@ class Recorder:
         self._began: dict[int, Mark] = {}
         self._ended: dict[int, Mark] = {}
         self._hooks = ExitStack()
-        self._stopwatch = self._hooks.enter_context(closing(Stopwatch(dist.device)))
+        self._stopwatch = self._hooks.enter_context(closing(Stopwatch(dist.device, clock)))
         self._stages = StageRecorder(self._stopwatch) if context.strategy.teams else None
         if self._stages is not None:
             strategy = context.strategy

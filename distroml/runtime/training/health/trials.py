@@ -5,6 +5,7 @@ The ranks swap batches and seeds, and exchange gradients as always. The sums are
 
 from __future__ import annotations
 
+import time
 from collections import Counter, defaultdict
 from collections.abc import Hashable, Sequence
 from contextlib import closing, suppress
@@ -17,6 +18,7 @@ from torch import Tensor
 from distroml.errors import DistroMLError
 from distroml.model.layout.versions import Move
 from distroml.runtime.training.batches.indexed import LocalBatch
+from distroml.runtime.training.communication.stopwatch import Clock
 from distroml.runtime.training.health.check import CheckContext, StepRepeated
 from distroml.runtime.training.health.shard_results import Recorder, ShardResult
 from distroml.runtime.training.health.way_back import plan_way_back
@@ -73,7 +75,10 @@ def places_in(context: CheckContext, turn: int = 1) -> list[int]:
 
 
 def trial(
-    context: CheckContext, shards: Sequence[LocalBatch], places: Sequence[int]
+    context: CheckContext,
+    shards: Sequence[LocalBatch],
+    places: Sequence[int],
+    clock: Clock = time.perf_counter,
 ) -> list[ShardResult]:
     """Compute the next step with shard s in the place of shard ``places[s]``, and leave the state as it was.
 
@@ -82,18 +87,18 @@ def trial(
     dist = context.dist
     plan_way_back(context, shards)
     if dist.count_units or not places[0]:
-        return _trial(context, shards, places)
+        return _trial(context, shards, places, clock)
     # In a run's first step the shard in the first place sets the unit by which all are weighted.
-    _trial(context, shards, range(len(places)))
+    _trial(context, shards, range(len(places)), clock)
     dist.count_units[:] = dist.units_of_pass
     try:
-        return _trial(context, shards, places)
+        return _trial(context, shards, places, clock)
     finally:
         dist.count_units.clear()
 
 
 def _trial(
-    context: CheckContext, shards: Sequence[LocalBatch], places: Sequence[int]
+    context: CheckContext, shards: Sequence[LocalBatch], places: Sequence[int], clock: Clock
 ) -> list[ShardResult]:
     dist, strategy, state = context.dist, context.strategy, context.run.state
     swapped, results = _swapped(context, shards, places), list[ShardResult]()
@@ -104,7 +109,7 @@ def _trial(
 
     usual, dist.before_update = dist.before_update, withdraw
     try:
-        with closing(Recorder(context)) as recorder, suppress(StepRepeated):
+        with closing(Recorder(context, clock)) as recorder, suppress(StepRepeated):
             strategy.take_step(state, dist, swapped, 0, lambda: 0)
     finally:
         dist.before_update = usual

@@ -185,6 +185,8 @@ class Training:
             return self._skip(skipping.pass_over(self.source, self.state.step, dist))
         parts = self._batches(dist)
         data_s = time.perf_counter() - began_s
+        for check in self.checks:
+            check.after_reading(data_s)
         lr = lr_metric(self.state)
         self._places = lr_scheduling.places(self.state.scheduler)
         flags = self.flags() | EARLY_STOP * run.course.asked_to_end
@@ -228,6 +230,8 @@ class Training:
             self.strategy.refresh(self.state)
             for check in self.checks:
                 check.before_step(parts)
+            for check in self.checks:
+                check.after_trials()
             with suppress(StepRepeated):
                 return self.strategy.take_step(self.state, self.dist, parts, flags, self._ready)
             self.dist.drop_step()

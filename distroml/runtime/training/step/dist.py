@@ -41,7 +41,7 @@ from distroml.runtime.training.step import checks
 from distroml.runtime.training.step.accumulation import KeptGradients
 from distroml.runtime.training.step.metrics import as_metrics
 from distroml.runtime.training.step.notes import BUSY as BUSY
-from distroml.runtime.training.step.notes import ShardNote, StepTotals
+from distroml.runtime.training.step.notes import Pace, ShardNote, StepTotals
 from distroml.runtime.training.step.open_step import CALLED, SKIPPED, NoteRows, OpenStep
 from distroml.runtime.training.step.optimizer_watch import OptimizerWatch
 from distroml.runtime.training.step.rollback import StepStart
@@ -115,6 +115,8 @@ class Dist(Exchanges):
         self.batch_samples = 0
         self.waited_s = 0.0
         """For how long this rank waited for others in the step before."""
+        self.pace = Pace()
+        """What this rank's notes tell the others of its last step."""
         self.busy = False
         """Whether this rank still wrote an earlier shard in the step before."""
         self.least_samples = 1
@@ -585,7 +587,7 @@ class Dist(Exchanges):
             numbers = float(loss), as_metrics(metrics, "dist.backward")
             step.count_part(place, *numbers, share.read(), last=last)
             self.counted, self.busy = step.share.counted, bool(step.flags & BUSY)
-            self._notes.write(step, place, statistics, self.waited_s)
+            self._notes.write(step, place, statistics, self.waited_s, self.pace)
 
         readback.then(write)
 

@@ -21,6 +21,25 @@ BUSY = 8
 """A flag that ends nothing: this rank's last shard of a checkpoint is still being written."""
 
 
+class Pace(NamedTuple):
+    """Where one rank's time went in its last complete step."""
+
+    waited_s: float = 0.0
+    read_s: float = 0.0
+    compute_s: float = 0.0
+    """Until it had its gradients."""
+    update_s: float = 0.0
+    queued_s: float = 0.0
+    """How much of all that it waited for a CPU."""
+    processors: float = 0.0
+    """Equal for ranks that run on the same CPUs."""
+
+    @property
+    def own_s(self) -> float:
+        """Without waiting for others."""
+        return self.read_s + self.compute_s + self.update_s
+
+
 class Fixed(NamedTuple):
     """The numbers that each note has, before the sums of the metrics."""
 
@@ -44,10 +63,10 @@ class Fixed(NamedTuple):
     part_samples: float
     part_counted: float
     part_factor: float
-    """Of one of its parts, whose divisors follow the note."""
+    """Of one of its parts, whose divisors follow the note. After them comes its rank's ``Pace``."""
 
 
-FIXED_BYTES = 8 * (len(Fixed._fields) + DIVISORS)
+FIXED_BYTES = 8 * (len(Fixed._fields) + DIVISORS + len(Pace._fields))
 
 
 @dataclass(frozen=True)
@@ -80,6 +99,8 @@ class StepTotals:
     """Of each shard, summed over what it counted."""
     balance: int = 0
     """The sum of all ranks' ``Dist.balance``."""
+    paces: tuple[Pace, ...] = ()
+    """Of each shard's rank, in the previous step."""
     has_finite_gradients: bool = True
     """Those of each shard in the newest backward pass, if a ``GradientProbe`` has looked."""
 
@@ -133,6 +154,7 @@ def write(
     step: int,
     flags: int,
     waited_s: float,
+    pace: Pace,
     save_request: int,
     options: int,
 ) -> None:
@@ -143,7 +165,7 @@ def write(
         note.parameters, options, note.balance, note.data_wait_s, sum(one.counted for one in shares),
         add_up(shares, is_first_step=step == 0), part.samples, part.counted, part.factor,
     )  # fmt: skip
-    values = [*fixed, *part.divisors, *(note.sums[name] for name in sorted(note.sums))]
+    values = [*fixed, *part.divisors, *pace, *(note.sums[name] for name in sorted(note.sums))]
     row.copy_(torch.tensor(values, dtype=torch.float64).view(torch.uint8))
 
 
@@ -164,6 +186,7 @@ def read(rows: Tensor, names: Sequence[str], step: int) -> tuple[StepTotals, lis
     """
     packed = rows.contiguous().view(torch.float64).view(len(rows), -1).tolist()
     fixed, width = len(Fixed._fields), FIXED_BYTES // 8
+    paced = fixed + DIVISORS
     notes = [Fixed(*row[:fixed]) for row in packed]
     if any(note.step != step for note in notes):
         raise DistroMLError(
@@ -178,7 +201,7 @@ def read(rows: Tensor, names: Sequence[str], step: int) -> tuple[StepTotals, lis
     samples, counted = sum(note.samples for note in notes), sum(note.counted for note in notes)
     total = max(samples, 1.0)
     parts = [
-        Share(int(note.part_samples), note.part_counted, tuple(row[fixed:width]), note.part_factor)
+        Share(int(note.part_samples), note.part_counted, tuple(row[fixed:paced]), note.part_factor)
         for note, row in zip(notes, packed, strict=True)
     ]
     flags = 0
@@ -202,5 +225,6 @@ def read(rows: Tensor, names: Sequence[str], step: int) -> tuple[StepTotals, lis
         part=representative(parts),
         balance=int(sum(note.balance for note in notes)),
         losses=tuple(note.loss_sum for note in notes),
+        paces=tuple(Pace._make(row[paced:width]) for row in packed),
     )
     return totals, [note.samples for note in notes]

@@ -14,7 +14,7 @@ from distroml.runtime.training.communication.logical_shards import LogicalShards
 from distroml.runtime.training.gradients.reduction import ALIGNMENT
 from distroml.runtime.training.state.train_state import TrainState
 from distroml.runtime.training.step import notes as step_notes
-from distroml.runtime.training.step.notes import BUSY, ShardNote, StepTotals
+from distroml.runtime.training.step.notes import BUSY, Pace, ShardNote, StepTotals
 from distroml.runtime.training.step.rollback import StepStart
 from distroml.runtime.training.step.running_stats import RunningStatistics
 from distroml.runtime.training.step.weighting.shares import Share
@@ -91,7 +91,7 @@ class NoteRows:
         """This rank's rows."""
 
     def write(
-        self, step: OpenStep, place: int, statistics: Sequence[Tensor], waited_s: float
+        self, step: OpenStep, place: int, statistics: Sequence[Tensor], waited_s: float, pace: Pace
     ) -> None:
         """Pack what the other ranks should know of the shard at ``place``."""
         note = step.notes[place]
@@ -108,6 +108,7 @@ class NoteRows:
             options=step.start.options_digest,
             flags=step.flags,
             waited_s=waited_s,
+            pace=pace,
             save_request=step.save_request,
         )
         self._statistics.pack(row[note_bytes:end], statistics)

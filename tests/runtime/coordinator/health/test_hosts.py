@@ -113,7 +113,9 @@ def test_a_slow_rank_moves_once_and_not_back() -> None:
     scene = blames(running("abc", 2), "b", Remedy.MOVE, kind=SLOW)
     assert (where(scene), scene.job().incidents) == ("ac", ())
     assert where(blames(scene, "c", Remedy.MOVE, kind=SLOW)) == "ac"
-    assert scene.job().all_incidents[-1].reason.endswith("no suitable node has a free slot now")
+    assert (
+        scene.job().all_incidents[-1].reason.endswith("a free slot now: add a node, or free a slot")
+    )
     scene.wall_s += SLOW_MARK_S
     assert where(scene.settle()) == "ab"
 

@@ -1,0 +1,160 @@
+"""``SlowRanks``: measures this rank's steps, and examines the ranks that keep the others waiting."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+
+from distroml.common.host.usage import RunQueue, processors_id
+from distroml.model.jobs.health import Remedy
+from distroml.model.jobs.incidents import FailureKind
+from distroml.runtime.training.batches.indexed import LocalBatch
+from distroml.runtime.training.communication.stopwatch import Clock
+from distroml.runtime.training.health.check import Check, CheckContext
+from distroml.runtime.training.health.slow import verdicts
+from distroml.runtime.training.health.slow.examination import Examination
+from distroml.runtime.training.health.slow.suspicion import LATE_S, Seat, Watch, shares_processors
+from distroml.runtime.training.health.slow.verdicts import Finding, Pair, Reason
+from distroml.runtime.training.step.notes import Pace, StepTotals
+
+
+def can_examine(context: CheckContext) -> bool:
+    """Whether several ranks take their steps together, and the job allows it."""
+    is_wanted = context.strategy.spec.health.slow_ranks != "off"
+    return is_wanted and context.dist.world_size > 1 and context.strategy.repeats_steps
+
+
+class SlowRanks(Check):
+    """Must be the first check: its times and trials must not include what the others do."""
+
+    def __init__(self, context: CheckContext) -> None:
+        super().__init__(context)
+        shards = context.dist.shards
+        self._seats = _seats_of(context)
+        self._notes_of_ranks = [shards.of_rank(rank)[0] for rank in range(shards.world_size)]
+        self._watch = Watch(self._seats)
+        # A request to move lasts for one generation, so it is made again.
+        told = (one for one in context.health.slowness if one.remedy is not Remedy.MOVE)
+        self._told = verdicts.causes_in(told)
+        self._processors, self._queue = processors_id(), RunQueue()
+        self._queued_s = self._queue.waited_s()
+        self._read_s = self._began_s = self._waited_s = self._summed_s = 0.0
+        self._step = 0
+        self._is_telling = False
+        """Whether the times in the next notes are of a step in which no rank also wrote a checkpoint."""
+        self._examination: Examination | None = None
+        self._unpaired: Sequence[int] = ()
+        """Suspects for which the examination had no partner left."""
+        self._has_tried = False
+        """Whether the present step has had its round of an examination."""
+
+    def after_reading(self, seconds: float) -> None:
+        self._read_s, self._has_tried = seconds, False
+        self._step = self.context.run.state.step + 1
+
+    def before_step(self, shards: Sequence[LocalBatch]) -> None:
+        if (examination := self._examination) and not self._has_tried:
+            self._has_tried = True
+            if examination.take_round(shards):
+                self._examination = None
+                self._conclude(examination)
+
+    def after_trials(self) -> None:
+        self._began_s, self._waited_s = time.perf_counter(), 0.0
+
+    def before_update(self, totals: StepTotals) -> None:
+        self._summed_s = time.perf_counter()
+        self._waited_s += self.context.dist.waited_s
+
+    def after_step(self, totals: StepTotals) -> None:
+        self.context.dist.pace = self._pace()
+        if self._is_telling and not self._has_tried:
+            paces = [totals.paces[shard] for shard in self._notes_of_ranks]
+            if suspects := self._watch.add(paces):
+                self._examine(
+                    suspects, self._own_clock if shares_processors(paces) else time.perf_counter
+                )
+        self._is_telling = not totals.any_busy
+
+    def close(self) -> None:
+        self._queue.close()
+
+    def _pace(self) -> Pace:
+        compute_s = max(0.0, self._summed_s - self._began_s - self._waited_s)
+        update_s, before_s = time.perf_counter() - self._summed_s, self._queued_s
+        if self._read_s + compute_s + update_s >= LATE_S:  # a shorter step is not worth the call
+            self._queued_s = self._queue.waited_s()
+        queued_s = self._queued_s - before_s
+        return Pace(self._waited_s, self._read_s, compute_s, update_s, queued_s, self._processors)
+
+    def _own_clock(self) -> float:
+        """Stands still while this rank waits for a CPU."""
+        return time.perf_counter() - self._queue.waited_s()
+
+    def _examine(self, suspects: Sequence[int], clock: Clock) -> None:
+        """Explain at once what needs no trial."""
+        partners = verdicts.partners(suspects, self._watch.punctual(), self._seats)
+        pairs = [self._pair(*ranks) for ranks in partners.items()]
+        computing = [
+            one for one in pairs if verdicts.is_longer(one.pace.compute_s, one.usual.compute_s)
+        ]
+        others = [one for one in pairs if one not in computing]
+        self._report(others, [found for one in others if (found := verdicts.without_trial(one))])
+        if computing:
+            self._examination = Examination(self.context, computing, clock)
+            self._unpaired = [rank for rank in suspects if rank not in partners]
+
+    def _pair(self, rank: int, partner: int) -> Pair:
+        usual, factor = (
+            self._watch.typical(partner),
+            self._seats[rank].shards / self._seats[partner].shards,
+        )
+        usual = usual._replace(read_s=factor * usual.read_s, compute_s=factor * usual.compute_s)
+        suspect = self.context.suspect
+        return Pair(suspect(rank), suspect(partner), self._watch.typical(rank), usual)
+
+    def _conclude(self, examination: Examination) -> None:
+        findings = []
+        for pair, (shard, times) in examination.lasting().items():
+            if times is None:
+                findings.append(verdicts.untried(pair))
+            elif found := verdicts.from_timings(pair, shard, times, self._former_node(pair)):
+                findings.append(found)
+        hosts = {one.suspect.node: one for one in findings if one.reason is Reason.HOST}
+        beside = map(self.context.suspect, self._unpaired)
+        findings += [hosts[one.node]._replace(suspect=one) for one in beside if one.node in hosts]
+        self._report(examination.pairs, findings)
+
+    def _former_node(self, pair: Pair) -> str:
+        """Code that does more on one rank looks like a slow host wherever that rank is. It must not tour the cluster."""
+        rank, node = pair.suspect.rank, pair.suspect.node
+        hosts = (one for one in self.context.health.slowness if one.kind is FailureKind.SLOW_HOST)
+        nodes = [one.node for found in hosts for one in found.suspects if one.rank == rank]
+        has_left = nodes and nodes[-1] != node
+        return nodes[-1] if has_left and self._watch.was_always_late(rank) else ""
+
+    def _report(self, examined: Sequence[Pair], findings: Sequence[Finding]) -> None:
+        explained = {one.suspect.rank for one in findings}
+        for rank in explained | {one.suspect.rank for one in examined}:
+            self._watch.pause(rank, is_explained=rank in explained)
+        new = [one for one in findings if one.cause not in self._told]
+        self._told.update(one.cause for one in new)
+        context = self.context
+        for anomaly in verdicts.anomalies_of(
+            new,
+            generation=context.group.generation,
+            step=self._step,
+            moves=context.strategy.spec.health.slow_ranks != "report",
+        ):
+            context.report(anomaly)
+
+
+def _seats_of(context: CheckContext) -> list[Seat]:
+    """In a mesh a rank's role is its position in its team. One with several positions has no equal."""
+    shards, nodes = context.dist.shards, context.strategy.seat.layout.nodes
+    positions = {shard: at for team in context.strategy.teams for at, shard in enumerate(team)}
+    held = map(shards.of_rank, range(shards.world_size))
+    return [
+        Seat(node, 1, own if own[1:] else positions[own[0]]) if positions else Seat(node, len(own))
+        for node, own in zip(nodes, held, strict=True)
+    ]

@@ -1,0 +1,102 @@
+"""Times the shards of suspects and of their partners on both ranks, over a few steps."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Sequence
+from typing import Final
+
+from distroml.runtime.training.batches.indexed import LocalBatch
+from distroml.runtime.training.communication.stopwatch import Clock
+from distroml.runtime.training.health.check import CheckContext
+from distroml.runtime.training.health.slow.verdicts import Pair, Timings, is_longer
+from distroml.runtime.training.health.trials import trial
+from distroml.runtime.training.health.way_back import has_own_step, restores_in_place
+from distroml.runtime.training.recovery.transfer import gather_values
+
+ROUNDS: Final = 3
+"""One in each step: all of them in one step would look like a hang."""
+
+
+class Examination:
+    """A round is two trials of the same step: with all shards at home, and with those of each pair swapped."""
+
+    def __init__(self, context: CheckContext, pairs: Sequence[Pair], clock: Clock) -> None:
+        self._context, self._clock = context, clock
+        self.pairs = pairs
+        self._rounds = 0
+        self._swaps: dict[Pair, tuple[int, int]] = {}
+        self._least_s: dict[tuple[int, int], float] = {}
+        """By shard and rank."""
+
+    def take_round(self, shards: Sequence[LocalBatch]) -> bool:
+        """Returns whether it was the last one. All ranks call it before a step."""
+        places = list(range(self._context.dist.shards.count))
+        if not self._rounds and any(gather_values(self._context.group, self._is_bound, bool)):
+            self._swaps = dict.fromkeys(self.pairs, (0, 0))
+            return True
+        self._time(shards, places)
+        swaps = self._swaps if self._rounds else {one: self._choose(one) for one in self.pairs}
+        self._swaps = {
+            pair: swap
+            for pair, swap in swaps.items()
+            if self._differ(pair, *swap) and self._swap(places, *swap)
+        }
+        self._rounds += 1
+        if not self._swaps:
+            return True
+        self._time(shards, places)
+        return self._rounds == ROUNDS
+
+    def lasting(self) -> dict[Pair, tuple[int, Timings | None]]:
+        """The pairs that differed in each round, with the suspect's shard; no timings if no other rank could compute it."""
+        found: dict[Pair, tuple[int, Timings | None]] = {}
+        for pair, (heavy, light) in self._swaps.items():
+            ranks = pair.suspect.rank, pair.partner.rank
+            wanted = [(shard, rank) for shard in (heavy, light) for rank in ranks]
+            times = [self._least_s[one] for one in wanted if one in self._least_s]
+            found[pair] = heavy, Timings(*times) if len(times) == len(wanted) else None
+        return found
+
+    @property
+    def _is_bound(self) -> bool:
+        """Whether the job's code ties shards to their ranks, or a trial could not be undone."""
+        context, adapter = self._context, self._context.strategy.adapter
+        may_move = has_own_step(adapter) or context.run.state.exchanges_after_moving
+        is_local = "local" in adapter.state_rules.values()
+        return (
+            context.dist.has_exchanged or is_local or (may_move and not restores_in_place(adapter))
+        )
+
+    def _time(self, shards: Sequence[LocalBatch], places: Sequence[int]) -> None:
+        took_s: dict[tuple[int, int], float] = defaultdict(float)
+        for result in trial(self._context, shards, places, self._clock):
+            for rank, seconds in result.work:
+                took_s[result.shard, rank] += seconds
+        for key, seconds in took_s.items():
+            self._least_s[key] = min(seconds, self._least_s.get(key, seconds))
+
+    def _swap(self, places: list[int], *two: int) -> bool:
+        """Let two shards change places, in a mesh with their whole teams, unless one of them goes elsewhere already."""
+        teams = self._context.strategy.teams
+        ours, theirs = (next((team for team in teams if one in team), [one]) for one in two)
+        if (places[ours[0]], places[theirs[0]]) == (ours[0], theirs[0]):
+            for one, other in zip(ours, theirs, strict=True):
+                places[one], places[other] = other, one
+        return places[ours[0]] == theirs[0]
+
+    def _choose(self, pair: Pair) -> tuple[int, int]:
+        """The suspect's slowest shard, and the partner's fastest."""
+        here, there = (
+            [
+                (seconds, shard)
+                for (shard, rank), seconds in self._least_s.items()
+                if rank == one.rank
+            ]
+            for one in (pair.suspect, pair.partner)
+        )
+        return max(here)[1], min(there)[1]
+
+    def _differ(self, pair: Pair, heavy: int, light: int) -> bool:
+        least_s = self._least_s
+        return is_longer(least_s[heavy, pair.suspect.rank], least_s[light, pair.partner.rank])

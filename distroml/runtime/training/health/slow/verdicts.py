@@ -1,0 +1,215 @@
+"""Why a rank is late: what two shards' times on two ranks show, and the anomalies that say so. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from enum import StrEnum
+from typing import Final, NamedTuple
+
+import msgspec
+
+from distroml.common.text.quantities import first_of
+from distroml.model.jobs.health import Anomaly, Remedy, Suspect
+from distroml.model.jobs.incidents import FailureKind
+from distroml.runtime.training.health.slow.suspicion import Seat
+from distroml.runtime.training.step.notes import Pace
+
+LONGER_RATIO: Final = 1.3
+LONGER_S: Final = 0.01
+"""Both are below what makes a rank late, so that noise does not leave a late rank unexplained."""
+MAX_FINDINGS: Final = 16
+"""Of one anomaly. Their nodes' names must fit into its evidence."""
+MAX_NAMED_RANKS: Final = 8
+
+
+class Reason(StrEnum):
+    """Why a rank is late."""
+
+    HOST = "host"
+    DATA = "data"
+    READING = "reading"
+    UPDATE = "update"
+    RANK = "rank"
+    """It was slow on its former node too."""
+    UNKNOWN = "unknown"
+    """It computes slowly, and its shard cannot be timed on another node."""
+
+
+class Pair(NamedTuple):
+    """A suspect, and the punctual rank that it is compared with."""
+
+    suspect: Suspect
+    partner: Suspect
+    pace: Pace
+    usual: Pace
+    """The partner's, as if it had as many shards as the suspect."""
+
+    @property
+    def is_on_one_node(self) -> bool:
+        return self.suspect.node == self.partner.node
+
+
+class Timings(NamedTuple):
+    """Seconds of the suspect's ``heavy`` shard and of the partner's ``light`` one; ``here`` is on the suspect."""
+
+    heavy_here: float
+    heavy_there: float
+    light_here: float
+    light_there: float
+
+
+class Finding(NamedTuple):
+    """One cause of waiting, and the sentences that tell of it."""
+
+    reason: Reason
+    suspect: Suspect
+    text: str
+    shard: int = -1
+
+    @property
+    def cause(self) -> str:
+        """The same for findings that are not to be reported twice, also in different generations."""
+        rank, node = self.suspect.rank, self.suspect.node
+        of = {Reason.HOST: f"{node} {rank}", Reason.DATA: self.shard, Reason.READING: node}
+        return f"{self.reason} {of.get(self.reason, rank)}"
+
+
+def is_longer(seconds: float, than_s: float) -> bool:
+    """Whether the difference is beyond noise."""
+    return seconds >= max(LONGER_RATIO * than_s, than_s + LONGER_S)
+
+
+def partners(
+    suspects: Sequence[int], punctual: Sequence[int], seats: Sequence[Seat]
+) -> dict[int, int]:
+    """A rank of its own for each suspect while there are some: on another node, if any punctual rank is."""
+    free, found = list(punctual), {}
+    for rank in suspects[:MAX_FINDINGS]:
+        alike = {one for one in punctual if seats[one].role == seats[rank].role}
+        elsewhere = {one for one in alike if seats[one].node != seats[rank].node} or alike
+        if (partner := next((one for one in free if one in elsewhere), None)) is not None:
+            free.remove(partner)
+            found[rank] = partner
+    return found
+
+
+def without_trial(pair: Pair) -> Finding | None:
+    """The finding about a suspect that computes its shards as fast as its partner."""
+    pace, usual, who = pair.pace, pair.usual, _who(pair.suspect)
+    if is_longer(pace.read_s, usual.read_s):
+        text = (
+            f"{who} is slow to read its samples: {_both(pair, pace.read_s, usual.read_s)}. "
+            "It computes at the usual speed and stays; check that node's storage and the cost of these samples"
+        )
+        return Finding(Reason.READING, pair.suspect, text)
+    if is_longer(pace.update_s, usual.update_s):
+        text = (
+            f"{who} is slow after the backward pass: {_both(pair, pace.update_s, usual.update_s)}. "
+            "It stays; check what train_step does there on this rank alone, such as logging"
+        )
+        return Finding(Reason.UPDATE, pair.suspect, text)
+    return None
+
+
+def untried(pair: Pair) -> Finding:
+    """The finding about a suspect whose shard no other rank can compute."""
+    text = (
+        f"{_who(pair.suspect)} computes slowly: {_both(pair, pair.pace.compute_s, pair.usual.compute_s)}. "
+        "No other rank can compute its shard, so it is not known whether host or data is the cause, and it stays"
+    )
+    return Finding(Reason.UNKNOWN, pair.suspect, text)
+
+
+def from_timings(pair: Pair, shard: int, times: Timings, former_node: str = "") -> Finding | None:
+    """What the least of several timings show; None: the slowness has passed.
+
+    Args:
+        former_node: the node that this rank was found slow on, if it has not kept up since it left.
+    """
+    suspect, partner = pair.suspect, pair.partner
+    there = f"rank {partner.rank}" if pair.is_on_one_node else f"node {partner.node}"
+    both = f"shard {shard} takes {_time(times.heavy_here)} there and {_time(times.heavy_there)} on {there}"
+    is_heavy = is_longer(times.heavy_there, times.light_there) and (
+        times.heavy_here - times.light_here >= LONGER_S
+    )
+    # Only a difference that both shards show is the rank's.
+    is_slow = times.heavy_here - times.heavy_there >= LONGER_S and is_longer(
+        times.light_here, times.light_there
+    )
+    lighter = f"another shard takes {_time(times.light_there)} on {there}"
+    if is_longer(pair.pace.read_s, pair.usual.read_s):
+        reading = f". Reading is slow too: {_both(pair, pair.pace.read_s, pair.usual.read_s)}"
+    else:
+        reading = ""
+    if not is_slow:
+        text = f"{_who(suspect)} has heavy data: {both}; {lighter}{reading}. No rank moves; balance the shards' work"
+        return Finding(Reason.DATA, suspect, text, shard) if is_heavy else None
+    both += f". Its data is heavy too: {lighter}" * is_heavy + reading
+    if pair.is_on_one_node:
+        text = (
+            f"{_who(suspect)} computes slowly: {both}. It stays, since no other node has a rank to compare with; "
+            "check its GPU or processor, and what train_step does on this rank alone"
+        )
+        return Finding(Reason.UNKNOWN, suspect, text)
+    if former_node:
+        text = (
+            f"{_who(suspect)} computes slowly, as it did on node {former_node}: {both}. It does not move again; "
+            "either both hosts are slow, or train_step does more on this rank"
+        )
+        return Finding(Reason.RANK, suspect, text)
+    return Finding(Reason.HOST, suspect, f"{_who(suspect)} has a slow host: {both}")
+
+
+def anomalies_of(
+    findings: Sequence[Finding], *, generation: int, step: int, moves: bool
+) -> list[Anomaly]:
+    """One for each kind among the findings."""
+    kinds = {Reason.HOST: FailureKind.SLOW_HOST, Reason.DATA: FailureKind.HEAVY_DATA}
+    by_kind: dict[FailureKind, list[Finding]] = {}
+    for one in findings:
+        by_kind.setdefault(kinds.get(one.reason, FailureKind.SLOW_RANK), []).append(one)
+    anomalies = []
+    for kind, found in by_kind.items():
+        some, is_host = found[:MAX_FINDINGS], kind is FailureKind.SLOW_HOST
+        reason = some[0].text + _others(some[1:]) + (_remedy(moves=moves) if is_host else "")
+        anomalies.append(
+            Anomaly(
+                kind=kind,
+                generation=generation,
+                step=step,
+                reason=reason,
+                suspects=tuple(one.suspect for one in some if is_host),
+                remedy=Remedy.MOVE if is_host and moves else Remedy.NONE,
+                evidence=msgspec.msgpack.encode(sorted(one.cause for one in some)),
+            )
+        )
+    return anomalies
+
+
+def causes_in(anomalies: Iterable[Anomaly]) -> set[str]:
+    """Those of the findings that the anomalies were made of."""
+    told = (one.evidence for one in anomalies if one.evidence)
+    return {cause for one in told for cause in msgspec.msgpack.decode(one, type=list[str])}
+
+
+def _others(findings: Sequence[Finding]) -> str:
+    names = [_who(one.suspect) for one in findings]
+    return f". Also slow: {first_of(names, MAX_NAMED_RANKS)}" if names else ""
+
+
+def _remedy(*, moves: bool) -> str:
+    if not moves:
+        return ". It stays, since health.slow_ranks is report; drain the node to move it"
+    return ". It moves as soon as there is room on another node"
+
+
+def _who(suspect: Suspect) -> str:
+    return f"rank {suspect.rank} on node {suspect.node}"
+
+
+def _both(pair: Pair, seconds: float, usual_s: float) -> str:
+    return f"{_time(seconds)} a step, against {_time(usual_s)} for {_who(pair.partner)}"
+
+
+def _time(seconds: float) -> str:
+    return f"{seconds:.1f} s" if seconds >= 1 else f"{1000 * seconds:.0f} ms"
