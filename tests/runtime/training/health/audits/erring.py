@@ -10,6 +10,7 @@ import torch
 from torch import nn
 
 import distroml
+from distroml.runtime.training.communication.backends import same_host
 from distroml.runtime.training.health.check import Check
 from distroml.runtime.training.health.checks import checks_of
 from distroml.runtime.training.health.trials import places_in, trial
@@ -63,6 +64,13 @@ class Plain(distroml.FrameworkAdapter):
 
     def set_up(self, dist):
         _here.update(dist=dist, rank=dist.rank, faults=self.spec.params.get("faults", ""))
+
+
+class ThroughGloo(Plain):
+    """The harness aims its kills at Gloo's collectives, which ranks on one host soon do without."""
+
+    def init_distributed(self, plan):
+        same_host.share = lambda group, size_bytes: None
 
 
 class Tried(Plain):

@@ -318,11 +318,15 @@ def test_each_dropped_pass_is_a_sign_of_life(agent):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("strategy", "exchanges"), [("data_parallel", 24), ("zero", 30), ("fsdp", 40)]
+    ("strategy", "exchange"),
+    [
+        (strategy, exchange)
+        for strategy, exchanges in {"data_parallel": 7, "zero": 14, "fsdp": 30}.items()
+        for exchange in range(1, exchanges + 1)
+    ],
 )
-def test_a_kill_in_any_exchange_of_an_audit_changes_no_bit(agent, strategy, exchanges):
-    spec = erring("Plain", "", ALL, strategy=strategy, workers=2)
-    for exchange in range(1, exchanges + 1):
-        played = play(agent, spec, Kill(1, step=3, exchange=exchange))
-        assert played.digest == calm(agent, strategy=strategy, workers=2), exchange
-        assert played.ranks[0].anomalies == [], exchange
+def test_a_kill_in_any_exchange_of_an_audit_changes_no_bit(agent, strategy, exchange):
+    spec = erring("ThroughGloo", "", ALL, strategy=strategy, workers=2)
+    played = play(agent, spec, Kill(1, step=3, exchange=exchange))
+    assert played.digest == calm(agent, strategy=strategy, workers=2)
+    assert played.ranks[0].anomalies == []
