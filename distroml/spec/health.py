@@ -193,16 +193,12 @@ def check_health(spec: JobSpec) -> None:
 def _check_slow_ranks(spec: JobSpec) -> None:
     if spec.health.slow_ranks in (None, "off"):
         return
-    if spec.distributed.kind in _WITHOUT_COMMON_STEPS:
-        lack = f"with the strategy '{spec.distributed.kind}' workers take no step together"
-    elif spec.resources.workers == mesh_shape(spec).pipeline * mesh_shape(spec).tensor:
-        lack = "no two workers of this job do the same work"
-    else:
-        return
-    raise InvalidSpec(
-        f"health.slow_ranks compares workers that compute different shards of a step, and {lack}. Leave it out.",
-        field="health.slow_ranks",
-    )
+    if spec.resources.workers == mesh_shape(spec).pipeline * mesh_shape(spec).tensor:
+        raise InvalidSpec(
+            "health.slow_ranks compares workers that compute different shards of a step, and no two workers of this job "
+            "do the same work. Leave it out.",
+            field="health.slow_ranks",
+        )
 
 
 def _check_skips(spec: JobSpec) -> None:

@@ -13,7 +13,7 @@ def spec(mode, workers=4, **distributed):
 
 @pytest.mark.parametrize(
     "job",
-    [{"workers": 1}, {"strategy": "local_sgd"}, {"strategy": "pipeline"}, {"strategy": "tensor"}],
+    [{"workers": 1}, {"strategy": "pipeline"}, {"strategy": "tensor"}],
 )
 def test_it_needs_workers_that_do_the_same_work_in_the_same_step(job):
     for mode in (None, "off"):

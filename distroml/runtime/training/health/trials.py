@@ -101,7 +101,7 @@ def _trial(
     context: CheckContext, shards: Sequence[LocalBatch], places: Sequence[int], clock: Clock
 ) -> list[ShardResult]:
     dist, strategy, state = context.dist, context.strategy, context.run.state
-    swapped, results = _swapped(context, shards, places), list[ShardResult]()
+    swapped, results = swapped_batches(context, shards, places), list[ShardResult]()
 
     def withdraw(totals: StepTotals) -> None:
         results.extend(recorder.results(totals))
@@ -117,7 +117,7 @@ def _trial(
     return results
 
 
-def _swapped(
+def swapped_batches(
     context: CheckContext, shards: Sequence[LocalBatch], places: Sequence[int]
 ) -> Sequence[LocalBatch]:
     """Copies of the batches that this rank computes: ``train_step`` may change them in place."""

@@ -70,6 +70,7 @@ def disturbed(
     *events: Fault | Kill,
     only_trials: bool = False,
     nodes: str = "",
+    sleep_s: float = SLEEP_S,
 ) -> Disturbed:
     """``play`` with faults, all of which must strike.
 
@@ -84,7 +85,7 @@ def disturbed(
             "directory": directory,
             "faults": [asdict(one) | {"steps": list(one.steps)} for one in faults],
             "only_trials": only_trials,
-            "sleep_s": SLEEP_S,
+            "sleep_s": sleep_s,
         }
         agent.env = environment | {"FAULTY": json.dumps(told)}
         try:

@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from distroml.model.jobs.health import Remedy
 from distroml.model.jobs.incidents import FailureKind
 from distroml.spec import JobSpec
 from tests.runtime.training.strategies.faults import (
@@ -13,6 +14,7 @@ from tests.runtime.training.strategies.faults import (
     IN_STEP,
     STRATEGIES,
     Fault,
+    anomalies,
     disturbed,
     found,
     job_under,
@@ -24,7 +26,7 @@ from tests.standin.counting import counted
 
 pytestmark = pytest.mark.slow
 
-UNCHECKED = {"audit_every_n_steps": 0, "repeat_not_finite": False}
+UNCHECKED = {"audit_every_n_steps": 0, "repeat_not_finite": False, "slow_ranks": "off"}
 AUDITED = {"audit_every_n_steps": 1}
 ON_GPUS = {"resources": {"gpus_per_worker": 1}}
 OTHERS = [name for name in STRATEGIES if name not in ("data_parallel", "zero", "fsdp")]
@@ -66,6 +68,17 @@ def test_kills_within_trials_change_no_bit(agent: AgentStub, name: str) -> None:
     played = play(agent, job_under(name, health=AUDITED), *kills)
     assert not found(played)
     assert played.digest == calm(agent, name)
+
+
+@pytest.mark.parametrize("name", ["hybrid", "powersgd", "local_sgd", "parameter_server"])
+def test_a_slow_host_is_told_from_heavy_data(agent: AgentStub, name: str) -> None:
+    fields: dict[str, Any] = {"steps": 16, "checkpointing": {"enabled": False}}
+    sleeping = Fault("sleep", 1, range(1, 17), is_lasting=True)
+    played = disturbed(agent, job_under(name, **fields), sleeping, sleep_s=0.3).played
+    assert [one.kind for one in anomalies(played)] == [FailureKind.SLOW_HOST], anomalies(played)
+    (slow,) = anomalies(played)
+    assert ([one.rank for one in slow.suspects], slow.remedy) == ([1], Remedy.MOVE)
+    assert played.digest == calm(agent, name, **fields)
 
 
 @pytest.mark.parametrize("name", ["topk", "hybrid", "diloco"])

@@ -10,9 +10,10 @@ from distroml.model.jobs.health import Remedy
 from distroml.model.jobs.incidents import FailureKind
 from distroml.runtime.training.batches.indexed import LocalBatch
 from distroml.runtime.training.communication.stopwatch import Clock
+from distroml.runtime.training.health import trials
 from distroml.runtime.training.health.check import Check, CheckContext
 from distroml.runtime.training.health.slow import verdicts
-from distroml.runtime.training.health.slow.examination import Examination
+from distroml.runtime.training.health.slow.examination import Examination, Trial
 from distroml.runtime.training.health.slow.suspicion import LATE_S, Seat, Watch, shares_processors
 from distroml.runtime.training.health.slow.verdicts import Finding, Pair, Reason
 from distroml.runtime.training.step.notes import Pace, StepTotals
@@ -27,8 +28,9 @@ def can_examine(context: CheckContext) -> bool:
 class SlowRanks(Check):
     """Must be the first check: its times and trials must not include what the others do."""
 
-    def __init__(self, context: CheckContext) -> None:
+    def __init__(self, context: CheckContext, trial: Trial = trials.trial) -> None:
         super().__init__(context)
+        self._trial = trial
         shards = context.dist.shards
         self._seats = _seats_of(context)
         self._notes_of_ranks = [shards.of_rank(rank)[0] for rank in range(shards.world_size)]
@@ -53,11 +55,9 @@ class SlowRanks(Check):
         self._step = self.context.run.state.step + 1
 
     def before_step(self, shards: Sequence[LocalBatch]) -> None:
-        if (examination := self._examination) and not self._has_tried:
+        if self._examination and not self._has_tried:
             self._has_tried = True
-            if examination.take_round(shards):
-                self._examination = None
-                self._conclude(examination)
+            self._take_round(self._examination, shards)
 
     def after_trials(self) -> None:
         self._began_s, self._waited_s = time.perf_counter(), 0.0
@@ -69,11 +69,7 @@ class SlowRanks(Check):
     def after_step(self, totals: StepTotals) -> None:
         self.context.dist.pace = self._pace()
         if self._is_telling and not self._has_tried:
-            paces = [totals.paces[shard] for shard in self._notes_of_ranks]
-            if suspects := self._watch.add(paces):
-                self._examine(
-                    suspects, self._own_clock if shares_processors(paces) else time.perf_counter
-                )
+            self._watch_step(totals.paces)
         self._is_telling = not totals.any_busy
 
     def close(self) -> None:
@@ -81,11 +77,26 @@ class SlowRanks(Check):
 
     def _pace(self) -> Pace:
         compute_s = max(0.0, self._summed_s - self._began_s - self._waited_s)
-        update_s, before_s = time.perf_counter() - self._summed_s, self._queued_s
-        if self._read_s + compute_s + update_s >= LATE_S:  # a shorter step is not worth the call
+        update_s = time.perf_counter() - self._summed_s
+        return self._pace_of(self._waited_s, self._read_s, compute_s, update_s)
+
+    def _pace_of(self, waited_s: float, read_s: float, compute_s: float, update_s: float) -> Pace:
+        before_s = self._queued_s
+        if read_s + compute_s + update_s >= LATE_S:  # a shorter step is not worth the call
             self._queued_s = self._queue.waited_s()
         queued_s = self._queued_s - before_s
-        return Pace(self._waited_s, self._read_s, compute_s, update_s, queued_s, self._processors)
+        return Pace(waited_s, read_s, compute_s, update_s, queued_s, self._processors)
+
+    def _watch_step(self, of_shards: Sequence[Pace]) -> None:
+        paces = [of_shards[shard] for shard in self._notes_of_ranks]
+        if suspects := self._watch.add(paces):
+            clock = self._own_clock if shares_processors(paces) else time.perf_counter
+            self._examine(suspects, clock)
+
+    def _take_round(self, examination: Examination, shards: Sequence[LocalBatch]) -> None:
+        if examination.take_round(shards):
+            self._examination = None
+            self._conclude(examination)
 
     def _own_clock(self) -> float:
         """Stands still while this rank waits for a CPU."""
@@ -101,7 +112,7 @@ class SlowRanks(Check):
         others = [one for one in pairs if one not in computing]
         self._report(others, [found for one in others if (found := verdicts.without_trial(one))])
         if computing:
-            self._examination = Examination(self.context, computing, clock)
+            self._examination = Examination(self.context, computing, clock, self._trial)
             self._unpaired = [rank for rank in suspects if rank not in partners]
 
     def _pair(self, rank: int, partner: int) -> Pair:

@@ -3,26 +3,29 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from distroml.runtime.training.batches.indexed import LocalBatch
 from distroml.runtime.training.communication.stopwatch import Clock
 from distroml.runtime.training.health.check import CheckContext
+from distroml.runtime.training.health.shard_results import ShardResult
 from distroml.runtime.training.health.slow.verdicts import Pair, Timings, is_longer
-from distroml.runtime.training.health.trials import trial
 from distroml.runtime.training.health.way_back import has_own_step, restores_in_place
 from distroml.runtime.training.recovery.transfer import gather_values
 
 ROUNDS: Final = 3
 """One in each step: all of them in one step would look like a hang."""
+Trial = Callable[[CheckContext, Sequence[LocalBatch], Sequence[int], Clock], list[ShardResult]]
 
 
 class Examination:
     """A round is two trials of the same step: with all shards at home, and with those of each pair swapped."""
 
-    def __init__(self, context: CheckContext, pairs: Sequence[Pair], clock: Clock) -> None:
-        self._context, self._clock = context, clock
+    def __init__(
+        self, context: CheckContext, pairs: Sequence[Pair], clock: Clock, trial: Trial
+    ) -> None:
+        self._context, self._clock, self._trial = context, clock, trial
         self.pairs = pairs
         self._rounds = 0
         self._swaps: dict[Pair, tuple[int, int]] = {}
@@ -70,7 +73,7 @@ class Examination:
 
     def _time(self, shards: Sequence[LocalBatch], places: Sequence[int]) -> None:
         took_s: dict[tuple[int, int], float] = defaultdict(float)
-        for result in trial(self._context, shards, places, self._clock):
+        for result in self._trial(self._context, shards, places, self._clock):
             for rank, seconds in result.work:
                 took_s[result.shard, rank] += seconds
         for key, seconds in took_s.items():

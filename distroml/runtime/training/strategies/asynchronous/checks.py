@@ -1,25 +1,36 @@
 """The checks of ranks that step by themselves.
 
 No other rank has the weights of such a step, so a rank computes it again itself: before its update, if it is not finite or is due for
-an audit. That finds errors that come and go, and not one that a host makes in every pass.
+an audit. That finds errors that come and go, and not one that a host makes in every pass. Slow ranks show in the steps' reports, and
+their shards are timed on other nodes at the next meeting.
 """
 
 from __future__ import annotations
 
 import copy
+from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
+
+import msgspec
 
 from distroml.model.jobs.health import Anomaly, Suspect
 from distroml.model.layout.pieces import Layout
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.training.batches.indexed import LocalBatch
+from distroml.runtime.training.communication.stopwatch import Clock
 from distroml.runtime.training.health.audits.check import Audits
 from distroml.runtime.training.health.check import Check, CheckContext, StepRepeated
+from distroml.runtime.training.health.shard_results import ShardResult
+from distroml.runtime.training.health.slow.check import SlowRanks
+from distroml.runtime.training.health.trials import swapped_batches, trial
+from distroml.runtime.training.health.way_back import plan_way_back
 from distroml.runtime.training.loop.strategy import RankContext, Strategy
+from distroml.runtime.training.recovery.transfer import gather_values
 from distroml.runtime.training.state.train_state import TrainState
-from distroml.runtime.training.step.notes import StepTotals
+from distroml.runtime.training.step.notes import Pace, StepTotals
+from distroml.runtime.training.strategies.asynchronous.reports import ShardReport
 from distroml.runtime.training.strategies.asynchronous.solo import SoloDist
 
 
@@ -50,6 +61,7 @@ class DecoupledChecks(Check):
         super().__init__(context)
         self._audits: dict[int, Audits] = {}
         """By logical shard."""
+        self._slow: _SlowWorkers | None = None
 
     def attach(self, solo: SoloDist) -> None:
         """The rank's steps will run on ``solo``."""
@@ -66,6 +78,8 @@ class DecoupledChecks(Check):
             ),
         )
         self._audits = {shard: Audits(self._alone) for shard in world.dist.shards.mine}
+        if world.group.world_size > 1 and strategy.spec.health.slow_ranks != "off":
+            self._slow = _SlowWorkers(world, self._trial)
 
     @property
     def is_auditing(self) -> bool:
@@ -76,9 +90,9 @@ class DecoupledChecks(Check):
             audits.begin()
 
     def close(self) -> None:
-        for check in self._audits.values():
+        for check in (*self._audits.values(), *filter(None, [self._slow])):
             check.close()
-        self._audits = {}
+        self._audits, self._slow = {}, None
 
     # --- by itself ---------------------------------------------------------------------------------------------
 
@@ -95,7 +109,64 @@ class DecoupledChecks(Check):
                 return taken
             solo.drop_step()
 
+    def pace(self, read_s: float, compute_s: float) -> Pace:
+        """Of the step that has just ended."""
+        return self._slow.pace(read_s, compute_s) if self._slow else Pace()
+
     def _caught_up(self) -> _SoloContext:
         run, own = self.context.run, self._alone.run
         own.state, own.course.schedules_itself = run.state, run.course.schedules_itself
         return self._alone
+
+    # --- with the others ---------------------------------------------------------------------------------------
+
+    def accept(self, step: int, shards: Sequence[ShardReport]) -> None:
+        """A step has become part of the run, on all ranks in the same order."""
+        if self._slow:
+            self._slow.accept(step, [one.pace for one in shards])
+
+    @property
+    def needs_meeting(self) -> bool:
+        return self._slow is not None and self._slow.has_suspects
+
+    def meet(self, batches: Sequence[LocalBatch]) -> None:
+        """All ranks have the same weights, and have read these batches of the same step."""
+        if self._slow:
+            self._slow.meet(batches)
+
+    def _trial(
+        self, world: CheckContext, shards: Sequence[LocalBatch], places: Sequence[int], clock: Clock
+    ) -> list[ShardResult]:
+        """As ``trial``, without an exchange of gradients."""
+        solo, alone, mine = self._solo, self._caught_up(), []
+        swapped = swapped_batches(world, shards, places)
+        for place, batch in zip(world.dist.shards.mine, swapped, strict=True):
+            own = [replace(batch, batch_samples=max(1, batch.samples))]
+            solo.shard, solo.way_back = place if batch.shard is None else batch.shard, None
+            with solo.rules.set_aside():
+                plan_way_back(alone, own)
+            (result,) = trial(alone, own, [0], clock)
+            mine.append(msgspec.structs.replace(result, rank=world.group.rank))
+        of_ranks = gather_values(world.group, mine, list[ShardResult])
+        return sorted((one for some in of_ranks for one in some), key=lambda one: one.shard)
+
+
+class _SlowWorkers(SlowRanks):
+    """All rounds of an examination are taken at one meeting."""
+
+    @property
+    def has_suspects(self) -> bool:
+        return self._examination is not None
+
+    def pace(self, read_s: float, compute_s: float) -> Pace:
+        return self._pace_of(0.0, read_s, compute_s, 0.0)
+
+    def accept(self, step: int, of_shards: Sequence[Pace]) -> None:
+        """A rank will wait, at a meeting or for the servers, for as long as the slowest one took longer."""
+        if not self.has_suspects:
+            longest_s, self._step = max(one.own_s for one in of_shards), step
+            self._watch_step([one._replace(waited_s=longest_s - one.own_s) for one in of_shards])
+
+    def meet(self, batches: Sequence[LocalBatch]) -> None:
+        while self._examination is not None:
+            self._take_round(self._examination, batches)

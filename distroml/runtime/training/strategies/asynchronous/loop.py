@@ -13,6 +13,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from msgspec.structs import replace
+
 from distroml.common import step_ranges
 from distroml.errors import DistroMLError
 from distroml.runtime.control.messages import MetricRecord
@@ -63,6 +65,7 @@ class DecoupledTraining(Training):
     _waited_s = 0.0
     _accepted = 0
     _own_checks: DecoupledChecks | None = None
+    _is_at_meeting = False
 
     def train(self) -> int:
         # Those to come are of the job that this one began from, which had another strategy.
@@ -95,16 +98,18 @@ class DecoupledTraining(Training):
         raise NotImplementedError
 
     def _step(self) -> int:
+        self._is_at_meeting = True
         own, of_all = self._advance()
         self._follow_up(of_all.flags, of_all.save_request, busy=own.busy, any_busy=of_all.busy)
         return of_all.flags
 
     def _requests(self) -> Requests:
+        meeting = self._own_checks is not None and self._own_checks.needs_meeting
         if self.checkpointer is None:
-            return Requests(self.flags(), waited_s=self._waited_s)
+            return Requests(self.flags(), waited_s=self._waited_s, meeting=meeting)
         busy = self.checkpointer.busy
         request = 0 if busy else self.save_request()
-        return Requests(self.flags(), request, busy, self._waited_s)
+        return Requests(self.flags(), request, busy, self._waited_s, meeting)
 
     # --- by itself ---------------------------------------------------------------------------------------------
 
@@ -123,6 +128,10 @@ class DecoupledTraining(Training):
         batches = self._batches(self._readers())
         first, data = batches[0], dict(self.source.values())
         data_s = time.perf_counter() - began_s
+        if self._is_at_meeting and self._own_checks is not None:
+            self._own_checks.meet(batches)
+            began_s = time.perf_counter() - data_s
+        self._is_at_meeting = False
         tentative = Tentative(step + 1, first.epoch, first.ends_epoch, data, began_s, data_s)
         return tentative, dict(zip(self.dist.shards.mine, batches, strict=True))
 
@@ -162,6 +171,9 @@ class DecoupledTraining(Training):
         """All of this rank's shards are computed. Its progress shows that it does not hang."""
         self.state.step, self.state.epoch = tentative.step, tentative.epoch
         tentative.own_s, tentative.ended_at = time.perf_counter() - tentative.began_s, time.time()
+        if self._own_checks is not None:
+            pace = self._own_checks.pace(tentative.data_s, tentative.own_s - tentative.data_s)
+            tentative.shards = {at: replace(one, pace=pace) for at, one in tentative.shards.items()}
         self.link.progress(self.position())
 
     def _is_last(self, tentative: Tentative) -> bool:
@@ -198,6 +210,8 @@ class DecoupledTraining(Training):
         speed |= self._wait_metric(max(one.data_wait_s for one in shards))
         values = self._with_bytes(values | speed)
         self._report_metrics(MetricRecord(step, tentative.epoch, tentative.ended_at, values))
+        if self._own_checks is not None and not of_all.busy:  # writing a checkpoint slows a rank
+            self._own_checks.accept(step, shards)
 
     def _go_back_to(self, step: int) -> None:
         """Put the place in the run back to the last step that was accepted."""

@@ -10,6 +10,7 @@ from typing import TypeVar
 from msgspec import Struct
 
 from distroml.errors import DistroMLError
+from distroml.runtime.training.step.notes import Pace
 from distroml.runtime.training.step.weighting.shares import Share
 
 _T = TypeVar("_T")
@@ -32,6 +33,8 @@ class ShardReport(Struct, frozen=True, array_like=True):
     """What its loss is the mean over."""
     part: Share
     """One of its parts."""
+    pace: Pace = Pace()
+    """Of its rank in this step."""
 
 
 class Requests(Struct, frozen=True, array_like=True):
@@ -44,6 +47,8 @@ class Requests(Struct, frozen=True, array_like=True):
     """Whether an earlier checkpoint is still being written."""
     waited_s: float = 0.0
     """Per step, at the meeting before; of all ranks, the shortest."""
+    meeting: bool = False
+    """Whether a check needs one."""
 
 
 def combined(requests: Sequence[Requests]) -> Requests:
@@ -53,6 +58,7 @@ def combined(requests: Sequence[Requests]) -> Requests:
         save_request=min(one.save_request for one in requests),
         busy=any(one.busy for one in requests),
         waited_s=min(one.waited_s for one in requests),
+        meeting=any(one.meeting for one in requests),
     )
 
 

@@ -157,7 +157,7 @@ class Serving:
         requests = combined([one.requests for one in reports])
         ends = bool(requests.flags) or any(one.stop for one in shards)
         statistics = in_shard_order(one.statistics for one in reports)
-        calls_meeting = ends or requests.save_request > own.answered
+        calls_meeting = ends or requests.meeting or requests.save_request > own.answered
         return Applied(shards, statistics, requests, calls_meeting, changed)
 
 
