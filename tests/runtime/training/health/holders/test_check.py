@@ -248,5 +248,5 @@ def test_alignment_does_not_spread_a_flip_of_rank_0(agent: AgentStub, nodes: str
 
 @pytest.mark.parametrize("name", ["data_parallel", "zero", "fsdp", "pipeline"])
 def test_on_gpus(agent: AgentStub, gpu_agent: AgentStub, name: str) -> None:
-    ran = run(gpu_agent, small(name, resources={"gpus_per_worker": 1}), Flip(1, 7, "in"))
+    ran = run(gpu_agent, small(name, resources={"gpus_per_worker": 1}), Flip(1, 7))
     assert (culprits(ran), ran.digests) == ([1], {undisturbed(agent, small(name)).digest})
