@@ -6,11 +6,11 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 from msgspec import Meta, Struct
 
-from distroml.common.step_ranges import Ranges, merged
 from distroml.errors import InvalidSpec
 from distroml.spec.strategies import MAX_INTERVAL_STEPS, mesh_shape
 
 if TYPE_CHECKING:
+    from distroml.common.step_ranges import Ranges
     from distroml.spec import JobSpec
 
 AUDIT_EVERY_N_STEPS: Final = 100
@@ -166,6 +166,8 @@ def audit_interval(spec: JobSpec, *, has_own_step: bool = False) -> int:
 
 def given_skips(spec: JobSpec) -> Ranges:
     """``health.skip_steps``, merged and in order."""
+    from distroml.common.step_ranges import merged  # every command imports this module
+
     return merged(
         one if isinstance(one, int) else (one[0], one[1]) for one in spec.health.skip_steps
     )
