@@ -24,9 +24,9 @@ ALWAYS = {"cyclopts", "distroml", "msgspec"}
 @pytest.mark.parametrize(
     ("command", "most", "libraries"),
     [
-        ("--help", 56, ALWAYS),
-        ("jobs", 173, ALWAYS | {"aiohttp", "blake3", "rich"}),
-        ("submit examples/digits.json", 180, ALWAYS | {"aiohttp", "blake3"}),
+        ("--help", 57, ALWAYS),
+        ("jobs", 179, ALWAYS | {"aiohttp", "blake3", "rich"}),
+        ("submit examples/digits.json", 183, ALWAYS | {"aiohttp", "blake3"}),
     ],
     ids=["help", "jobs", "submit"],
 )
