@@ -178,7 +178,9 @@ def _put_values(tensor: Tensor, memory: Tensor, values: Tensor) -> None:
     """Memory that has not changed may be mapped for reading only, or be expanded."""
     if not tensor.is_set_to(memory):
         tensor.data = memory
-    if not memory.equal(values) and not memory.allclose(values, 0, 0, equal_nan=True):
+    # On an accelerator a copy is cheaper than the wait for a comparison.
+    is_cheap = not memory.is_cpu and 0 not in memory.stride()
+    if is_cheap or not (memory.equal(values) or memory.allclose(values, 0, 0, equal_nan=True)):
         memory.copy_(values)
 
 

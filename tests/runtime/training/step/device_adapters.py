@@ -36,7 +36,8 @@ class Counting(nn.Module):
         if self.training:
             self.seen += len(inputs)
             self.largest.copy_(torch.maximum(self.largest, inputs.detach().amax(0)))
-        return inputs * self.mask
+        # The gradient of a constant feature would overflow within so many norms.
+        return inputs * (1 + self.mask)
 
 
 class Normalized(FrameworkAdapter):
