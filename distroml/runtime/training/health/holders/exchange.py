@@ -99,7 +99,9 @@ class Holders:
         if not split:
             return []
         me = self._group.rank
-        mine = {piece: own[piece] for piece, sides in split if any(one[0] == me for one in sides)}
+        mine = {
+            piece: dict(own[piece]) for piece, sides in split if any(one[0] == me for one in sides)
+        }
         told = gather_values(self._group, mine, dict[int, dict[str, int]])
         found = []
         for piece, some in split:
