@@ -135,6 +135,15 @@ async def _train(cluster: LocalCluster, client: AsyncClient) -> dict[str, str]:
     jobs["placed"] = (await client.submit(placed))["job_id"]
     await client.wait(jobs["placed"], WAIT_S)
 
+    # Each loss above the usual one is a spike, so the job skips, rolls back once and gives up.
+    touchy = {"spike_factor": 1, "spike_min_rise": 0, "spike_window": 20, "max_rollbacks": 1}
+    diverged = small_job("diverged", steps=5000, every=10) | {
+        "health": {"on_divergence": "rollback", "skip_steps": [3], **touchy}
+    }
+    jobs["diverged"] = (await client.submit(diverged))["job_id"]
+    if not (await client.wait(jobs["diverged"], WAIT_S))["anomalies"]:
+        raise RuntimeError("the job that was to roll back has had no spike")
+
     for name, end in (("cancelled", client.cancel), ("stopped", client.stop)):
         job_id = await submit(name, steps=1_000_000, every=100_000)
         await until_step(cluster, client, job_id, 1)
