@@ -225,6 +225,6 @@ def read(rows: Tensor, names: Sequence[str], step: int) -> tuple[StepTotals, lis
         part=representative(parts),
         balance=int(sum(note.balance for note in notes)),
         losses=tuple(note.loss_sum for note in notes),
-        paces=tuple(Pace._make(row[paced:width]) for row in packed),
+        paces=tuple(Pace(*row[paced:width]) for row in packed),
     )
     return totals, [note.samples for note in notes]
