@@ -29,7 +29,13 @@ from distroml.runtime.training.health.holders.exchange import (
     Named,
 )
 from distroml.runtime.training.health.holders.inquiry import Inquiry, Jump, what_differs
-from distroml.runtime.training.health.holders.pace import TIMED_STEPS, Pace, Timing, pace_of
+from distroml.runtime.training.health.holders.pace import (
+    TIMED_STEPS,
+    Pace,
+    Timing,
+    next_compared,
+    pace_of,
+)
 from distroml.runtime.training.health.holders.record import Scope
 from distroml.runtime.training.health.holders.trace import Traced, Tracer, entry_name, step_of
 from distroml.runtime.training.health.holders.verdicts import Verdicts
@@ -77,6 +83,8 @@ class HoldersCompare(Check):
         self._at_onset: int | Tensor | None = None
         self._jumps: list[Jump] = []
         self._has_begun = self._has_aligned = self._is_guarding = False
+        self._idle_until = 0
+        """Before this step nothing is due. Asking that in each one would take half of the budget of a short step."""
         self._is_unbalanced = False
         """Whether the notes of a step have shown that traces differ."""
         context.requests.compare_holders = self.compare_now
@@ -127,12 +135,20 @@ class HoldersCompare(Check):
             return True
         if self._asked:
             return step // self._asked > self._compared_step // self._asked
-        return step >= self._compared_step + self._pace.compare_every
+        return step >= self._paced_step
+
+    @property
+    def _paced_step(self) -> int:
+        saving = self.context.strategy.spec.checkpointing
+        saves_every = saving.every_n_steps if saving.enabled else None
+        return next_compared(self._compared_step, self._pace.compare_every, saves_every)
 
     def between_steps(self) -> None:
         step, self._repairs = self._step, 0
         if self._timed is None:
             self._timed = step, time.perf_counter_ns()
+        if step < self._idle_until and not self._is_unbalanced:
+            return
         if self.wants_meeting(step):
             self._compare(Moment.AFTER_STEP)
 
@@ -177,6 +193,8 @@ class HoldersCompare(Check):
             self._judge(self._evidence(compared, held, moment))
         self._note_agreement(moment, held, named)
         self._choose_pace(compared.timings)
+        is_paced = not (self._asked or self._is_watchful or verdicts.replay)
+        self._idle_until = self._paced_step if is_paced else 0
 
     def _read_and_compare(self) -> tuple[Compared, list[Held], Named]:
         strategy, state = self.context.strategy, self.context.run.state
@@ -253,6 +271,7 @@ class HoldersCompare(Check):
         return self._inquiry.evidence(compared, tensors, moment, self._pace.trace_every)
 
     def _judge(self, evidence: Evidence) -> None:
+        self._idle_until = 0
         self.context.run.trace.clear()
         self._verdicts.on_difference(evidence, self._agreed_step)
         self._follow_weights()

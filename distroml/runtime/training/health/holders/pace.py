@@ -6,9 +6,9 @@ import math
 from collections.abc import Sequence
 from typing import NamedTuple
 
-SHARE = 0.009
-"""Of the time of the steps. The rest of one percent is for the calls that find nothing due."""
-TRACE_SHARE = 0.006
+SHARE = 0.0055
+"""Of the time of the steps. The rest of one percent is for waits, and for the calls that find nothing due."""
+TRACE_SHARE = 0.0025
 """The most of it that the trace gets. It comes first: it finds what no later comparison could."""
 TIMED_STEPS = 32
 """So many steps of a generation are timed, and all traced, before a pace is chosen."""
@@ -30,6 +30,15 @@ class Timing(NamedTuple):
 class Pace(NamedTuple):
     compare_every: int = TIMED_STEPS
     trace_every: int = 1
+
+
+def next_compared(step: int, every: int, saves_every: int | None) -> int:
+    """When holders compare again after ``step``. A checkpoint that follows within ``every`` steps has its own comparison, unless it is left out."""
+    due = step + every
+    if saves_every is None:
+        return due
+    saved = -(-due // saves_every) * saves_every
+    return saved + 1 if saved < due + every else due
 
 
 def pace_of(timings: Sequence[Timing], asked: int | None, *, lost_steps: int = 0) -> Pace:

@@ -30,7 +30,12 @@ from distroml.runtime.training.health.holders.evidence import (
 )
 from distroml.runtime.training.health.holders.exchange import BALANCE_MODULUS, Holders
 from distroml.runtime.training.health.holders.inquiry import MAX_NAME_CHARACTERS
-from distroml.runtime.training.health.holders.pace import MAX_TRACED_STEPS, Timing, pace_of
+from distroml.runtime.training.health.holders.pace import (
+    MAX_TRACED_STEPS,
+    Timing,
+    next_compared,
+    pace_of,
+)
 from distroml.runtime.training.health.holders.record import MAX_CULPRITS, HolderRecord, Scope
 from tests.runtime.training.strategies.harness import job
 
@@ -199,3 +204,11 @@ def test_a_rank_sends_a_few_numbers_however_many_tensors_it_has():
 def test_an_interval_that_cannot_act_is_refused(workers, every):
     with pytest.raises(InvalidSpec, match=r"health\.compare_every_n_steps"):
         job(workers=workers, health={"compare_every_n_steps": every})
+
+
+@pytest.mark.parametrize(
+    ("every", "saves_every", "due"),
+    [(196, None, 396), (196, 200, 401), (50, 200, 250), (300, 200, 601)],
+)
+def test_a_checkpoint_spares_the_comparison_just_before_it(every, saves_every, due):
+    assert next_compared(200, every, saves_every) == due

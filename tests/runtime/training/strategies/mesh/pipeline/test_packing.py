@@ -13,11 +13,11 @@ import pytest
 import torch
 
 from distroml.errors import DistroMLError
+from distroml.runtime.training.state.values.structures import unflatten
 from distroml.runtime.training.strategies.mesh.pipeline.packing import (
     Outline,
     Packed,
     pack,
-    unflatten,
     unpack,
 )
 
