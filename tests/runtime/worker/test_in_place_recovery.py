@@ -279,7 +279,9 @@ def test_a_planned_change_costs_no_step(agent: AgentStub, undisturbed: Any) -> N
 
 
 def test_only_the_source_packs_its_state(agent: AgentStub) -> None:
-    run = Run(agent, user_spec("TellsOfPacking", 3, steps=STEPS, checkpointing={"enabled": False}))
+    # Checkpoints and comparisons of holders have each rank serialize its state.
+    off = {"checkpointing": {"enabled": False}, "health": {"compare_every_n_steps": 0}}
+    run = Run(agent, user_spec("TellsOfPacking", 3, steps=STEPS, **off))
     run.train_to(10)
     run.lose(1)
     last = run.outcome().step
