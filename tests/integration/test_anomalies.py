@@ -107,7 +107,7 @@ async def test_ranks_leave_slow_and_faulty_hosts_and_stay_where_they_must(
         fault = found(5, "none", "miscalculation", suspects=blamed, is_faulty=True)
         needs_all = await ended(client, fault, pace_s=0.05)
         assert (needs_all["status"], needs_all["generation"]) == ("COMPLETED", 2)
-        assert needs_all["audits_all"]
+        assert "so every step is audited" in needs_all["current_generation"]["reason"]
         node = needs_all["listed"][0]["cause"]["node"]
         shown = (await client.node(node))["node"]
         assert shown["marks"][-1]["kind"] == "miscalculation"
@@ -131,9 +131,9 @@ async def test_no_import_or_restore_takes_a_checkpoint_that_was_rolled_back(
             pace_s=0.05,
             checkpointing={"every_n_steps": 10, "store": store},
         )
-        assert (stopped["status"], stopped["reason"]) == (
-            "FAILED",
-            "generation 2: spike in step 12",
+        assert stopped["status"] == "FAILED"
+        assert stopped["reason"].startswith(
+            "generation 2: spike in step 12; its last good checkpoint is of step 10; 'distroml replay"
         )
 
         async def noted() -> list[Path]:
