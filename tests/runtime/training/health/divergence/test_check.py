@@ -1,5 +1,6 @@
 """Real workers that find spikes end as those that were given the list. No log hears of them here."""
 
+from itertools import product
 from pathlib import Path
 
 import pytest
@@ -53,8 +54,11 @@ def test_skipping_gives_the_result_of_the_list(agent, strategy):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("strategy", ["data_parallel", "fsdp"])
-@pytest.mark.parametrize("exchange", [1, 2, 3, 5, 8, 13, 21, 34])
+@pytest.mark.parametrize(
+    ("exchange", "strategy"),
+    # Data parallel has fewer than 34 exchanges left.
+    [*product([1, 2, 3, 5, 8, 13, 21], ["data_parallel", "fsdp"]), (34, "fsdp")],
+)
 def test_a_kill_in_any_exchange_around_spikes_changes_nothing(agent, strategy, exchange):
     played = play(agent, finding(strategy), Kill(0, step=24, exchange=exchange))
     assert result_of(played) == given(agent, strategy)
