@@ -38,6 +38,10 @@ class Harmed(FrameworkAdapter):
     def init_distributed(self, plan: WorkerPlan) -> None:
         _host().job = {"job_id": plan.job_id, "node": plan.node, "pid": os.getpid()}
 
+    def set_up(self, dist: Dist) -> None:
+        # Not in train_step: a step that uses the group is never computed on another node.
+        _host().generation = dist.group.generation
+
     def build_model(self, spec: JobSpec) -> nn.Module:
         return nn.Sequential(nn.Linear(FEATURES, HIDDEN), nn.GELU(), nn.Linear(HIDDEN, CLASSES))
 
@@ -48,7 +52,7 @@ class Harmed(FrameworkAdapter):
     def train_step(
         self, state: TrainState, batch: Any, dist: Dist
     ) -> tuple[TrainState, dict[str, Any]]:
-        harms = _host().due(self.spec.name, dist.group.generation, dist.step + 1)
+        harms = _host().due(self.spec.name, dist.step + 1)
         for harm in harms:
             _damage_state(harm, state)
         first = next(one for one in state.model.modules() if isinstance(one, nn.Linear))
@@ -63,12 +67,12 @@ class _Host:
         self.job: dict[str, Any] = {}
         self._watched = failpoints.Watched(path)
         self._folder = failpoints.harms_folder(path)
-        self._generation = 0
+        self.generation = self._trained = 0
 
-    def due(self, name: str, generation: int, step: int) -> list[Harm]:
+    def due(self, name: str, step: int) -> list[Harm]:
         """Those that strike the pass that begins."""
-        if generation != self._generation:
-            self._generation = generation
+        if self.generation != self._trained:
+            self._trained = self.generation
             self._write(type="trained")
         wanted = (one for one in self._watched.now().harms if name in one.jobs)
         harms = [one for one in wanted if not one.once or self._claim(one)]
@@ -84,7 +88,7 @@ class _Host:
         return True
 
     def _write(self, **fields: Any) -> None:
-        line = self.job | {"at_s": time.monotonic(), "generation": self._generation} | fields
+        line = self.job | {"at_s": time.monotonic(), "generation": self.generation} | fields
         with (self._folder / f"{os.getpid()}.jsonl").open("ab", buffering=0) as file:
             file.write(msgspec.json.encode(line) + b"\n")
 
