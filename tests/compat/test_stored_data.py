@@ -130,9 +130,12 @@ async def _check_memory(client: AsyncClient, known: Known, folder: Path) -> None
 
 
 def _stored(known: Known) -> dict[str, Any]:
-    """Without the empty remarks that the commit of one archive had in its answers."""
+    """Without the empty remarks that the commit of one archive had in its answers, or the outdated count of another."""
     found: dict[str, Any] = copy.deepcopy(known.remembered)
     for one in found.values():
+        for series in one["metrics"]:
+            if series["name"] == "skipped_steps":
+                one["job"]["metrics"]["skipped_steps"] = series["values"][-1]
         for answer in (one["job"]["result"] or {}, *one["metrics"]):
             for name in ("not_finite", "whole_from_step"):
                 if name in answer and not answer[name]:

@@ -157,9 +157,9 @@ class NewestValues:
         known = self._jobs.get(key.job_id)
         if known is None:
             self._read(key.job_id)
-        else:  # an epoch's evaluation comes as a record of its own
+        else:  # any of them may be the last with some metric, as that of a skipped step is
             before = known.size
-            known.add(key.generation, written.records[-2:])
+            known.add(key.generation, written.records[-READ_RECORDS:])
             self._grew(known.size - before)
 
     def _counts(self, key: StreamKey) -> bool:
