@@ -30,7 +30,7 @@ class Assignments(Struct, frozen=True, kw_only=True):
     """See ``assigned_places``."""
     gpu_ranks: Mapping[str, Sequence[Rank]] = {}
     """See ``ranks_by_node``."""
-    released: Mapping[str, Mapping[str, int]] = {}
+    released: Mapping[str, dict[str, int]] = {}
     """By node: the jobs that have released their slots there, each with the log index at which it did."""
 
 
@@ -51,7 +51,7 @@ def assignments_of(state: ClusterState, before: Assignments) -> tuple[Assignment
     job_ids = {job.job_id for job in (*new, *old)}
     nodes = {node for job in (*new, *old) for node in _nodes_of(job)}
     gpu_ranks, released = dict(before.gpu_ranks), dict(before.released)
-    for node in nodes:
+    for node in nodes:  # each gets a table of its own, which may then be changed in place
         if ranks := [one for one in gpu_ranks.pop(node, ()) if one[0].job_id not in job_ids]:
             gpu_ranks[node] = ranks
         if left := {one: at for one, at in released.pop(node, {}).items() if one not in job_ids}:
@@ -61,7 +61,7 @@ def assignments_of(state: ClusterState, before: Assignments) -> tuple[Assignment
     for job in (one for one in new if one.status not in ADMITTED):
         at = job.release.index if job.release and job.admitted_at is None else job.change_index
         for node in _nodes_of(job):
-            released[node] = {**released.get(node, {}), job.job_id: at}
+            released.setdefault(node, {})[job.job_id] = at
     places = {job_id: one for job_id, one in before.places.items() if job_id not in job_ids}
     found = Assignments(
         jobs=jobs,
