@@ -136,7 +136,8 @@ def unstarted_event(context: Context, job: Job) -> Event:
 
 def needed_jobs(state: ClusterState) -> dict[str, Job]:
     """The ids of the jobs that may not be removed yet, each with a job that needs it. None below level 8."""
-    return {other: job for job in state.jobs.values() if (other := job.needs) is not None}
+    active = [job for job in state.jobs.values() if job.status not in TERMINAL]  # most have ended
+    return {other: job for job in active if (other := job.needs) is not None}
 
 
 def make_room(state: ClusterState, context: Context) -> tuple[ClusterState, tuple[Event, ...]]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from itertools import islice
 from operator import attrgetter
 from typing import Final
@@ -127,7 +127,7 @@ def _to_make_room(state: ClusterState, new: Job) -> list[str]:
     count = max(1, MAX_JOBS // 100) if state.level >= 3 else 1
     if state.level >= SHARES_LEVEL:
         return _of_the_largest_projects(state, new, count)
-    oldest = [job.job_id for job in _dispensable(state, new, state.jobs.values())[:count]]
+    oldest = [job.job_id for job in islice(_dispensable(state, new, state.jobs.values()), count)]
     if not oldest:
         raise Refused(
             "too-many-requests", f"{MAX_JOBS} jobs are waiting or running; submit again later."
@@ -135,13 +135,12 @@ def _to_make_room(state: ClusterState, new: Job) -> list[str]:
     return oldest
 
 
-def _dispensable(state: ClusterState, new: Job, jobs: Iterable[Job]) -> list[Job]:
+def _dispensable(state: ClusterState, new: Job, jobs: Iterable[Job]) -> Iterator[Job]:
     """Those of ``jobs`` that may be evicted, the first to have ended first."""
     ended = [job for job in jobs if job.status in TERMINAL]
     needed = {*needed_jobs(state), new.needs} if ended else ()
-    return sorted(
-        (job for job in ended if job.job_id not in needed), key=attrgetter("change_index")
-    )
+    ended.sort(key=attrgetter("change_index"))
+    return (job for job in ended if job.job_id not in needed)
 
 
 def _of_the_largest_projects(state: ClusterState, new: Job, count: int) -> list[str]:
@@ -154,7 +153,9 @@ def _of_the_largest_projects(state: ClusterState, new: Job, count: int) -> list[
     counts = Counter([project, *map(attrgetter("spec.project"), state.jobs.values())])
     part = equal_part(counts.values(), MAX_JOBS)
     largest = {name for name, number in counts.items() if number > part}
-    theirs = [job for job in state.jobs.values() if job.spec.project in largest]
+    theirs: Iterable[Job] = state.jobs.values()
+    if len(largest) < len(counts):
+        theirs = [job for job in theirs if job.spec.project in largest]
     entries = ((job.job_id, job.project, 1) for job in _dispensable(state, new, theirs))
     oldest = list(islice(beyond_their_part(counts, MAX_JOBS, entries), count))
     if len(state.jobs) >= 2 * MAX_JOBS:
