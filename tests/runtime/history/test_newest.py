@@ -42,6 +42,16 @@ async def test_what_was_told_before_a_restart_stays_when_more_is_told(tmp_path: 
     assert told.known(JOB) == Newest(11, 0, {"loss": 0.4, "accuracy": 0.9})
 
 
+def test_a_metric_that_only_an_early_record_of_a_batch_has_is_among_them(tmp_path: Path) -> None:
+    store, stream = HistoryStore(tmp_path), key(kind="metrics")
+    told = NewestValues(store)
+    record(store, 1, skipped_steps=1.0)
+    batch = [metric(2, skipped_steps=2.0), *(metric(step, loss=0.5) for step in range(3, 9))]
+    store.append(stream, store.next_seq(stream), batch, local=False)
+    store.flush()
+    assert told.known(JOB) == Newest(8, 0, {"skipped_steps": 2.0, "loss": 0.5})
+
+
 def test_they_are_bounded_in_names(tmp_path: Path) -> None:
     store = HistoryStore(tmp_path)
     told = NewestValues(store)
