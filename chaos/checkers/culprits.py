@@ -64,7 +64,7 @@ def _names(incident: Incident, harm: Harmed, since_generation: int) -> bool:
     if incident.blamed != harm.node:
         return False
     if harm.hurts is Hurts.SPEED:
-        return incident.kind in (FailureKind.SLOW_HOST, FailureKind.SLOW_RANK)
+        return incident.kind == FailureKind.SLOW_HOST
     return incident.kind in HOST_FAULTS and incident.generation >= since_generation
 
 
