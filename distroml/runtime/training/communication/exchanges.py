@@ -20,8 +20,6 @@ if TYPE_CHECKING:
 
 MAX_BARRIER_NAME_CHARS = 100
 
-WITH_SEVERAL_SHARDS = "on ranks that have several logical shards"
-
 
 class Exchanges(Communicator):
     """The part of ``Dist`` that waits for other ranks.
@@ -151,6 +149,7 @@ class Exchanges(Communicator):
             )
         if self.shards.most > 1:
             raise DistroMLError(
-                f"dist.{call} cannot be used in train_step {WITH_SEVERAL_SHARDS}: train_step runs "
-                "once for each of them, and not equally often on all ranks."
+                f"dist.{call} cannot be used in train_step on ranks that have several logical shards: train_step runs "
+                "once for each of them, and not equally often on all ranks.",
+                needs_one_part=True,
             )

@@ -12,8 +12,6 @@ from distroml.runtime.training.step.notes import StepTotals
 from distroml.runtime.training.step.open_step import CALLED, SKIPPED
 from distroml.runtime.training.step.weighting.shares import refusal
 
-NEEDS_ONE_PART = "That needs one part of the batch per worker"
-
 
 def check_loss(loss: Tensor) -> None:
     """Refuse a loss of several elements."""
@@ -46,8 +44,9 @@ def refuse_sync_batch_norm(model: nn.Module) -> None:
 def needs_one_part(does: str) -> DistroMLError:
     """The error for what cannot be done where ``train_step`` runs several times in a step."""
     return DistroMLError(
-        f"train_step {does} in one step. {NEEDS_ONE_PART}, so leave out "
-        "hyperparameters.accumulate and resources.min_workers; several losses can also be added up for one call."
+        f"train_step {does} in one step. That needs one part of the batch per worker, so leave out "
+        "hyperparameters.accumulate and resources.min_workers; several losses can also be added up for one call.",
+        needs_one_part=True,
     )
 
 

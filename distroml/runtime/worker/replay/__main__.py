@@ -16,19 +16,14 @@ from pathlib import Path
 import msgspec
 
 from distroml.errors import DistroMLError
-from distroml.runtime.control.replay_order import Order
+from distroml.runtime.control.replay_order import INTERRUPTED_EXIT, STDERR, Order
 from distroml.runtime.control.worker_side import console
 from distroml.runtime.control.worker_side.error_text import printed, summary_of
-from distroml.runtime.training.communication.exchanges import WITH_SEVERAL_SHARDS
-from distroml.runtime.training.step.checks import NEEDS_ONE_PART
 from distroml.runtime.worker.replay import debugging, exports
 from distroml.runtime.worker.replay.debugging import Debugger
 from distroml.runtime.worker.replay.replaying import Replay
 from distroml.runtime.worker.replay.report import Report, report_of
 
-STDERR = 2
-INTERRUPTED_EXIT = 130
-_OF_ONE_RANK = (NEEDS_ONE_PART, WITH_SEVERAL_SHARDS)
 _NEEDS_PROCESSES = (
     "The job's train_step calls dist.backward several times, changes parameters before it, or exchanges values. That needs a "
     "process for each worker, so such a job can be replayed only if it has one worker."
@@ -60,7 +55,7 @@ def _problem(error: BaseException, *, has_begun: bool) -> dict[str, str] | None:
     missing = error if isinstance(error, ModuleNotFoundError) else error.__cause__
     if isinstance(missing, ModuleNotFoundError):
         return {"slug": "missing-module", "detail": missing.name or str(missing)}
-    if isinstance(error, DistroMLError) and any(one in error.detail for one in _OF_ONE_RANK):
+    if isinstance(error, DistroMLError) and error.extra.get("needs_one_part"):
         return {"slug": error.slug, "detail": _NEEDS_PROCESSES}
     if isinstance(error, DistroMLError) and (type(error) is not DistroMLError or not has_begun):
         return {"slug": error.slug, "detail": error.detail}
