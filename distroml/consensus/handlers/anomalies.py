@@ -105,7 +105,10 @@ def _generation_of(job: Job, anomaly: Anomaly) -> Generation | None:
 
 
 def _as_the_log_knows(job: Job, anomaly: Anomaly) -> Anomaly:
-    """With the nodes and GPUs that its ranks were given, since a job's code can claim any."""
+    """With the nodes and GPUs that its ranks were given, since a job's code can claim any.
+
+    Where the log no longer knows, the nodes' names stand: a mark counts for the job's own project only. A GPU serves all.
+    """
     generation = _generation_of(job, anomaly)
     if generation is None:
         return replace(anomaly, suspects=tuple(replace(one, gpu="") for one in anomaly.suspects))

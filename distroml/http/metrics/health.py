@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
+from distroml.common import step_ranges
 from distroml.consensus.state import ClusterState
 from distroml.http.metrics.jobs import JOB_LABELS, job_labels
 from distroml.http.views.jobs import audits_everything, skipped_steps
@@ -55,7 +56,7 @@ def anomaly_metrics(jobs: Sequence[Job]) -> Iterator[Metric]:
             told = (kind.value, one.cause.node or "", one.reason[:MAX_REASON_CHARACTERS])
             newest.add_metric((*labels, *told), one.observed_at)
         if ranges := skipped_steps(job):
-            skipped.add_metric(labels, sum(last - first + 1 for first, last in ranges))
+            skipped.add_metric(labels, step_ranges.count(ranges))
         if audits_everything(job):
             audits_all.add_metric(labels, 1.0)
     yield from (counts, newest, skipped, audits_all)

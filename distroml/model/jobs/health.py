@@ -29,6 +29,9 @@ class Suspect(Struct, frozen=True, gc=False, kw_only=True):
     gpu: str = ""
     """Its UUID, if the rank has one."""
 
+    def __str__(self) -> str:
+        return f"rank {self.rank} on node {self.node}"
+
 
 class Anomaly(Struct, frozen=True, gc=False, kw_only=True):
     """What the ranks of a generation have found. All of them report the same."""

@@ -67,11 +67,10 @@ HOST_FAULTS = frozenset(
     {FailureKind.CORRUPT_STATE, FailureKind.NOT_FINITE, FailureKind.MISCALCULATION}
 )
 """The anomalies in which a host has given wrong bits."""
-_KINDS = tuple(FailureKind)
-ANOMALIES = frozenset(_KINDS[_KINDS.index(FailureKind.CORRUPT_STATE) :])
-"""What ranks find by their own checks; those kinds come last."""
 SLOWNESS = frozenset({FailureKind.SLOW_HOST, FailureKind.HEAVY_DATA, FailureKind.SLOW_RANK})
 """The anomalies that cost only time."""
+ANOMALIES = HOST_FAULTS | SLOWNESS | {FailureKind.SPIKE}
+"""What ranks find by their own checks."""
 BLAMELESS = ANOMALIES | frozenset(
     {
         FailureKind.NODE_LEFT,

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 
 from torch import Tensor
 
-from distroml.model.jobs.health import Anomaly, Remedy, RunHealth, Suspect
+from distroml.model.jobs.health import Anomaly, RunHealth, Suspect
 from distroml.model.nodes.platforms import Platform
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.training.batches.indexed import BatchSource, LocalBatch
@@ -76,7 +76,7 @@ class CheckContext:
         if self.dist.rank == 0:
             say(anomaly.reason)
         self.send(anomaly)
-        if anomaly.remedy not in (Remedy.NONE, Remedy.MOVE):
+        if anomaly.remedy.ends_generation:
             raise CollectiveBroken(anomaly.reason)
 
 

@@ -105,6 +105,13 @@ def has_own_step(adapter: FrameworkAdapter) -> bool:
     return not getattr(adapter.train_step, "__module__", "").startswith("distroml.runtime.")
 
 
+def keeps_shards_at_home(context: CheckContext) -> bool:
+    """Whether the job's code ties this rank's shards to it, or a trial of other shards could not be undone."""
+    adapter = context.strategy.adapter
+    may_move = has_own_step(adapter) or context.run.state.exchanges_after_moving
+    return "local" in adapter.state_rules.values() or (may_move and not restores_in_place(adapter))
+
+
 def restores_in_place(adapter: FrameworkAdapter) -> bool:
     """If not, going back to a copy makes a new model, which only a new generation trains."""
     return not overrides(type(adapter), "deserialize_state")

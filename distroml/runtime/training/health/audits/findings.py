@@ -111,7 +111,7 @@ def _blamed_nearby(fault: Fault, health: RunHealth) -> set[str]:
 def _anomaly(
     fault: Fault, then: str, remedy: Remedy = Remedy.NONE, *, is_faulty: bool = False
 ) -> Anomaly:
-    named = [f"rank {one.rank} on node {one.node}" for one in fault.suspects[:MAX_NAMED]]
+    named = [str(one) for one in fault.suspects[:MAX_NAMED]]
     who = " and ".join(named + ["others"] * (len(fault.suspects) > MAX_NAMED)) or "a pass"
     what = "other bits than" if fault.is_finite else "NaN or infinity, unlike"
     return Anomaly(

@@ -33,7 +33,10 @@ class Pace(NamedTuple):
 
 
 def next_compared(step: int, every: int, saves_every: int | None) -> int:
-    """When holders compare again after ``step``. A checkpoint that follows within ``every`` steps has its own comparison, unless it is left out."""
+    """When holders compare again after ``step``.
+
+    A checkpoint has a comparison of its own. If one comes soon after, this is the step after it, in case that it is left out.
+    """
     due = step + every
     if saves_every is None:
         return due

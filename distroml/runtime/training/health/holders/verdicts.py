@@ -191,4 +191,4 @@ class Verdicts:
 
 
 def _named(suspects: Sequence[Suspect]) -> str:
-    return " and ".join(f"rank {one.rank} on node {one.node}" for one in suspects)
+    return " and ".join(map(str, suspects))

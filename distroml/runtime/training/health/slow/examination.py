@@ -11,7 +11,7 @@ from distroml.runtime.training.communication.stopwatch import Clock
 from distroml.runtime.training.health.check import CheckContext
 from distroml.runtime.training.health.shard_results import ShardResult
 from distroml.runtime.training.health.slow.verdicts import Pair, Timings, is_longer
-from distroml.runtime.training.health.way_back import has_own_step, restores_in_place
+from distroml.runtime.training.health.way_back import keeps_shards_at_home
 from distroml.runtime.training.recovery.transfer import gather_values
 
 ROUNDS: Final = 3
@@ -63,13 +63,7 @@ class Examination:
 
     @property
     def _is_bound(self) -> bool:
-        """Whether the job's code ties shards to their ranks, or a trial could not be undone."""
-        context, adapter = self._context, self._context.strategy.adapter
-        may_move = has_own_step(adapter) or context.run.state.exchanges_after_moving
-        is_local = "local" in adapter.state_rules.values()
-        return (
-            context.dist.has_exchanged or is_local or (may_move and not restores_in_place(adapter))
-        )
+        return self._context.dist.has_exchanged or keeps_shards_at_home(self._context)
 
     def _time(self, shards: Sequence[LocalBatch], places: Sequence[int]) -> None:
         took_s: dict[tuple[int, int], float] = defaultdict(float)

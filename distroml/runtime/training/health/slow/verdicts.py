@@ -95,7 +95,7 @@ def partners(
 
 def without_trial(pair: Pair) -> Finding | None:
     """The finding about a suspect that computes its shards as fast as its partner."""
-    pace, usual, who = pair.pace, pair.usual, _who(pair.suspect)
+    pace, usual, who = pair.pace, pair.usual, pair.suspect
     if is_longer(pace.read_s, usual.read_s):
         text = (
             f"{who} is slow to read its samples: {_both(pair, pace.read_s, usual.read_s)}. "
@@ -114,7 +114,7 @@ def without_trial(pair: Pair) -> Finding | None:
 def untried(pair: Pair) -> Finding:
     """The finding about a suspect whose shard no other rank can compute."""
     text = (
-        f"{_who(pair.suspect)} computes slowly: {_both(pair, pair.pace.compute_s, pair.usual.compute_s)}. "
+        f"{pair.suspect} computes slowly: {_both(pair, pair.pace.compute_s, pair.usual.compute_s)}. "
         "No other rank can compute its shard, so it is not known whether host or data is the cause, and it stays"
     )
     return Finding(Reason.UNKNOWN, pair.suspect, text)
@@ -142,22 +142,22 @@ def from_timings(pair: Pair, shard: int, times: Timings, former_node: str = "") 
     else:
         reading = ""
     if not is_slow:
-        text = f"{_who(suspect)} has heavy data: {both}; {lighter}{reading}. No rank moves; balance the shards' work"
+        text = f"{suspect} has heavy data: {both}; {lighter}{reading}. No rank moves; balance the shards' work"
         return Finding(Reason.DATA, suspect, text, shard) if is_heavy else None
     both += f". Its data is heavy too: {lighter}" * is_heavy + reading
     if pair.is_on_one_node:
         text = (
-            f"{_who(suspect)} computes slowly: {both}. It stays, since no other node has a rank to compare with; "
+            f"{suspect} computes slowly: {both}. It stays, since no other node has a rank to compare with; "
             "check its GPU or processor, and what train_step does on this rank alone"
         )
         return Finding(Reason.UNKNOWN, suspect, text)
     if former_node:
         text = (
-            f"{_who(suspect)} computes slowly, as it did on node {former_node}: {both}. It does not move again; "
+            f"{suspect} computes slowly, as it did on node {former_node}: {both}. It does not move again; "
             "either both hosts are slow, or train_step does more on this rank"
         )
         return Finding(Reason.RANK, suspect, text)
-    return Finding(Reason.HOST, suspect, f"{_who(suspect)} has a slow host: {both}")
+    return Finding(Reason.HOST, suspect, f"{suspect} has a slow host: {both}")
 
 
 def anomalies_of(
@@ -193,7 +193,7 @@ def causes_in(anomalies: Iterable[Anomaly]) -> set[str]:
 
 
 def _others(findings: Sequence[Finding]) -> str:
-    names = [_who(one.suspect) for one in findings]
+    names = [str(one.suspect) for one in findings]
     return f". Also slow: {first_of(names, MAX_NAMED_RANKS)}" if names else ""
 
 
@@ -203,12 +203,8 @@ def _remedy(*, moves: bool) -> str:
     return ". It moves as soon as there is room on another node"
 
 
-def _who(suspect: Suspect) -> str:
-    return f"rank {suspect.rank} on node {suspect.node}"
-
-
 def _both(pair: Pair, seconds: float, usual_s: float) -> str:
-    return f"{_time(seconds)} a step, against {_time(usual_s)} for {_who(pair.partner)}"
+    return f"{_time(seconds)} a step, against {_time(usual_s)} for {pair.partner}"
 
 
 def _time(seconds: float) -> str:
