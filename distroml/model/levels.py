@@ -23,6 +23,7 @@ from distroml.spec import JobSpec
 from distroml.spec.datasets import is_free_text
 from distroml.spec.fields import declarations, structs_in
 from distroml.spec.store_urls import is_for_datasets_only
+from distroml.spec.strategies import DECOUPLED
 
 if TYPE_CHECKING:
     from distroml.model.commands import AnyCommand
@@ -30,7 +31,7 @@ if TYPE_CHECKING:
     from distroml.model.datasets.task_jobs import Preparation
 
 FIRST: Final = 1
-NEWEST: Final = 15
+NEWEST: Final = 16
 """The highest level that this version knows."""
 
 INTRODUCED: Final[dict[int, str]] = {
@@ -53,6 +54,7 @@ INTRODUCED: Final[dict[int, str]] = {
     13: "the timeline of a job, changes of priority, saved views, the usage of projects over time, and removing nodes",
     14: "placement by topology, pools of hosts that grow and shrink, and history on a fixed number of nodes",
     15: "checks for corruption, divergence and slow ranks",
+    16: "spikes of the loss and skipped steps under local_sgd, diloco and parameter_server",
 }
 
 COMMANDS: Final[dict[str, int]] = {
@@ -304,7 +306,8 @@ _METADATA: Final = 10
 _PREPARED_FORMATS: Final[dict[object, int]] = {"samples": 10}
 """Formats that only ``prepare`` writes, and that no order names."""
 _SCRIPTS_WITH_GPUS: Final = 11
-_ANOMALIES: Final = 15
+_DECOUPLED_SKIPS: Final = 16
+_WEBHOOK_EVENTS: Final = {"job.anomaly": 15}
 _LONG_MAP: Final = 16
 """A struct that declares so many fields gets a longer header in MessagePack, however few are written. A dictionary does not."""
 
@@ -381,10 +384,9 @@ def refusal(level: int, command: AnyCommand) -> NotBuilt | None:
         needs = [*_needs_in(order.parsing, "parsing.")]
         needs += _needs_in(order.preparation, "") if order.preparation else ()
         unmet = next((need for need in needs if need.level > level), None)
-    if level < _ANOMALIES and "job.anomaly" in getattr(
-        getattr(command, "webhook", 0), "events", ()
-    ):
-        unmet = _Need("events", _ANOMALIES, is_value=True)
+    if unmet is None and (webhook := getattr(command, "webhook", None)):
+        needed = max((_WEBHOOK_EVENTS.get(one, FIRST) for one in webhook.events), default=FIRST)
+        unmet = _Need("events", needed, is_value=True) if needed > level else None
     if unmet is None and level < DATA_SOURCES:
         unmet = _new_source(command)
     if unmet is None:
@@ -430,6 +432,9 @@ def _needs(spec: JobSpec) -> list[_Need]:
     needs = list(_needs_in(spec, ""))
     if spec.script is not None and spec.resources.gpus_per_worker:
         needs.append(_Need("resources.gpus_per_worker", _SCRIPTS_WITH_GPUS))
+    if spec.distributed.kind in DECOUPLED:
+        given = (name for name in ("on_divergence", "skip_steps") if getattr(spec.health, name))
+        needs += (_Need(f"health.{name}", _DECOUPLED_SKIPS) for name in given)
     return [need for need in needs if need.field != "dataset" or not is_free_text(spec)]
 
 

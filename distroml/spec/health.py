@@ -16,7 +16,6 @@ if TYPE_CHECKING:
 AUDIT_EVERY_N_STEPS: Final = 100
 MAX_SKIP_RANGES: Final = 1000
 MIN_SPIKE_WINDOW: Final = 20
-_WITHOUT_COMMON_STEPS: Final = ("local_sgd", "diloco", "parameter_server")
 
 _DETECTING: Final = ("spike_factor", "spike_min_rise", "spike_window")
 ON_DIVERGENCE: Final = {
@@ -210,14 +209,10 @@ def _check_skips(spec: JobSpec) -> None:
                 f"health.skip_steps has the range {list(one)}, which ends before it begins; write [first, last].",
                 field="health.skip_steps",
             )
-    if spec.health.skip_steps:
-        _check_common_steps(spec, "health.skip_steps")
 
 
 def _check_divergence(spec: JobSpec) -> None:
     health, defaults = spec.health, Health()
-    if health.on_divergence is not None:
-        _check_common_steps(spec, "health.on_divergence")
     unread = {name for names in ON_DIVERGENCE.values() for name in names}
     for name in sorted(unread.difference(ON_DIVERGENCE.get(health.on_divergence or "", ()))):
         if getattr(health, name) != getattr(defaults, name):
@@ -226,12 +221,3 @@ def _check_divergence(spec: JobSpec) -> None:
                 f"health.{name} has no effect unless health.on_divergence is {readers}; set that, or leave it out.",
                 field=f"health.{name}",
             )
-
-
-def _check_common_steps(spec: JobSpec, field: str) -> None:
-    if spec.distributed.kind in _WITHOUT_COMMON_STEPS:
-        raise InvalidSpec(
-            f"{field} needs workers that take each step together, and with the strategy '{spec.distributed.kind}' "
-            "each updates its weights before it hears of the others. Leave it out, or use another strategy.",
-            field=field,
-        )

@@ -43,6 +43,8 @@ MESH_AXES: Final[dict[str, tuple[str, ...]]] = {
     "hybrid": ("replica", "shard", "pipeline", "tensor"),
 }
 """The axes along which the mesh of a strategy may extend."""
+DECOUPLED: Final = ("local_sgd", "diloco", "parameter_server")
+"""The strategies whose workers compute steps before they hear of each other."""
 FOR_SCRIPTS: Final = ("data_parallel", "zero")
 """The strategies that ``distroml.elastic`` has."""
 SCHEDULES: Final = ("1f1b", "gpipe", "interleaved", "zero_bubble")

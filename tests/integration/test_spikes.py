@@ -14,6 +14,7 @@ from tests.integration.jobs import SLOW_NODES, kill_workers, long_spec, until_st
 
 pytestmark = pytest.mark.slow
 ADAPTERS = "tests.runtime.training.health.divergence.spiking"
+KNOBS = {"diloco": {"sync_every_n_steps": 5}, "parameter_server": {"max_staleness": 1}}
 
 
 def spec_of(spoiled: str, health: dict[str, Any], **fields: Any) -> dict[str, Any]:
@@ -49,13 +50,15 @@ async def spikes_of(client: AsyncClient, job: dict[str, Any]) -> list[dict[str, 
         ("rollback", "data_parallel", [[25, 45], [54, 74]]),
         ("rollback", "fsdp", [[25, 45], [54, 74]]),
         ("rollback", "pipeline", [[25, 45], [54, 74]]),
+        ("rollback", "diloco", [[25, 45], [54, 74]]),
+        ("rollback", "parameter_server", [[25, 45], [54, 74]]),
     ],
 )
 async def test_kills_and_a_pause_do_not_change_what_is_skipped(
     start_cluster: StartCluster, mode: str, strategy: str, skipped: list[list[int]]
 ) -> None:
     fields = {
-        "distributed": {"strategy": strategy},
+        "distributed": {"strategy": strategy} | KNOBS.get(strategy, {}),
         "checkpointing": {"every_n_steps": 10, "keep_last": 1},
     }
     spec, draw = (
@@ -86,6 +89,23 @@ async def test_kills_and_a_pause_do_not_change_what_is_skipped(
         await until_status(cluster, client, job_id, "PAUSED")
         await client.resume(job_id)
         assert result_of(await client.wait(job_id, timeout_s=180)) == result_of(given)
+
+
+@pytest.mark.parametrize(("strategy", "saved"), [("diloco", 30), ("parameter_server", 34)])
+async def test_workers_that_run_ahead_stop_with_a_state_from_before_the_spike(
+    start_cluster: StartCluster, strategy: str, saved: int
+) -> None:
+    fields = {"distributed": {"strategy": strategy} | KNOBS[strategy], "every": 20, "steps": 45}
+    async with (
+        start_cluster(nodes=2, slots=1, arguments=SLOW_NODES) as cluster,
+        cluster.client() as client,
+    ):
+        stopped = await ended(client, spec_of("35:1e4", {"on_divergence": "stop"}, **fields))
+        assert stopped["status"] == "FAILED"
+        assert f"checkpoint is of step {saved}" in stopped["reason"]
+        spec = spec_of("35:1e4", {"skip_steps": [35]}, **fields)
+        continued = await ended(client, spec | {"init_from": {"job": stopped["job_id"]}})
+        assert result_of(continued) == result_of(await ended(client, spec))
 
 
 async def test_a_stopped_job_says_how_to_go_on_and_others_continue_it(

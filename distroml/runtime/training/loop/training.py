@@ -14,8 +14,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
-from distroml.common import step_ranges
-from distroml.common.step_ranges import Ranges, steps_text
+from distroml.common.step_ranges import Ranges
 from distroml.model.reports import WorkerPhase
 from distroml.runtime.checkpoint.format.shard_file import TensorBytes
 from distroml.runtime.control.messages import MAX_METRIC_NAMES, MetricRecord
@@ -89,6 +88,7 @@ class Training:
     checks: Sequence[Check] = ()
     logged_skips: Ranges = ()
     """``RunHealth.skips``."""
+    _skips: skipping.Skips = field(init=False)
     _withdrew: str = ""
     """Why the run was over before the last step that was tried. Another rank may have left that
     step without knowing, so this is not part of the run's state; the request is, and ranks work it
@@ -105,7 +105,6 @@ class Training:
 
     def __post_init__(self) -> None:
         self._meter = TrafficMeter(self.dist.group, self.adapter.spec)
-        self._given_skips = given_skips(self.adapter.spec)
 
     @property
     def adapter(self) -> FrameworkAdapter:
@@ -181,7 +180,7 @@ class Training:
         """Train on one global batch, and return the combined flags of all ranks."""
         began_s = time.perf_counter()
         dist, run = self.dist, self.run
-        if self._is_to_skip():
+        if self.state.step + 1 in self._skips:
             return self._skip(skipping.pass_over(self.source, self.state.step, dist))
         parts = self._batches(dist)
         data_s = time.perf_counter() - began_s
@@ -196,6 +195,7 @@ class Training:
             dist.drop_step()
             for check in self.checks:
                 check.before_skip(self._save_and_wait)
+            self._skips.add(self.state.step + 1)
             return self._skip(skipping.Passed(parts[0].epoch, parts[0].ends_epoch))
         except StepWithdrawn:
             self._withdraw()
@@ -322,10 +322,6 @@ class Training:
 
     # --- skipped steps -----------------------------------------------------------------------------------------
 
-    def _is_to_skip(self) -> bool:
-        step, own, given = self.state.step + 1, self.run.course.skips, self._given_skips
-        return bool(step_ranges.range_of(own, step) or step_ranges.range_of(given, step))
-
     def _skip(self, passed: skipping.Passed) -> int:
         """Take a step without its batch, and return the combined flags of all ranks."""
         run, step = self.run, self.state.step + 1
@@ -340,11 +336,7 @@ class Training:
         self.strategy.skip_step(self.state)
         # From here on the step is done, whatever becomes of the others.
         self._move_on(passed.epoch, ends_epoch=passed.ends_epoch)
-        run.course.skips = step_ranges.merged(run.course.skips, [step])
-        whole = step_ranges.range_of(step_ranges.merged(run.course.skips, self._given_skips), step)
-        if self.dist.rank == 0 and whole and (step == whole[0] or not self._has_stepped):
-            say(f"skips {steps_text((whole,))}")
-        values = {skipping.SKIPPED_METRIC: float(self._skipped_until(step))}
+        values = self._skips.complete(step)
         self._report_metrics(MetricRecord(step, passed.epoch, time.time(), values))
         self._follow_up(flags, save_request, busy=ready is None, any_busy=any_busy)
         return flags
@@ -359,21 +351,6 @@ class Training:
             group.wait_for_slowest()
             if all(gather_values(group, is_durable, bool)):
                 self.checkpointer.wait_for_commit(self.state.step, group.check)
-
-    def _skipped_until(self, step: int) -> int:
-        return step_ranges.count(step_ranges.until(self.run.course.skips, step))
-
-    def _take_up_skips(self) -> None:
-        course, step = self.run.course, self.state.step
-        course.skips = skipping.in_force(course.skips, self.logged_skips, step)
-        if self.adapter.spec.health.on_divergence is None:  # the job of init_from may have had it
-            course.spikes = None
-        late = step_ranges.without(step_ranges.until(self._given_skips, step), course.skips)
-        if late and self.dist.rank == 0:
-            say(
-                f"health.skip_steps names {steps_text(late)}, which the job of init_from has trained on. Begin from an "
-                "earlier checkpoint to leave that out."
-            )
 
     # --- the learning rate -------------------------------------------------------------------------------------
 
@@ -393,7 +370,7 @@ class Training:
     def _leave_scheduler(self, steps_moved: int) -> None:
         """The user's code has stepped the scheduler, so the runtime stops doing so."""
         if not self.run.course.schedules_itself:
-            lr_scheduling.check_first_call(steps_moved - self._skipped_until(steps_moved))
+            lr_scheduling.check_first_call(steps_moved - self._skips.count_until(steps_moved))
         self.run.course.schedules_itself = True
 
     # --- the end -----------------------------------------------------------------------------------------------
@@ -476,7 +453,10 @@ class Training:
 
     def _begin(self) -> None:
         """Take up what earlier generations have left: steps to skip, copies that differ, and a loss that was not finite."""
-        self._take_up_skips()
+        spec, tell = self.adapter.spec, say if self.dist.rank == 0 else lambda text: None
+        self._skips = skipping.Skips(self.run, given_skips(spec), self.logged_skips, tell)
+        if spec.health.on_divergence is None:  # the job of init_from may have had it
+            self.run.course.spikes = None
         self.dist.rounds_alike = not self.replicas.drift
         with self._taking_long() if self.replicas.have_drifted else nullcontext():
             self.replicas.begin(self.strategy, self.run)

@@ -8,9 +8,10 @@ from typing import Literal
 
 from msgspec import Struct
 
-from distroml.common.text.quantities import counted
+from distroml.common.text.quantities import counted, first_of
 from distroml.model import Platform
 from distroml.runtime.control.replay_order import Order
+from distroml.spec.strategies import DECOUPLED
 
 What = Literal["input", "weight", "output", "loss", "gradient", "update"]
 Verdict = Literal["matched", "differs", "unproven"]
@@ -142,14 +143,14 @@ def report_of(order: Order, computed: Computed, recorded_digests: Mapping[int, s
 def _lacks_own_loss(order: Order, computed: Computed) -> bool:
     """On one rank ``train_step`` runs to its end only for the last shard, unless each has a step of its own."""
     spec = order.spec
-    are_apart = spec.distributed.kind in ("local_sgd", "diloco", "parameter_server")
+    are_apart = spec.distributed.kind in DECOUPLED
     return computed.returns_own_loss and spec.resources.workers > 1 and not are_apart
 
 
 def _causes(order: Order, computed: Computed, step: int) -> Iterator[str]:
     """The likeliest first."""
     if computed.changed_modules:
-        yield f"The code has changed, in {_modules(computed.changed_modules)}."
+        yield f"The code has changed, in {first_of(computed.changed_modules, MAX_NAMED_MODULES)}."
     if computed.has_moved_to_cpu:
         yield "The job ran on GPUs, and this machine's processor rounds differently."
         return
@@ -175,11 +176,6 @@ def _causes(order: Order, computed: Computed, step: int) -> Iterator[str]:
     yield "A host has made an error in the recorded run. If another replay gives this result again, the record is at fault."
 
 
-def _modules(names: list[str]) -> str:
-    more = len(names) - MAX_NAMED_MODULES
-    return ", ".join(names[:MAX_NAMED_MODULES]) + (f" and {more} more" if more > 0 else "")
-
-
 def _of_proof(report: Report, lacks_own_loss: bool, is_covered: bool) -> Iterator[str]:
     if (first := report.first_difference) is not None:
         what = "its loss" if first.what == "loss" else "the digest of the state after it"
@@ -202,7 +198,7 @@ def _of_proof(report: Report, lacks_own_loss: bool, is_covered: bool) -> Iterato
             "checkpoint to compare the state."
         )
     if report.changed_modules:
-        yield f"The code is not the job's, in {_modules(report.changed_modules)}."
+        yield f"The code is not the job's, in {first_of(report.changed_modules, MAX_NAMED_MODULES)}."
 
 
 def _of_step(report: Report, order: Order) -> Iterator[str]:

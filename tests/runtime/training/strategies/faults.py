@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from distroml.model.jobs.health import Anomaly
 from distroml.model.jobs.incidents import FailureKind
 from distroml.spec import JobSpec
+from distroml.spec.strategies import DECOUPLED
 from tests.runtime.training.strategies.harness import BUILTIN, Kill, Played, job, play
 from tests.runtime.worker.agent_stub import AgentStub
 
@@ -34,7 +35,6 @@ STRATEGIES: dict[str, tuple[str, int, dict[str, Any]]] = {
     "diloco": ("diloco", 3, {"distributed": {"sync_every_n_steps": 2}}),
     "parameter_server": ("parameter_server", 3, {"distributed": {"max_staleness": 1}}),
 }
-DECOUPLED = ("local_sgd", "diloco", "parameter_server")
 IN_STEP = tuple(name for name in STRATEGIES if name not in DECOUPLED)
 
 
@@ -55,6 +55,8 @@ class Fault:
     is_backward: bool = False
     is_lasting: bool = False
     """False: it strikes once in the run."""
+    after_skip: bool = False
+    """True: only once the step before is known to be skipped."""
 
 
 @dataclass

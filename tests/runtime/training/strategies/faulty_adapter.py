@@ -32,6 +32,8 @@ _due: list[dict[str, Any]] = []
 def _reading(training: Training, ranks: Any) -> Any:
     step, rank = training.state.step + 1, training.dist.rank
     _due[:] = [one for one in _told["faults"] if rank == one["rank"] and step in one["steps"]]
+    if step - 1 not in training._skips:
+        _due[:] = [one for one in _due if not one["after_skip"]]
     return _batches(training, ranks)
 
 

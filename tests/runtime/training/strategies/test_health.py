@@ -9,9 +9,8 @@ import pytest
 from distroml.model.jobs.health import Remedy
 from distroml.model.jobs.incidents import FailureKind
 from distroml.spec import JobSpec
+from distroml.spec.strategies import DECOUPLED
 from tests.runtime.training.strategies.faults import (
-    DECOUPLED,
-    IN_STEP,
     STRATEGIES,
     Fault,
     anomalies,
@@ -54,7 +53,7 @@ def test_with_all_steps_audited_a_flip_reaches_no_update(agent: AgentStub, name:
     assert played.digest == calm(agent, name)
 
 
-@pytest.mark.parametrize("name", [one for one in OTHERS if one in IN_STEP])
+@pytest.mark.parametrize("name", OTHERS)
 def test_a_batch_is_left_out_also_with_a_kill(agent: AgentStub, name: str) -> None:
     spec = job_under(name, health={"skip_steps": [2, 4]})
     played = play(agent, spec, Kill(1, step=2, exchange=2))

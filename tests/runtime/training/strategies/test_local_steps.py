@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Container
 from pathlib import Path
 from typing import Any
 
@@ -31,7 +32,7 @@ def local(adapter: str, strategy: str = "diloco", workers: int = 2, **fields: An
     return job(strategy, workers, entrypoint=f"{adapters.__name__}:{adapter}", **fields)
 
 
-def by_hand(**outer_options: Any) -> Tensor:
+def by_hand(skipped: Container[int] = (), **outer_options: Any) -> Tensor:
     """The weights after a round of four steps and one of three."""
     shared, *models = (adapters.linear() for _ in range(3))
     inner = [adapters.optimizer_of(one) for one in models]
@@ -40,7 +41,8 @@ def by_hand(**outer_options: Any) -> Tensor:
         moved, total = torch.zeros(4, 4), 0
         for shard, model in enumerate(models):
             model.load_state_dict(shared.state_dict())
-            batches = adapters.batches_of(shard)[first : first + 4]
+            numbered = enumerate(adapters.batches_of(shard)[first : first + 4], start=first + 1)
+            batches = [one for step, one in numbered if step not in skipped]
             for inputs, targets in batches:
                 inner[shard].zero_grad()
                 functional.cross_entropy(model(inputs), targets).backward()
@@ -48,8 +50,9 @@ def by_hand(**outer_options: Any) -> Tensor:
             samples = sum(len(targets) for _, targets in batches)
             moved += (shared.weight.data - model.weight.data) * samples
             total += samples
-        shared.weight.grad = moved / total
-        outer.step()
+        if total:
+            shared.weight.grad = moved / total
+            outer.step()
     return shared.weight.data
 
 
@@ -65,6 +68,16 @@ def test_workers_do_not_wait_within_a_round_and_save_the_model_of_a_plain_loop(
     _, saved = read_checkpoint(agent.store, played.checkpoint)
     torch.testing.assert_close(saved.tensors["model.weight"], by_hand(**outer))
     assert list(played.ranks[0].series("loss")) == [1, 2, 3, 4, 5, 6, 7]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("skipped", [[1, 4, 6], [5, 6, 7]], ids=["within rounds", "a whole round"])
+def test_skipped_steps_are_those_of_a_plain_loop(agent: AgentStub, skipped: list[int]) -> None:
+    played = play(agent, local("Linear", steps=7, health={"skip_steps": skipped}))
+    _, saved = read_checkpoint(agent.store, played.checkpoint)
+    wanted = by_hand(skipped, lr=0.7, momentum=0.9, nesterov=True)
+    torch.testing.assert_close(saved.tensors["model.weight"], wanted)
+    assert list(played.ranks[0].series("skipped_steps")) == skipped
 
 
 @pytest.mark.slow

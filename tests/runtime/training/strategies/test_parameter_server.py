@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Container
 from pathlib import Path
 from typing import Any
 
@@ -34,13 +35,13 @@ def served(adapter: str, workers: int = 2, **fields: Any) -> JobSpec:
     return job("parameter_server", workers, entrypoint=f"{adapters.__name__}:{adapter}", **fields)
 
 
-def by_hand(steps: int) -> Tensor:
+def by_hand(steps: int, skipped: Container[int] = ()) -> Tensor:
     """The weights after SGD with delayed gradients."""
     model = adapters.linear()
     optimizer, versions = adapters.optimizer_of(model), []
-    for step in range(steps):
+    for step in (one for one in range(steps) if one + 1 not in skipped):
         versions.append(model.weight.data.clone().requires_grad_())
-        stale = versions[max(0, step - STALENESS)]
+        stale = versions[max(0, len(versions) - 1 - STALENESS)]
         parts = [one for shard in (0, 1) for one in adapters.batches_of(shard)[step : step + 1]]
         inputs, targets = map(torch.cat, zip(*parts, strict=True))
         loss = functional.cross_entropy(inputs @ stale.T, targets)
@@ -80,6 +81,13 @@ def test_a_slow_worker_holds_up_nobody_within_the_bound_and_changes_nothing(
     _, saved = read_checkpoint(agent.store, played.checkpoint)
     torch.testing.assert_close(saved.tensors["model.weight"], by_hand(7))
     assert list(played.ranks[0].series("loss")) == [1, 2, 3, 4, 5, 6, 7]
+
+
+@pytest.mark.slow
+def test_a_skipped_step_makes_no_weights_older(agent: AgentStub) -> None:
+    played = play(agent, served("Linear", steps=7, health={"skip_steps": [2, 5]}))
+    _, saved = read_checkpoint(agent.store, played.checkpoint)
+    torch.testing.assert_close(saved.tensors["model.weight"], by_hand(7, skipped=[2, 5]))
 
 
 @pytest.mark.slow

@@ -38,12 +38,13 @@ from distroml.runtime.training.health.way_back import (
     WayBack,
     all_can_go_back,
     has_own_step,
+    keeps_shards_at_home,
     plan_way_back,
-    restores_in_place,
 )
 from distroml.runtime.training.loop.finiteness import scales_loss
 from distroml.runtime.training.recovery.transfer import gather_short
 from distroml.runtime.training.step.notes import StepTotals
+from distroml.spec import JobSpec
 from distroml.spec.health import audit_interval
 
 MAX_CALLS = 8
@@ -88,6 +89,16 @@ class Audit:
     has_reported: bool = False
 
 
+def may_audit(spec: JobSpec) -> bool:
+    """Whether a step may be computed again to compare its bits, also one that is not sampled."""
+    return spec.health.audit_every_n_steps != 0 and _has_exact_kernels(spec)
+
+
+def _has_exact_kernels(spec: JobSpec) -> bool:
+    is_lenient = spec.backend == "nccl" and torch.is_deterministic_algorithms_warn_only_enabled()
+    return spec.resources.deterministic_kernels and not is_lenient
+
+
 class Audits(Check):
     def __init__(self, context: CheckContext) -> None:
         super().__init__(context)
@@ -95,7 +106,7 @@ class Audits(Check):
         self._every = audit_interval(self._spec, has_own_step=has_own_step(self._adapter))
         self._is_scheduled = self._every > 0
         """Whether it audits also without a faulty host."""
-        self._may_audit = self._spec.health.audit_every_n_steps != 0 and self._has_exact_kernels
+        self._may_audit = may_audit(self._spec)
         if context.health.audits_all and self._may_audit:
             self._every = 1
         self._step = self._next_audited = 0
@@ -164,6 +175,15 @@ class Audits(Check):
 
     def after_step(self, totals: StepTotals) -> None:
         self._forget_step()
+
+    def go_back_to(self, step: int) -> None:
+        """Later steps were given up. What was seen of them does not count for their next passes."""
+        self._forget_step()
+        self._step = step
+        if self._not_finite_step is not None and self._not_finite_step > step:
+            self._not_finite_step = None
+        if self._every:
+            self._next_audited = next_audited(step + 1, self._every, self._spec.seed)
 
     def close(self) -> None:
         self._forget_step()
@@ -385,17 +405,12 @@ class Audits(Check):
         return self._standing
 
     def _own_standing(self) -> Standing:
-        context, adapter = self.context, self._adapter
-        course, is_own = context.run.course, has_own_step(adapter)
+        context = self.context
+        course, is_own = context.run.course, has_own_step(self._adapter)
         has_drifted = course.may_have_drifted or not context.dist.rounds_alike
         # Ranks that round alike then have other weights or values all the same.
         may_differ = bool(context.strategy.seat.layout.holders) or is_own or arithmetic.is_first()
-        may_move = is_own or context.run.state.exchanges_after_moving
-        is_bound = (
-            (has_drifted and may_differ)
-            or (may_move and not restores_in_place(adapter))
-            or "local" in adapter.state_rules.values()
-        )
+        is_bound = (has_drifted and may_differ) or keeps_shards_at_home(context)
         return Standing(course.audits_ended, context.dist.has_exchanged, is_bound)
 
     @property
@@ -407,15 +422,8 @@ class Audits(Check):
         return self._spec.health.repeat_not_finite or self._may_audit
 
     @property
-    def _has_exact_kernels(self) -> bool:
-        is_lenient = (
-            self._spec.backend == "nccl" and torch.is_deterministic_algorithms_warn_only_enabled()
-        )
-        return self._spec.resources.deterministic_kernels and not is_lenient
-
-    @property
     def _compares_bits(self) -> bool:
-        return self._has_exact_kernels and not (self._standing and self._standing.have_ended)
+        return _has_exact_kernels(self._spec) and not (self._standing and self._standing.have_ended)
 
     def _units_of(self, result: ShardResult) -> Hashable:
         return frozenset(self._unit_of(rank) for rank, _ in result.work)

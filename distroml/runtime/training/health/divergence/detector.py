@@ -58,6 +58,11 @@ def spike_in(history: History, loss: float, samples: float, rule: Health) -> str
     return f"the loss is {loss:.6g}, where {usual:.4g} is usual and {limit:.4g} the limit"
 
 
+def in_gradients(loss: float) -> str:
+    """What is wrong with a step whose loss is sound, and whose gradients are not."""
+    return f"the loss is {loss:.6g}, and its gradients are not finite"
+
+
 def _largest_deviation(losses: Sequence[float]) -> float:
     """From the median of its neighbours, so that a trend is no noise. The largest, since tails are heavy and may be periodic."""
     last = len(losses) - MEDIAN_OF

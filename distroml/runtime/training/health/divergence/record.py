@@ -21,5 +21,8 @@ class SpikeRecord(Struct, frozen=True, omit_defaults=True):
     overdue: str = ""
     """What was wrong with the newest step, whose update could not be held back."""
 
+    def history_of(self, call: int) -> History:
+        return self.histories[call] if call < len(self.histories) else History()
+
     def in_another_job(self) -> SpikeRecord:
         return SpikeRecord(self.data, self.histories)

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import NamedTuple
 
 import torch
 
 from distroml.common import step_ranges
-from distroml.common.step_ranges import Ranges
+from distroml.common.step_ranges import Ranges, steps_text
 from distroml.runtime.training.batches.indexed import BatchSource, Ranks
 from distroml.runtime.training.communication.backends.gloo import RankGroup
+from distroml.runtime.training.loop.run_state import Run
 from distroml.runtime.training.step.stop_request import StepWithdrawn
 
 SKIPPED_METRIC = "skipped_steps"
@@ -35,9 +37,41 @@ class Requests(NamedTuple):
     any_busy: bool
 
 
-def in_force(own: Ranges, wanted: Ranges, step: int) -> Ranges:
-    """What a state that has completed ``step`` has skipped and will skip. Its past stays as it was."""
-    return step_ranges.merged(own, step_ranges.after(wanted, step))
+class Skips:
+    """The steps that a run leaves out, from the beginning of one generation on. Its past stays as it was.
+
+    Args:
+        given: ``health.skip_steps``.
+        logged: ``RunHealth.skips``.
+    """
+
+    def __init__(self, run: Run, given: Ranges, logged: Ranges, say: Callable[[str], None]) -> None:
+        self._course, self._began_step, self._say = run.course, run.state.step, say
+        course, step = run.course, run.state.step
+        course.skips = step_ranges.merged(course.skips, step_ranges.after(logged, step))
+        self._all = step_ranges.merged(course.skips, step_ranges.after(given, step))
+        if late := step_ranges.without(given, self._all):
+            say(
+                f"health.skip_steps names {steps_text(late)}, which the job of init_from has trained on. Begin from an "
+                "earlier checkpoint to leave that out."
+            )
+
+    def __contains__(self, step: int) -> bool:
+        return step_ranges.range_of(self._all, step) is not None
+
+    def add(self, step: int) -> None:
+        self._all = step_ranges.merged(self._all, [step])
+
+    def count_until(self, step: int) -> int:
+        return step_ranges.count(step_ranges.until(self._all, step))
+
+    def complete(self, step: int) -> dict[str, float]:
+        """Make one of them part of the run, and return its metrics."""
+        self._course.skips = step_ranges.merged(self._course.skips, [step])
+        whole = step_ranges.range_of(self._all, step)
+        if whole and step in (whole[0], self._began_step + 1):
+            self._say(f"skips {steps_text((whole,))}")
+        return {SKIPPED_METRIC: float(self.count_until(step))}
 
 
 def pass_over(source: BatchSource, step: int, ranks: Ranks) -> Passed:

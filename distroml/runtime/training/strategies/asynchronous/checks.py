@@ -20,7 +20,7 @@ from distroml.model.layout.pieces import Layout
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.training.batches.indexed import LocalBatch
 from distroml.runtime.training.communication.stopwatch import Clock
-from distroml.runtime.training.health.audits.check import Audits
+from distroml.runtime.training.health.audits.check import Audits, may_audit
 from distroml.runtime.training.health.check import Check, CheckContext, StepRepeated
 from distroml.runtime.training.health.shard_results import ShardResult
 from distroml.runtime.training.health.slow.check import SlowRanks
@@ -32,6 +32,7 @@ from distroml.runtime.training.state.train_state import TrainState
 from distroml.runtime.training.step.notes import Pace, StepTotals
 from distroml.runtime.training.strategies.asynchronous.reports import ShardReport
 from distroml.runtime.training.strategies.asynchronous.solo import SoloDist
+from distroml.runtime.training.strategies.asynchronous.spikes import TentativeSpikes
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -62,6 +63,12 @@ class DecoupledChecks(Check):
         self._audits: dict[int, Audits] = {}
         """By logical shard."""
         self._slow: _SlowWorkers | None = None
+        spec = context.strategy.spec
+        self.spikes = (
+            TentativeSpikes(context, confirms=may_audit(spec))
+            if spec.health.on_divergence
+            else None
+        )
 
     def attach(self, solo: SoloDist) -> None:
         """The rank's steps will run on ``solo``."""
@@ -88,6 +95,9 @@ class DecoupledChecks(Check):
     def begin(self) -> None:
         for audits in self._audits.values():
             audits.begin()
+        if self.spikes:
+            self.spikes.responder.begin()
+            self._solo.rules.probe.is_on |= self.spikes.responder.watches_gradients
 
     def close(self) -> None:
         for check in (*self._audits.values(), *filter(None, [self._slow])):
@@ -109,6 +119,11 @@ class DecoupledChecks(Check):
                 return taken
             solo.drop_step()
 
+    def go_back_to(self, step: int) -> None:
+        """The tentative steps after it were given up."""
+        for audits in self._audits.values():
+            audits.go_back_to(step)
+
     def pace(self, read_s: float, compute_s: float) -> Pace:
         """Of the step that has just ended."""
         return self._slow.pace(read_s, compute_s) if self._slow else Pace()
@@ -120,10 +135,17 @@ class DecoupledChecks(Check):
 
     # --- with the others ---------------------------------------------------------------------------------------
 
-    def accept(self, step: int, shards: Sequence[ShardReport]) -> None:
-        """A step has become part of the run, on all ranks in the same order."""
-        if self._slow:
+    def accept(self, step: int, shards: Sequence[ShardReport], *, any_busy: bool) -> None:
+        """A trained step has become part of the run, on all ranks in the same order."""
+        if self.spikes:
+            self.spikes.accept(step, shards)
+        if self._slow and not any_busy:  # writing a checkpoint slows a rank
             self._slow.accept(step, [one.pace for one in shards])
+
+    def count_step(self) -> None:
+        """Only for a step that the ranks skip together, at a meeting."""
+        if self.spikes:
+            self.spikes.accept_skipped(self.context.run.state.step)
 
     @property
     def needs_meeting(self) -> bool:

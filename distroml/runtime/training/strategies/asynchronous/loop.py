@@ -22,6 +22,7 @@ from distroml.runtime.control.worker_side.link import Position
 from distroml.runtime.training.batches.indexed import LocalBatch, Ranks
 from distroml.runtime.training.batches.ledger import advance
 from distroml.runtime.training.batches.loaded import LoadedBatches
+from distroml.runtime.training.health.divergence.skipping import pass_over
 from distroml.runtime.training.loop import lr_scheduling
 from distroml.runtime.training.loop.eval_outcome import stop_reason
 from distroml.runtime.training.loop.learning_rate import lr_metric
@@ -37,6 +38,11 @@ from distroml.runtime.training.strategies.asynchronous.reports import (
     means_of,
 )
 from distroml.runtime.training.strategies.asynchronous.solo import SoloDist, SoloRanks, SoloRules
+from distroml.runtime.training.strategies.asynchronous.spikes import (
+    Screen,
+    SpikeFound,
+    TentativeSpikes,
+)
 
 
 @dataclass
@@ -52,6 +58,7 @@ class Tentative:
     began_s: float
     data_s: float
     shards: dict[int, ShardReport] = field(default_factory=dict)
+    """A skipped step has none."""
     lr: dict[str, float] = field(default_factory=dict)
     own_s: float = 0.0
     """What reading and computing took."""
@@ -65,17 +72,20 @@ class DecoupledTraining(Training):
     _waited_s = 0.0
     _accepted = 0
     _own_checks: DecoupledChecks | None = None
+    _spikes: TentativeSpikes | None = None
     _is_at_meeting = False
 
     def train(self) -> int:
-        # Those to come are of the job that this one began from, which had another strategy.
-        self.run.course.skips = step_ranges.until(self.run.course.skips, self.state.step)
+        health, course = self.adapter.spec.health, self.run.course
+        if not (health.on_divergence or health.skip_steps):
+            # Those to come are of the job of init_from. Ranks of level 15 may be among these, and cannot skip.
+            course.skips = step_ranges.until(course.skips, self.state.step)
         self._solo = SoloDist(self.dist, self.adapter, self.state, self._solo_rules())
         self._solo.on_drop = self._note_dropped_pass
         try:
             for check in self.checks:
                 if isinstance(check, DecoupledChecks):
-                    self._own_checks = check
+                    self._own_checks, self._spikes = check, check.spikes
                     check.attach(self._solo)
             return super().train()
         finally:
@@ -94,14 +104,25 @@ class DecoupledTraining(Training):
 
         Raises:
             CollectiveBroken: a rank is gone; the run is at its last step that is not tentative.
+            SpikeFound: likewise, on all ranks.
         """
         raise NotImplementedError
 
     def _step(self) -> int:
         self._is_at_meeting = True
-        own, of_all = self._advance()
+        try:
+            own, of_all = self._advance()
+        except SpikeFound as found:
+            assert self._spikes is not None
+            if self._spikes.respond(found, self._save_and_wait):
+                self._skips.add(found.spike.step)
+            return 0
         self._follow_up(of_all.flags, of_all.save_request, busy=own.busy, any_busy=of_all.busy)
         return of_all.flags
+
+    def _screen(self) -> Screen:
+        """For the steps up to the next meeting."""
+        return self._spikes.screen() if self._spikes else lambda step, shards: None
 
     def _requests(self) -> Requests:
         meeting = self._own_checks is not None and self._own_checks.needs_meeting
@@ -135,6 +156,16 @@ class DecoupledTraining(Training):
         tentative = Tentative(step + 1, first.epoch, first.ends_epoch, data, began_s, data_s)
         return tentative, dict(zip(self.dist.shards.mine, batches, strict=True))
 
+    def _pass_over(self) -> Tentative:
+        """Skip the next step."""
+        self.dist.group.check()
+        began_s, step = time.perf_counter(), self.state.step
+        epoch, ends_epoch = pass_over(self.source, step, self._readers())
+        self.state.step, self.state.epoch = step + 1, epoch
+        self.link.progress(self.position())
+        data = dict(self.source.values())
+        return Tentative(step + 1, epoch, ends_epoch, data, began_s, 0.0, ended_at=time.time())
+
     def _compute(self, tentative: Tentative, shard: int, batch: LocalBatch) -> None:
         """Run the whole of ``train_step`` for one shard, and step the scheduler."""
         solo, lr = self._solo, lr_metric(self.state)
@@ -165,6 +196,7 @@ class DecoupledTraining(Training):
             batch.data_wait_s,
             totals.counted,
             totals.part,
+            has_finite_gradients=totals.has_finite_gradients,
         )
 
     def _end(self, tentative: Tentative) -> None:
@@ -187,14 +219,11 @@ class DecoupledTraining(Training):
     def _accept(
         self, tentative: Tentative, shards: Sequence[ShardReport], waited_s: float, of_all: Requests
     ) -> None:
-        """Make a step part of the run."""
+        """Make a trained step part of the run."""
         run, step = self.run, tentative.step
-        self._accepted += 1
+        self._accept_place(tentative)
         if self.source.has_ids:
             run.ledger = advance(run.ledger, step, [one.ids for one in shards])
-        run.data = tentative.data
-        if tentative.ends_epoch:
-            run.course.epochs, run.course.epoch_step = tentative.epoch + 1, step
         if any(one.stop for one in shards):
             run.course.ended = run.course.ended or stop_reason("train_step", step)
         step_s, self._waited_s = tentative.own_s + waited_s, waited_s
@@ -210,10 +239,26 @@ class DecoupledTraining(Training):
         speed |= self._wait_metric(max(one.data_wait_s for one in shards))
         values = self._with_bytes(values | speed)
         self._report_metrics(MetricRecord(step, tentative.epoch, tentative.ended_at, values))
-        if self._own_checks is not None and not of_all.busy:  # writing a checkpoint slows a rank
-            self._own_checks.accept(step, shards)
+        if self._own_checks is not None:
+            self._own_checks.accept(step, shards, any_busy=of_all.busy)
+
+    def _accept_skipped(self, tentative: Tentative) -> None:
+        self._accept_place(tentative)
+        step, values = tentative.step, self._skips.complete(tentative.step)
+        self._report_metrics(MetricRecord(step, tentative.epoch, tentative.ended_at, values))
+        if self._spikes is not None:
+            self._spikes.accept_skipped(step)
+
+    def _accept_place(self, tentative: Tentative) -> None:
+        run = self.run
+        self._accepted += 1
+        run.data = tentative.data
+        if tentative.ends_epoch:
+            run.course.epochs, run.course.epoch_step = tentative.epoch + 1, tentative.step
 
     def _go_back_to(self, step: int) -> None:
         """Put the place in the run back to the last step that was accepted."""
         self.source.recall(self.run.data)
         self.state.step, self.state.epoch = step, self.source.cursor(max(0, step - 1)).epoch
+        if self._own_checks is not None:
+            self._own_checks.go_back_to(step)

@@ -35,6 +35,7 @@ class ShardReport(Struct, frozen=True, array_like=True):
     """One of its parts."""
     pace: Pace = Pace()
     """Of its rank in this step."""
+    has_finite_gradients: bool = True
 
 
 class Requests(Struct, frozen=True, array_like=True):

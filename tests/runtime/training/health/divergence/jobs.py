@@ -14,6 +14,9 @@ STRATEGIES = {
     "topk": {"compression": {"method": "topk"}},
     "powersgd": {"compression": {"method": "powersgd", "copy_every_n_steps": 1}},
     "fp16": {"precision": "fp16"},
+    "local_sgd": {"distributed": {"strategy": "local_sgd", "sync_every_n_steps": 4}},
+    "diloco": {"distributed": {"strategy": "diloco", "sync_every_n_steps": 2}},
+    "parameter_server": {"distributed": {"strategy": "parameter_server", "max_staleness": 2}},
 }
 
 

@@ -57,7 +57,10 @@ def test_skipping_gives_the_result_of_the_list(agent, strategy):
 @pytest.mark.parametrize(
     ("exchange", "strategy"),
     # Data parallel has fewer than 34 exchanges left.
-    [*product([1, 2, 3, 5, 8, 13, 21], ["data_parallel", "fsdp"]), (34, "fsdp")],
+    [
+        *product([1, 2, 3, 5, 8, 13, 21], ["data_parallel", "fsdp", "diloco", "parameter_server"]),
+        (34, "fsdp"),
+    ],
 )
 def test_a_kill_in_any_exchange_around_spikes_changes_nothing(agent, strategy, exchange):
     played = play(agent, finding(strategy), Kill(0, step=24, exchange=exchange))

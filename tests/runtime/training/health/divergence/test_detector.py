@@ -139,16 +139,15 @@ def test_counting_back_passes_over_skipped_steps(skipped, step, others):
 
 
 @pytest.mark.parametrize(
-    ("strategy", "health", "told"),
+    ("health", "told"),
     [
-        ("data_parallel", {"on_divergence": "roll_back"}, "one of: stop, skip, rollback"),
-        ("data_parallel", {"spike_factor": 9}, "unless health.on_divergence is stop or skip or"),
-        ("data_parallel", {"on_divergence": "skip", "max_rollbacks": 1}, "is rollback"),
-        ("data_parallel", {"on_divergence": "skip", "spike_window": 5}, "spike_window"),
-        ("data_parallel", {"on_divergence": "skip", "spike_factor": math.nan}, "spike_factor"),
-        ("local_sgd", {"on_divergence": "stop"}, "take each step together"),
+        ({"on_divergence": "roll_back"}, "one of: stop, skip, rollback"),
+        ({"spike_factor": 9}, "unless health.on_divergence is stop or skip or"),
+        ({"on_divergence": "skip", "max_rollbacks": 1}, "is rollback"),
+        ({"on_divergence": "skip", "spike_window": 5}, "spike_window"),
+        ({"on_divergence": "skip", "spike_factor": math.nan}, "spike_factor"),
     ],
 )
-def test_an_option_that_cannot_act_is_refused(strategy, health, told):
+def test_an_option_that_cannot_act_is_refused(health, told):
     with pytest.raises(InvalidSpec, match=told):
-        job(strategy, health=health)
+        job(health=health)

@@ -85,7 +85,9 @@ def test_the_sample_digest_lacks_skipped_batches_and_nothing_else(agent):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("strategy", ["data_parallel", "zero", "fsdp", "powersgd"])
+@pytest.mark.parametrize(
+    "strategy", ["data_parallel", "zero", "fsdp", "powersgd", "parameter_server"]
+)
 @pytest.mark.parametrize("exchange", [1, 2, 3])
 def test_a_rank_that_dies_within_a_skipped_step_costs_no_step(agent, strategy, exchange):
     spec = spoiled("", strategy, fields={"checkpointing": {"enabled": False}}, skip_steps=[[4, 9]])
@@ -103,17 +105,14 @@ def test_a_planned_change_does_not_wait_for_the_end_of_a_long_range(agent):
 
 
 @pytest.mark.parametrize(
-    ("strategy", "steps", "told"),
+    ("steps", "told"),
     [
-        ("data_parallel", [[9, 3]], "ends before it begins"),
-        ("data_parallel", [0], "skip_steps"),
-        ("data_parallel", [[1, 2, 3]], "skip_steps"),
-        ("data_parallel", ["3-9"], "skip_steps"),
-        ("local_sgd", [3], "take each step together"),
-        ("diloco", [3], "take each step together"),
-        ("parameter_server", [3], "take each step together"),
+        ([[9, 3]], "ends before it begins"),
+        ([0], "skip_steps"),
+        ([[1, 2, 3]], "skip_steps"),
+        (["3-9"], "skip_steps"),
     ],
 )
-def test_a_list_that_cannot_act_is_refused(strategy, steps, told):
+def test_a_list_that_cannot_act_is_refused(steps, told):
     with pytest.raises(InvalidSpec, match=told):
-        job(strategy, health={"skip_steps": steps})
+        job(health={"skip_steps": steps})

@@ -22,6 +22,7 @@ from distroml.runtime.training.strategies.asynchronous.reports import (
     combined,
     in_shard_order,
 )
+from distroml.runtime.training.strategies.asynchronous.spikes import SpikeFound
 
 ROUND_GRACE_S = 2.0
 """For how long a rank that is asked to stop or move tries to finish its round. A round may take hours."""
@@ -56,20 +57,36 @@ class LocalTraining(DecoupledTraining):
             mine = RoundReport([one.shards for one in steps], own)
             reports = gather_values(self.dist.group, mine, RoundReport)
             of_all = combined([one.requests for one in reports])
-            by_step = _by_step(reports, first)
+            by_step = _by_step(reports)
             if not by_step:
                 self._give_up(first)
                 return own, of_all
-            samples = [sum(one.samples for one in shard) for shard in zip(*by_step, strict=True)]
-            with self._taking_long():
-                self.strategy.end_round(self.state, samples)
-        except CollectiveBroken:
+            self._end_round(by_step, first)
+        except (CollectiveBroken, SpikeFound):
             self._give_up(first)
             raise
         meeting_s = time.perf_counter() - came_s
         for tentative, shards in zip(steps, by_step, strict=True):
-            self._accept(tentative, shards, meeting_s / len(steps), of_all)
+            if shards:
+                self._accept(tentative, shards, meeting_s / len(steps), of_all)
+            else:
+                self._accept_skipped(tentative)
         return own, of_all
+
+    def _end_round(self, by_step: list[list[ShardReport]], first: int) -> None:
+        """One in which all steps were skipped has no mean, and no outer step."""
+        trained = {step: shards for step, shards in enumerate(by_step, start=first + 1) if shards}
+        screen = self._screen()
+        for step, shards in trained.items():
+            check_alike(shards, step)
+            screen(step, shards)
+        if not trained:
+            self.strategy.undo_round(self.state)
+            return
+        by_shard = zip(*trained.values(), strict=True)
+        samples = [sum(one.samples for one in shard) for shard in by_shard]
+        with self._taking_long():
+            self.strategy.end_round(self.state, samples)
 
     def _train_alone(self) -> list[Tentative]:
         """This rank's steps up to the next meeting; none if it gave up."""
@@ -77,12 +94,8 @@ class LocalTraining(DecoupledTraining):
         steps: list[Tentative] = []
         unasked_s = time.monotonic()
         while True:
-            tentative, batches = self._read()
-            for shard, batch in batches.items():
-                own = replace(batch, batch_samples=max(1, batch.samples))
-                with self.strategy.as_worker(self.state, shard):
-                    self._compute(tentative, shard, own)
-            self._end(tentative)
+            is_skipped = self.state.step + 1 in self._skips
+            tentative = self._pass_over() if is_skipped else self._train_each_worker()
             self._note_first_step()
             steps.append(tentative)
             if tentative.step % every == 0 or self._is_last(tentative):
@@ -92,16 +105,22 @@ class LocalTraining(DecoupledTraining):
             elif time.monotonic() - unasked_s > ROUND_GRACE_S:
                 return []
 
+    def _train_each_worker(self) -> Tentative:
+        tentative, batches = self._read()
+        for shard, batch in batches.items():
+            own = replace(batch, batch_samples=max(1, batch.samples))
+            with self.strategy.as_worker(self.state, shard):
+                self._compute(tentative, shard, own)
+        self._end(tentative)
+        return tentative
+
     def _give_up(self, first: int) -> None:
         self.strategy.undo_round(self.state)
         self._go_back_to(first)
 
 
-def _by_step(reports: list[RoundReport], first: int) -> list[list[ShardReport]]:
-    """The reports of all shards for each step after step ``first``; none if a rank gave up."""
-    by_step = [
+def _by_step(reports: list[RoundReport]) -> list[list[ShardReport]]:
+    """The reports of all shards for each step of a round; no step if a rank gave up."""
+    return [
         in_shard_order(reported) for reported in zip(*(one.steps for one in reports), strict=False)
     ]
-    for step, shards in enumerate(by_step, start=first + 1):
-        check_alike(shards, step)
-    return by_step

@@ -20,6 +20,7 @@ from distroml.runtime.training import arithmetic
 from distroml.runtime.training.batches.indexed import LocalBatch, Ranks
 from distroml.runtime.training.batches.loaded import LoadedBatches
 from distroml.runtime.training.communication.rendezvous import CollectiveBroken
+from distroml.runtime.training.health.divergence.skipping import pass_over
 from distroml.runtime.training.state.changes.places import places_of
 from distroml.runtime.training.state.train_state import StateBlob
 from distroml.runtime.training.step.running_stats import RunningStatistics
@@ -31,6 +32,7 @@ from distroml.runtime.training.strategies.asynchronous.parameter_server.serving 
 )
 from distroml.runtime.training.strategies.asynchronous.reports import Requests
 from distroml.runtime.training.strategies.asynchronous.solo import SoloRules
+from distroml.runtime.training.strategies.asynchronous.spikes import SpikeFound
 
 if TYPE_CHECKING:
     from distroml.runtime.training.strategies.asynchronous.parameter_server.strategy import (
@@ -74,16 +76,26 @@ class ServerTraining(DecoupledTraining):
     def _readers(self) -> Ranks:
         return super()._readers() if self._staleness else self.dist
 
+    def _step(self) -> int:
+        """The ranks skip a step together, since they meet before it."""
+        if self.state.step + 1 in self._skips:
+            return self._skip(pass_over(self.source, self.state.step, self._readers()))
+        return super()._step()
+
     def _advance(self) -> tuple[Requests, Requests]:
         strategy = self.strategy
         strategy.refresh(self.state)
         self._ahead, self._last = deque(), None
         self._deal_out_statistics()
-        with closing(Serving(strategy.servers, self.dist.group, strategy.vote_after)) as serving:
+        serving = Serving(strategy.servers, self.dist.group, strategy.vote_after, self._screen())
+        with closing(serving):
             try:
                 requests = self._run_ahead(serving)
+            except SpikeFound:
+                self._come_to_rest()
+                raise
             except CollectiveBroken:
-                with suppress(CollectiveBroken):  # what the servers have applied counts
+                with suppress(CollectiveBroken, SpikeFound):  # what the servers have applied counts
                     while self._ahead:
                         self._accept_oldest()
                 self._come_to_rest()
@@ -145,6 +157,7 @@ class ServerTraining(DecoupledTraining):
         return (
             not self._has_stepped  # what follows a generation's first step reads the pieces
             or self._is_last(tentative)
+            or tentative.step + 1 in self._skips
             or (tentative.ends_epoch if every is None else self._has_reached(every))
             or self._save_is_due(asked=False)
             or self._alignment_is_due()

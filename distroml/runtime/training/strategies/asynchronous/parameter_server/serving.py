@@ -33,6 +33,7 @@ from distroml.runtime.training.strategies.asynchronous.reports import (
     combined,
     in_shard_order,
 )
+from distroml.runtime.training.strategies.asynchronous.spikes import Screen
 from distroml.runtime.training.strategies.sharding.side_stream import stream_for
 
 
@@ -90,10 +91,13 @@ class Serving:
 
     Args:
         vote: see ``Strategy.vote``; it is given the steps that are complete.
+        screen: sees each step before the servers do.
     """
 
-    def __init__(self, servers: Servers, group: RankGroup, vote: Callable[[int], None]) -> None:
-        self._servers, self._group, self._vote = servers, group, vote
+    def __init__(
+        self, servers: Servers, group: RankGroup, vote: Callable[[int], None], screen: Screen
+    ) -> None:
+        self._servers, self._group, self._vote, self._screen = servers, group, vote, screen
         device = servers.pieces.device
         self._stream = None if device.type == "cpu" else stream_for("serving", device)
         self._thread = ThreadPoolExecutor(1, "parameter-server", self._enter_thread)
@@ -142,6 +146,7 @@ class Serving:
         reports = gather_values(self._group, mine, PushReport)
         shards = in_shard_order(one.shards for one in reports)
         check_alike(shards, own.step)
+        self._screen(own.step, shards)
         if len({digest for one in reports for digest in one.actions}) > 1:
             raise refusal(
                 f"The workers clipped or stepped their optimizers differently in step {own.step}.",

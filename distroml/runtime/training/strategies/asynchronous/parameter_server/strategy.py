@@ -140,6 +140,10 @@ class ParameterServer(DecoupledStrategy):
                 state, StateBlob(self._parameters | blob.tensors, blob.values)
             )
 
+    def skip_step(self, state: TrainState) -> None:
+        """It is no update, so the versions that later steps read stay as they are."""
+        self.vote_after(state.step)
+
     def vote_after(self, steps: int) -> None:
         """``vote``, for the thread that serves: the state's own step is further on."""
         if not all_will_update(self.seat.group):
