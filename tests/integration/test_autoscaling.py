@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shlex
 import shutil
 import sys
@@ -9,8 +10,10 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 
+from bench.health.flips import FAULTY, FLIPS, Flips
 from distroml.deploy.local_provider import LocalHosts
 from tests.integration.conftest import StartCluster
 from tests.integration.jobs import endless_spec, long_spec, until_status, until_step
@@ -98,6 +101,35 @@ async def test_a_pool_grows_and_shrinks(
             assert await steps_of(job_id) == list(range(1, steps + 1))
         [missing] = (await client.forecast())["missing"]
         assert (missing["outlook"], missing["slots"]) == ("unservable", 5)
+
+
+async def test_a_pool_replaces_a_host_that_flips_bits(
+    start_cluster: StartCluster, hosts: LocalHosts, tmp_path: Path
+) -> None:
+    provider = [sys.executable, "-m", "distroml.deploy.local_provider", "--directory", tmp_path]
+    arguments = ["--provider-command", shlex.join(map(str, provider))]
+    (tmp_path / FLIPS).write_bytes(msgspec.json.encode(Flips("activations", is_periodic=False)))
+    spec = endless_spec(workers=2) | {
+        "entrypoint": "bench.health.adapter:Flipping",
+        "model_options": {"directory": str(tmp_path)},
+        "health": {"audit_every_n_steps": 1},
+    }
+    async with (
+        start_cluster(nodes=2, slots=0, arguments=arguments) as cluster,
+        cluster.client() as client,
+    ):
+        await client.set_pool("burst", max_hosts=3, slots=1, grow_after_s=1, idle_after_s=3)
+        job_id = (await client.submit(spec))["job_id"]
+        await until_step(cluster, client, job_id, 5, WAIT_S)
+        faulty = os.readlink(tmp_path / FAULTY)
+        await cluster.until(
+            lambda: client.pool("burst"),
+            lambda _: faulty not in hosts.names(),
+            "the faulty host to be terminated",
+            timeout_s=WAIT_S,
+        )
+        job = await client.job(job_id)
+        assert (job["status"], job["restarts"], len(hosts.names())) == ("RUNNING", 0, 2)
 
 
 async def test_the_commands_of_the_manual(

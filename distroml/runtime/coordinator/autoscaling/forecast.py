@@ -10,7 +10,7 @@ from msgspec import Meta, Struct
 
 from distroml.consensus.accounting.usage import Usage, exceeded, of_workers, workers_allowed
 from distroml.consensus.state import ClusterState
-from distroml.model import ADMITTED, LIMITABLE, Job, JobStatus, NodeStatus
+from distroml.model import ADMITTED, LIMITABLE, Job, JobStatus, Member, NodeStatus
 from distroml.runtime.coordinator.autoscaling.packing import Gang, Lack, Outlook, Packing
 from distroml.runtime.coordinator.autoscaling.supply import (
     ExternalPool,
@@ -136,7 +136,7 @@ def forecast(
         if job.status is JobStatus.QUEUED:
             tally.queued(job, gang)
         elif job.status in LIMITABLE:
-            tally.admitted(job, gang, _to_move(state, job))
+            tally.admitted(job, gang, _to_move(state, job, gang))
     tally.grow()
     return tally.result(state, supply)
 
@@ -147,9 +147,18 @@ def _full(state: ClusterState) -> frozenset[str]:
     return full_projects(state, present_part(state, state.index))
 
 
-def _to_move(state: ClusterState, job: Job) -> int:
-    nodes = (state.nodes.get(one.node) for one in job.generation.members) if job.generation else ()
-    return sum(node is not None and node.status is NodeStatus.DRAINING for node in nodes)
+def _to_move(state: ClusterState, job: Job, gang: Gang) -> int:
+    """Its ranks on drained, faulty or slow hosts. A confined job would need all its hosts anew, which speed is not worth."""
+    slow = () if gang.is_confined else job.health.moving
+
+    def leaves(member: Member) -> bool:
+        node = state.nodes.get(member.node)
+        if node is None:
+            return False
+        is_faulty = job.spec.script is None and job.project in node.failures.faulty_for
+        return node.status is NodeStatus.DRAINING or is_faulty or member.rank in slow
+
+    return sum(map(leaves, job.generation.members)) if job.generation else 0
 
 
 class _Tally:

@@ -255,5 +255,7 @@ class _Hosts:
             return "it was drained"
         if self._is_broken(node):
             return "it cannot run jobs"
+        if node.failures.faulty_for:
+            return "it has given wrong results repeatedly"
         is_old = self._pool.hosts[name].requested_index < self._pool.shaped_index
         return "the pool has another shape now" if is_old else ""

@@ -278,7 +278,7 @@ def _kind_of(node: Node, inventory: Inventory) -> Kind:
         gpu_model=model,
         mig=mig,
         inventory=inventory,
-        aside_for=node.failures.aside_for,
+        aside_for=(*node.failures.aside_for, *node.failures.faulty_for),
     )
 
 

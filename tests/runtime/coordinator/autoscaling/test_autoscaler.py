@@ -5,10 +5,12 @@ from __future__ import annotations
 import random
 
 import pytest
+from msgspec.structs import replace
 
 from distroml.model.commands import CancelJob
 from distroml.model.commands.cluster import RemoveNode
 from distroml.model.commands.pools import RemovePool
+from distroml.model.nodes.host_failures import HostFailures
 from distroml.model.nodes.inventory import Inventory
 from distroml.model.reports import WorkerFact, WorkerPhase
 from distroml.spec import Resources
@@ -205,12 +207,17 @@ async def test_a_lower_limit_removes_idle_hosts_at_once() -> None:
     assert world.statuses() == ["RUNNING"]
 
 
-@pytest.mark.parametrize("spoil", ["drain", "reshape", "reclaim", "crash"])
+@pytest.mark.parametrize("spoil", ["drain", "err", "reshape", "reclaim", "crash"])
 async def test_a_useless_host_is_replaced_at_the_minimum(spoil: str) -> None:
     world = await grown(2, min_hosts=1, max_hosts=1)
     [name] = world.cloud
     if spoil == "drain":
         world.log.ok(drain(name))
+    elif spoil == "err":
+        state, faulty = world.log.state, HostFailures(faulty_for=("default",))
+        world.log.state = replace(
+            state, nodes=state.nodes | {name: replace(state.nodes[name], failures=faulty)}
+        )
     elif spoil == "reshape":
         world.log.ok(set_pool(max_hosts=1, slots=8))
     else:

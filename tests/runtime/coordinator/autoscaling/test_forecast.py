@@ -10,9 +10,11 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from distroml.model import FailureKind
 from distroml.model.commands.gpus import RegisterGpus
 from distroml.model.commands.pausing import PauseJob
 from distroml.model.commands.pools import RequestHosts
+from distroml.model.jobs.health import Remedy
 from distroml.model.nodes.gpus import GpuDevice
 from distroml.model.nodes.inventory import Inventory
 from distroml.model.projects import Project, Quota
@@ -27,6 +29,7 @@ from distroml.runtime.coordinator.autoscaling.forecaster import Forecaster
 from distroml.runtime.coordinator.autoscaling.supply import Heard
 from distroml.spec import Resources, Topology
 from tests.builders import Log, drain, form, members, node, submit
+from tests.consensus.handlers.test_anomalies import record
 from tests.consensus.handlers.test_pools import set_pool
 
 
@@ -188,6 +191,27 @@ def test_ranks_on_a_drained_node_get_a_host_to_move_to() -> None:
     assert (adds(log), idle.slots, idle.hosts) == ({}, 2, 0)
     log.ok(drain("a"))
     assert adds(log) == {"p": 1}
+
+
+def test_a_faulty_host_is_no_place_for_its_ranks_or_for_the_queue() -> None:
+    log = cluster()
+    queue(log, 2)
+    log.ok(form("job-1", 1, members(*"aa")))
+    log.ok(record(35, Remedy.NONE, 0, is_faulty=True))
+    assert missing(forecast(log.state, {})) == {"coming": 2}
+    queue(log, 2)
+    assert (missing(forecast(log.state, {})), adds(log)) == ({"coming": 4}, {"p": 1})
+
+
+@pytest.mark.parametrize(("remedy", "added"), [(Remedy.MOVE, {"p": 1}), (Remedy.NONE, {})])
+def test_ranks_that_are_to_leave_a_slow_host_get_another(
+    remedy: Remedy, added: dict[str, int]
+) -> None:
+    log = cluster()
+    queue(log, 4)
+    log.ok(form("job-1", 1, members(*"aaaa")))
+    log.ok(record(35, remedy, 0, 1, kind=FailureKind.SLOW_HOST))
+    assert adds(log) == added
 
 
 @pytest.mark.parametrize(
