@@ -226,12 +226,34 @@ def test_batches_that_were_left_out_stay_out_unless_they_are_asked_for(
     assert report["first_difference"] is None
 
 
-@pytest.mark.parametrize("remedy", ["skip", "rollback", "stop"])
-def test_the_step_of_a_spike_and_the_run_around_it(cli: Cli, jobs: Jobs, remedy: str) -> None:
+@pytest.mark.parametrize("health", [{}, {"on_divergence": "skip"}], ids=["trained on", "skipped"])
+def test_a_later_nan_in_its_round_is_not_laid_to_a_step(cli: Cli, jobs: Jobs, health: Json) -> None:
+    rounds = {"strategy": "local_sgd", "sync_every_n_steps": 8}
+    fields: Json = {"params": {"poisoned": POISONED}, "steps": 8, "distributed": rounds}
+    step = jobs.first_nan(jobs.run(**fields)) - 1
+    report = replay(cli, jobs.run(health=health, **fields), step, "--from", 0)
+    assert (report["verdict"], report["not_finite"]) == ("matched", None)
+
+
+@pytest.mark.parametrize(
+    ("remedy", "distributed"),
+    [
+        ("skip", {}),
+        ("rollback", {}),
+        ("stop", {}),
+        ("stop", {"strategy": "diloco", **ROUNDS}),
+        ("rollback", {"strategy": "local_sgd", **ROUNDS}),
+        ("skip", {"strategy": "parameter_server", "max_staleness": 2}),
+    ],
+)
+def test_the_step_of_a_spike_and_the_run_around_it(
+    cli: Cli, jobs: Jobs, remedy: str, distributed: Json
+) -> None:
     status = "FAILED" if remedy == "stop" else "COMPLETED"
     around = {"rollback_before_steps": 1, "rollback_after_steps": 0} if remedy == "rollback" else {}
     health = {"on_divergence": remedy, **around}
-    job_id = jobs.run(status=status, params={"poisoned": POISONED}, steps=8, health=health)
+    fields: Json = {"params": {"poisoned": POISONED}, "steps": 8, "distributed": distributed}
+    job_id = jobs.run(status=status, health=health, **fields)
     incidents = jobs.client.incidents(job_id)["incidents"]
     [step] = [one["cause"]["step"] for one in incidents if one["cause"]["kind"] == "spike"]
     report = json.loads(cli("replay", job_id, "--step", step, "--from", 0, "--json").out)

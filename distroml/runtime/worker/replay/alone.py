@@ -136,7 +136,7 @@ class Alone(Membership):
 
     def _training(self, run: Run, source: BatchSource) -> Training:
         self.was_skipped = bool(step_ranges.range_of(run.course.skips, self._step))
-        run.course.skips = step_ranges.until(run.course.skips, self._step - 1)
+        run.course.skips = step_ranges.without(run.course.skips, ((self._step, self._step),))
         training = super()._training(run, source)
         read = source.at
 

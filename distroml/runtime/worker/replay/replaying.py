@@ -83,7 +83,7 @@ class Replay:
         given = given_skips(spec)
         skips = step_ranges.merged(given, inputs.skips)
         self.computed.is_skipped = bool(step_ranges.range_of(skips, self._order.step))
-        spec = replace(spec, health=replace(spec.health, skip_steps=self._before_step(given)))
+        spec = replace(spec, health=replace(spec.health, skip_steps=self._others(given)))
         begun = [one for one in inputs.platforms if one.first_step <= self._order.step]
         return WorkerPlan(
             job_id=inputs.job_id,
@@ -101,8 +101,9 @@ class Replay:
             arithmetic=inputs.arithmetic,
         )
 
-    def _before_step(self, skips: Ranges) -> Ranges:
-        return step_ranges.until(skips, self._order.step - 1)
+    def _others(self, skips: Ranges) -> Ranges:
+        """Later ones stay too, since a round of local steps is computed to its end."""
+        return step_ranges.without(skips, step_ranges.merged([self._order.step]))
 
     def _join(self) -> Join:
         start, store = self._order.start, self._directory / "store"
@@ -114,7 +115,7 @@ class Replay:
             checkpoint=None if start is None else exports.as_checkpoint(start, store),
             weights_only=self._order.takes_weights_only,
             nodes=(NODE,),
-            health=RunHealth(skips=self._before_step(self._order.inputs.skips)),
+            health=RunHealth(skips=self._others(self._order.inputs.skips)),
         )
 
     def _train(self, plan: WorkerPlan, join: Join, link: NoAgent) -> None:
@@ -138,7 +139,7 @@ class Replay:
         if outcome.step < order.step:
             why = outcome.ended_early or "its data or its steps are used up"
             computed.error = f"step {outcome.step}: {why}."
-        elif computed.finding is None or not computed.finding.spoils_step:
+        elif outcome.step == order.step and not (computed.finding and computed.finding.spoils_step):
             computed.finding = _after_update(prepared) or computed.finding
 
     def _take(self, record: MetricRecord) -> None:
