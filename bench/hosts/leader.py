@@ -102,25 +102,29 @@ async def turn(bench: Bench[Scale]) -> list[Row]:
 
 
 async def submits(bench: Bench[Scale]) -> list[Row]:
-    """Over HTTP, to one voter: when it is new, and after very many jobs have ended."""
+    """Over HTTP, to one voter on which very many jobs have ended, in turns with new ones."""
     scale = bench.scale
-    bench.say(f"submits: before and after {scale.finished_jobs:,} finished jobs")
+    bench.say(f"submits: after {scale.finished_jobs:,} finished jobs")
     async with simulated(bench.directory, voters=1, hosts=0) as cluster:
-        new = await _submit_rate(cluster, scale.submits)
-        for left in range(scale.finished_jobs - scale.submits, 0, -SWEEP):
+        for left in range(scale.finished_jobs, 0, -SWEEP):
             await cluster.ask("submit", spec=WAITING, count=min(SWEEP, left))
             await cluster.ask("cancel_queued")
             if left > MAX_JOBS + SWEEP:
                 await cluster.ask("remove_ended")  # they would be evicted, at ten times the cost
-        used = [await _submit_rate(cluster, scale.submits) for _ in range(scale.rounds)]
+        used, new = [], []
+        for number in range(scale.submit_rounds):
+            used.append(await _submit_rate(cluster, scale.submits))
+            (place := bench.directory / f"new-{number}").mkdir()
+            async with simulated(place, voters=1, hosts=0) as empty:
+                new.append(await _submit_rate(empty, scale.submits))
     return [
         compare(
             f"submits per CPU second after {scale.finished_jobs:,} finished jobs",
             "1/s",
             "higher",
             ours=used,
-            peer_name="the same node when empty",
-            peer=[new],
+            peer_name="a new node",
+            peer=new,
             aim=Aim("ratio", ">=", 0.5),
             note=f"it holds the newest {MAX_JOBS:,}, the most that a cluster keeps",
         )

@@ -11,13 +11,14 @@ class Scale(Struct, frozen=True, kw_only=True):
     """Of the clusters at rest; the large job runs in the last one."""
     queued_jobs: int
     rounds: int
-    """Windows at rest, and series of submits."""
+    """Windows at rest."""
     window_s: float
     ranks: int
     running_jobs: int
     """Each on a host of its own."""
     finished_jobs: int
     submits: int
+    submit_rounds: int
     writing_hosts: tuple[int, ...]
     """Each records the history of a job."""
     stored_jobs: int
@@ -36,6 +37,7 @@ FULL = Scale(
     running_jobs=500,
     finished_jobs=100_000,
     submits=2_000,
+    submit_rounds=7,
     writing_hosts=(50, 500),
     stored_jobs=20_000,
     real_nodes=64,
@@ -50,6 +52,7 @@ QUICK = Scale(
     running_jobs=40,
     finished_jobs=1_000,
     submits=300,
+    submit_rounds=1,
     writing_hosts=(20,),
     stored_jobs=400,
     real_nodes=20,
