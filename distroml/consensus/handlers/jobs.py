@@ -150,7 +150,10 @@ def _of_the_largest_projects(state: ClusterState, new: Job, count: int) -> list[
     limit. Beyond twice the limit that part is the one of ``MAX_PROJECTS`` projects, which bounds the table.
     """
     project = new.project
-    counts = Counter([project, *map(attrgetter("spec.project"), state.jobs.values())])
+    if state.projects:
+        counts = Counter([project, *map(attrgetter("spec.project"), state.jobs.values())])
+    else:  # there is only the default one, since a project with jobs cannot be removed
+        counts = Counter({project: len(state.jobs) + 1})
     part = equal_part(counts.values(), MAX_JOBS)
     largest = {name for name, number in counts.items() if number > part}
     theirs: Iterable[Job] = state.jobs.values()

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from unittest import mock
+
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
@@ -112,16 +115,21 @@ _SUBMITS = st.builds(submit, _JOB_IDS, workers=st.sampled_from([1, 3]), priority
 _OTHERS = st.builds(CancelJob, job_id=_JOB_IDS, reason=st.just("r")) | st.just(node("b", slots=2))
 
 
-@given(st.lists(st.tuples(st.one_of(_SUBMITS, _SUBMITS, _OTHERS), st.integers(0, 3)), max_size=25))
+@pytest.mark.parametrize("most_jobs", [100, 6], ids=["with room", "with evictions"])
+@given(
+    steps=st.lists(
+        st.tuples(st.one_of(_SUBMITS, _SUBMITS, _OTHERS), st.integers(0, 3)), max_size=25
+    )
+)
 def test_a_present_part_that_is_kept_equals_one_that_is_found_anew(
-    steps: list[tuple[AnyCommand, int]],
+    most_jobs: int, steps: list[tuple[AnyCommand, int]]
 ) -> None:
     log, kept = Log(), PresentPart(window=2)
     log.ok(node("a", slots=2))
     for command, lag in steps:
-        kept.applied(
-            (applied := log(command)).state, Entry("a", 1, 1, 1, 1.0, command), applied.events
-        )
+        with mock.patch("distroml.consensus.handlers.jobs.MAX_JOBS", most_jobs):
+            applied = log(command)
+        kept.applied(applied.state, Entry("a", 1, 1, 1, 1.0, command), applied.events)
         for by_all in (log.state.index - lag, log.state.index - 1):
             part = present_part(log.state, by_all, 2)
             assert kept.of(log.state, by_all) == part
