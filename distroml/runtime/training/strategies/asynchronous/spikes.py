@@ -6,7 +6,8 @@ ranks give up their tentative steps, and compute them again without it.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+import math
+from collections.abc import Callable, Iterable, Sequence
 
 from msgspec.structs import replace
 
@@ -58,6 +59,14 @@ class TentativeSpikes:
             history = _after(history, shards, rule)
 
         return screen
+
+    def is_certain(self, own: Iterable[ShardReport]) -> bool:
+        """Whether a step with these shards is a spike, whatever the others report."""
+        return any(
+            (one.samples and one.counted and not math.isfinite(one.means["loss"]))
+            or (not one.has_finite_gradients and self.responder.watches_gradients)
+            for one in own
+        )
 
     def respond(self, found: SpikeFound, save: Callable[[], None]) -> bool:
         """Once the tentative steps are given up. Returns whether to skip the step; see ``Responder.respond``."""

@@ -173,6 +173,7 @@ class Rooted(Indexed):
     def train_step(self, state, batch, dist):
         inputs, targets = batch
         is_spoiled = str(dist.step + 1) in self.spec.params.get("nan", "").split()
+        assert all(one.isfinite().all() for one in state.model.parameters())  # as BCELoss does
         squares = (state.model(inputs) - targets).square().mean()
         state.optimizer.zero_grad()
         dist.backward((squares * (not is_spoiled)).sqrt())

@@ -32,7 +32,7 @@ class RoundReport(Struct, frozen=True, array_like=True):
     """What a rank reports at the end of a round."""
 
     steps: list[dict[int, ShardReport]]
-    """Empty: it gave the round up."""
+    """Empty: it gave the round up. They end early with a spike."""
     requests: Requests
 
 
@@ -100,6 +100,8 @@ class LocalTraining(DecoupledTraining):
             steps.append(tentative)
             if tentative.step % every == 0 or self._is_last(tentative):
                 return steps
+            if self._spikes and self._spikes.is_certain(tentative.shards.values()):
+                return steps  # the user's code may raise an error on weights that are NaN
             if not self.flags():
                 unasked_s = time.monotonic()
             elif time.monotonic() - unasked_s > ROUND_GRACE_S:
