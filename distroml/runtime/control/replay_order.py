@@ -11,9 +11,6 @@ from distroml.model.datasets.dataset import DatasetVersion, PinnedDataset
 from distroml.model.reports import DataCursor
 from distroml.spec import JobSpec
 
-STDERR = 2
-INTERRUPTED_EXIT = 130
-
 
 class InitialCheckpoint(Struct, frozen=True, kw_only=True):
     """Another job's checkpoint, from which a run began."""

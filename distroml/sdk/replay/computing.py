@@ -20,9 +20,10 @@ from distroml.common.missing_packages import (
     lack_of,
 )
 from distroml.errors import ConfigError, Conflict, DistroMLError, InvalidDataset, all_kinds
-from distroml.runtime.control.replay_order import INTERRUPTED_EXIT, STDERR
 
 MODULE = "distroml.runtime.worker.replay"
+STDERR = 2
+INTERRUPTED_EXIT = 130
 _CREDENTIALS = ("DISTROML_TOKEN", "DISTROML_TOKEN_FILE", "DISTROML_CREDENTIALS_FILE")
 
 

@@ -16,7 +16,7 @@ from pathlib import Path
 import msgspec
 
 from distroml.errors import DistroMLError
-from distroml.runtime.control.replay_order import INTERRUPTED_EXIT, STDERR, Order
+from distroml.runtime.control.replay_order import Order
 from distroml.runtime.control.worker_side import console
 from distroml.runtime.control.worker_side.error_text import printed, summary_of
 from distroml.runtime.worker.replay import debugging, exports
@@ -24,6 +24,8 @@ from distroml.runtime.worker.replay.debugging import Debugger
 from distroml.runtime.worker.replay.replaying import Replay
 from distroml.runtime.worker.replay.report import Report, report_of
 
+STDERR = 2
+INTERRUPTED_EXIT = 130
 _NEEDS_PROCESSES = (
     "The job's train_step calls dist.backward several times, changes parameters before it, or exchanges values. That needs a "
     "process for each worker, so such a job can be replayed only if it has one worker."
