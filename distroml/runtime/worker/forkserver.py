@@ -15,6 +15,7 @@ import argparse
 import contextlib
 import gc
 import os
+import select
 import selectors
 import signal
 import socket
@@ -302,13 +303,10 @@ def _kill_group(pid: int) -> None:
 
 
 def _is_gone(agent: socket.socket) -> bool:
-    """Whether the agent closed its end while everything was being imported."""
-    try:
-        return not agent.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT)
-    except BlockingIOError:
-        return False
-    except OSError:
-        return True
+    """Whether the agent closed its end while everything was being imported, also after a last message."""
+    poll = select.poll()
+    poll.register(agent, select.POLLHUP)
+    return bool(poll.poll(0))
 
 
 def _listen(path: Path) -> socket.socket:
