@@ -4,14 +4,20 @@ from __future__ import annotations
 
 import os
 import signal
+import socket
+import subprocess
+import sys
 
 import pytest
 from msgspec.structs import replace
 
 from distroml.model import levels
 from distroml.runtime.agent.processes.spawner import environment
+from distroml.runtime.control.forkserver_messages import Close
+from distroml.runtime.control.messages import encode_frame
 from distroml.runtime.script.processes import torchrun_env
-from distroml.spec import JobSpec
+from distroml.spec import Distributed, JobSpec
+from distroml.spec.health import Health
 from tests.runtime.agent import test_readoption as readoption
 from tests.runtime.agent.test_readoption import Ears, lives, plan, two_workers
 
@@ -71,7 +77,7 @@ async def adopt(tmp_path, monkeypatch):
 async def test_fields_that_are_for_nodes_are_kept_from_an_older_forkserver(
     adopt, tmp_path, monkeypatch, level
 ):
-    assert levels.NEWEST == 15, "raise WORKER_LEVEL if workers act on a field of the new level"
+    assert levels.NEWEST == 16, "raise WORKER_LEVEL if workers act on a field of the new level"
     monkeypatch.setattr(
         "distroml.runtime.agent.processes.spawner.WORKER_LEVEL", 4
     )  # level 5 is for nodes
@@ -96,6 +102,27 @@ async def test_one_that_cannot_run_a_job_is_replaced_only_when_it_is_idle(adopt)
     assert not ears.spawner.ready_for(script)
     await ears.until("ready", 2)
     assert ears.spawner.ready_for(script)
+
+
+async def test_one_of_level_15_is_not_given_skips_that_it_would_ignore(adopt):
+    ears, _ = await adopt(OF_A_LEVEL.format(level=15))
+    await ears.until("ready")
+    spec = JobSpec(health=Health(skip_steps=(3,)))
+    assert ears.spawner.ready_for(spec)
+    assert not ears.spawner.ready_for(replace(spec, distributed=Distributed(strategy="diloco")))
+
+
+@pytest.mark.slow
+def test_one_whose_agent_has_left_during_its_imports_leaves_the_next_ones_socket(tmp_path):
+    (path := tmp_path / "socket").write_text("of the next forkserver")
+    ours, theirs = socket.socketpair()
+    with ours:
+        ours.sendall(encode_frame(Close()))
+    with theirs:
+        module, fd = "distroml.runtime.worker.forkserver", theirs.fileno()
+        command = [sys.executable, "-m", module, "--fd", str(fd), "--listen", path]
+        subprocess.run(command, pass_fds=[fd], timeout=120, check=True)
+    assert path.is_file()
 
 
 async def test_workers_that_were_confined_otherwise_are_not_adopted(adopt):
