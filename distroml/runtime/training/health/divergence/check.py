@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from distroml.runtime.training.batches.indexed import LocalBatch
 from distroml.runtime.training.health.check import Check, CheckContext
-from distroml.runtime.training.health.divergence.detector import History, in_gradients, spike_in
+from distroml.runtime.training.health.divergence.detector import History, finding_in
 from distroml.runtime.training.health.divergence.responder import Responder
 from distroml.runtime.training.health.divergence.responses import Spike
 from distroml.runtime.training.health.divergence.skipping import StepSkipped
@@ -71,13 +71,14 @@ class Divergence(Check):
 
     def _finding(self, totals: StepTotals, call: int) -> str:
         responder = self._responder
-        history = responder.record.history_of(call)
-        if totals.counted and (
-            found := spike_in(history, totals.loss, totals.samples, responder.rule)
-        ):
-            return found
-        is_sound = totals.has_finite_gradients or not responder.watches_gradients
-        return "" if is_sound else in_gradients(totals.loss)
+        return finding_in(
+            responder.record.history_of(call),
+            totals.loss,
+            totals.samples,
+            responder.rule,
+            has_counted=bool(totals.counted),
+            has_sound_gradients=totals.has_finite_gradients or not responder.watches_gradients,
+        )
 
     def _histories_after(self, losses: Sequence[tuple[float, float] | None]) -> tuple[History, ...]:
         histories, watched = list(self._responder.record.histories), losses[:MAX_WATCHED_CALLS]

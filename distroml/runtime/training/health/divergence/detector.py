@@ -58,8 +58,20 @@ def spike_in(history: History, loss: float, samples: float, rule: Health) -> str
     return f"the loss is {loss:.6g}, where {usual:.4g} is usual and {limit:.4g} the limit"
 
 
-def in_gradients(loss: float) -> str:
-    """What is wrong with a step whose loss is sound, and whose gradients are not."""
+def finding_in(
+    history: History,
+    loss: float,
+    samples: float,
+    rule: Health,
+    *,
+    has_counted: bool,
+    has_sound_gradients: bool,
+) -> str:
+    """What is wrong with a step's loss or gradients; empty: nothing. A loss that counted nothing is not judged."""
+    if has_counted and (found := spike_in(history, loss, samples, rule)):
+        return found
+    if has_sound_gradients:
+        return ""
     return f"the loss is {loss:.6g}, and its gradients are not finite"
 
 

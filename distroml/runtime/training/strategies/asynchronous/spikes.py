@@ -15,7 +15,7 @@ from distroml.common import step_ranges
 from distroml.model.jobs.health import Anomaly
 from distroml.model.jobs.incidents import FailureKind
 from distroml.runtime.training.health.check import CheckContext
-from distroml.runtime.training.health.divergence.detector import History, in_gradients, spike_in
+from distroml.runtime.training.health.divergence.detector import History, finding_in
 from distroml.runtime.training.health.divergence.responder import Responder
 from distroml.runtime.training.health.divergence.responses import Spike
 from distroml.runtime.training.strategies.asynchronous.reports import ShardReport, means_of
@@ -118,11 +118,15 @@ class TentativeSpikes:
 def _finding(
     history: History, shards: Sequence[ShardReport], rule: Health, *, watches_gradients: bool
 ) -> str:
-    loss, samples = means_of(shards)["loss"], sum(one.samples for one in shards)
-    if any(one.counted for one in shards) and (found := spike_in(history, loss, samples, rule)):
-        return found
-    is_sound = all(one.has_finite_gradients for one in shards) or not watches_gradients
-    return "" if is_sound else in_gradients(loss)
+    are_finite = all(one.has_finite_gradients for one in shards)
+    return finding_in(
+        history,
+        means_of(shards)["loss"],
+        sum(one.samples for one in shards),
+        rule,
+        has_counted=any(one.counted for one in shards),
+        has_sound_gradients=are_finite or not watches_gradients,
+    )
 
 
 def _after(history: History, shards: Sequence[ShardReport], rule: Health) -> History:
