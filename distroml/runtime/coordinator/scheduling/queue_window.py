@@ -106,9 +106,11 @@ class PresentPart:
 
     def applied(self, state: ClusterState, entry: Entry | None, events: tuple[Event, ...]) -> None:
         """To be called after each entry, with the state that it led to; or never."""
+        if self._state is None:
+            return
         # A submit to a full table first evicts ended jobs, which are seldom in it.
         events = tuple(one for one in events if one.type != "removed" or one.job_id in self._jobs)
-        holds = self._state is not None and only_queues(entry, events)
+        holds = only_queues(entry, events)
         if holds and events:
             job = state.jobs[events[0].job_id or ""]
             end = self._ends.get(self._kinds.of(job))
