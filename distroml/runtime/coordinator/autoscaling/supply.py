@@ -28,6 +28,7 @@ from distroml.runtime.coordinator.autoscaling.defects import (
     fault_in,
     is_drained_by_request,
 )
+from distroml.runtime.coordinator.gpu_allocation.occupancy import breaks_nccl
 from distroml.runtime.coordinator.scheduling.eligibility import why_unsuited
 from distroml.runtime.coordinator.scheduling.needs import Needs
 from distroml.spec.gpus import is_model
@@ -40,10 +41,11 @@ class Heard(Struct, frozen=True, gc=False):
     inventory: Inventory = Inventory()
     closed: bool = False
     """It is shutting down, or cannot start workers."""
+    breaks_nccl: bool = False
 
 
 def heard_in(report: NodeReport) -> Heard:
-    return Heard(report.inventory, report.draining or bool(fault_in(report)))
+    return Heard(report.inventory, report.draining or bool(fault_in(report)), breaks_nccl(report))
 
 
 class ExternalPool(Struct, frozen=True, gc=False):
@@ -74,6 +76,8 @@ class Kind(Struct, frozen=True, kw_only=True):
     gpu_model: str = ""
     """Empty if it is not known."""
     mig: bool = False
+    breaks_nccl: bool = False
+    """It has lost a GPU, so the others serve only jobs of one worker."""
     inventory: Inventory | None = None
     """None: it suits any job."""
     aside_for: tuple[str, ...] = ()
@@ -101,7 +105,7 @@ class Kind(Struct, frozen=True, kw_only=True):
             return "{} is set aside"
         if (need := needs.gpus) is None:
             return ""
-        if not self.gpus or (need.whole and self.mig):
+        if not self.gpus or (need.whole and (self.mig or self.breaks_nccl)):
             return "no usable GPU on {}"
         is_other = need.model not in ("", self.gpu_model) or not is_model(
             need.words, self.gpu_model
@@ -250,7 +254,7 @@ def supply_of(
         if not is_closed and not (pool and is_drained_by_request(pool, node)):
             tier = Tier.BUSY if is_busy else Tier.IDLE
             tier = Tier.DRAINING if is_drained else tier if owner else Tier.FIXED
-            group = grouping.add(name, _kind_of(node, told.inventory), tier, owner)
+            group = grouping.add(name, _kind_of(node, told), tier, owner)
         if pool and defect_of(pool, node, is_closed=is_closed):
             room = group.rooms[-1] if group else Room(name, 0, 0)
             defective[pool.name].append(Defective(room, group, is_busy))
@@ -293,7 +297,7 @@ class _Grouping:
         has = kind.inventory or Inventory()
         key = (
             (tier, pool, kind.slots, kind.gpus, kind.gpu_model, kind.mig, kind.aside_for),
-            kind.exclusions,
+            (kind.exclusions, kind.breaks_nccl),
             name if name in self._named else "",
             location_of(has.labels) if self._by_location else None,
             tuple(map(has.labels.get, self._labels)),
@@ -307,8 +311,9 @@ class _Grouping:
         return self.groups[key]
 
 
-def _kind_of(node: Node, inventory: Inventory) -> Kind:
+def _kind_of(node: Node, told: Heard) -> Kind:
     """Of a node with several models of GPUs, the commonest one counts."""
+    inventory = told.inventory
     gpus, model, mig = sample_of(node, inventory).gpus, "", False
     if node.gpus is not None:
         usable = Counter((one.device.model, one.device.mig) for one in node.gpus if one.is_usable)
@@ -320,6 +325,7 @@ def _kind_of(node: Node, inventory: Inventory) -> Kind:
         gpus=gpus,
         gpu_model=model,
         mig=mig,
+        breaks_nccl=told.breaks_nccl,
         inventory=inventory,
         aside_for=(*node.failures.aside_for, *node.failures.faulty_for),
         exclusions=node.failures.exclusions,

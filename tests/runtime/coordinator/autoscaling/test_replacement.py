@@ -12,6 +12,7 @@ from distroml.model.commands.backups import ConfirmRestore
 from distroml.model.commands.cluster import RemoveNode
 from distroml.model.commands.gpus import SetGpuState
 from distroml.model.commands.pools import NotePool, RemovePool
+from distroml.model.nodes.gpus import GpuReadings, GpuSample
 from distroml.model.nodes.pools import HostStatus
 from distroml.spec import Checkpointing, Topology
 from tests.builders import drain
@@ -26,6 +27,28 @@ async def full(hosts: int = 1, job: dict[str, Any] | None = None, **settings: An
     await cluster.run(25)
     assert cluster.runs()
     return cluster
+
+
+@pytest.mark.parametrize(
+    ("workers", "max_hosts", "created"),
+    [(3, 3, 3), (3, 2, 3), (1, 3, 2)],
+    ids=["a host is added", "the host is replaced", "jobs of one worker use it"],
+)
+async def test_gpus_beside_a_lost_one_are_no_room_for_nccl(
+    workers: int, max_hosts: int, created: int
+) -> None:
+    cluster = Cluster(min_hosts=2, max_hosts=max_hosts, idle_after_s=9000)
+    await cluster.run(25)
+    host = cluster.up[0]
+    samples = GpuSample(uuid=f"{host}0", lost=True), GpuSample(uuid=f"{host}1")
+    cluster.scene.reported[host] |= {"gpus": GpuReadings(samples=samples, breaks_nccl=True)}
+    cluster.quarantine(host)
+    jobs = [f"job-{number}" for number in range(3 // workers)]
+    for job_id in jobs:
+        cluster.scene.queue(job_id, workers)
+    await cluster.run(200, step_s=10)
+    assert all(map(cluster.runs, jobs))
+    assert len(cluster.created) == created
 
 
 class TestAtTheMaximum:
