@@ -1,6 +1,6 @@
 """Requests to Hugging Face's hub, and to the hosts that it redirects to. Only the hub is sent the token.
 
-The variables are those of huggingface_hub. That library is not used: it reads them once when it is imported, sleeps
+The variables are those of huggingface_hub. That library makes no request for data: it reads them once when it is imported, sleeps
 through a rate limit without reporting it, and queries the hub again for each range of a file.
 """
 
@@ -20,6 +20,7 @@ from yarl import URL
 
 from distroml.errors import DataAway, InvalidDataset
 from distroml.runtime.datasets.stores.hub import responses
+from distroml.runtime.datasets.stores.hub.renewal import renew
 from distroml.runtime.datasets.stores.hub.responses import Response
 from distroml.runtime.storage.stores.loop_thread import urgent_loop_thread
 from distroml.runtime.storage.stores.retrying import attempt_timeout_s
@@ -57,9 +58,7 @@ class HubClient:
 
     def token(self) -> str:
         """Looked up each time, so that a file with a new one counts at once. Empty if there is none."""
-        environ = self._environ
-        token = (environ.get("HF_TOKEN") or environ.get("HUGGING_FACE_HUB_TOKEN") or "").strip()
-        token = token or _saved_token(environ)
+        token = _given_token(self._environ) or _saved_token(self._environ)
         if not (token.isascii() and token.isprintable()):
             raise InvalidDataset(
                 "The token for Hugging Face contains invalid characters. Correct HF_TOKEN, or its file."
@@ -98,9 +97,9 @@ class HubClient:
         host = url.origin()
         limit = host, url.path.startswith(f"{self.endpoint.path.rstrip('/')}/api/datasets/")
         headers = {"Accept-Encoding": "identity", "User-Agent": "distroml", **(headers or {})}
-        if self.is_hub(url) and (token := self.token()):
-            headers["Authorization"] = f"Bearer {token}"
         for attempt in itertools.count(1):
+            if token := self.token() if self.is_hub(url) else "":
+                headers["Authorization"] = f"Bearer {token}"
             if (left_s := _held_until_s.get(limit, 0.0) - time.monotonic()) > 0:
                 more = "" if self.token() else " With HF_TOKEN it allows more."
                 message = (
@@ -116,9 +115,12 @@ class HubClient:
             except (aiohttp.ClientError, OSError) as error:  # its text may hold a signed address
                 why = type(error).__name__
             else:
-                if not response.is_transient:
+                if response.status == 401 and self.is_hub(url) and self._has_newer_than(token):
+                    why = "its token has expired"
+                elif not response.is_transient:
                     return response
-                why = f"HTTP {response.status}"
+                else:
+                    why = f"HTTP {response.status}"
                 if response.status == 429:
                     wait_s = responses.wait_s(response, time.time())
                     _held_until_s[limit] = time.monotonic() + wait_s
@@ -127,6 +129,12 @@ class HubClient:
                 break
             time.sleep(FIRST_PAUSE_S * attempt)
         raise DataAway(f"{host} cannot be reached, or fails ({why}). Tried {ATTEMPTS} times.")
+
+    def _has_newer_than(self, refused: str) -> bool:
+        """Try to renew a saved token that the hub has refused, and return whether there is another now."""
+        if not _given_token(self._environ):
+            renew(_token_file(self._environ), self._environ)
+        return self.token() != refused
 
 
 async def _send(
@@ -179,13 +187,21 @@ def _endpoint(environ: Mapping[str, str]) -> URL:
     return url
 
 
-def _saved_token(environ: Mapping[str, str]) -> str:
+def _given_token(environ: Mapping[str, str]) -> str:
+    return (environ.get("HF_TOKEN") or environ.get("HUGGING_FACE_HUB_TOKEN") or "").strip()
+
+
+def _token_file(environ: Mapping[str, str]) -> Path:
     home = environ.get("HF_HOME") or Path(
         environ.get("XDG_CACHE_HOME") or "~/.cache", "huggingface"
     )
-    path = os.path.expanduser(environ.get("HF_TOKEN_PATH") or Path(home, "token"))
+    return Path(os.path.expanduser(environ.get("HF_TOKEN_PATH") or Path(home, "token")))
+
+
+def _saved_token(environ: Mapping[str, str]) -> str:
+    path = _token_file(environ)
     try:
-        return Path(path).read_text("utf-8-sig", errors="replace").strip()
+        return path.read_text("utf-8-sig", errors="replace").strip()
     except OSError as error:
         # A service may be locked out of the home directory, and public repositories need no token.
         if not environ.get("HF_TOKEN_PATH"):

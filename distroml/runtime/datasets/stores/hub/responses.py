@@ -78,8 +78,8 @@ def refusal(response: Response, token: str) -> str:
         )
     if response.status == 401 and token and response.code != "RepoNotFound":
         return (
-            "the token is not accepted. One that 'hf auth login' got through a browser expires, and DistroML does "
-            "not renew it. Set HF_TOKEN to a user access token from the hub's settings, which lasts"
+            "the token is not accepted. One that 'hf auth login' got through a browser expires, and is renewed only "
+            "where huggingface_hub is installed and may write its files. Set HF_TOKEN to a user access token from the hub's settings, which lasts"
         )
     if response.status == 401 or response.code == "RepoNotFound":
         advice = "use a token that may read it" if token else _GIVE_TOKEN

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 from urllib.parse import parse_qs, quote, unquote, urlsplit
 
 TOKEN = "hf_theTokenOfTheNode"
+REFRESH_TOKEN = "theRefreshTokenOfItsLogin"
 REPOSITORY = "acme/wiki"
 URL = f"hf://datasets/{REPOSITORY}"
 
@@ -111,6 +112,10 @@ class Hub:
             if f"/{old}/" in request.target:
                 return Reply(307, {"Location": request.target.replace(old, new, 1)})
         path = urlsplit(request.target).path
+        if path == "/oauth/token":
+            if parse_qs(request.body.decode())["refresh_token"] != [REFRESH_TOKEN]:
+                return _json({"error": "invalid_grant"})._replace(status=400)
+            return _json({"access_token": TOKEN, "expires_in": 30 * 86400})
         if api := _API.fullmatch(path):
             name, what, revision, at = api.groups()
         elif file := _FILE.fullmatch(path):

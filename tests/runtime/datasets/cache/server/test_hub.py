@@ -14,6 +14,7 @@ from distroml.runtime.datasets.stores.hub import client as hub_client
 from distroml.runtime.datasets.stores.hub import responses
 from distroml.runtime.datasets.stores.opening import at_commit, open_store
 from tests.runtime.datasets.cache.server.hub_server import (
+    REFRESH_TOKEN,
     REPOSITORY,
     TOKEN,
     URL,
@@ -198,6 +199,26 @@ def test_a_saved_token_that_has_expired_is_not_to_be_replaced_by_another_that_wi
     (tmp_path / "huggingface/token").write_text("hf_expired")
     with pytest.raises(InvalidDataset, match=r"browser expires.*HF_TOKEN to a user access token"):
         distroml.dataset(URL)
+
+
+@pytest.mark.frameworks
+@pytest.mark.parametrize("refresh_token", [REFRESH_TOKEN, "revoked"])
+def test_the_library_is_asked_once_to_renew_an_expired_login(hub, tmp_path, refresh_token):
+    hub.commit({"a.bin": DIGITS})
+    hub.repositories[REPOSITORY].is_private = True
+    (home := tmp_path / "huggingface").mkdir()
+    (home / "token").write_text("hf_expired")
+    (home / "stored_tokens").write_text(
+        f"[login]\nhf_token = hf_expired\nrefresh_token = {refresh_token}\nexpires_at = 1\n"
+    )
+    with ThreadPoolExecutor(4) as pool:
+        listings = [pool.submit(sizes, URL) for _ in range(4)]
+    for listing in listings:
+        if refresh_token == REFRESH_TOKEN:
+            assert listing.result() == {"a.bin": 10}
+        else:
+            assert "the token is not accepted" in str(listing.exception())
+    assert [request.target for request in hub.api.seen].count("/oauth/token") == 1
 
 
 def test_an_endpoint_that_is_no_hub_is_named(hub, monkeypatch):

@@ -1,0 +1,39 @@
+"""Has huggingface_hub renew the expiring token of a login through a browser.
+
+The library owns the token files, and the lock under which processes share one renewal. It runs in a process of its own, since it
+reads its variables only once, and may not be installed.
+"""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+COMMAND: Final = (sys.executable, "-Pc", "import huggingface_hub; huggingface_hub.get_token()")
+TIMEOUT_S: Final = 60.0
+PAUSE_S: Final = 60.0
+"""Between two attempts for the same file."""
+
+_lock = threading.Lock()
+_next_attempt_s: dict[Path, float] = {}
+
+
+def renew(token_file: Path, environ: Mapping[str, str]) -> None:
+    """Replace the token in the file if it has expired and can be renewed. Other threads wait for an attempt that is running."""
+    # The hub may replace the refresh token too, so a renewal that cannot be saved would end the login.
+    files = token_file, token_file.with_name("stored_tokens")
+    if not all(os.access(file, os.W_OK) for file in files):
+        return
+    with _lock:
+        if time.monotonic() < _next_attempt_s.get(token_file, 0.0):
+            return
+        with suppress(OSError, subprocess.SubprocessError):
+            subprocess.run(COMMAND, env=environ, capture_output=True, timeout=TIMEOUT_S, check=True)
+        _next_attempt_s[token_file] = time.monotonic() + PAUSE_S
