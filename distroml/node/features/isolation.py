@@ -72,7 +72,8 @@ async def warn_if_sandboxes_break_nccl(
 ) -> None:
     """Try NVML in a sandbox with one GPU, as soon as the node knows of any, and log what is wrong.
 
-    It only warns: jobs on all GPUs or without NCCL still work, and to open the other GPUs would end their isolation.
+    Only ranks that need NCCL on a part of the host are refused then. Jobs on all GPUs or without NCCL still work, and to open
+    the other GPUs would end their isolation.
     """
     queried = asyncio.Event()
     discovery.listeners.append(queried.set)
@@ -90,6 +91,7 @@ async def warn_if_sandboxes_break_nccl(
     except OSError as error:
         result = Result(Stage.UNABLE, str(error))
     if result.stage is Stage.FAILED:
+        sandboxes.hiding_breaks_nccl = True
         _log.warning(
             "NCCL will not start in isolated jobs that have only some of this host's GPUs: the driver's NVML also counts "
             "the GPUs that a job may not open. Give such jobs all GPUs of the host, or run them on nodes without --project-users"

@@ -62,6 +62,10 @@ class GpuFiles:
         self._set_modes(run_id)
         return {str(one): str(directory / one.name) for one in originals}
 
+    def hides_any(self, run_id: str) -> bool:
+        """Whether the host has a GPU that the run cannot open."""
+        return self._files_of(self._allowed.get(run_id)) != self._files_of(None)
+
     def clear(self, run_id: str) -> None:
         """The run has no workers here."""
         self._allowed.pop(run_id, None)

@@ -63,6 +63,8 @@ class Sandboxes:
         self._data, self._store = data_dir, store_dir
         self._memory = Path("/dev/shm", host_wide_name(node, data_dir))
         self.gpu_files = GpuFiles(self._memory / "gpu-files")
+        self.hiding_breaks_nccl = False
+        """Whether a trial has shown that NVML counts the GPUs that a sandbox cannot open."""
         self.control_path = self._memory / "control" / "agent.sock"
         """Alone in its directory, so that workers see the socket of the next agent too."""
 
@@ -118,7 +120,12 @@ class Sandboxes:
         return UserDirectory(self._data / "runs" / job.run_id, self.user_of(job.project))
 
     def confine(self, plan: WorkerPlan) -> WorkerPlan:
-        """Make a worker's directories, and return its plan with them."""
+        """Make a worker's directories, and return its plan with them.
+
+        Raises:
+            InvalidSpec: the worker could not run in a sandbox of this node.
+        """
+        self.check_nccl(plan)
         user, run, log = self.user_of(plan.spec.project), Path(plan.run_dir), Path(plan.log_path)
         home = self._data / "homes" / f"{plan.spec.project}.{user.uid}"
         if run.exists() and run.stat().st_uid != user.uid:
@@ -150,6 +157,17 @@ class Sandboxes:
                 devices=self.gpu_files.for_sandbox(plan.run_id),
             ),
         )
+
+    def check_nccl(self, plan: WorkerPlan) -> None:
+        """Raise ``InvalidSpec`` for a rank that could never connect, so that its job tries other nodes. A script may not use NCCL."""
+        has_peers = plan.join is not None and plan.join.world_size > 1
+        needs_nccl = has_peers and plan.spec.script is None and plan.spec.backend == "nccl"
+        if needs_nccl and self.hiding_breaks_nccl and self.gpu_files.hides_any(plan.run_id):
+            raise InvalidSpec(
+                f"resources.workers: NCCL cannot start on only some of the GPUs of node '{self._node}', since its driver also "
+                "counts those that an isolated job may not open. Ask for all of its GPUs, or use nodes without --project-users.",
+                field="resources.workers",
+            )
 
     def scratch_file(self) -> IO[bytes]:
         """A file without a name that only root can change. The host's /tmp may be too small for a shard."""
