@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import pairwise
 
@@ -16,7 +16,7 @@ from distroml.model import Checkpoint
 from distroml.model.layout.pieces import COMMON
 from distroml.runtime.checkpoint.format.manifest import STRATEGY_PREFIX
 from distroml.runtime.checkpoint.format.shard_file import SHARDED_FORMAT
-from distroml.runtime.control.messages import Join
+from distroml.runtime.control.messages import Join, MetricRecord
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.control.worker_side.link import ControlLink
 from distroml.runtime.control.worker_side.user_code import (
@@ -36,6 +36,7 @@ from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.communication.rendezvous import CollectiveBroken, NoStateHolder
 from distroml.runtime.training.loop.run_state import Run
 from distroml.runtime.training.recovery.device_transfer import Delivery
+from distroml.runtime.training.recovery.drift.replicas import Replicas
 from distroml.runtime.training.recovery.holdings import Handover
 from distroml.runtime.training.recovery.rank_status import (
     NO_STATE,
@@ -45,9 +46,14 @@ from distroml.runtime.training.recovery.rank_status import (
     choose_source,
     gather_standings,
 )
-from distroml.runtime.training.recovery.replicas import Replicas
 from distroml.runtime.training.recovery.rounding import this_platform
-from distroml.runtime.training.recovery.state_transfer import Transfer, pack
+from distroml.runtime.training.recovery.state_transfer import (
+    PackedState,
+    Transfer,
+    pack,
+    worth_striping,
+)
+from distroml.runtime.training.recovery.striped_transfer import choose_senders
 from distroml.runtime.training.recovery.transfer import gather_values
 from distroml.runtime.training.recovery.variables import VARIABLE_FLAGS
 from distroml.runtime.training.state import arithmetic_flags, guesses
@@ -211,18 +217,36 @@ class StateRecovery:
 
     def _share(self, holder: int, behind: list[int], since_step: int = 0) -> None:
         """Send the state of rank ``holder`` to the ranks ``behind`` it, with the records since ``since_step``."""
-        rank, transfer = self._group.rank, Transfer(self._group, holder, behind, self._delivery)
+        rank, strategy = self._group.rank, self._prepared.strategy
+        if not behind:
+            self._begin_run()
+            return
+        peers = sorted(set(range(self._group.world_size)) - {holder, *behind})
+        transfer = self._transfer(holder, behind, peers)
         if rank == holder:
             run = self._begin_run()
-            if behind:
-                blob, records = run.blob(self._prepared.strategy), run.records_since(since_step)
-                transfer.send(pack(blob, run.state.step, records, self._delivery.device))
+            records = run.records_since(since_step)
+            transfer.send(self._pack(run.blob(strategy), run.state.step, records))
         elif rank in behind:
             # Only what has arrived is a state: a transfer that breaks leaves this rank without one, or with the older one.
             arrived = transfer.receive()
-            self._begin_run().take(self._prepared.strategy, *arrived)
-        elif behind:
-            transfer.attend()
+            self._begin_run().take(strategy, *arrived)
+        else:
+            transfer.attend(lambda: self._begin_run().blob(strategy))
+
+    def _transfer(self, holder: int, behind: list[int], peers: Sequence[int] = ()) -> Transfer:
+        """Plan a transfer from ``holder``, with the help of the ``peers`` that are at the same step."""
+        senders = []
+        if behind and arithmetic_flags.stripes_transfers():
+            are_equal = self.replicas.round_alike and not self.replicas.have_drifted
+            holders = [holder, *peers] if are_equal else [holder]
+            senders = choose_senders(holders, behind[0], self._join.nodes)
+        return Transfer(self._group, holder, behind, self._delivery, senders)
+
+    def _pack(self, blob: StateBlob, step: int, records: Sequence[MetricRecord]) -> PackedState:
+        device = self._delivery.device
+        striped = worth_striping(blob, device) if arithmetic_flags.stripes_transfers() else []
+        return pack(blob, step, records, device, striped=striped)
 
     def _read(self, checkpoint: Checkpoint) -> None:
         """Take the state of a checkpoint."""

@@ -29,7 +29,7 @@ from distroml.runtime.training.communication.rendezvous import NoStateHolder
 from distroml.runtime.training.loop.run_state import Run
 from distroml.runtime.training.recovery.holdings import Handover, disputed_among, losing_a_witness
 from distroml.runtime.training.recovery.rank_status import NO_STATE, RankStatus
-from distroml.runtime.training.recovery.state_transfer import Arrived, Transfer, pack
+from distroml.runtime.training.recovery.state_transfer import Arrived
 from distroml.runtime.training.recovery.transfer import gather_values, send_pieces
 from distroml.runtime.training.state.serialization import contents_of, with_model
 from distroml.runtime.training.state.train_state import StateBlob
@@ -167,7 +167,7 @@ class ShardedRecovery(StateRecovery):
         """The common part of ``step`` for the ranks ``behind``, among which is the holder if it has to go back."""
         rank, strategy = self._group.rank, self._prepared.strategy
         others = [one for one in behind if one != holder]
-        transfer = Transfer(self._group, holder, others, self._delivery)
+        transfer = self._transfer(holder, others)
         if rank in others:
             return transfer.receive()
         if rank != holder:
@@ -178,7 +178,7 @@ class ShardedRecovery(StateRecovery):
         blob = strategy.kept[step][COMMON] if rank in behind else run.blob(strategy)
         records = [one for one in run.records_since(since_step) if one.step <= step]
         if others:
-            transfer.send(pack(blob, step, records, self._delivery.device))
+            transfer.send(self._pack(blob, step, records))
         return Arrived(blob, step, records) if rank in behind else None
 
     # --- from the beginning ------------------------------------------------------------------------------------

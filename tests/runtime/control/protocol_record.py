@@ -36,6 +36,7 @@ BETWEEN_RANKS = (
     "runtime/training/recovery/device_transfer.py",
     "runtime/training/recovery/rounds.py",
     "runtime/training/recovery/state_transfer.py",
+    "runtime/training/recovery/striped_transfer.py",
     "runtime/training/recovery/transfer.py",
     "runtime/training/recovery/variables.py",
     "runtime/training/strategies/sharding/transport.py",

@@ -19,7 +19,7 @@ from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.communication.rendezvous import CollectiveBroken
 from distroml.runtime.training.loop.run_state import Run
 from distroml.runtime.training.loop.strategy import Strategy
-from distroml.runtime.training.recovery.alignment import Shipment
+from distroml.runtime.training.recovery.drift.alignment import Shipment
 from distroml.runtime.training.recovery.holdings import Handover, Held
 from distroml.runtime.training.step.dist import Dist
 from distroml.runtime.training.step.notes import StepTotals

@@ -46,7 +46,7 @@ from distroml.runtime.training.loop.strategy import Strategy
 from distroml.runtime.training.loop.timing import StepClock
 from distroml.runtime.training.loop.traffic_meter import TrafficMeter
 from distroml.runtime.training.recovery import late_buffers
-from distroml.runtime.training.recovery.replicas import ALIGN_EVERY_N_STEPS, Replicas
+from distroml.runtime.training.recovery.drift.replicas import ALIGN_EVERY_N_STEPS, Replicas
 from distroml.runtime.training.recovery.transfer import gather_values
 from distroml.runtime.training.recovery.variables import VARIABLE_FLAGS, VariableSync
 from distroml.runtime.training.state import lr_schedule

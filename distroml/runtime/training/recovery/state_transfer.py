@@ -1,17 +1,17 @@
 """Sends the furthest state to the ranks that are behind.
 
-The holder of the furthest state sends it, in a few flat blocks of memory: to all at once, or straight
-to the one rank that is missing it, as after most failures. Only the holder packs what it has. Weights and optimizer state
-that are on GPUs go their own way (``device_transfer``).
+The holder of the furthest state describes it, and sends its small tensors in a few flat blocks of memory: to all at once, or
+straight to the one rank that is missing them. Those that are on GPUs stay there (``device_transfer``). The large tensors of a
+large state come from all ranks that have them (``striped_transfer``).
 """
 
 from __future__ import annotations
 
 import math
 import struct
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 import msgspec
@@ -30,6 +30,7 @@ from distroml.runtime.training.recovery.device_transfer import (
     relay,
 )
 from distroml.runtime.training.recovery.rounds import in_rounds, joined, staging_buffer
+from distroml.runtime.training.recovery.striped_transfer import replicate
 from distroml.runtime.training.state.serialization import from_store, to_store
 from distroml.runtime.training.state.train_state import StateBlob
 
@@ -37,22 +38,43 @@ ROUND_BYTES = 16 * 1024 * 1024
 """Sent at once: bounds the memory that a transfer needs beside the state itself."""
 FIRST_BYTES = 64 * 1024
 """Size of the first message, which holds the sizes and as much of the header as fits."""
+STRIPED_TENSOR_BYTES = 256 * 1024
+"""From this size on, a message of its own costs a tensor less than two copies."""
+STRIPED_STATE_BYTES = 32 * 1024 * 1024
+"""A smaller state has arrived before striping would pay for its exchanges."""
 _SIZES = struct.Struct(">qq")
 _HEADER_BYTES = FIRST_BYTES - _SIZES.size
 
+Form = tuple[list[int], torch.dtype]
+Memory = Callable[[Mapping[str, Form]], Mapping[str, Tensor]]
+"""Offers contiguous tensors, by name, in which some of those described may arrive. A broken transfer leaves garbage in them."""
 
-class Tensors(msgspec.Struct, frozen=True):
-    """What is about to be sent: names, dtypes and shapes in order; the blob's values; the step; newest records."""
 
-    step: int
+class Contents(msgspec.Struct, frozen=True, kw_only=True):
+    """The tensors that are about to be sent: their names, dtypes and shapes in order, and how they travel."""
+
     names: list[str]
     dtypes: list[str]
     shapes: list[list[int]]
+    streamed: list[str] = []
+    """The names of those that go from device to device."""
+    striped: list[str] = []
+    """The names of those that all senders send a share of."""
+    tied: dict[str, str] = {}
+    """Further names of striped weights, each with the name under which it is sent."""
+
+    def forms(self) -> dict[str, Form]:
+        kinds = zip(self.names, self.shapes, self.dtypes, strict=True)
+        return {name: (shape, getattr(torch, dtype)) for name, shape, dtype in kinds}
+
+
+class Tensors(Contents, frozen=True, kw_only=True):
+    """The whole header of a state: also its step, the blob's values, and the newest records."""
+
+    step: int
     values: dict[str, Any]
     records: list[MetricRecord]
     regions: dict[str, Region] = {}
-    streamed: list[str] = []
-    """The names of those that go from device to device."""
 
 
 class Arrived(NamedTuple):
@@ -72,6 +94,7 @@ class PackedState:
     tensors: list[Tensor]
     """In host memory."""
     streamed: list[Tensor]
+    striped: list[Tensor] = field(default_factory=list)
 
     @property
     def size_bytes(self) -> int:
@@ -80,11 +103,28 @@ class PackedState:
 
 
 class Landing(NamedTuple):
-    """A state whose tensors are yet to be filled: those that come through host memory, and those that are streamed."""
+    """A state whose tensors are yet to be filled: those that come through host memory, are streamed, or are striped."""
 
     arrived: Arrived
     tensors: list[Tensor]
     streamed: list[Tensor]
+    striped: list[Tensor]
+
+
+def worth_striping(
+    blob: StateBlob,
+    device: torch.device,
+    prefixes: tuple[str, ...] = (MODEL_PREFIX, OPTIMIZER_PREFIX),
+) -> list[str]:
+    """Name the large tensors on ``device`` that all holders have alike, which begin with ``prefixes``; none for a small state."""
+    sizes = {
+        name: tensor.nbytes
+        for name, tensor in blob.tensors.items()
+        if tensor.nbytes >= STRIPED_TENSOR_BYTES
+        and tensor.device == device
+        and name.startswith(prefixes)
+    }
+    return list(sizes) if sum(sizes.values()) >= STRIPED_STATE_BYTES else []
 
 
 def pack(
@@ -94,26 +134,32 @@ def pack(
     device: torch.device = CPU,
     *,
     is_on_host: bool = False,
+    striped: Collection[str] = (),
 ) -> PackedState:
     """What others need to have this state, without a copy of what is on the CPU or is streamed from ``device``.
 
     Args:
         is_on_host: see ``Delivery``.
+        striped: see ``worth_striping``; only for a ``Transfer`` with ``senders``.
 
     Raises:
         DistroMLError: something in it cannot be sent; names it.
     """
+    large = {name: blob.tensors[name] for name in striped}
+    small = {name: tensor for name, tensor in blob.tensors.items() if name not in large}
+    tied = _tied_weights(large)
+    large = {name: tensor for name, tensor in large.items() if name not in tied}
     # Other tensors are the adapter's or a strategy's own, which expect them back in host memory, as from a checkpoint.
     streamed = {
         name: tensor.detach()
-        for name, tensor in blob.tensors.items()
+        for name, tensor in small.items()
         if device != CPU
         and (
             is_on_host
             or (tensor.device == device and name.startswith((MODEL_PREFIX, OPTIMIZER_PREFIX)))
         )
     }
-    others = [tensor for name, tensor in blob.tensors.items() if name not in streamed]
+    others = [tensor for name, tensor in small.items() if name not in streamed]
     header = Tensors(
         step=step,
         names=list(blob.tensors),
@@ -123,29 +169,47 @@ def pack(
         records=list(records),
         regions=blob.regions,
         streamed=list(streamed),
+        striped=list(large),
+        tied=tied,
     )
     tensors = [tensor.detach().cpu().contiguous() for tensor in others]
-    return PackedState(msgspec.msgpack.encode(header), tensors, list(streamed.values()))
+    encoded = msgspec.msgpack.encode(header)
+    return PackedState(encoded, tensors, list(streamed.values()), list(large.values()))
 
 
-def allocate(header: bytes, device: torch.device = CPU) -> Landing:
-    """Memory for what a parcel's header describes."""
+def _tied_weights(tensors: Mapping[str, Tensor]) -> dict[str, str]:
+    """Map each further name of a weight to its first. Not so for an optimizer's slots: it would keep them as one tensor."""
+    firsts: dict[object, str] = {}
+    tied = {}
+    for name, tensor in tensors.items():
+        place = (tensor.data_ptr(), tensor.shape, tensor.stride(), tensor.dtype)
+        if name.startswith(MODEL_PREFIX) and firsts.setdefault(place, name) != name:
+            tied[name] = firsts[place]
+    return tied
+
+
+def allocate(header: bytes, device: torch.device = CPU, memory: Memory | None = None) -> Landing:
+    """Find memory for what a parcel's header describes; for striped tensors first in ``memory``."""
     described = msgspec.msgpack.decode(header, type=Tensors)
-    kinds = zip(described.names, described.shapes, described.dtypes, strict=True)
-    forms = {name: (shape, getattr(torch, dtype)) for name, shape, dtype in kinds}
-    streamed = _where_there_is_room({name: forms[name] for name in described.streamed}, device)
+    forms, streamed, striped = described.forms(), described.streamed, described.striped
+    found = dict(memory({name: forms[name] for name in striped})) if memory and striped else {}
+    missing = {name: forms[name] for name in (*streamed, *striped) if name not in found}
+    found |= _where_there_is_room(missing, device)
+    found |= {name: found[first] for name, first in described.tied.items()}
     tensors = {
-        name: streamed[name] if name in streamed else torch.empty(shape, dtype=dtype)
+        name: found[name] if name in found else torch.empty(shape, dtype=dtype)
         for name, (shape, dtype) in forms.items()
     }
     blob = StateBlob(tensors, from_store(described.values), described.regions)
-    others = [tensor for name, tensor in tensors.items() if name not in streamed]
-    return Landing(Arrived(blob, described.step, described.records), others, [*streamed.values()])
+    return Landing(
+        Arrived(blob, described.step, described.records),
+        [tensor for name, tensor in tensors.items() if name not in found],
+        [found[name] for name in streamed],
+        [found[name] for name in striped],
+    )
 
 
-def _where_there_is_room(
-    forms: Mapping[str, tuple[list[int], torch.dtype]], device: torch.device
-) -> dict[str, Tensor]:
+def _where_there_is_room(forms: Mapping[str, Form], device: torch.device) -> dict[str, Tensor]:
     """A new process has room on its device. A survivor may not, since it keeps its own state until the other is whole."""
 
     def on(where: torch.device) -> dict[str, Tensor]:
@@ -172,6 +236,8 @@ class Transfer:
 
     Args:
         behind: at least one rank, in order.
+        senders: the ranks that send the striped tensors. Without any, nothing may be striped, and ranks of earlier releases
+            can take part.
     """
 
     def __init__(
@@ -180,9 +246,10 @@ class Transfer:
         source: int,
         behind: Sequence[int],
         delivery: Delivery = THROUGH_THE_HOST,
+        senders: Sequence[int] = (),
     ) -> None:
         self._group, self._source, self._behind = group, source, behind
-        self._delivery = delivery
+        self._delivery, self._senders = delivery, senders
 
     def send(self, parcel: PackedState) -> None:
         """Send the state, on the rank that holds it."""
@@ -191,20 +258,17 @@ class Transfer:
         first += bytes(FIRST_BYTES - len(first))
         self._group.broadcast(torch.frombuffer(first, dtype=torch.uint8), self._source)
         if rest := bytearray(header[_HEADER_BYTES:]):
-            self._pass_on(torch.frombuffer(rest, dtype=torch.uint8))
+            self._pass_header(torch.frombuffer(rest, dtype=torch.uint8))
         staging = staging_buffer(parcel.tensors, ROUND_BYTES)
         for parts in in_rounds(parcel.tensors, ROUND_BYTES):
             self._pass_on(joined(parts, staging))
         self._stream(parcel.streamed)
+        self._stripe(parcel.striped)
 
-    def receive(self) -> Arrived:
+    def receive(self, memory: Memory | None = None) -> Arrived:
         """Receive the state, on a rank that is behind."""
-        header_bytes, _, header = self._first()
-        if header_bytes > len(header):
-            rest = torch.empty(header_bytes - len(header), dtype=torch.uint8)
-            self._pass_on(rest)
-            header += bytes(rest.numpy())
-        arrived, tensors, streamed = allocate(header, self._delivery.target)
+        header, _ = self._receive_header()
+        arrived, tensors, streamed, striped = allocate(header, self._delivery.target, memory)
         staging = staging_buffer(tensors, ROUND_BYTES)
         for parts in in_rounds(tensors, ROUND_BYTES):
             flat = staging[: sum(map(len, parts))]
@@ -212,26 +276,56 @@ class Transfer:
             for part, came in zip(parts, flat.split([len(part) for part in parts]), strict=True):
                 part.copy_(came)
         self._stream(streamed)
+        self._stripe(striped)
         return arrived
 
-    def attend(self) -> None:
-        """Take part on a rank that neither sends nor needs the state."""
-        header_bytes, state_bytes, header = self._first()
-        sizes = [header_bytes - len(header)] * (header_bytes > len(header))
+    def attend(self, own: Callable[[], StateBlob] | None = None) -> None:
+        """Take part on a rank that is neither the source nor behind.
+
+        Args:
+            own: gives this rank's state. It is called only if this rank has striped tensors to send.
+        """
+        header, state_bytes = self._receive_header()
         full, rest = divmod(state_bytes, ROUND_BYTES)
-        sizes += [ROUND_BYTES] * full + [rest] * (rest > 0)
+        sizes = [ROUND_BYTES] * full + [rest] * (rest > 0)
         staging = torch.empty(0 if self._direct else max(sizes, default=0), dtype=torch.uint8)
         for size in sizes:
             self._pass_on(staging[:size])
+        if self._senders and (contents := msgspec.msgpack.decode(header, type=Contents)).striped:
+            tensors = own().tensors if own and self._group.rank in self._senders else {}
+            forms = contents.forms()
+            self._stripe([_or_zeros(tensors.get(name), forms[name]) for name in contents.striped])
 
-    def _first(self) -> tuple[int, int, bytes]:
-        """Exchange the first message: the sizes of header and state in bytes, and the start of the
-        header."""
+    def _receive_header(self) -> tuple[bytes, int]:
+        """Return the header, and the bytes that follow through the host. Without senders, only ranks behind get all of it."""
         first = torch.empty(FIRST_BYTES, dtype=torch.uint8)
         self._group.broadcast(first, self._source)
         data = bytes(first.numpy())
         header_bytes, state_bytes = _SIZES.unpack_from(data)
-        return header_bytes, state_bytes, data[_SIZES.size :][:header_bytes]
+        header = data[_SIZES.size :][:header_bytes]
+        if header_bytes > len(header):
+            rest = torch.empty(header_bytes - len(header), dtype=torch.uint8)
+            self._pass_header(rest)
+            header += bytes(rest.numpy())
+        return header, state_bytes
+
+    def _pass_header(self, rest: Tensor) -> None:
+        if self._senders:
+            self._group.broadcast(rest, self._source)
+        else:
+            self._pass_on(rest)
+
+    def _stripe(self, tensors: Sequence[Tensor]) -> None:
+        if tensors:
+            replicate(
+                self._group,
+                tensors,
+                self._senders,
+                self._behind,
+                self._delivery,
+                source=self._source,
+            )
+            self._group.wait_for_slowest()  # or ranks that have no part in it could time out
 
     @property
     def _direct(self) -> bool:
@@ -257,6 +351,14 @@ class Transfer:
             group.all_to_all(values, nothing, received, nowhere)
         else:
             group.all_to_all(nothing, nothing, nowhere, nowhere)
+
+
+def _or_zeros(tensor: Tensor | None, form: Form) -> Tensor:
+    """Return ``tensor`` if it has this form. Else zeros are sent in its place, which the source corrects."""
+    shape, dtype = form
+    if tensor is not None and (list(tensor.shape), tensor.dtype) == form:
+        return tensor
+    return torch.zeros((), dtype=dtype).expand(shape)
 
 
 def _dtype_name(dtype: torch.dtype) -> str:

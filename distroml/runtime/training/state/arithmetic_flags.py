@@ -63,5 +63,7 @@ carries_variables: Final = _since(4)
 """Variables that steps are seen to change are compared across ranks, saved, and put back when a step is cut short."""
 cuts_for_devices: Final = _since(4)
 """Gradients on accelerators go in few aligned messages, and those of ``reduction: fast`` in all-reduces. All ranks must cut alike."""
+stripes_transfers: Final = _since(4)
+"""All survivors send a share of a large state at once. The result is the same, but all ranks must exchange alike."""
 hashes_state_once: Final = _since(4)
 """Only rank 0 gathers a sharded state for its digest. The digest is the same, but all ranks must exchange alike."""

@@ -93,7 +93,7 @@ class Dist(Exchanges):
     _is_attached = False
     """Whether there is a model to train, to which the fields above belong."""
     rounds_alike = True
-    """False: the ranks' weights, and what follows from them, differ by rounding; ``recovery.alignment`` compares them instead."""
+    """False: the ranks' weights, and what follows from them, differ by rounding; ``recovery.drift.alignment`` compares them instead."""
     _may_repeat = True
     """Whether the next step is the generation's first, which the one before may have cut short."""
 

@@ -13,13 +13,13 @@ from torch.autograd.profiler import record_function
 from distroml.common.host.memory import huge_pages
 from distroml.runtime.control.messages import ToWorker
 from distroml.runtime.training.loop.run_state import RunControl
-from distroml.runtime.training.recovery.state_transfer import Tensors
+from distroml.runtime.training.recovery.state_transfer import Contents, Tensors
 
 
 @cache
 def warm_up() -> None:
     """To be called when everything is imported."""
-    for kind in (ToWorker, Tensors, RunControl):
+    for kind in (ToWorker, Contents, Tensors, RunControl):
         msgspec.msgpack.Decoder(kind)  # the classes keep their evaluated annotations
     with record_function("warm_up"):  # optimizers use it, and its first use imports a module
         pass

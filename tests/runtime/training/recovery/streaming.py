@@ -12,6 +12,7 @@ import torch
 from distroml.runtime.training.adapter.builtin.adapter import BuiltinAdapter
 from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.recovery import device_transfer, state_transfer
+from distroml.runtime.training.recovery.striped_transfer import replicate
 from distroml.runtime.worker import membership
 
 PART_BYTES = 8192
@@ -41,6 +42,30 @@ class Crowded(InParts):
     def init_distributed(self, plan: Any) -> None:
         super().init_distributed(plan)
         state_transfer._where_there_is_room = _without_room
+
+
+class Striped(InParts):
+    """Its layers count as large tensors."""
+
+    def init_distributed(self, plan: Any) -> None:
+        super().init_distributed(plan)
+        state_transfer.STRIPED_TENSOR_BYTES = state_transfer.STRIPED_STATE_BYTES = PART_BYTES
+        state_transfer.replicate = _logged_stripes
+
+
+class StripedAndCutOff(Striped, CutOff):
+    pass
+
+
+class StripedAndCrowded(Striped, Crowded):
+    pass
+
+
+def _logged_stripes(group: RankGroup, *rest: Any, source: int) -> None:
+    before = group.bytes_sent
+    replicate(group, *rest, source=source)
+    if group.generation > 1:
+        print(f"striped: {group.bytes_sent - before}", flush=True)
 
 
 def _logged_message(messages: Any) -> torch.Tensor:

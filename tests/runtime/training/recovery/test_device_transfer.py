@@ -65,3 +65,15 @@ def test_a_transfer_that_is_cut_off_spoils_no_state(
 def test_a_survivor_without_room_on_its_gpu_receives_into_host_memory(gpu_agent: AgentStub) -> None:
     result = played(gpu_agent, "zero", "Crowded", Kill(1, step=3, replace=False))
     assert max(logged(gpu_agent, result.ranks, "on the host")) > LAYER_BYTES
+
+
+@pytest.mark.parametrize(
+    ("adapter", "gpus"),
+    [("Striped", 0), ("Striped", 1), ("StripedAndCrowded", 1), ("StripedAndCutOff", 1)],
+)
+def test_all_survivors_send_a_share(gpu_agent: AgentStub, adapter: str, gpus: int) -> None:
+    kill = Kill(1, step=3, bereft=adapter == "StripedAndCutOff")
+    result = played(gpu_agent, "data_parallel", adapter, kill, gpus)
+    first, second = logged(gpu_agent, result.ranks[::2], "striped")
+    assert second > LAYER_BYTES
+    assert abs(first - second) <= PART_BYTES

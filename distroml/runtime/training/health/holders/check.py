@@ -41,7 +41,7 @@ from distroml.runtime.training.health.holders.trace import Traced, Tracer, entry
 from distroml.runtime.training.health.holders.verdicts import Verdicts
 from distroml.runtime.training.loop.finiteness import trained_names
 from distroml.runtime.training.recovery import late_buffers
-from distroml.runtime.training.recovery.alignment import Shipment
+from distroml.runtime.training.recovery.drift.alignment import Shipment
 from distroml.runtime.training.recovery.holdings import Held, held_in
 from distroml.runtime.training.state import arithmetic_flags
 from distroml.runtime.training.step.notes import StepTotals

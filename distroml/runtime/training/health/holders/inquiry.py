@@ -34,7 +34,7 @@ from distroml.runtime.training.health.holders.evidence import (
 from distroml.runtime.training.health.holders.exchange import Compared, sent_to
 from distroml.runtime.training.health.holders.record import Scope
 from distroml.runtime.training.health.holders.trace import step_of
-from distroml.runtime.training.recovery.alignment import Shipment
+from distroml.runtime.training.recovery.drift.alignment import Shipment
 from distroml.runtime.training.recovery.holdings import Held
 from distroml.runtime.training.recovery.transfer import gather_values
 from distroml.runtime.training.state.train_state import optimizers_of

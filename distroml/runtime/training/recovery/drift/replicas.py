@@ -9,7 +9,7 @@ from distroml.model.nodes.platforms import Platform, round_alike, with_step
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.training.loop.run_state import Run
 from distroml.runtime.training.loop.strategy import Strategy
-from distroml.runtime.training.recovery.alignment import Inspector, align
+from distroml.runtime.training.recovery.drift.alignment import Inspector, align
 from distroml.runtime.training.state import arithmetic_flags
 from distroml.runtime.training.state.train_state import optimizers_of
 

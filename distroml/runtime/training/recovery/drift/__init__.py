@@ -1,0 +1,1 @@
+"""Aligns the copies of a state that drift apart on ranks that round differently."""
