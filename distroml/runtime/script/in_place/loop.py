@@ -17,9 +17,9 @@ from distroml.runtime.script.in_place.collectives.journal import OPENING, Entry
 from distroml.runtime.script.in_place.collectives.operation import Operation
 from distroml.runtime.script.in_place.member import Member
 from distroml.runtime.script.in_place.recovery.holdings import Holdings, decode_notes
-from distroml.runtime.script.in_place.state.frozen import checksum
 from distroml.runtime.script.in_place.state.snapshot import Note, Snapshots, State, why_lost
 from distroml.runtime.script.snapshots import pickling
+from distroml.runtime.script.snapshots.digests import checksum_of
 from distroml.runtime.training import torch_compat
 
 THOROUGH_EVERY = 100
@@ -59,7 +59,7 @@ class Loop:
         """Why it has fallen back."""
         self._snapshots: Snapshots | None = None
         self._notes: list[Note] = []
-        self._has_ended = False
+        self._has_ended = self._has_said_why_copied = False
         self._changed_here: set[str] | None = set() if member.is_behind else None
         """The variables that a new process has changed, until all ranks have compared their large ones in full."""
         self._ended_with: int | None = None
@@ -86,10 +86,13 @@ class Loop:
         if self.member.is_behind:
             self.member.restart(reason)
         if not self.reason:
-            self.reason, self._snapshots, self._notes = reason, None, []
+            snapshots, self._snapshots = self._snapshots, None
+            self.reason, self._notes = reason, []
             log.fall_back(reason)
             log.count_steps(None)
             self.member.leave()
+            if snapshots is not None:
+                snapshots.trained.close()
 
     def pass_top(self, step: int, state: State, position: Any) -> None:
         """No collective is under way."""
@@ -103,7 +106,7 @@ class Loop:
         is_first = self._snapshots is None
         try:
             snapshots = self._snapshots = self._snapshots or Snapshots(
-                state, self._wrappers, self.member.group.world_size
+                state, self._wrappers, self.member.group.world_size, self.member
             )
             if self.is_joining:
                 self._restore(snapshots, ResumePoint(step, position))
@@ -115,6 +118,7 @@ class Loop:
             return
         self.step = step
         self.member.stepped(step)
+        self._say_why_copied(snapshots)
         if is_first:
             log.caught_up()
             self._say_limits(snapshots)
@@ -123,6 +127,8 @@ class Loop:
         """Training is over: have the ranks compare all weights."""
         if self._snapshots is not None and not self._has_ended:
             self._has_ended = True
+            with suppress(RuntimeError):  # without memory for a copy, the snapshot stays live
+                self._snapshots.trained.end_training()
             self._ended_with = self.checksum()
             with suppress(Exception):  # the script may have taken its model apart
                 note = self._snapshots.last_note()
@@ -142,7 +148,7 @@ class Loop:
             return
         note = Note(None, 0, None)
         with suppress(Exception):  # the script's objects may raise anything
-            note.checksum = _checksum_of(_trained(self._snapshots.state))
+            note.checksum = checksum_of(_trained(self._snapshots.state))
         note.frozen = self.checksum() if self.member.has_recovered else None
         self._notes.append(note)
 
@@ -150,7 +156,7 @@ class Loop:
         """Of all weights; None if they are not to be had."""
         with suppress(Exception):  # the script may have taken its model apart
             if self._snapshots is not None:
-                return _checksum_of(_parameters(self._snapshots.state))
+                return checksum_of(_parameters(self._snapshots.state))
         return None
 
     def take_notes(self) -> bytes:
@@ -191,6 +197,8 @@ class Loop:
             if self._snapshots is not None:
                 self._replicate(self._snapshots, notes)
                 self._check_late_changes(notes)
+        if entry.has_gradients:
+            self._drop_last_step()
         if excess := self.member.holdings.journal.excess:
             self._overflow(excess)
 
@@ -200,6 +208,26 @@ class Loop:
             if not torch.are_deterministic_algorithms_enabled():
                 text += "; without torch.use_deterministic_algorithms(True), a new process's gradients are not compared with the lost one's"
             say(text)
+
+    def _say_why_copied(self, snapshots: Snapshots) -> None:
+        if (reason := snapshots.trained.why_copied) and not self._has_said_why_copied:
+            self._has_said_why_copied = True
+            if self.member.group.rank == 0:
+                say(
+                    "distroml: for recovery in place, each step copies all weights and the optimizer's state to host memory, "
+                    f"which takes time: {reason}"
+                )
+
+    def _drop_last_step(self) -> None:
+        """Free the step before this one, since a new process can now show in this one that it computes the same."""
+        with self.member.steady() as holdings:
+            if self.top - 1 in holdings.snapshots and holdings.note_of(0, self.top):
+                self._drop_before(holdings, self.top, reuses=True)
+
+    def _drop_before(self, holdings: Holdings, top: int, *, reuses: bool = False) -> None:
+        holdings.drop_before(top, reuses=reuses)
+        if self._snapshots is not None:
+            self._snapshots.trained.drop_before(top)
 
     def _compare(self, notes: list[list[Note]]) -> None:
         if len({tuple(one.top for one in each) for each in notes}) > 1:
@@ -252,10 +280,10 @@ class Loop:
             self.fall_back(f"it makes {excess} before its first step, which are too many to keep")
             return
         with self.member.steady() as holdings:
-            holdings.drop_before(self.top)
+            self._drop_before(holdings, self.top)
             if holdings.journal.excess is None:  # the step before has made room
                 return
-            holdings.drop_before(self.top + 1)
+            self._drop_before(holdings, self.top + 1)
             holdings.lack = (
                 f"there were {excess} since the top of the step, which are too many to keep"
             )
@@ -274,10 +302,10 @@ class Loop:
                 holdings.snapshots[holdings.top],
                 holdings.note_of(member.group.rank, holdings.top),
             )
-            frozen = holdings.frozen(snapshot)
+            tensors = holdings.tensors(snapshot.top)
         assert note is not None
-        assert frozen is not None
-        snapshots.restore(snapshot, frozen, note)
+        assert tensors is not None
+        snapshots.restore(snapshot, tensors, note)
         self.top, self.is_joining = snapshot.top, False
         say(
             f"distroml: rank {member.group.rank} recovers in place, and repeats what the lost one did after step {here.step}"
@@ -288,8 +316,9 @@ class Loop:
         member, number = self.member, self.top - 1
         self._notes, self._thread = [], threading.current_thread()
         with member.steady() as holdings:
+            snapshots.trained.end_step()
             holdings.top = self.top
-            holdings.drop_before(self.top - 1, reuses=True)
+            self._drop_before(holdings, self.top - 1, reuses=True)
             if self._generation != member.group.generation:
                 self._generation = member.group.generation
                 self._thorough_until = number + THOROUGH_AFTER_MEETING
@@ -299,7 +328,7 @@ class Loop:
             snapshot, note = snapshots.take(self.top, step, position, thorough=thorough)
             note.late = late
             self._report_last_step(holdings)
-            holdings.snapshots[self.top], holdings.frozen = snapshot, snapshots.frozen
+            holdings.snapshots[self.top], holdings.tensors = snapshot, snapshots.tensors
             if is_first or thorough:
                 holdings.journal.gradient_room_bytes = KEPT_EXCHANGES * snapshots.size_bytes
         if self._frozen_checks and not member.is_behind:
@@ -317,10 +346,6 @@ def _trained(state: State) -> list[torch.Tensor]:
         slots = (one for each in optimizer.state.values() for one in each.values())
         tensors += (one for one in slots if isinstance(one, torch.Tensor))
     return tensors
-
-
-def _checksum_of(tensors: list[torch.Tensor]) -> int:
-    return checksum({str(at): one for at, one in enumerate(tensors)})
 
 
 def _difference(operation: Operation, entry: Entry, rank: int) -> str:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Final
 
 import torch
@@ -36,6 +36,12 @@ def digests_of(tensors: Sequence[Tensor]) -> list[bytes]:
         blake3(one.nbytes.to_bytes(8)).update(tensor_view(summary)).digest(DIGEST_BYTES)
         for one, summary in zip(tensors, summaries, strict=True)
     ]
+
+
+def checksum_of(tensors: Iterable[Tensor]) -> int:
+    """Return a checksum of all elements of some tensors, whatever their order."""
+    sums = (sum_of_words(flat_bytes(tensor.detach())) for tensor in tensors if tensor.numel())
+    return sum(sums) % 2**63
 
 
 def sum_of_words(data: Tensor) -> int:

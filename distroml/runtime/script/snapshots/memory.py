@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from distroml.runtime.checkpoint import host_memory
-from distroml.runtime.script.snapshots.digests import sum_of_words
+from distroml.runtime.script.snapshots.digests import checksum_of, sum_of_words
 from distroml.runtime.script.snapshots.pickling import check_storable
 from distroml.runtime.training import torch_compat
 from distroml.runtime.training.state.values.pinned import PinnedMemory
@@ -31,8 +31,11 @@ class Memory:
         self._fetched: list[Tensor] = []
         """The copies of a device's tensors."""
 
-    def copy(self, tensors: Sequence[Tensor]) -> list[Tensor]:
+    def copy(self, tensors: Sequence[Tensor], *, waits: bool = True) -> list[Tensor]:
         """Overwrite the last copies with contiguous ones that are complete on return.
+
+        Args:
+            waits: if False, copies from a device are only queued on its current stream.
 
         Raises:
             DistroMLError: one of them is not a plain dense tensor.
@@ -49,14 +52,13 @@ class Memory:
         if len(on_host) == len(tensors):
             self._fetched = []
             return list(self._views)
-        self._fetched = self._pinned.copy([one for one in tensors if not one.is_cpu])
+        self._fetched = self._pinned.copy([one for one in tensors if not one.is_cpu], waits=waits)
         views, fetched = iter(self._views), iter(self._fetched)
         return [next(views if one.is_cpu else fetched) for one in tensors]
 
     def checksum(self) -> int:
         """Return a checksum of all bytes of the last copies."""
-        fetched = sum(sum_of_words(flat_bytes(one)) for one in self._fetched if one.numel())
-        return (int(self._words.sum()) + fetched) % 2**63
+        return (int(self._words.sum()) + checksum_of(self._fetched)) % 2**63
 
     def sample(self) -> int:
         """Return a checksum of evenly spread elements of the last copies."""
@@ -71,7 +73,7 @@ class Memory:
         sizes = (-(-one.nbytes // ALIGNMENT) * ALIGNMENT for one in tensors)
         *offsets, size_bytes = accumulate(sizes, initial=0)
         size_bytes = size_bytes or ALIGNMENT
-        if size_bytes > len(self._block):
+        if not size_bytes <= len(self._block) < 2 * size_bytes:
             self._block = torch.frombuffer(host_memory.allocate(size_bytes), dtype=torch.uint8)
         else:
             self._block[:size_bytes].zero_()  # ranks compare checksums, which cover the gaps too

@@ -79,10 +79,13 @@ class Apart:
 
     Args:
         meshes: those of the DTensors that may occur. The list gets this rank's part of each.
+        copies: False if loading may return the list's own tensors, where they have the right device and strides.
     """
 
-    def __init__(self, tensors: list[Tensor], meshes: Sequence[Any] = ()) -> None:
-        self.tensors, self._meshes = tensors, meshes
+    def __init__(
+        self, tensors: list[Tensor], meshes: Sequence[Any] = (), *, copies: bool = True
+    ) -> None:
+        self.tensors, self._meshes, self._copies = tensors, meshes, copies
 
     def dumps(self, value: object) -> bytes:
         """Pickle a value, and append its tensors to the list without copying them."""
@@ -104,7 +107,7 @@ class Apart:
 
     def _find(self, key: Any) -> Tensor:
         number, form, sharding = key
-        local = formed(self.tensors[number], form)
+        local = formed(self.tensors[number], form, copies=self._copies)
         if sharding is None:
             return local
         mesh, *layout = sharding
@@ -128,10 +131,12 @@ def form_of(tensor: Tensor) -> tuple[str, tuple[int, ...] | None]:
     return "cpu" if tensor.is_cpu else tensor.device.type, strides
 
 
-def formed(copy: Tensor, form: tuple[str, tuple[int, ...] | None]) -> Tensor:
-    """A new tensor with the values of ``copy``, as ``form_of`` has described it."""
+def formed(
+    copy: Tensor, form: tuple[str, tuple[int, ...] | None], *, copies: bool = True
+) -> Tensor:
+    """Return a tensor with the values of ``copy``, as ``form_of`` has described it. With ``copies`` it is always a new one."""
     device, strides = form
-    tensor = copy.to(device, copy=True)
+    tensor = copy.to(device, copy=copies)
     return tensor if strides is None else laid_out(tensor, strides)
 
 

@@ -128,6 +128,8 @@ def after_update(
         log.has_saved, log.keep_saves = lambda: True, lambda: print("keeps a save")
     if "average" in features:
         model.frozen.weight.data.lerp_(model.middle.weight.data, 0.1)
+    if "pruning" in features and step % 2:
+        model.middle.weight.data.mul_(0.5)
     if "long_step" in features and step == LONG_STEP:
         _many_barriers()
         trap("long step")

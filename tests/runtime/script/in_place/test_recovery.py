@@ -14,7 +14,7 @@ import pytest
 from distroml.runtime.script.log import NOT_IN_PLACE
 from tests.runtime.script.in_place.features import LONG_STEP, UNCOVERED
 from tests.runtime.script.in_place.ranks import KILLS, RESTART, Forkserver, Ranks
-from tests.runtime.script.in_place.traps import AT_RISK
+from tests.runtime.script.in_place.traps import ADOPTS, AT_RISK, LIVE
 from tests.standin import Host
 from tests.warm.client import ROOT
 
@@ -79,6 +79,68 @@ def test_kills_leave_the_bits_of_plain_ddp(start: Start, calm: Calm, features: s
         job.trap(rank, place)
     assert results(job) == calm(2, *features.split())
     assert_in_place(job, 2 + len(traps))
+
+
+@pytest.mark.integration("plain")
+@pytest.mark.parametrize("features", ["plain", "no_sync unused", "views"])
+def test_live_snapshots_leave_the_bits_of_plain_ddp(
+    start: Start, calm: Calm, features: str
+) -> None:
+    job = start(2, *features.split(), **LIVE)
+    traps = [
+        (1, "top 1"),
+        (0, "gradients 2"),
+        (1, "after gradients 3"),
+        (0, "update 5"),
+        (0, "adoption"),
+        (1, "save"),
+    ]
+    for rank, place in traps:
+        job.trap(rank, place)
+    assert results(job) == calm(2, *features.split())
+    assert_in_place(job, 2 + len(traps))
+    assert ADOPTS in job.log
+    assert "each step copies" not in job.log
+
+
+@pytest.mark.parametrize("second", [(1, "replay"), (0, "transfer"), (0, "end of 3")], ids=str)
+def test_live_snapshots_outlast_a_second_death(
+    start: Start, calm: Calm, second: tuple[int, str]
+) -> None:
+    job = start(3, "groups", **LIVE)
+    job.trap(1, "end of 3")
+    job.trap(*second)
+    assert results(job) == calm(3, "groups")
+    assert_in_place(job, 5)
+
+
+def test_live_snapshots_outlast_kills_at_random_moments(start: Start, calm: Calm) -> None:
+    kills = max(4, KILLS)
+    sizes = {"STEPS": str(8 * kills), "WIDTH": "320"}
+    job = start(2, "no_sync", **sizes, **LIVE)
+    assert results(job, kills=kills, seed=2, within_s=0.03) == calm(2, "no_sync", **sizes)
+    assert job.kills
+    assert_in_place(job, 2 + job.kills)
+    assert "each step copies" not in job.log
+
+
+@pytest.mark.parametrize(
+    ("feature", "place", "restarts", "text"),
+    [
+        ("hidden_now", "top 4", 1, "sends other values"),
+        ("hidden_later", "top 4", 1, "different weights"),
+        ("average", "top 1", 0, "outside of the optimizer's step"),
+        ("pruning", "top 2", 1, RESTART),
+        ("pruning", "top 4", 0, "outside of the optimizer's step"),
+    ],
+)
+def test_live_snapshots_never_give_a_wrong_result(
+    start: Start, calm: Calm, feature: str, place: str, restarts: int, text: str
+) -> None:
+    job = start(2, feature, **LIVE, WIDTH="320")
+    job.trap(1, place)
+    assert results(job) == calm(2, feature, WIDTH="320")
+    assert (job.restarts, text in job.log) == (restarts, True), job.log
 
 
 @pytest.mark.parametrize("place", ["end", "save", "exit"])
@@ -209,15 +271,19 @@ def test_what_is_not_covered_restarts_if_it_comes_after_a_recovery(
     assert job.restarts == 1, job.log
 
 
-def test_kills_on_accelerators_leave_the_bits_of_plain_ddp(tmp_path: Path) -> None:
+@pytest.mark.parametrize("environ", [{}, LIVE], ids=["copies", "live"])
+def test_kills_on_accelerators_leave_the_bits_of_plain_ddp(
+    tmp_path: Path, environ: dict[str, str]
+) -> None:
     gpus = Host(tmp_path / "host", 2).environ(ROOT)
     with (
         Forkserver(environ=gpus) as server,
-        Ranks(server, tmp_path / "job", 2, SCRIPT, "device") as job,
+        Ranks(server, tmp_path / "job", 2, SCRIPT, "device", environ=environ) as job,
         Ranks(server, tmp_path / "calm", 2, SCRIPT, "device", in_place=False) as plain,
     ):
         job.trap(1, "gradients 2")
         job.trap(0, "update 5")
         assert results(job) == results(plain)
         assert_in_place(job, 4)
+        assert (ADOPTS in job.log) == bool(environ)
         assert "through host memory" in job.log

@@ -16,10 +16,15 @@ from distroml.runtime.script.in_place.channel import Channel
 from distroml.runtime.script.in_place.collectives.operation import Kind
 from distroml.runtime.script.in_place.recovery.holdings import Holdings
 from distroml.runtime.script.in_place.session import session
+from distroml.runtime.script.in_place.state.trained import keeper
+from distroml.runtime.script.in_place.state.trained.hooks import UpdateHooks
 from distroml.runtime.script.inside.imports import wrap
 
 FOLDER = "TRAPS_FOLDER"
 AT_RISK = "at risk from"
+LIVE = {"SNAPSHOTS": "live"}
+"""With this in its environment, a script treats the smallest model as a large one. Set it for pytest to run all tests so."""
+ADOPTS = "adopts a survivor's update"
 
 
 def trap(place: str) -> None:
@@ -39,6 +44,15 @@ def install() -> None:
     wrap(session, "updated", _updated)
     wrap(Channel, "_result", _result)
     wrap(log, "at_risk", _at_risk)
+    wrap(UpdateHooks, "skip_update", _skip_update)
+    if LIVE.items() <= os.environ.items():
+        keeper.MAX_COPIED_BYTES = 0
+
+
+def _skip_update(call: Callable[..., None], hooks: UpdateHooks) -> None:
+    trap("adoption")
+    print(ADOPTS)
+    call(hooks)
 
 
 def _at_risk(call: Callable[..., None], source: str, reason: str, advice: str = "") -> None:

@@ -8,11 +8,12 @@ from typing import Any
 import msgspec
 from torch import Tensor
 
+from distroml.errors import DistroMLError
 from distroml.runtime.script.elastic.recovery.agreement import share
 from distroml.runtime.script.elastic.snapshots import snapshot as parcels
 from distroml.runtime.script.in_place.collectives.journal import OPENING, Entry, Journal, Section
 from distroml.runtime.script.in_place.recovery.plan import FORMAT, TOO_EARLY, Resume, Standing
-from distroml.runtime.script.in_place.state.snapshot import Note, Snapshot
+from distroml.runtime.script.in_place.state.snapshot import Note, Snapshot, Tensors
 from distroml.runtime.script.snapshots import pickling
 from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.recovery.device_transfer import THROUGH_THE_HOST
@@ -33,8 +34,8 @@ class Holdings:
         """The last that the script has passed, or the one at which it is to resume."""
         self.lack = TOO_EARLY
         """Why it has no snapshot, while that is so."""
-        self.frozen: Callable[[Snapshot], dict[str, Tensor] | None] = lambda snapshot: None
-        """The parameters that a snapshot lacks; None if they are not to be had."""
+        self.tensors: Callable[[int], Tensors | None] = lambda top: None
+        """Gives those of the snapshot of a top; None if they are not to be had."""
 
     def drop_before(self, top: int, *, reuses: bool = False) -> None:
         self.snapshots = {one: kept for one, kept in self.snapshots.items() if one >= top}
@@ -42,7 +43,7 @@ class Holdings:
 
     def close(self) -> None:
         """Keep nothing any more."""
-        self.snapshots, self.frozen = {}, lambda snapshot: None
+        self.snapshots, self.tensors = {}, lambda top: None
         self.journal.close()
 
     def note_of(self, rank: int, top: int) -> Note | None:
@@ -58,7 +59,7 @@ class Holdings:
             is_new=is_new,
             top=self.top,
             kept_from=self.journal.kept_from,
-            snapshots=tuple(t for t, one in self.snapshots.items() if self.frozen(one) is not None),
+            snapshots=tuple(top for top in self.snapshots if self.tensors(top) is not None),
             noted=tuple(top for name, top in sections if name == WORLD and self.note_of(0, top)),
             trained=OPENING if trained is None and self.journal.has_seen_gradients else trained,
             results=tuple((section, len(each)) for section, each in sections.items()),
@@ -84,15 +85,19 @@ class Holdings:
             own = {one: self.journal.sections.get(one) for one in sections}
             arrived.update(deliver(source, targets, own.copy) or {})
         state = deliver(plan.source, plan.newcomers, lambda: self._state_at(plan.top))
+        if group.rank == plan.source and plan.newcomers:
+            self._state_at(plan.top)  # the script has run on while its tensors were read
         self.journal.merge(arrived)
         if group.rank in plan.newcomers:
-            snapshot, frozen = state
-            self.snapshots, self.frozen = {plan.top: snapshot}, lambda snapshot: frozen
+            snapshot, tensors = state
+            self.snapshots, self.tensors = {plan.top: snapshot}, lambda top: tensors
             self.top = plan.top
             self.journal.drop_before(plan.top)
 
-    def _state_at(self, top: int) -> tuple[Snapshot, dict[str, Tensor] | None]:
-        return self.snapshots[top], self.frozen(self.snapshots[top])
+    def _state_at(self, top: int) -> tuple[Snapshot, Tensors]:
+        if (tensors := self.tensors(top)) is None:
+            raise DistroMLError("the script has changed its weights while they were being sent")
+        return self.snapshots[top], tensors
 
 
 def decode_notes(data: bytes) -> list[Note]:
@@ -106,7 +111,7 @@ def _packed(contents: object, world_size: int) -> parcels.Snapshot:
     def refer(thing: object) -> Hashable | None:
         if not isinstance(thing, Tensor) or not thing.numel():
             return None
-        tensors[name := f"model/{len(tensors)}"] = thing
+        tensors[name := f"model/{len(tensors)}"] = thing.detach()
         return name
 
     data = pickling.dumps(contents, refer)

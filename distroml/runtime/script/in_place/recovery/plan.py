@@ -10,7 +10,7 @@ from msgspec import Struct
 from distroml.runtime.script.in_place.collectives.journal import OPENING, Section
 
 TOO_EARLY = "a rank was lost before the first step"
-FORMAT = 3
+FORMAT = 4
 """Of snapshots and notes. A version that is installed over a running node starts new processes among older survivors."""
 
 

@@ -8,12 +8,10 @@ from collections.abc import Mapping
 import torch
 from torch import Tensor
 
-from distroml.runtime.script.snapshots.digests import digests_of, sum_of_words
+from distroml.runtime.script.in_place.state.fingerprint import sample_of
+from distroml.runtime.script.snapshots.digests import digests_of
 from distroml.runtime.training import torch_compat
-from distroml.runtime.training.state.values.tensor_bytes import flat_bytes, tensor_view
-
-SAMPLED_ELEMENTS = 32
-"""Of each parameter: a change through ``data``, as is usual for an average, does not show in its version."""
+from distroml.runtime.training.state.values.tensor_bytes import tensor_view
 
 
 class Frozen:
@@ -41,8 +39,8 @@ class Frozen:
         self._marks = {name: _mark(one) for name, one in parameters.items()}
         self._samples: dict[tuple[torch.device, torch.dtype], dict[str, Tensor]] = {}
         for name, one in parameters.items():
-            if count := min(SAMPLED_ELEMENTS, one.numel()):
-                sample = one.detach().as_strided((count,), (one.numel() // count,))
+            if one.numel():
+                sample = sample_of(one.detach())
                 self._samples.setdefault((one.device, one.dtype), {})[name] = sample
         self._first = [_joined(samples) for samples in self._samples.values()]
 
@@ -57,12 +55,6 @@ class Frozen:
                     if now[begin:end] != first[begin:end]:
                         found.add(name)
         return found & parameters.keys()
-
-
-def checksum(parameters: Mapping[str, Tensor]) -> int:
-    """Of all their elements."""
-    sums = (sum_of_words(flat_bytes(one.detach())) for one in parameters.values() if one.numel())
-    return sum(sums) % 2**63
 
 
 def _digest(parameter: Tensor) -> bytes:

@@ -1,6 +1,6 @@
 """A rank's state at the top of a step, in two parts.
 
-What is the same on all ranks is large, and is copied within each rank: a ``Snapshot``. What only this rank has is small, and goes
+What is the same on all ranks is large, and is kept within each rank: a ``Snapshot``. What only this rank has is small, and goes
 to all others: a ``Note``. A new process needs any rank's snapshot and the note of the one that it replaces.
 """
 
@@ -18,7 +18,7 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
 from distroml.errors import DistroMLError
-from distroml.runtime.script.in_place.state.frozen import Frozen, checksum
+from distroml.runtime.script.in_place.state.frozen import Frozen
 from distroml.runtime.script.in_place.state.replicas import (
     ByteLog,
     Replicas,
@@ -26,14 +26,13 @@ from distroml.runtime.script.in_place.state.replicas import (
     Versions,
     updated,
 )
+from distroml.runtime.script.in_place.state.trained.keeper import Keeper
+from distroml.runtime.script.in_place.state.trained.live import Recovery
+from distroml.runtime.script.in_place.state.trained.tensors import Trained
 from distroml.runtime.script.snapshots import pickling
-from distroml.runtime.script.snapshots.memory import Memory
+from distroml.runtime.script.snapshots.digests import checksum_of
 from distroml.runtime.script.snapshots.models import ModelState, check_same_names
-from distroml.runtime.script.snapshots.optimizers import (
-    optimizers_within,
-    restore_optimizers,
-    states_of,
-)
+from distroml.runtime.script.snapshots.optimizers import optimizers_within
 from distroml.runtime.script.snapshots.randomness import Randomness
 from distroml.runtime.script.snapshots.stateful import Accessors, Stateful
 from distroml.runtime.training.state.values.tensor_bytes import flat_bytes, tensor_view
@@ -98,20 +97,23 @@ class Note(msgspec.Struct, array_like=True):
 
 
 class Snapshot(NamedTuple):
-    """Shares no memory with the objects of the script."""
+    """What all ranks have alike at a top, but for the ``Tensors``. It shares no memory with the objects of the script."""
 
     top: int
     step: int
     position: bytes
-    parameters: dict[str, Tensor]
-    optimizers: bytes
-    """A pickle that refers to ``slots`` by their index."""
-    slots: list[Tensor]
     logs: Versions
     """Those to which this rank's note refers."""
     replicas: Versions
     """The logs that any rank had sent before this top."""
     shared: pickling.Sealed
+
+
+class Tensors(NamedTuple):
+    """The large part of a snapshot. It is gathered only for a recovery, since most of it may be the script's own memory."""
+
+    trained: Trained
+    frozen: dict[str, Tensor]
 
 
 class Snapshots:
@@ -122,14 +124,18 @@ class Snapshots:
     """
 
     def __init__(
-        self, state: State, wrappers: Callable[[], list[DistributedDataParallel]], world_size: int
+        self,
+        state: State,
+        wrappers: Callable[[], list[DistributedDataParallel]],
+        world_size: int,
+        recovery: Recovery,
     ) -> None:
         self.state, self._wrappers = state, wrappers
         self.replicas = Replicas(world_size)
         parts: list[object] = [*state.own.values()]
         self._scanning = [one for one in parts if isinstance(one, Scanning)]
         self._optimizers = optimizers_within(state.optimizers)
-        self._memories = [Memory(), Memory()]
+        self.trained = Keeper(self._optimizers, recovery)
         self._randomness = Randomness({})
         parameters = self._parts().parameters
         frozen = {name: one for name, one in parameters.items() if not one.requires_grad}
@@ -155,12 +161,7 @@ class Snapshots:
 
     def take(self, top: int, step: int, position: Any, *, thorough: bool) -> tuple[Snapshot, Note]:
         """Raises ``DistroMLError``, or what the script's objects raise, where something cannot be copied."""
-        self._memories.reverse()
-        parts, memory = self._parts(), self._memories[0]
-        parameters = self._changing_of(parts.parameters)
-        slots = pickling.Apart([])
-        optimizers = slots.dumps(states_of(self._optimizers))
-        copies = memory.copy([*parameters.values(), *slots.tensors])
+        parts = self._parts()
         logs: list[ByteLog] = []
         generators = pickling.dumps(self._randomness.state_dict())
         own = self._own(parts, generators, logs)
@@ -168,28 +169,15 @@ class Snapshots:
         shared = pickling.Sealed(
             {name: one.state_dict() for name, one in self.state.shared.items()}
         )
-        weights, rest = dict(zip(parameters, copies, strict=False)), copies[len(parameters) :]
-        whole = memory.checksum() if thorough else None
+        checks = self.trained.take(
+            top,
+            self._changing_of(parts.parameters),
+            thorough=thorough,
+            variable_bytes=sum(log.size_bytes for log in logs if log.need == "unless shared"),
+        )
         return (
-            Snapshot(
-                top,
-                step,
-                pickling.dumps(position),
-                weights,
-                optimizers,
-                rest,
-                versions,
-                self.replicas.versions,
-                shared,
-            ),
-            Note(
-                top,
-                memory.sample(),
-                whole,
-                zlib.crc32(generators),
-                own,
-                logs=self.replicas.offer(logs),
-            ),
+            Snapshot(top, step, pickling.dumps(position), versions, self.replicas.versions, shared),
+            Note(top, *checks, zlib.crc32(generators), own, logs=self.replicas.offer(logs)),
         )
 
     def last_note(self) -> Note:
@@ -199,18 +187,22 @@ class Snapshots:
             digest.update(tensor_view(one) if one.numel() else b"")
         return Note(None, 0, int.from_bytes(digest.digest(7)))
 
-    def frozen(self, snapshot: Snapshot) -> dict[str, Tensor] | None:
-        """The parameters that are not in ``snapshot``; None if one of them has changed since."""
-        others = self._others(self._parts().parameters)
-        if self._changing - snapshot.parameters.keys() or self._frozen.changed(others):
+    def tensors(self, top: int) -> Tensors | None:
+        """Return the tensors of a kept top; None if the script has changed one of which there is no copy."""
+        trained, others = self.trained.get(top), self._others(self._parts().parameters)
+        if (
+            trained is None
+            or self._changing - trained.weights.keys()
+            or self._frozen.changed(others)
+        ):
             return None
-        return {name: one.detach() for name, one in others.items()}
+        return Tensors(trained, others)
 
     def frozen_checksum(self) -> int:
         """Of all that snapshots lack."""
-        return checksum(self._others(self._parts().parameters))
+        return checksum_of(self._others(self._parts().parameters).values())
 
-    def restore(self, snapshot: Snapshot, frozen: Mapping[str, Tensor], note: Note) -> None:
+    def restore(self, snapshot: Snapshot, tensors: Tensors, note: Note) -> None:
         """Raises ``DistroMLError``, or what the script's objects raise, where it does not fit."""
         self.replicas.versions = snapshot.replicas
         versions = snapshot.replicas | snapshot.logs | updated(snapshot.replicas, [note.logs])
@@ -226,19 +218,17 @@ class Snapshots:
 
         parts = self._parts()
         generators, flags, syncs, buffers, own = pickling.loads(note.own, find)
-        parts.restore_parameters({**frozen, **snapshot.parameters})
+        parts.restore_parameters(tensors.frozen | tensors.trained.weights)
         for one in parts.parameters.values():
             one.grad = None
-        self._changing = set(snapshot.parameters)
+        self._changing = set(tensors.trained.weights)
         parts.restore_flags(flags)
         for wrapper, saved in zip(self._wrappers_of(parts), syncs, strict=True):
             wrapper.require_forward_param_sync, wrapper.require_backward_grad_sync = saved
         self._frozen = Frozen(self._others(parts.parameters))
         check_same_names("buffer", buffers[0], parts.buffers)
         parts.restore_buffers(_unpacked_buffers(*buffers))
-        restore_optimizers(
-            self._optimizers, lambda: pickling.Apart(snapshot.slots).loads(snapshot.optimizers)
-        )
+        self.trained.restore(tensors.trained, note.sample)
         for name, saved in snapshot.shared.open().items():
             self.state.shared[name].load_state_dict(saved)
         for name, one in self.state.own.items():

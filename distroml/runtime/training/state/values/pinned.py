@@ -52,19 +52,15 @@ class PinnedMemory:
             ],
         )
 
-    def copy(self, tensors: Sequence[Tensor]) -> list[Tensor]:
-        """Contiguous copies that are complete on return, after one wait for each device."""
+    def copy(self, tensors: Sequence[Tensor], *, waits: bool = True) -> list[Tensor]:
+        """Return contiguous copies, after one wait for each device. Without ``waits`` they are only queued on its current stream."""
         self.make_room(tensors)
         for view, one in zip(self._views, tensors, strict=True):
             view.copy_(one.detach(), non_blocking=True)
         # Not a group's wait, which a failure ends early. No exchange is queued between steps.
-        for device in {one.device for one in tensors}:
+        for device in {one.device for one in tensors if waits}:
             torch.accelerator.current_stream(device).synchronize()
         return list(self._views)
-
-    def close(self) -> None:
-        """Let go of the memory; copies that are in use keep theirs."""
-        self._blocks, self._forms, self._views = [], [], []
 
     def _new_block(self, size_bytes: int) -> Tensor:
         if self._pins:

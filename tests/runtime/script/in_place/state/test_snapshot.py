@@ -9,6 +9,7 @@ from torch import nn
 from distroml.errors import DistroMLError
 from distroml.runtime.script.in_place.frameworks.shared.variables.carried import Variables
 from distroml.runtime.script.in_place.state.snapshot import Snapshots, State
+from tests.runtime.script.in_place.state.undisturbed import Undisturbed
 
 
 class Rank:
@@ -19,7 +20,7 @@ class Rank:
         self.model = nn.Sequential(self.trained, self.frozen)
         self.model.register_buffer("large", torch.zeros(20_000))
         self.optimizer = torch.optim.SGD(self.trained.parameters(), lr=0.1)
-        self.snapshots = Snapshots(State([self.model], [self.optimizer]), list, world_size=16)
+        self.snapshots = Snapshots(State([self.model], [self.optimizer]), list, 16, Undisturbed())
 
     def take(self, top: int = 1):  # type: ignore[no-untyped-def]
         return self.snapshots.take(top, top, None, thorough=True)
@@ -33,7 +34,7 @@ def test_dtypes_strides_and_flags_come_back() -> None:
     lost.trained.bias.requires_grad_(False)
     lost.frozen.eval()
     snapshot, note = lost.take()
-    new.snapshots.restore(snapshot, lost.snapshots.frozen(snapshot), note)
+    new.snapshots.restore(snapshot, lost.snapshots.tensors(1), note)
     restored = new.optimizer.state[new.trained.weight]["sum"]
     assert (restored.dtype, restored.stride()) == (torch.float32, exact.stride())
     assert restored.equal(exact)
@@ -45,18 +46,19 @@ def test_dtypes_strides_and_flags_come_back() -> None:
 @pytest.mark.parametrize("through_data", [False, True])
 def test_frozen_weights_are_copied_only_once_they_change(through_data: bool) -> None:
     rank = Rank(0)
-    first, _ = rank.take(1)
-    assert "0.1.weight" not in first.parameters
+    rank.take(1)
+    assert "0.1.weight" not in rank.snapshots.tensors(1).trained.weights
     (rank.frozen.weight.data if through_data else rank.frozen.weight).mul_(2)
-    assert rank.snapshots.frozen(first) is None
-    assert "0.1.weight" in rank.take(2)[0].parameters
+    assert rank.snapshots.tensors(1) is None
+    rank.take(2)
+    assert "0.1.weight" in rank.snapshots.tensors(2).trained.weights
 
 
 def test_a_large_buffer_that_only_the_lost_rank_had_arrives() -> None:
     lost, survivor, new = Rank(0), Rank(0), Rank(0)
     lost.model.large[7] = 1
     snapshot, _ = survivor.take()
-    new.snapshots.restore(snapshot, survivor.snapshots.frozen(snapshot), lost.take()[1])
+    new.snapshots.restore(snapshot, survivor.snapshots.tensors(1), lost.take()[1])
     assert new.model.large.equal(lost.model.large)
 
 
@@ -65,7 +67,7 @@ def test_a_buffer_that_is_too_large_to_be_sent_is_named() -> None:
     lost.model.large = torch.ones(lost.snapshots.replicas.step_room_bytes // 4 + 1)
     snapshot, _ = survivor.take()
     with pytest.raises(DistroMLError, match="the buffer 'large' that no other rank has"):
-        Rank(0).snapshots.restore(snapshot, survivor.snapshots.frozen(snapshot), lost.take()[1])
+        Rank(0).snapshots.restore(snapshot, survivor.snapshots.tensors(1), lost.take()[1])
 
 
 class Nesting(torch.optim.Optimizer):
@@ -87,7 +89,7 @@ def test_a_users_optimizer_comes_back_with_all_that_it_keeps() -> None:
         model = nn.Linear(2, 2)
         optimizer = Nesting(model.parameters())
         own = {"": Variables(dict, lambda: [optimizer, *model.parameters()])}
-        return model, optimizer, Snapshots(State([model], [optimizer], own), list, world_size=2)
+        return model, optimizer, Snapshots(State([model], [optimizer], own), list, 2, Undisturbed())
 
     def train(model, optimizer, _):
         for _ in range(2):
@@ -100,5 +102,5 @@ def test_a_users_optimizer_comes_back_with_all_that_it_keeps() -> None:
     lost[2].take(1, 1, None, thorough=True)
     train(*lost)
     snapshot, note = lost[2].take(2, 2, None, thorough=True)
-    new[2].restore(snapshot, {}, note)
+    new[2].restore(snapshot, lost[2].tensors(2), note)
     assert train(*new) == train(*lost)

@@ -13,6 +13,7 @@ from distroml.runtime.script.in_place.frameworks.shared.variables.carried import
 from distroml.runtime.script.in_place.state import replicas
 from distroml.runtime.script.in_place.state.snapshot import Note, Snapshots, State
 from distroml.runtime.script.snapshots import pickling
+from tests.runtime.script.in_place.state.undisturbed import Undisturbed
 
 ROOM_BYTES = 2**20
 """What a rank may send in a step here."""
@@ -37,7 +38,9 @@ class Rank:
             ignores=lambda owner, name: type(owner) is dict,
             epoch=lambda: vars(script).get("epoch"),
         )
-        self.snapshots = Snapshots(State(models, [], own={"": self.variables}), list, 2)
+        self.snapshots = Snapshots(
+            State(models, [], own={"": self.variables}), list, 2, Undisturbed()
+        )
 
 
 class Job:
@@ -58,7 +61,7 @@ class Job:
         other, own = (one.snapshots.take(1, 1, None, thorough=False) for one in self.ranks[::-1])
         sent = [msgspec.msgpack.encode(note) for _, note in (own, other)]
         self._survivors, self._notes = (
-            other[0],
+            (other[0], self.ranks[1].snapshots.tensors(1)),
             [msgspec.msgpack.decode(one, type=Note) for one in sent],
         )
         self._receive(1)
@@ -70,7 +73,7 @@ class Job:
         """Replace rank 0, and return the new process's objects."""
         new = self.ranks[0] = Rank(self._start())
         on_its_way(new.script)
-        new.snapshots.restore(pickling.loads(pickling.dumps(self._survivors)), {}, self._notes[0])
+        new.snapshots.restore(*pickling.loads(pickling.dumps(self._survivors)), self._notes[0])
         new.snapshots.take(1, 1, None, thorough=False)
         self._receive(0)
         return new.script

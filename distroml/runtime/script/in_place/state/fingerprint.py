@@ -1,0 +1,66 @@
+"""Notices that tensors were written to, without reading all of their elements."""
+
+from __future__ import annotations
+
+import functools
+import zlib
+from collections import defaultdict
+from collections.abc import Iterable
+
+import torch
+from torch import Tensor
+
+from distroml.runtime.script.snapshots.digests import checksum_of
+from distroml.runtime.training import torch_compat
+from distroml.runtime.training.state.values.tensor_bytes import tensor_view
+
+SAMPLED_ELEMENTS = 32
+"""Of each tensor: a change through ``data``, as is usual for an average, does not show in its version."""
+
+
+class Fingerprint:
+    """Records the versions of some tensors and a sample of their elements. The host waits for a device only to compare two.
+
+    Args:
+        is_thorough: adds a checksum of all elements, for which the host waits at once.
+    """
+
+    def __init__(self, tensors: Iterable[Tensor], *, is_thorough: bool = False) -> None:
+        self._tensors = list(tensors)
+        self._versions = [torch_compat.version_of(tensor) for tensor in self._tensors]
+        self._checksum = checksum_of(self._tensors) if is_thorough else None
+        groups: dict[tuple[torch.device, torch.dtype], list[Tensor]] = defaultdict(list)
+        with torch.no_grad():
+            for tensor in self._tensors:
+                if tensor.numel() and tensor.layout is torch.strided:
+                    groups[tensor.device, tensor.dtype].append(sample_of(tensor))
+            self._samples = [torch.cat(group) for group in groups.values()]
+
+    @functools.cached_property
+    def sample(self) -> int:
+        """A checksum of the sampled elements, in 32 bits."""
+        return zlib.crc32(b"".join(map(tensor_view, self._samples)))
+
+    def retake(self) -> Fingerprint:
+        """Return the fingerprint that the same tensors have now."""
+        return Fingerprint(self._tensors, is_thorough=self._checksum is not None)
+
+    def covers(self, tensors: Iterable[Tensor]) -> bool:
+        """Return whether it was taken of these very tensors."""
+        return [*map(id, tensors)] == [*map(id, self._tensors)]
+
+    def matches(self, other: Fingerprint) -> bool:
+        own = self._versions, self._checksum, self.sample
+        return own == (other._versions, other._checksum, other.sample)
+
+
+def sample_of(tensor: Tensor) -> Tensor:
+    """Return a view of evenly spaced elements on a tensor's diagonal. They are the same for any layout in memory."""
+    return tensor.as_strided(*_diagonal(tensor.shape, tensor.stride()))
+
+
+@functools.lru_cache(maxsize=4096)
+def _diagonal(shape: tuple[int, ...], strides: tuple[int, ...]) -> tuple[tuple[int], tuple[int]]:
+    count = min(SAMPLED_ELEMENTS, max(shape, default=1))
+    steps = ((size - 1) // max(1, count - 1) for size in shape)
+    return (count,), (sum(step * stride for step, stride in zip(steps, strides, strict=True)) or 1,)

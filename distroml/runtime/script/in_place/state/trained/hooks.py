@@ -1,0 +1,111 @@
+"""Hooks into an optimizer: around the update itself, and before any other use of its state."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, Protocol
+
+import torch
+from torch import Tensor
+from torch.optim import LBFGS, Optimizer
+
+from distroml.runtime.training import torch_compat
+from distroml.runtime.training.step.optimizer_watch import parameters_of
+
+_watching: dict[int, UpdateHooks] = {}
+"""By the ``id`` of each optimizer whose state is being watched."""
+
+
+def why_not_skippable(optimizers: Sequence[Optimizer]) -> str:
+    """Return why a new process could not take the result of an update in place of making it; empty if it could.
+
+    Torch's optimizers change only parameters and ``state``, and do nothing without gradients. Of others that is not known.
+    """
+    if len(optimizers) != 1:
+        return f"it has {len(optimizers)} optimizers"
+    kind = type(optimizers[0])
+    if getattr(torch.optim, kind.__name__, None) is not kind or kind is LBFGS:
+        return f"its optimizer is {kind.__name__}"
+    return ""
+
+
+class Listener(Protocol):
+    def before_update(self) -> None: ...
+    def after_update(self) -> None: ...
+    def before_use_of_state(self) -> None: ...
+
+
+class UpdateHooks:
+    """Calls a listener around each update, inside of all other hooks and after the closure. A compiled step does not call it."""
+
+    def __init__(self, optimizer: Optimizer, listener: Listener) -> None:
+        self._optimizer, self._listener = optimizer, listener
+        self._pre_hook = optimizer.register_step_pre_hook(self._enter)
+        self._post_hook = optimizer.register_step_post_hook(self._exit)
+        self._hidden: list[tuple[Tensor, Tensor | None]] = []
+        self._state: object = None
+
+    def move_inwards(self) -> None:
+        """Get between the update and any hooks that were registered since."""
+        torch_compat.step_pre_hooks(self._optimizer).move_to_end(self._pre_hook.id)
+        torch_compat.step_post_hooks(self._optimizer).move_to_end(self._post_hook.id, last=False)
+
+    def skip_update(self) -> None:
+        """Make the update that is about to begin do nothing, by hiding the gradients from it."""
+        self._hidden = [(weight, weight.grad) for weight in parameters_of(self._optimizer)]
+        for weight, _ in self._hidden:
+            weight.grad = None
+
+    def watch_state(self) -> None:
+        """Report the script's first use of ``optimizer.state`` between now and the update."""
+        kind: Any = type(self._optimizer)
+        if "state" not in vars(kind):
+            kind.state = _StateAttribute()
+        _watching[id(self._optimizer)] = self
+        self._state = vars(self._optimizer).pop("state")
+
+    def unwatch_state(self, *, is_used: bool = False) -> None:
+        """Give the optimizer its attribute back, unless the script has assigned another, which counts as a use."""
+        if id(self._optimizer) not in _watching:
+            return
+        is_replaced = vars(self._optimizer).setdefault("state", self._state) is not self._state
+        self._state = None
+        _watching.pop(id(self._optimizer), None)
+        if is_used or is_replaced:
+            self._listener.before_use_of_state()
+
+    def _enter(
+        self, optimizer: Optimizer, arguments: tuple[Any, ...], named: dict[str, Any]
+    ) -> tuple[tuple[Any, ...], dict[str, Any]] | None:
+        if torch.compiler.is_compiling():
+            return None
+        closure = arguments[1] if len(arguments) > 1 else named.get("closure")
+
+        def run_closure() -> object:
+            loss = None if closure is None else closure()
+            self.unwatch_state()
+            self._listener.before_update()
+            return loss
+
+        if closure is None:
+            run_closure()
+            return None
+        return arguments[:1], named | {"closure": run_closure}
+
+    def _exit(self, *_: object) -> None:
+        if torch.compiler.is_compiling():
+            return
+        while self._hidden:
+            weight, gradient = self._hidden.pop()
+            weight.grad = gradient
+        self._listener.after_update()
+
+
+class _StateAttribute:
+    """Is ``state`` for the optimizers whose own attribute was taken away. Python asks it for no other instance that has one."""
+
+    def __get__(self, optimizer: Optimizer | None, owner: type | None = None) -> Any:
+        if optimizer is None or (hooks := _watching.get(id(optimizer))) is None:
+            raise AttributeError("state")  # a wrapper's ``__getattr__`` is asked next
+        hooks.unwatch_state(is_used=True)
+        return vars(optimizer)["state"]

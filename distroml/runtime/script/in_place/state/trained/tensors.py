@@ -1,0 +1,36 @@
+"""The form in which trained weights and the state of optimizers are kept and sent."""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple
+
+from torch import Tensor
+from torch.optim import Optimizer
+
+from distroml.runtime.script.snapshots import pickling
+from distroml.runtime.training.step.optimizer_watch import parameters_of
+
+
+class Trained(NamedTuple):
+    """The weights at the top of a step, and the state of their optimizers."""
+
+    weights: dict[str, Tensor]
+    optimizers: bytes
+    """A pickle that refers to ``slots`` by their index."""
+    slots: list[Tensor]
+    updated: dict[str, Tensor] | None = None
+    """The weights after the step's update. If they are given, the slots are those after it too."""
+    why_copied: str | None = None
+    """The sender's ``Keeper.why_copied``, which saves a new process the trial."""
+
+    @classmethod
+    def of(cls, weights: dict[str, Tensor], states: list[dict[str, Any]]) -> Trained:
+        """Return one that shares memory with these weights and with these ``state_dict`` of optimizers."""
+        slots = pickling.Apart([])
+        return cls(weights, slots.dumps(states), slots.tensors)
+
+
+def slots_of(optimizer: Optimizer) -> list[Tensor]:
+    """Return the tensors in an optimizer's ``state``, in the order of its parameters."""
+    states = (optimizer.state.get(weight, {}) for weight in parameters_of(optimizer))
+    return [slot for state in states for slot in state.values() if isinstance(slot, Tensor)]
