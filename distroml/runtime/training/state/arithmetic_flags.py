@@ -67,3 +67,5 @@ stripes_transfers: Final = _since(4)
 """All survivors send a share of a large state at once. The result is the same, but all ranks must exchange alike."""
 hashes_state_once: Final = _since(4)
 """Only rank 0 gathers a sharded state for its digest. The digest is the same, but all ranks must exchange alike."""
+exchanges_by_layer: Final = _since(4)
+"""``fsdp`` and ``zero`` exchange whole layers between accelerators, and beside the computation between CPUs. The bits are the same."""

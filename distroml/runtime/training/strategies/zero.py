@@ -7,7 +7,6 @@ all sums, as with ``data_parallel``. Either way the holders update their parts, 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
-from functools import partial
 from typing import Any
 
 import torch
@@ -73,9 +72,8 @@ class Zero(ShardedStrategy):
         if self.has_whole_gradients:
             return super().exchange(trained, group, shards, line)
         _reuse_freed_memory()
-        summed = partial(self.gradients_summed, on_buddies=False)
         return ReduceScatter(
-            trained, shards, self.sums, summed, self.for_whole_gradients, self.probe
+            trained, shards, self.sums, self.gradients_summed, self.for_whole_gradients, self.probe
         )
 
     # --- gather_after_update: a step needs other ranks after pieces have changed, so a copy replaces the vote --

@@ -6,22 +6,25 @@ only sums travel between replicas. With compression each replica rounds the sum 
 
 from __future__ import annotations
 
-import time
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 from torch import Tensor, nn
 
 from distroml.runtime.training.communication.collectives import summing_dtype
 from distroml.runtime.training.communication.logical_shards import LogicalShards
-from distroml.runtime.training.communication.stopwatch import paused
 from distroml.runtime.training.gradients.probe import GradientProbe
 from distroml.runtime.training.gradients.trained_parameters import TrainedParameters
+from distroml.runtime.training.strategies.fsdp.exchange_queue import Join
 from distroml.runtime.training.strategies.fsdp.gathering import Gathering
 from distroml.runtime.training.strategies.fsdp.unit import Unit
 from distroml.runtime.training.strategies.sharding.calls import hook_graph
-from distroml.runtime.training.strategies.sharding.reduce_scatter import Bucket, ReduceScatter
+from distroml.runtime.training.strategies.sharding.reduce_scatter import (
+    Bucket,
+    ReduceScatter,
+    Summed,
+)
 from distroml.runtime.training.strategies.sharding.side_stream import NO_WORK, Ticket
 from distroml.runtime.training.strategies.sharding.sums import Key, Sums
 from distroml.runtime.training.strategies.sharding.transport import Delivery, Read, Shipment
@@ -42,7 +45,7 @@ class UnitExchange(ReduceScatter):
         trained: TrainedParameters,
         shards: LogicalShards,
         sums: Sums,
-        summed: Callable[[frozenset[str]], None],
+        summed: Summed,
         advice: str,
         probe: GradientProbe,
         *,
@@ -74,16 +77,31 @@ class UnitExchange(ReduceScatter):
         return sorted(super()._in_order(), key=lambda item: item[0] in late)
 
     def _start(self, bucket: Bucket) -> None:
-        """In this thread, since all ranks need gathers and sums in one order."""
-        began_s = time.monotonic()
-        with paused():
+        """Without the base class's thread, since all ranks need gathers and sums in one order."""
+        self._reduce(bucket)
+
+    def _flush(self, buckets: Iterable[Bucket]) -> None:
+        for bucket in buckets:
             self._reduce(bucket)
-        self.waited_s += time.monotonic() - began_s
+        self._make_room(0)
+        self._gathering.queue.drain()
+        self.waited_s += self._gathering.queue.take_waited_s()
+
+    def _launch(self, bucket: Bucket, read: Read) -> Join:
+        launch = super()._launch
+
+        def exchange() -> Join:
+            self._gathering.serve_until_done()
+            return launch(bucket, read)
+
+        return self._gathering.queue.start(exchange)
+
+    @property
+    def _reaches_buddies(self) -> bool:
+        return True
 
     def _ship(self, bucket: Bucket, read: Read) -> Ticket:
-        gathering, sums = self._gathering, self._sums
-        gathering.serve_until_done()
-        self.waited_s, gathering.waited_s = self.waited_s + gathering.waited_s, 0.0
+        sums = self._sums
 
         def term(key: tuple[Key, Sequence[int]], place: int) -> Tensor | None:
             part, shards = key

@@ -7,9 +7,8 @@ the hosts, and waits for no GPU.
 
 from __future__ import annotations
 
-import time
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 
 import torch
@@ -17,7 +16,8 @@ from torch import Tensor
 
 from distroml.common.lru import trim
 from distroml.runtime.training.communication.logical_shards import LogicalShards
-from distroml.runtime.training.communication.stopwatch import paused
+from distroml.runtime.training.state import arithmetic_flags
+from distroml.runtime.training.strategies.fsdp.exchange_queue import ExchangeQueue, Join
 from distroml.runtime.training.strategies.sharding.side_stream import NO_WORK, Ticket
 from distroml.runtime.training.strategies.sharding.sums import Sums
 from distroml.runtime.training.strategies.sharding.transport import MAX_PLANS, Delivery, Shipment
@@ -38,17 +38,24 @@ class Gathering:
         self._pieces, self._transport, self._layout = sums.pieces, sums.transport, sums.layout
         self._shipments: dict[tuple[int, ...], Shipment] = {}
         """Not by ``lru_cache``, whose reference cycle would keep the generation's gradients until a garbage collection."""
-        self.waited_s = 0.0
-        """For how long this rank has waited in ``fetch`` in all."""
+        group = self._transport.group
+        self._channel = group.sub(group.ranks, "units")
+        """For announcements of the thread, which must not mix with collectives of the adapter's own."""
+        self.queue = ExchangeQueue()
         self.runs_ahead = False
         """Whether the host goes on before a unit has arrived; only where all that it does meanwhile can be undone."""
 
-    def fetch(self, unit: int, into: Mapping[str, Tensor]) -> Callable[[], None]:
+    @property
+    def suits_background(self) -> bool:
+        """Whether a thread should run the exchanges of a step. In shared memory they are work for the cores that compute."""
+        return self._transport.uses_sockets and arithmetic_flags.exchanges_by_layer()
+
+    def fetch(self, unit: int, into: Mapping[str, Tensor]) -> Join:
         """Begin to write the unit's whole parameters ``into`` tensors of their names; see ``unit.Fetch``."""
-        began_s = time.monotonic()
-        with paused():
-            ticket = self._send(self._announce(unit), into)
-        self.waited_s += time.monotonic() - began_s
+        return self.queue.start(partial(self._fetch, unit, into))
+
+    def _fetch(self, unit: int, into: Mapping[str, Tensor]) -> Join:
+        ticket = self._send(self._announce(unit), into)
         return partial(self._transport.side.join, ticket)
 
     def serve_until_done(self) -> None:
@@ -57,6 +64,7 @@ class Gathering:
 
     def serve_until_paused(self) -> None:
         """Return when no rank wants a unit, so that this one may wait for something else."""
+        self.queue.drain()
         self._serve(PAUSED)
 
     def _serve(self, until: int) -> None:
@@ -66,7 +74,8 @@ class Gathering:
     def _announce(self, wanted: int) -> tuple[int, ...]:
         with torch.inference_mode(False):  # the transport keeps its memory for training
             request = torch.tensor([wanted], device="cpu")
-            return tuple(self._transport.all_gather(request).view(-1).tolist())
+            line = self._channel if self.suits_background else self._transport
+            return tuple(line.all_gather(request).view(-1).tolist())
 
     def _send(self, wishes: tuple[int, ...], into: Mapping[str, Tensor]) -> Ticket:
         if max(wishes) < 0:

@@ -33,12 +33,12 @@ class Prefetcher:
         self.expected: Prefetchable | None = None
         self._successors: dict[_Use, Prefetchable] = {}
         self._last: _Use = None
-        self._is_active = False
+        self._is_active = self._fetches = False
 
     @contextmanager
-    def active(self) -> Iterator[None]:
-        """Wraps the passes of a step."""
-        self._is_active = True
+    def active(self, *, fetches: bool) -> Iterator[None]:
+        """Wrap the passes of a step. Unless it ``fetches``, it only learns their order."""
+        self._is_active, self._fetches = True, fetches
         try:
             self._move_to(None)
             yield
@@ -52,7 +52,8 @@ class Prefetcher:
             self._move_to((unit, in_backward(), torch.is_grad_enabled()))
 
     def _move_to(self, use: _Use) -> None:
-        before, self.expected, self._last = self.expected, self._successors.get(use), use
+        before, self._last = self.expected, use
+        self.expected = self._successors.get(use) if self._fetches else None
         if before is not None and before is not self.expected:
             before.drop_prefetched()
         if self.expected is not None:

@@ -72,6 +72,7 @@ class Fsdp(ShardedStrategy):
         super().join(seat)
         HostLine.of(seat.group).open_early()
         self._gathering = Gathering(list(self._names.values()), self.sums, seat.shards)
+        self._generation.callback(self._gathering.queue.close)
 
     def take(self, state: TrainState, pieces: Mapping[int, StateBlob]) -> None:
         super().take(state, pieces)
@@ -109,19 +110,19 @@ class Fsdp(ShardedStrategy):
 
     @contextmanager
     def stepping(self, state: TrainState, dist: Dist) -> Iterator[None]:
-        with super().stepping(state, dist), self._computing(dist, runs_ahead=self.transport.on_gpu):
+        with super().stepping(state, dist), self._computing(dist, is_step=True):
             yield
 
     def wait_for_gpu(self) -> None:
         self._changes.conclude(self.transport)
 
-    def _summed(self, used: frozenset[str]) -> None:
+    def _summed(self, used: frozenset[str], *, on_buddies: bool) -> None:
         self._computation.close()  # nothing after the vote may need another rank
-        self.gradients_summed(used, on_buddies=True)
+        self.gradients_summed(used, on_buddies=on_buddies)
 
     def evaluate(self, state: TrainState, dist: Dist) -> Any:
         # What an evaluation notes of its results is never undone, so it must not see garbage.
-        with self._computing(dist, runs_ahead=False):
+        with self._computing(dist, is_step=False):
             try:
                 returned = super().evaluate(state, dist)
             except Exception:
@@ -132,15 +133,18 @@ class Fsdp(ShardedStrategy):
         return returned
 
     @contextmanager
-    def _computing(self, dist: Dist, *, runs_ahead: bool) -> Iterator[None]:
+    def _computing(self, dist: Dist, *, is_step: bool) -> Iterator[None]:
         """Meanwhile the model can be used as if it were whole."""
-        self._gathering.runs_ahead = runs_ahead
+        self._gathering.runs_ahead = is_step and self.transport.on_gpu
         self._changes.clear()
         with self._computation as stack:
             stack.callback(setattr, dist, "before_exchange", dist.before_exchange)
             dist.before_exchange = self._gathering.serve_until_paused
             for unit in self._units:
                 stack.enter_context(unit.computing())
-            if runs_ahead:
-                stack.enter_context(self._prefetcher.active())
+            if is_step and self._gathering.suits_background:
+                stack.enter_context(self._gathering.queue.in_background())
+            if is_step:
+                overlaps = self.transport.on_gpu or self._gathering.suits_background
+                stack.enter_context(self._prefetcher.active(fetches=overlaps))
             yield

@@ -11,6 +11,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from functools import partial
+from typing import Protocol
 
 import torch
 from torch import Tensor, nn
@@ -24,6 +25,7 @@ from distroml.runtime.training.gradients.probe import GradientProbe
 from distroml.runtime.training.gradients.reduction_thread import ReductionThread
 from distroml.runtime.training.gradients.sync import checked_gradient, extra_gradient_error
 from distroml.runtime.training.gradients.trained_parameters import TrainedParameters
+from distroml.runtime.training.state import arithmetic_flags
 from distroml.runtime.training.strategies.sharding.calls import nodes_behind
 from distroml.runtime.training.strategies.sharding.side_stream import Ticket
 from distroml.runtime.training.strategies.sharding.sums import Key, Sums
@@ -35,6 +37,12 @@ GPU_BUCKETS_IN_FLIGHT = 4
 """On a GPU backward goes on while the bytes of so many buckets are in flight, and those of the newest one."""
 
 
+class Summed(Protocol):
+    """Is told that the sums are there; see ``ShardedStrategy.gradients_summed``."""
+
+    def __call__(self, used: frozenset[str], *, on_buddies: bool) -> None: ...
+
+
 @dataclass
 class Bucket:
     """Parameters whose gradients are sent together."""
@@ -42,6 +50,8 @@ class Bucket:
     names: list[str] = field(default_factory=list)
     size_bytes: int = 0
     shipment: Shipment | None = None
+    copies: Shipment | None = None
+    """Takes the sums from their owners to the buddies."""
 
 
 @dataclass
@@ -69,7 +79,7 @@ class ReduceScatter:
         trained: TrainedParameters,
         shards: LogicalShards,
         sums: Sums,
-        summed: Callable[[frozenset[str]], None],
+        summed: Summed,
         advice: str,
         probe: GradientProbe,
     ) -> None:
@@ -80,8 +90,8 @@ class ReduceScatter:
         """A GPU would have to be waited for before backward, since the notes have the loss."""
         self._thread = ReductionThread(lambda: None)
         """For the host. On a GPU the side stream takes its place."""
-        self._in_flight: deque[tuple[Ticket, int]] = deque()
-        """The buckets on that stream, each with its bytes."""
+        self._in_flight: deque[tuple[Callable[[], None], int]] = deque()
+        """For each bucket that is being summed, what waits for it, and its bytes."""
         self._room_bytes = GPU_BUCKETS_IN_FLIGHT * BUCKET_BYTES
         self._followed: object = None
         self._hooks: list[RemovableHandle] = []
@@ -124,6 +134,7 @@ class ReduceScatter:
         self._thread.end()
         self._unhook()
         self._gradients = {}
+        self._in_flight.clear()
 
     def _unhook(self) -> None:
         while self._hooks:
@@ -207,10 +218,8 @@ class ReduceScatter:
     def _finish(self, this: _Pass, notes: Tensor | None) -> Tensor | None:
         """Send what is left, and return the notes of all shards if it carries them."""
         self._wait_for_lane()
+        self._flush(self._buckets[this.sent :])
         began_s = time.monotonic()
-        for bucket in self._buckets[this.sent :]:
-            self._reduce(bucket)
-        self._make_room(0)
         names = list(self._bucket_of)
         # Of a GPU's gradients the ranks hear after the wait for it.
         is_poisoned = not self._sums.transport.on_gpu and bool(self._probe.poison())
@@ -223,9 +232,18 @@ class ReduceScatter:
         is_poisoned, *used = flags.any(dim=0).tolist()
         self._probe.all_are_finite = not is_poisoned
         anywhere = zip(names, used, strict=True)
-        self._summed(frozenset(name for name, is_used in anywhere if is_used))
+        with_gradients = frozenset(name for name, is_used in anywhere if is_used)
+        self._summed(with_gradients, on_buddies=self._reaches_buddies)
         self.waited_s += time.monotonic() - began_s
         return None if notes is None else rows.reshape(-1, notes.shape[1])[self._shards.padded_rows]
+
+    def _flush(self, buckets: Iterable[Bucket]) -> None:
+        """Send these last buckets of a pass, and wait for all sums."""
+        began_s = time.monotonic()
+        for bucket in buckets:
+            self._reduce(bucket)
+        self._make_room(0)
+        self.waited_s += time.monotonic() - began_s
 
     def _reduce(self, bucket: Bucket) -> None:
         sums = self._sums
@@ -239,18 +257,33 @@ class ReduceScatter:
             return None if gradient is None else gradient[sums.pieces.cut[name][piece].index]
 
         self._make_room(self._room_bytes)
-        self._in_flight.append((self._ship(bucket, read), bucket.size_bytes))
+        self._in_flight.append((self._launch(bucket, read), bucket.size_bytes))
 
     def _make_room(self, most_bytes: int) -> None:
         """Have backward wait for the oldest buckets, which frees their gradients."""
         in_flight = self._in_flight
         while in_flight and sum(size_bytes for _, size_bytes in in_flight) >= most_bytes:
-            self._sums.transport.side.join(in_flight.popleft()[0])
+            join, _ = in_flight.popleft()
+            join()
+
+    def _launch(self, bucket: Bucket, read: Read) -> Callable[[], None]:
+        """Start the sum of a bucket, and return what waits for it."""
+        return partial(self._sums.transport.side.join, self._ship(bucket, read))
+
+    @property
+    def _reaches_buddies(self) -> bool:
+        """Whether each bucket's sums go on to the buddies at once, which hides a slow link behind the backward pass."""
+        return self._sums.transport.uses_sockets and arithmetic_flags.exchanges_by_layer()
 
     def _ship(self, bucket: Bucket, read: Read) -> Ticket:
         bucket.shipment = bucket.shipment or self._plan(bucket)
         with self._sums.counted(bucket.names):
-            return bucket.shipment.start(read, self._sums.target)
+            ticket = bucket.shipment.start(read, self._sums.target)
+        if self._reaches_buddies:
+            bucket.copies = bucket.copies or self._sums.plan_copies(frozenset(bucket.names))
+            with self._sums.counted(bucket.names):
+                ticket = bucket.copies.start(self._sums.read, self._sums.target)
+        return ticket
 
     def _plan(self, bucket: Bucket) -> Shipment:
         sums, holders = self._sums, self._sums.layout.holders

@@ -81,7 +81,7 @@ class Sums:
     def send_to_buddies(self) -> None:
         """Give all holders of each piece the gradients that its owner has. They have been rounded to the type that travels."""
         with self.counted(self.used):
-            self.transport.planned(self._plan_copies, self.used).enqueue(self._read, self.target)
+            self.transport.planned(self.plan_copies, self.used).enqueue(self.read, self.target)
 
     def measure(self) -> None:
         """Find the norm of each gradient.
@@ -98,7 +98,7 @@ class Sums:
             if self._measurers[name] == rank
         }
         self.transport.planned(self._plan_assembly, self.used).enqueue(
-            self._read, lambda key: whole[key[1]][pieces.cut[key[1]][key[0]].index]
+            self.read, lambda key: whole[key[1]][pieces.cut[key[1]][key[0]].index]
         )
         norms = self._of_all_ranks(
             [norm_of([whole[one]]) if one in whole else None for one in names]
@@ -119,10 +119,12 @@ class Sums:
         transport.group.on(device).all_reduce(values)
         return values
 
-    def _read(self, key: Key, term: int) -> Tensor | None:
+    def read(self, key: Key, term: int) -> Tensor | None:
+        """Return the gradient of a held tensor, as a shipment asks for it."""
         return self.pieces.held[key[0]][key[1]].grad
 
-    def _plan_copies(self, names: frozenset[str]) -> Shipment:
+    def plan_copies(self, names: frozenset[str]) -> Shipment:
+        """Plan how the gradients of these parameters go from the owners to the other holders."""
         holders = self.layout.holders
         return self.transport.plan(
             Delivery(

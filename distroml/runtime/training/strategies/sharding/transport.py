@@ -145,6 +145,11 @@ class Transport:
         self._views: WeakKeyDictionary[Round, dict[int, _Views]] = WeakKeyDictionary()
         """For each slot; emptied when the memory is replaced."""
 
+    @property
+    def uses_sockets(self) -> bool:
+        """Whether the ranks compute on CPUs and have been found to share no memory, which the first ``plan`` tries."""
+        return not self.on_gpu and self.group.world_size > 1 and not self._may_share
+
     def plan(self, deliveries: Iterable[Delivery]) -> Shipment:
         """Work out the rounds of ``deliveries``. May wait for other ranks."""
         rank, world_size = self.group.rank, self.group.world_size
