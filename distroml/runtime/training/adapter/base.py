@@ -125,8 +125,8 @@ class FrameworkAdapter:
         """What changes the learning rates, one scheduler or several; None (default): nothing.
 
         The runtime steps it once after each step, a ``ReduceLROnPlateau`` by the mean loss that was
-        given to ``dist.backward``. If the adapter's code calls ``state.scheduler.step()``, after
-        ``optimizer.step()`` or in ``evaluate``, the runtime leaves it alone.
+        given to ``dist.backward``. If the adapter's code calls ``state.scheduler.step()``, in
+        ``train_step`` or in ``evaluate``, the runtime leaves it alone.
         """
         return None
 

@@ -77,14 +77,6 @@ def check_first_call(steps_done: int) -> None:
         )
 
 
-def moved_too_early() -> DistroMLError:
-    """The error for a call before the step is sure to happen."""
-    return DistroMLError(
-        "train_step stepped the learning-rate scheduler before dist.backward; call scheduler.step() after optimizer.step(), because a "
-        "step that is interrupted by the loss of another worker is trained again."
-    )
-
-
 def check_ranks_step_alike(scheduler: Any, shards: int) -> None:
     """Warn if ``train_step`` has stepped a scheduler by a value that may differ between ranks.
 

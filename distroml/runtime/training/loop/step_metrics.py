@@ -6,13 +6,14 @@ runtime steps uses what was given to ``dist.backward``: all ranks have exchanged
 parameters change. If a rank is lost right after the update, its returned value is lost too, and the
 others could neither compute the mean nor roll back.
 
-Scripts may return a loss on some ranks only, so whether the ranks exchange it never depends on what one of them returned.
+Adapters may return a loss or a metric on some ranks only, so whether the ranks exchange never depends on what one of them returned.
 """
 
 from __future__ import annotations
 
 import hashlib
 import math
+from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -20,6 +21,7 @@ from distroml.errors import DistroMLError
 from distroml.runtime.control.messages import MAX_METRIC_NAMES
 from distroml.runtime.training.communication.rendezvous import CollectiveBroken
 from distroml.runtime.training.communication.staging import Readback
+from distroml.runtime.training.recovery.transfer import gather_values
 from distroml.runtime.training.step.dist import Dist
 from distroml.runtime.training.step.metrics import as_metrics, first_of
 from distroml.runtime.training.step.notes import StepTotals
@@ -31,8 +33,61 @@ CHECK_EVERY_N_STEPS = 64
 for it. That is rechecked at this interval."""
 ROUNDING = 1e-6
 """How much the two may differ, relative to their size, and be the same loss."""
-MAX_SHOWN = 10
-"""Metrics that an error names."""
+HOLDS_METRICS = 128
+"""A flag of a step: this rank returned metrics in the step before, after which the ranks exchanged none."""
+
+
+class MetricExchange:
+    """Averages returned metrics during one generation, and decides alike on all ranks after which steps to do so.
+
+    Many adapters return none, and should pay no round trip for that. So the first metrics that a rank returns wait for the next
+    step, whose flags tell the other ranks. From then on, they exchange after each step.
+
+    Args:
+        may_differ: whether the ranks may return metrics in different steps. If not, nothing has to wait.
+    """
+
+    def __init__(self, dist: Dist, *, may_differ: bool) -> None:
+        self.dist, self._may_differ = dist, may_differ
+        self._has_seen_metrics = False
+        self._held: tuple[dict[str, float], int] = {}, 0
+
+    @property
+    def flags(self) -> int:
+        """What this rank adds to the flags of the next step."""
+        return HOLDS_METRICS if self._held[0] else 0
+
+    @property
+    def may_hold(self) -> bool:
+        """Whether any rank may be holding metrics."""
+        return self._may_differ and not self._has_seen_metrics
+
+    def is_due(self, metrics: Mapping[str, float], *, can_wait: bool) -> bool:
+        """Return whether all ranks exchange after a step in which this one has returned ``metrics``."""
+        return (self._has_seen_metrics or not can_wait) if self._may_differ else bool(metrics)
+
+    def hold(self, metrics: dict[str, float], samples: int) -> None:
+        """Keep the metrics of a step after which no exchange is due."""
+        self._held = metrics, samples
+
+    def average_held(self) -> dict[str, float]:
+        """Return the means of the held metrics. All ranks must call this together."""
+        held, self._held = self._held, ({}, 0)
+        return self.average(*held, loss=None)[1]
+
+    def average(
+        self, metrics: dict[str, float], samples: int, loss: float | None
+    ) -> tuple[float | None, dict[str, float]]:
+        """Return the mean loss, if all ranks have one, and the mean of each metric over the ranks that have it."""
+        dist, order = self.dist, self.dist.shards.ranks_in_order
+        rows = dist.all_gather(_row(metrics, samples, loss, dist.counted))
+        mean_loss, values = _means([rows[rank] for rank in order])
+        means = dict(zip(sorted(metrics), values, strict=False))
+        if len({row[0] for row in rows}) > 1:
+            ranks = gather_values(dist.group, (metrics, samples), tuple[dict[str, float], int])
+            means = _means_by_name([ranks[rank] for rank in order])
+        self._has_seen_metrics |= bool(means)
+        return mean_loss, first_of(means, MAX_METRICS_OF_STEP)
 
 
 class StepMetrics:
@@ -51,41 +106,42 @@ class StepMetrics:
         self._returned = returned
         self.values = {"loss": totals.loss, **first_of(totals.metrics, MAX_METRICS_OF_STEP)}
 
-    def add_returned(self, dist: Dist, samples: int, own_loss: bool | None) -> bool | None:
+    def add_returned(
+        self, exchange: MetricExchange, samples: int, own_loss: bool | None, *, can_wait: bool
+    ) -> bool | None:
         """Add the means over all ranks of what they returned.
 
         Args:
             samples: of the returned means on this rank.
             own_loss: whether ``train_step`` returns another loss than it gives to ``dist.backward``; None: not known yet.
+            can_wait: whether nothing needs the means before the next step has ended.
 
         Returns:
             ``own_loss`` as this step shows it.
 
         Raises:
             CollectiveBroken: a rank is gone, and the means with it.
-            DistroMLError: something returned is no metric, or other ranks returned others; the message names it.
+            DistroMLError: something returned is no metric; the message names it.
         """
         due = self._whole and (own_loss is None or self._step % CHECK_EVERY_N_STEPS == 0)
-        if not (due or own_loss or self._returned.keys() - {"loss"}):
+        needs_loss, room = due or own_loss, MAX_METRIC_NAMES - len(self.values) - 3
+        loss, further = None, {}
+        if needs_loss or self._returned.keys() - {"loss"}:
+            returned = Readback().request_numbers(self._returned)  # one wait for the device
+            loss = loss_in(returned)
+            others = {name: value for name, value in returned.items() if name != "loss"}
+            further = first_of(as_metrics(others, "train_step"), room)
+        if not (needs_loss or exchange.is_due(further, can_wait=can_wait)):
+            exchange.hold(further, samples)
             return own_loss
-        returned = Readback().request_numbers(self._returned)  # one wait for all that a device has
-        further = {name: value for name, value in returned.items() if name != "loss"}
-        further = first_of(
-            as_metrics(further, "train_step"), MAX_METRIC_NAMES - len(self.values) - 3
-        )
-        if not (further or due or own_loss):
-            return own_loss
-        row = _row(further, samples, loss_in(returned), dist.counted)
         try:
-            rows = dist.all_gather(row)
+            loss, means = exchange.average(further, samples, loss)
         except CollectiveBroken:
             if own_loss:
                 del self.values["loss"]  # better to show no loss than a different kind
             raise
-        _check_same_names(rows, further, dist.rank)
-        loss, means = _means([rows[rank] for rank in dist.shards.ranks_in_order])
-        self.values.update(zip(sorted(further), means, strict=False))
-        return self._judge(loss, own_loss)
+        self.values.update(first_of(means, room))
+        return self._judge(loss, own_loss) if needs_loss or means else own_loss
 
     def _judge(self, loss: float | None, own_loss: bool | None) -> bool | None:
         """Take the returned ``loss`` if it differs; None: not all ranks returned one."""
@@ -146,16 +202,12 @@ def _means(rows: Sequence[Sequence[float]]) -> tuple[float | None, list[float]]:
     return mean, [one / samples for one in sums]
 
 
-def _check_same_names(
-    rows: Sequence[Sequence[float]], further: Mapping[str, float], rank: int
-) -> None:
-    """Raise on all ranks alike if they returned metrics of other names."""
-    other = next((at for at, row in enumerate(rows) if row[0] != rows[rank][0]), None)
-    if other is None:
-        return
-    names = sorted(further)
-    shown = ", ".join(names[:MAX_SHOWN]) + ", ..." * (len(names) > MAX_SHOWN)
-    raise DistroMLError(
-        f"train_step returned different metrics on rank {other} than on rank {rank}, where it returned {shown or 'none'}. They are "
-        "averaged over all workers, so return the same names on each of them, in the same steps."
-    )
+def _means_by_name(ranks: Sequence[tuple[dict[str, float], int]]) -> dict[str, float]:
+    """Return each metric's mean over the samples of the ranks that have it."""
+    sums: dict[str, float] = defaultdict(float)
+    counts: dict[str, int] = defaultdict(int)
+    for metrics, samples in ranks:
+        for name, mean in metrics.items() if samples else ():
+            sums[name] += mean * samples
+            counts[name] += samples
+    return {name: sums[name] / counts[name] for name in sorted(sums)}

@@ -30,6 +30,7 @@ from distroml.runtime.training.communication.rendezvous import CollectiveBroken
 from distroml.runtime.training.health.check import Check, StepRepeated
 from distroml.runtime.training.health.divergence import skipping
 from distroml.runtime.training.health.fingerprint import verifying
+from distroml.runtime.training.health.way_back import has_own_step
 from distroml.runtime.training.loop import lr_scheduling
 from distroml.runtime.training.loop.eval_isolation import measuring
 from distroml.runtime.training.loop.eval_outcome import (
@@ -41,7 +42,7 @@ from distroml.runtime.training.loop.eval_outcome import (
 from distroml.runtime.training.loop.finiteness import finite_check, scales_loss
 from distroml.runtime.training.loop.learning_rate import lr_metric
 from distroml.runtime.training.loop.run_state import Run
-from distroml.runtime.training.loop.step_metrics import StepMetrics
+from distroml.runtime.training.loop.step_metrics import HOLDS_METRICS, MetricExchange, StepMetrics
 from distroml.runtime.training.loop.strategy import Strategy
 from distroml.runtime.training.loop.timing import StepClock
 from distroml.runtime.training.loop.traffic_meter import TrafficMeter
@@ -49,7 +50,7 @@ from distroml.runtime.training.recovery import late_buffers
 from distroml.runtime.training.recovery.drift.replicas import ALIGN_EVERY_N_STEPS, Replicas
 from distroml.runtime.training.recovery.transfer import gather_values
 from distroml.runtime.training.recovery.variables import VARIABLE_FLAGS, VariableSync
-from distroml.runtime.training.state import lr_schedule
+from distroml.runtime.training.state import arithmetic_flags, lr_schedule
 from distroml.runtime.training.state.changes.places import places_of
 from distroml.runtime.training.state.modules.precision import computing_in
 from distroml.runtime.training.state.seeding import seed_all
@@ -59,6 +60,9 @@ from distroml.runtime.training.step.metrics import as_metrics, first_of
 from distroml.runtime.training.step.notes import StepTotals
 from distroml.runtime.training.step.stop_request import EARLY_STOP, StepWithdrawn, take_stop
 from distroml.spec.health import given_skips
+
+_OWN_FLAGS = VARIABLE_FLAGS | HOLDS_METRICS
+"""The flags of a step that do not end the loop."""
 
 
 @dataclass
@@ -99,6 +103,8 @@ class Training:
     out again when they next meet."""
     _places: lr_scheduling.Places = ()
     """Where the learning-rate scheduler stood when the present step began."""
+    _lr: dict[str, float] = field(default_factory=dict)
+    """The learning rate of the present step, as a metric."""
     _own_loss: bool | None = None
     """What the step before showed of ``RunControl.own_loss``. Another rank may have been cut off before it saw the same, so it counts
     once the next step has all ranks' gradients."""
@@ -111,6 +117,10 @@ class Training:
 
     def __post_init__(self) -> None:
         self._meter = TrafficMeter(self.dist.group, self.adapter.spec)
+        may_differ = self.dist.world_size > 1 and has_own_step(self.adapter)
+        self._metrics = MetricExchange(
+            self.dist, may_differ=may_differ and arithmetic_flags.agrees_on_metrics()
+        )
 
     @property
     def adapter(self) -> FrameworkAdapter:
@@ -204,14 +214,16 @@ class Training:
         data_s = time.perf_counter() - began_s
         for check in self.checks:
             check.after_reading(data_s)
-        lr = lr_metric(self.state)
+        self._lr, epoch_before = lr_metric(self.state), self.state.epoch
         self._places = lr_scheduling.places(self.state.scheduler)
-        flags = self.flags() | EARLY_STOP * run.course.asked_to_end
+        flags = self.flags() | EARLY_STOP * run.course.asked_to_end | self._metrics.flags
         flags |= self._variables.flags if self._variables else 0
         try:
             run.state, totals, returned = self._take_step(parts, flags)
         except skipping.StepSkipped:
             dist.drop_step()
+            if self._metrics.may_hold:
+                self._tell_of_held_metrics(self.state.step, epoch_before)
             for check in self.checks:
                 check.before_skip(self._save_and_wait)
             self._skips.add(self.state.step + 1)
@@ -223,20 +235,25 @@ class Training:
         if self._own_loss is not None:
             run.course.own_loss = self._own_loss
         if not self._scheduler_moved():
-            lr = lr_metric(self.state)
+            self._lr = lr_metric(self.state)
         self._complete(parts[0], totals)
         self._settle_variables(totals.flags)
-        if totals.flags & VARIABLE_FLAGS:
-            totals = replace(totals, flags=totals.flags & ~VARIABLE_FLAGS)
+        held_at = (self.state.step - 1, epoch_before) if totals.flags & HOLDS_METRICS else None
+        if totals.flags & _OWN_FLAGS:
+            totals = replace(totals, flags=totals.flags & ~_OWN_FLAGS)
         returned, stop = take_stop(returned)
         self._take_word(stop=stop, flags=totals.flags)
         step_time = time.perf_counter() - began_s
         data_wait_s = self._if_registered(parts[0].data_wait_s)
         self.clock.add(step_time, data_s, dist.waited_s, totals.least_waited_s, data_wait_s)
         throughput = parts[0].batch_samples / step_time
-        speed = {**lr, "step_time": step_time, "throughput": throughput}
+        speed = {**self._lr, "step_time": step_time, "throughput": throughput}
         speed |= self._wait_metric(totals.data_wait_s)
-        self._tell_of_step(totals, returned, parts[-1].samples, speed)
+        try:
+            if held_at:
+                self._tell_of_held_metrics(*held_at)
+        finally:  # a completed step gets its record, also if a rank is gone
+            self._tell_of_step(totals, returned, parts[-1].samples, speed)
         for check in self.checks:
             check.after_step(totals)
         self._follow_up(totals.flags, totals.save_request, busy=dist.busy, any_busy=totals.any_busy)
@@ -311,12 +328,32 @@ class Training:
         whole = self.dist.shards.most == knobs.accumulate == 1
         metrics = StepMetrics(totals, state.step, returned, whole=whole)
         try:
-            self._own_loss = metrics.add_returned(self.dist, samples, self.run.course.own_loss)
+            self._own_loss = metrics.add_returned(
+                self._metrics,
+                samples,
+                self.run.course.own_loss,
+                can_wait=self._metrics_can_wait(totals),
+            )
         finally:
             self.run.note(metrics.values)
             self._note_loss(state.step, totals.loss + metrics.values.get("loss", 0.0))
             values = self._with_bytes(metrics.values | speed)
             self._report_metrics(MetricRecord(state.step, state.epoch, time.time(), values))
+
+    def _metrics_can_wait(self, totals: StepTotals) -> bool:
+        """Return whether another step follows this one directly. A generation's first step shows what the adapter usually returns."""
+        return self._has_stepped and not (
+            totals.flags
+            or self._evaluation_is_due()
+            or self._save_is_due(asked=totals.save_request > self.handled_request)
+            or self.state.step + 1 in self._skips
+        )
+
+    def _tell_of_held_metrics(self, step: int, epoch: int) -> None:
+        """Report, in a second record of their step, metrics that had to wait for the step after it."""
+        if values := self._metrics.average_held():
+            self.run.note(values)
+            self._report_metrics(MetricRecord(step, epoch, time.time(), values))
 
     def _note_loss(self, step: int, loss: float) -> None:
         course, before = self.run.course, self.run.course.losses
@@ -336,8 +373,8 @@ class Training:
 
     def _ready(self) -> int | None:
         """The newest request that this rank could handle after the present step; None while its last shard is written."""
-        if self.dist.shards.count > 1 and self._scheduler_moved() and not self.dist.has_mixed:
-            raise lr_scheduling.moved_too_early()
+        if self._scheduler_moved() and not self.dist.has_mixed:
+            self._lr = lr_metric(self.state)  # train_step has stepped it before the update
         if self.checkpointer is None:
             return 0
         return None if self.checkpointer.busy else self.save_request()
@@ -423,7 +460,10 @@ class Training:
     def _withdraw(self) -> None:
         """Abandon the current step, which has changed no parameter: the run was over before it."""
         self.dist.roll_back(self.state)
-        self._end_before_step(self.dist.end_step(self.state).save_request)
+        totals = self.dist.end_step(self.state)
+        if totals.flags & HOLDS_METRICS:
+            self._tell_of_held_metrics(self.state.step, self.state.epoch)
+        self._end_before_step(totals.save_request)
 
     def _end_before_step(self, save_request: int) -> None:
         self.handled_request = max(self.handled_request, save_request)

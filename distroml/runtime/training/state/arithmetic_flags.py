@@ -59,6 +59,12 @@ checks_slice_hook: Final = _since(4)
 """An adapter's ``slice_batch`` is not used if it returns something else than the samples that it was asked for."""
 checks_spare_state: Final = _since(4)
 """Health checks repeat user code only if it has no side effects or the job asks for that, and survive their own errors."""
+accumulates_beside_changes: Final = _since(4)
+"""A step that changes only some weights without an optimizer, as by clamping them, keeps its gradients for the next one."""
+rewinds_schedulers: Final = _since(4)
+"""A scheduler that is stepped before ``dist.backward`` moves once in a step, not once in each micro-batch."""
+agrees_on_metrics: Final = _since(4)
+"""Ranks agree on the steps after which they exchange returned metrics, so that each may return others."""
 carries_variables: Final = _since(4)
 """Variables that steps are seen to change are compared across ranks, saved, and put back when a step is cut short."""
 cuts_for_devices: Final = _since(4)

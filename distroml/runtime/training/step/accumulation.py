@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from itertools import compress
 
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from distroml.errors import DistroMLError
 from distroml.runtime.training.gradients.trained_parameters import TrainedParameters
+from distroml.runtime.training.state import arithmetic_flags, guesses
 from distroml.runtime.training.state.modules.module_names import fitted
 from distroml.runtime.training.state.train_state import TrainState, optimizers_of
 from distroml.runtime.training.step.optimizer_watch import OptimizerWatch, parameters_of
@@ -32,6 +34,7 @@ class KeptGradients:
         shared: bool,
     ) -> None:
         self._trained, self._optimizers, self._watch = trained, optimizers, watch
+        self._saw_manual_update = False
         self._hooks = []
         if shared:
             inside = {*map(id, trained.all)}
@@ -70,8 +73,38 @@ class KeptGradients:
         for name, gradient in waiting.items():
             named[name].grad = gradient.clone()
 
-    def unused(self, state: TrainState) -> dict[str, Tensor]:
-        """Gradients for optimizers that made no step yet."""
+    def for_next_step(self, state: TrainState, versions: list[int]) -> dict[str, Tensor]:
+        """Return copies of the gradients that no update has used, by the names of their parameters.
+
+        Args:
+            versions: those of the parameters at the end of the step's last backward pass.
+        """
+        unused = self._unused(state)
+        if self._watch.used and self._saw_manual_update:
+            _warn_of_manual_update()
+        if unused and not self._watch.used and self._is_manual_update(unused, versions):
+            self._saw_manual_update = True
+            return {}
+        return {name: gradient.clone() for name, gradient in unused.items()}
+
+    def _is_manual_update(self, names: Iterable[str], versions: list[int]) -> bool:
+        """Return whether the step has changed each of these parameters, as an optimizer would have."""
+        trained = self._trained
+        changed = set(compress(trained.all, trained.changed_since(versions)))
+        if not arithmetic_flags.accumulates_beside_changes():
+            return bool(changed)
+        if all(trained.named[name] in changed for name in names):
+            return True
+        if changed:
+            guesses.decided(
+                "some weights change",
+                "train_step changes some weights without an optimizer. As in torch, its gradients add up until it calls "
+                "zero_grad() or an optimizer.",
+            )
+        return False
+
+    def _unused(self, state: TrainState) -> dict[str, Tensor]:
+        """Return the gradients of the optimizers that have not stepped."""
         used = self._watch.used
         idle = [one for one in self._all(state) if one not in used]
         if not idle:
@@ -79,7 +112,7 @@ class KeptGradients:
         gone = {id(parameter) for one in used for parameter in parameters_of(one)}
         waiting = {id(parameter) for one in idle for parameter in parameters_of(one)} - gone
         return {
-            name: parameter.grad.clone()
+            name: parameter.grad
             for name, parameter in self._trained.named.items()
             if parameter.grad is not None and id(parameter) in waiting
         }
@@ -101,6 +134,15 @@ class KeptGradients:
 
     def _all(self, state: TrainState) -> list[Optimizer]:
         return [*optimizers_of(state).values(), *self._optimizers]
+
+
+def _warn_of_manual_update() -> None:
+    guesses.unsure(
+        "manual update",
+        "train_step changes its weights in steps that call no optimizer, but calls one in other steps.",
+        "Such a change counts as a manual update, which uses up the gradients.",
+        "To accumulate them instead, write it as parameter.data.clamp_(...), or make it only after optimizer.step().",
+    )
 
 
 def _refuse(gradient: Tensor) -> Tensor:

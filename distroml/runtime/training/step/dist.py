@@ -462,8 +462,7 @@ class Dist(Exchanges):
         self.count_units[:] = self._weights.of_next_step()
         self._rules.end_step()
         self._gradients.check_optimizers()
-        moved_by_hand = not self._watch.used and self.has_moved
-        state.gradients = {} if moved_by_hand else self._gradients.unused(state)
+        state.gradients = self._gradients.for_next_step(state, self._versions)
         return step.totals
 
     def roll_back(self, state: TrainState) -> None:
@@ -483,6 +482,7 @@ class Dist(Exchanges):
 
     def _undo_forward(self, state: TrainState) -> None:
         self._statistics.restore()
+        self._step().start.schedulers.restore()
         self._begin_again(state)
 
     def _begin_again(self, state: TrainState) -> None:

@@ -12,17 +12,21 @@ from typing import Any
 
 from torch import Tensor, nn
 from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
 
+from distroml.runtime.training.state import arithmetic_flags
 from distroml.runtime.training.state.changes.places import places_of
 from distroml.runtime.training.state.changes.snapshot import Snapshot
-from distroml.runtime.training.state.train_state import TrainState, optimizers_of
+from distroml.runtime.training.state.train_state import TrainState, by_name, optimizers_of
 
 _ADD = "add_param_group"
+MAX_COPIED_ITEMS = 1024
+"""A scheduler's lists have an item for each parameter group. A longer one is a table of rates, which does not change."""
 
 
 class StepStart:
-    """The user's values, the options of the optimizers, the loss scale, which modules were in training mode, and the
-    attributes of layers and of the adapter.
+    """The user's values, the options of the optimizers, the schedulers, the loss scale, which modules were in training mode,
+    and the attributes of layers and of the adapter.
 
     Args:
         may_repeat: an earlier attempt at this step may have been cut short, on some ranks or all.
@@ -33,6 +37,7 @@ class StepStart:
     ) -> None:
         self._values = copy.deepcopy(state.values)
         self._scale = copy.copy(state.loss_scale)
+        self.schedulers = SchedulerSnapshot(state.scheduler)
         self._options = {
             name: [_options_of(group) for group in optimizer.param_groups]
             for name, optimizer in optimizers_of(state).items()
@@ -56,6 +61,8 @@ class StepStart:
             kept = self._options.get(name, [])
             for group, options in zip(optimizer.param_groups, kept, strict=False):
                 group.update(_options_of(options))
+        if arithmetic_flags.rewinds_schedulers():
+            self.schedulers.restore()
         for module, training in self._modes:
             module.training = training
         if self._snapshot:
@@ -93,6 +100,41 @@ class StepStart:
                 return
         type(optimizer).add_param_group(optimizer, param_group)
         kept += map(_options_of, optimizer.param_groups[len(kept) :])
+
+
+class SchedulerSnapshot:
+    """The attributes of schedulers and of those within them, with which a call of ``step`` can be undone.
+
+    Each training step takes one, so it is a shallow copy and not a ``state_dict``.
+    """
+
+    def __init__(self, schedulers: Any) -> None:
+        self._attributes: dict[int, tuple[dict[str, Any], dict[str, Any]]] = {}
+        for scheduler in by_name(schedulers).values():
+            self._add(scheduler)
+
+    def restore(self) -> None:
+        for live, saved in self._attributes.values():
+            live.clear()
+            live.update(_copied(saved))
+
+    def _add(self, scheduler: object) -> None:
+        live = getattr(scheduler, "__dict__", {})
+        self._attributes[id(scheduler)] = live, _copied(live)
+        for value in live.values():
+            for item in value if _is_short_sequence(value) else (value,):
+                if isinstance(item, LRScheduler) and id(item) not in self._attributes:
+                    self._add(item)
+
+
+def _copied(attributes: dict[str, Any]) -> dict[str, Any]:
+    return {
+        name: value[:] if _is_short_sequence(value) else value for name, value in attributes.items()
+    }
+
+
+def _is_short_sequence(value: Any) -> bool:
+    return type(value) in (list, tuple) and len(value) <= MAX_COPIED_ITEMS
 
 
 def _parameter_ids(group: dict[str, Any]) -> list[int]:

@@ -9,11 +9,12 @@ import torch
 from torch.optim import lr_scheduler
 
 from distroml.errors import DistroMLError
+from distroml.runtime.training.communication.rendezvous import CollectiveBroken
 from distroml.runtime.training.loop import lr_scheduling
 from distroml.runtime.training.state.train_state import TrainState
 from distroml.runtime.training.step.dist import Dist
 from distroml.spec import JobSpec
-from tests.runtime.worker.loops import Plain, Step, ranks_of, train
+from tests.runtime.worker.loops import Plain, Step, ranks_of, same_weights, train
 
 STEPS = 6
 
@@ -97,7 +98,11 @@ class Late(Halves):
         return state, {}
 
 
-class Early(Halves):
+class Early(Plain):
+    def build_scheduler(self, spec: JobSpec, optimizer: torch.optim.Optimizer) -> Any:
+        inner = [lr_scheduler.LambdaLR(optimizer, lambda step: 0.5**step) for _ in range(2)]
+        return lr_scheduler.SequentialLR(optimizer, inner, [100])
+
     def train_step(self, state: TrainState, batch: Any, dist: Dist) -> Step:
         state.scheduler.step()  # type: ignore[union-attr]
         return super().train_step(state, batch, dist)
@@ -170,9 +175,32 @@ def test_a_decision_by_reading_is_logged(warning_job, capfd):
 
 
 @pytest.mark.filterwarnings("ignore:Detected call of")
-def test_a_move_that_a_repeated_step_would_make_twice_is_refused() -> None:
-    with pytest.raises(DistroMLError, match=r"before dist.backward; call scheduler.step.. after"):
-        train(ranks_of(Early, 2), STEPS)
+@pytest.mark.parametrize(("ranks", "accumulate"), [(2, 1), (1, 1), (2, 2)])
+def test_a_call_before_backward_counts_once_in_each_step(ranks, accumulate) -> None:
+    both = ranks_of(Early, 2, hyperparameters={"accumulate": accumulate})
+    train(both[:ranks], STEPS)
+    assert both[0].link.series("lr") == {step: 0.1 / 2**step for step in range(1, STEPS + 1)}
+    assert both[0].run.state.scheduler.last_epoch == STEPS
+
+
+@pytest.mark.filterwarnings("ignore:Detected call of")
+def test_an_interrupted_step_takes_its_call_back(monkeypatch) -> None:
+    ranks, calm, backward = ranks_of(Early, 2), ranks_of(Early, 2), Dist.backward
+
+    def interrupted(dist: Dist, loss: Any) -> None:
+        if (dist.step, dist.rank) == (3, 1):
+            dist._group.abort("it is gone")
+        backward(dist, loss)
+
+    monkeypatch.setattr(Dist, "backward", interrupted)
+    with pytest.raises(CollectiveBroken):
+        train(ranks, STEPS)
+    monkeypatch.undo()
+    assert ranks[1].run.state.scheduler.last_epoch == 3
+    ranks[1].copy_to(ranks[0])
+    train(ranks, STEPS)
+    train(calm, STEPS)
+    same_weights(ranks[1], calm[1])
 
 
 def test_one_rank_knows_the_whole_loss(strict_job) -> None:

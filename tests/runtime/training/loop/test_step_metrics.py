@@ -8,7 +8,6 @@ import pytest
 import torch
 from torch import Tensor
 
-from distroml.errors import DistroMLError
 from distroml.runtime.control.messages import MAX_METRIC_NAMES
 from distroml.runtime.training.communication.rendezvous import CollectiveBroken
 from distroml.runtime.training.loop import step_metrics
@@ -105,11 +104,17 @@ def exchanges(rank: Rank, monkeypatch: pytest.MonkeyPatch) -> list[int]:
 
 @pytest.mark.parametrize(
     ("adapter", "expected"),
-    [(Plain, [1, 4]), (Returns, [1, 4]), (OnRank0, [1, 4]), (Scaled, [1, 2, 3, 4, 5, 6])],
+    [
+        (Plain, [1, 4]),
+        (Returns, [1, 4, 5, 6]),
+        (OnRank0, [1, 4, 5, 6]),
+        (Scaled, [1, 2, 3, 4, 5, 6]),
+    ],
 )
 def test_a_loss_that_all_know_is_not_exchanged_again(
     monkeypatch: pytest.MonkeyPatch, adapter: type[Plain], expected: list[int]
 ) -> None:
+    """Steps 5 and 6 are evaluated, so metrics of a user's ``train_step`` could not wait there."""
     monkeypatch.setattr(step_metrics, "CHECK_EVERY_N_STEPS", 4)
     ranks = ranks_of(adapter, 2)
     steps = exchanges(ranks[0], monkeypatch)
@@ -169,22 +174,41 @@ def test_ranks_that_were_parted_while_they_looked_at_the_loss_go_on_alike(
 
 
 class Differs(Plain):
-    """Returns the metrics in ``names`` of its rank."""
+    """Returns the metrics in ``names`` of its rank, in some steps."""
 
-    names: tuple[str, ...] = ("norm", "")
+    names = ("a", "")
+    steps: Any = range(1, STEPS + 1)
+    stops = False
 
     def train_step(self, state: TrainState, batch: Any, dist: Dist) -> Step:
         state, _ = super().train_step(state, batch, dist)
-        return state, dict.fromkeys(self.names[dist.rank].split(), 1.0)
+        if dist.step + 1 not in self.steps:
+            return state, {}
+        metrics = dict.fromkeys(self.names[dist.rank].split(), dist.rank + 1.0)
+        return state, metrics | {"stop": self.stops}
 
 
-@pytest.mark.parametrize("names", [("norm", ""), ("a", "b"), ("a b", "a")])
-def test_metrics_that_not_all_ranks_return_are_an_error_that_names_them(
-    names: tuple[str, ...],
-) -> None:
-    ranks = ranks_of(type("Other", (Differs,), {"names": names}), 2)
-    with pytest.raises(
-        DistroMLError, match=r"different metrics on rank \d than on rank \d, where it"
-    ):
-        train(ranks, STEPS)
-    assert {rank.run.state.step for rank in ranks} == {1}
+@pytest.mark.parametrize("steps", [Differs.steps, (3,), (2, 3, 6), (6,)])
+@pytest.mark.parametrize(
+    ("names", "means"),
+    [
+        (("a", ""), {"a": 1}),
+        (("", "a"), {"a": 2}),
+        (("a", "a"), {"a": 1.5}),
+        (("a b", "c a"), {"a": 1.5, "b": 1, "c": 2}),
+    ],
+)
+def test_a_metric_is_the_mean_over_the_ranks_that_return_it(names, means, steps) -> None:
+    ranks = ranks_of(type("Other", (Differs,), {"names": names, "steps": steps}), 2)
+    train(ranks, STEPS)
+    for name, mean in means.items():
+        assert ranks[0].link.series(name) == dict.fromkeys(steps, mean)
+        assert [rank.run.metrics[name] for rank in ranks] == [mean, mean]
+    reported = [record.step for record in ranks[0].link.records]
+    assert reported == sorted(reported)
+
+
+def test_a_first_metric_beside_a_request_to_stop_is_reported() -> None:
+    ranks = ranks_of(type("Other", (Differs,), {"steps": (3,), "stops": True}), 2)
+    train(ranks, STEPS)
+    assert ranks[0].link.series("a") == {3: 1}
