@@ -30,6 +30,7 @@ from bench.processes import Broken
 from bench.table import Report, environment, show, write_json
 
 BENCHMARKS = {
+    "real": "a pretrained 135 M model: a kill, memory and goodput, beside torchrun and torchft; a slow link, beside DDP and FSDP2",
     "spine": "start, submit, steps per second and acknowledged writes, beside plain torchrun",
     "heartbeats": "1,000 workers on 125 agents that report to one leader: cost of a report, and the rate held",
     "barrier": "100 and 1,000 workers that meet in the control plane, beside bare asyncio",
@@ -155,6 +156,7 @@ def _module(name: str) -> ModuleType:
         "hosts": "hosts.parts",
         "http": "http_reads",
         "memory": "memory.parts",
+        "real": "real.parts",
         "steps": "steps.parts",
         "strategies": "strategies.parts",
     }

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import re
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from pathlib import Path
 
 from chaos.network import Impairment, Network
@@ -35,6 +35,7 @@ async def distant_cluster(
     learners: int = 0,
     slots: int | Sequence[int] = 0,
     jitter_ms: float = 0.0,
+    environ: Mapping[str, str] = {},
 ) -> AsyncIterator[tuple[LocalCluster, Network]]:
     """The delays are there before the nodes first meet.
 
@@ -48,7 +49,7 @@ async def distant_cluster(
         learners=learners,
         slots=slots,
         arguments=[*flags, "--insecure"],
-        environ=environ_of(mark),
+        environ={**environ_of(mark), **environ},
         tls=True,
     )
     network = Network(mark, list(cluster.nodes))

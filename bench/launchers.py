@@ -25,6 +25,7 @@ from distroml.local_cluster import LocalCluster
 
 SCRIPT = Path(__file__).with_name("user_script.py")
 STEP_TIMEOUT_S = 180.0
+MAX_LOG_LINES = 1000
 LOOK_S = 0.1
 """Looking seldom costs no accuracy: the ranks note the time themselves."""
 
@@ -133,12 +134,18 @@ def restarted_by_torchrun(
 
 
 class Submitted(NamedTuple):
-    """A job of a script."""
+    """A job that was submitted to a cluster."""
 
     cluster: LocalCluster
     client: AsyncClient
     job_id: str
     ranks: int
+
+    async def check_in_place(self) -> None:
+        """Raise if the script has fallen back, since it would then be measured as plain DDP."""
+        for entry in (await self.client.logs(self.job_id, rank=0, tail=MAX_LOG_LINES))["lines"]:
+            if "does not recover in place" in entry["line"]:
+                raise Broken(entry["line"])
 
     async def await_standbys(self) -> None:
         def are_ready(job: dict[str, Any]) -> bool:
@@ -151,28 +158,35 @@ class Submitted(NamedTuple):
         )
 
 
-@asynccontextmanager
-async def submitted(
+def submitted(
     cluster: LocalCluster,
     script: Path,
     arguments: Sequence[str],
     ranks: int,
     place: Path,
     **fields: object,
-) -> AsyncIterator[Submitted]:
+) -> AbstractAsyncContextManager[Submitted]:
     """The script alone is sent, and its job is cancelled when the context ends."""
     code = place / "code"
     code.mkdir()
     shutil.copy(script, code)
+    command = shlex.join(["python", script.name, *arguments])
+    return submitted_spec(
+        cluster, fields | {"script": command, "resources": {"workers": ranks}}, code
+    )
+
+
+@asynccontextmanager
+async def submitted_spec(
+    cluster: LocalCluster, spec: dict[str, Any], code: Path | None = None
+) -> AsyncIterator[Submitted]:
+    """Submit a job, with a folder of code if there is one, and cancel it when the context ends."""
     async with cluster.client() as client:
-        spec = fields | {
-            "script": shlex.join(["python", script.name, *arguments]),
-            "code": await client.upload_code(code),
-            "resources": {"workers": ranks},
-        }
+        if code is not None:
+            spec = spec | {"code": await client.upload_code(code)}
         job_id = (await client.submit(spec))["job_id"]
         try:
-            yield Submitted(cluster, client, job_id, ranks)
+            yield Submitted(cluster, client, job_id, spec["resources"]["workers"])
         except Broken as error:
             raise Broken(f"{error}: {(await client.job(job_id))['reason']}") from None
         finally:

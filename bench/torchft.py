@@ -237,17 +237,25 @@ async def time_to_recover(spec: JobSpec, directory: Path, shards: int = 1) -> Re
 async def running(spec: JobSpec, directory: Path, shards: int = 1) -> AsyncIterator[Groups]:
     """A lighthouse and ``spec.resources.workers`` ranks, ``shards`` in each replica group, while the context lasts."""
     count = spec.resources.workers // shards
-    least = count // 2
+    with tempfile.TemporaryDirectory(dir=directory) as place:
+        script = ["bench.torchft_ddp", "--spec", torchrun.write_spec(spec, place)]
+        script += ["--timeout-ms", str(TIMEOUT_MS), "--heartbeat-ms", str(HEARTBEAT_MS)]
+        script += ["--min-groups", str(count // 2)]
+        async with launched(script, count, Path(place), LIGHTHOUSE, shards) as groups:
+            yield groups
+
+
+@asynccontextmanager
+async def launched(
+    script: Sequence[str], count: int, place: Path, settings: Mapping[str, int], shards: int = 1
+) -> AsyncIterator[Groups]:
+    """Run a lighthouse with these settings and ``count`` replica groups of a module, half of which are a quorum."""
     async with AsyncExitStack() as stack:
-        place = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=directory)))
         log_path = place / "lighthouse.log"
         lighthouse = await stack.enter_async_context(playing("torchft_lighthouse", [], log_path))
         address = await lighthouse.ask(
-            "serve", LIGHTHOUSE_TIMEOUT_S, min_replicas=least, **LIGHTHOUSE
+            "serve", LIGHTHOUSE_TIMEOUT_S, min_replicas=count // 2, **settings
         )
-        script = ["bench.torchft_ddp", "--spec", torchrun.write_spec(spec, str(place))]
-        script += ["--timeout-ms", str(TIMEOUT_MS), "--heartbeat-ms", str(HEARTBEAT_MS)]
-        script += ["--min-groups", str(least)]
         members = []
         for number, port in enumerate(free_ports(count)):
             options = ["--master-port", str(port), "--nnodes", "1", "--nproc-per-node", "1"]

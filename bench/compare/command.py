@@ -11,7 +11,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from bench.compare import datasets, reads, saves, submits, training
+from bench.compare import datasets, reads, real, saves, submits, training
 from bench.compare.report import Comparison, Row, row_of, title
 from bench.compare.sides import CHECKOUT, Commits, Side, files_at, prepare
 from bench.compare.stage import Scale, Setup, Stage
@@ -22,12 +22,20 @@ from bench.parts import Say
 from bench.table import environment
 from tests.compat.versions import ROOT
 
-PARTS = ("recovery", "steps", "submit", "read", "save", "data")
+PARTS = ("recovery", "steps", "submit", "read", "save", "data", "finetune", "link")
 OPTIONS = frozenset({"rounds"})
-STAGES = (reads.STAGE, saves.STAGE, datasets.STAGE, submits.STAGE, training.STAGE)
+STAGES = (
+    reads.STAGE,
+    saves.STAGE,
+    datasets.STAGE,
+    submits.STAGE,
+    training.STAGE,
+    real.FINETUNE,
+    real.LINK,
+)
 """The short ones first: the time that a stage leaves goes to those after it."""
-LIMIT_S = 540.0
-"""Of all measuring. The last of the ten minutes is for ending what runs."""
+LIMIT_S = 1140.0
+"""Of all measuring. The last of the twenty minutes is for ending what runs."""
 
 FULL = Scale(
     rounds=10,
@@ -108,9 +116,10 @@ async def measure(
     waiting: list[Stage] = []
     for stage in stages:
         figures = tuple(figure for figure in stage.figures if figure.part in parts)
-        if lacking := [module for module in stage.needs if not sides[0].has(module)]:
+        lacking = [module for module in stage.needs if not sides[0].has(module)]
+        why = f"{sides[0].name} has no {', '.join(lacking)}" if lacking else stage.missing_here()
+        if why:
             rows += map(row_of, figures)
-            why = f"{sides[0].name} has no {', '.join(lacking)}"
             not_measurable |= {figure.part: why for figure in figures}
         elif figures:
             waiting.append(replace(stage, figures=figures))

@@ -67,6 +67,8 @@ class Stage(Struct, frozen=True, kw_only=True):
     """Of both sides and all rounds on two quiet cores. The time limit is shared out in proportion."""
     needs: tuple[str, ...] = ()
     """Modules without which a version does not have what is measured."""
+    missing_here: Callable[[], str] = str
+    """Returns why this machine cannot run the stage, or nothing."""
 
 
 @asynccontextmanager

@@ -12,7 +12,6 @@ from pathlib import Path
 
 from bench.launchers import (
     Stamp,
-    Submitted,
     restarted_by_torchrun,
     stamps_in,
     stamps_until,
@@ -27,7 +26,6 @@ RANKS, VICTIM_RANK = 2, 1
 KILL_AFTER_STEP = 25
 """A few steps after the script's first save, so that a restart has something to resume from."""
 WARM_UP_STEPS = 3
-MAX_LOG_LINES = 1000
 OFFLINE = {"HF_HUB_OFFLINE": "1"}
 
 
@@ -95,11 +93,4 @@ async def by_us(
             await job.await_standbys()
         yield launch
         if in_place:
-            await _check_in_place(job)
-
-
-async def _check_in_place(job: Submitted) -> None:
-    """A script that fell back would be measured as plain DDP."""
-    for one in (await job.client.logs(job.job_id, rank=0, tail=MAX_LOG_LINES))["lines"]:
-        if "does not recover in place" in one["line"]:
-            raise Broken(one["line"])
+            await job.check_in_place()

@@ -5,26 +5,25 @@ from __future__ import annotations
 import os
 import signal
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import NamedTuple
 
 from msgspec import Struct
 
-from bench.launchers import Stamp, restarted_by_torchrun, stamps_in, stamps_until, submitted
+from bench.launchers import restarted_by_torchrun, stamps_in, submitted
 from bench.live_job import cluster_at
 from bench.parts import Bench, Part, Say, run_parts, with_rounds
 from bench.processes import Broken
+from bench.real.timing import VICTIM_RANK, Run
 from bench.table import Aim, Row, alone, compare
-from distroml.common.host.capacity import meminfo
 from distroml.local_cluster import LocalCluster
 
 SCRIPT = Path(__file__).with_name("fsdp_script.py")
-RANKS, VICTIM_RANK = 2, 1
+RANKS = 2
 WARM_UP_STEPS = 4
 """The interval is chosen with the third snapshot."""
-TIMEOUT_S = 900.0
 SHARE_AIM = Aim("ours", "<=", 0.03)
 
 
@@ -49,27 +48,25 @@ class Measured(NamedTuple):
     lost_s: float
 
 
-class Launch:
-    """One run of the script, which begins now."""
+class Launch(Run):
+    """One run of the script, which also notes when its steps begin."""
 
     def __init__(self, place: Path) -> None:
-        place.mkdir()
-        self.place, self._ends, self._begins = place, place / "stamps", place / "begins"
-        self._ends.touch()
-        self.arguments = [f"--stamps={self._ends}", f"--begins={self._begins}"]
-        self._free_bytes = self._least_free_bytes = meminfo()["MemAvailable"]
+        super().__init__(place)
+        self._begins = place / "begins"
+        self.arguments = [f"--stamps={self.stamps}", f"--begins={self._begins}"]
 
     async def measure(self, save_every: int) -> Measured:
         """Time the steps from one save to the next, and then kill a rank."""
         first, last = WARM_UP_STEPS, WARM_UP_STEPS + save_every
         reached = save_every * -(-last // save_every) + save_every // 2
-        stamps = await self._until(lambda one: one.step >= reached)
+        stamps = await self.until(lambda one: one.step >= reached)
         ends = {one.step: one.at_s for one in stamps}
         step_s = (ends[last] - ends[first]) / save_every
-        memory_gib = (self._free_bytes - self._least_free_bytes) / 2**30
+        memory_gib = self.peak_gib
         victim, killed_s = stamps[-1], time.monotonic()
         os.kill(victim.pid, signal.SIGKILL)
-        stamps = await self._until(lambda one: one.pid != victim.pid and one.step > victim.step)
+        stamps = await self.until(lambda one: one.pid != victim.pid and one.step > victim.step)
         if next(one.step for one in stamps if one.pid != victim.pid) == 1:
             raise Broken("the script began again at its first step")
         return Measured(step_s, memory_gib, stamps[-1].at_s - killed_s - step_s)
@@ -77,19 +74,10 @@ class Launch:
     async def share_between_steps(self, steps: int) -> float:
         """Return the part of the time that passes between the end of a step and the beginning of the next."""
         last = WARM_UP_STEPS + steps
-        ends = {one.step: one.at_s for one in await self._until(lambda one: one.step >= last)}
+        ends = {one.step: one.at_s for one in await self.until(lambda one: one.step >= last)}
         begins = {one.step: one.at_s for one in stamps_in(self._begins) if one.rank == VICTIM_RANK}
         between_s = sum(begins[step + 1] - ends[step] for step in range(WARM_UP_STEPS, last))
         return between_s / (ends[last] - ends[WARM_UP_STEPS])
-
-    async def _until(self, fits: Callable[[Stamp], bool]) -> list[Stamp]:
-        """Return the stamps of the victim's rank once the last one fits, and watch the host's memory meanwhile."""
-
-        def look(stamp: Stamp) -> bool:
-            self._least_free_bytes = min(self._least_free_bytes, meminfo()["MemAvailable"])
-            return fits(stamp)
-
-        return await stamps_until(self._ends, VICTIM_RANK, "the script's steps", look, TIMEOUT_S)
 
 
 async def every_step(bench: Bench[Scale]) -> list[Row]:

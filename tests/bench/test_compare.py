@@ -307,9 +307,21 @@ TINY = replace(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("part", ["recovery", "submit", "save", "data"])
+@pytest.mark.parametrize(
+    "part",
+    [
+        "recovery",
+        "submit",
+        "save",
+        "data",
+        pytest.param("finetune", marks=pytest.mark.frameworks),
+        pytest.param("link", marks=pytest.mark.namespaces),
+    ],
+)
 async def test_each_other_stage_measures_all_its_figures(part: str, tmp_path: Path) -> None:
     (stage,) = (one for one in command.STAGES if one.figures[0].part == part)
+    if missing := stage.missing_here():
+        pytest.skip(missing)
     (place := tmp_path / "stage").mkdir()
     side = prepare("checkout", ROOT, tmp_path / "side")
     setup = Setup(side=side, scale=TINY, parts=frozenset(command.PARTS), directory=place)

@@ -1,0 +1,116 @@
+"""Starts the same fine-tune of a pretrained model under torchrun, under torchft, and in two ways under DistroML."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import random
+import time
+from collections.abc import AsyncIterator
+from contextlib import aclosing, asynccontextmanager
+from pathlib import Path
+
+from bench import ours, torchft
+from bench.launchers import Submitted, restarted_by_torchrun, submitted, submitted_spec
+from bench.processes import Broken
+from bench.real.timing import TIMEOUT_S, Run
+from distroml.local_cluster import LocalCluster
+
+MODEL, ALL_LAYERS = "HuggingFaceTB/SmolLM2-135M-Instruct", 30
+RANKS, TOKENS, SAMPLES, WORDS = 2, 64, 1024, 40_000
+SCRIPT = Path(__file__).parent / "programs/trainer.py"
+LIGHTHOUSE = {"quorum_tick_ms": 10, "heartbeat_timeout_ms": 500, "join_timeout_ms": 5000}
+"""Groups may end a step seconds apart, and must not leave each other out for that."""
+
+
+class Finetune:
+    """The fine-tune of so many of the model's layers. Each way to start it is a context that ends it."""
+
+    def __init__(self, cluster: LocalCluster, folder: Path, layers: int) -> None:
+        from huggingface_hub import snapshot_download
+
+        self._cluster, self._folder, self._layers, self._runs = cluster, folder, layers, 0
+        # From a folder, no start waits for the hub.
+        self._model = snapshot_download(MODEL, allow_patterns=["*.json", "*.safetensors"])
+        self._data, draw = folder / "tokens.jsonl", random.Random(0)
+        rows = (draw.choices(range(WORDS), k=TOKENS) for _ in range(SAMPLES))
+        lines = (json.dumps({"input_ids": row, "labels": row}) + "\n" for row in rows)
+        self._data.write_text("".join(lines))
+
+    @asynccontextmanager
+    async def torchrun(self, save_every: int = 0) -> AsyncIterator[Run]:
+        run, arguments = self._begin()
+        arguments += [f"--output={run.folder}/out", f"--save-every={save_every}"]
+        script = [f"{__package__}.programs.trainer", *arguments]
+        async with restarted_by_torchrun(script, RANKS, run.folder):
+            yield run
+
+    @asynccontextmanager
+    async def torchft(self) -> AsyncIterator[Run]:
+        run, arguments = self._begin()
+        script = [f"{__package__}.programs.torchft_loop", *arguments]
+        async with torchft.launched(script, RANKS, run.folder, LIGHTHOUSE):
+            yield run
+
+    @asynccontextmanager
+    async def in_place(self) -> AsyncIterator[Run]:
+        run, arguments = self._begin()
+        async with submitted(
+            self._cluster, SCRIPT, arguments, RANKS, run.folder, in_place=True
+        ) as job:
+            await job.await_standbys()
+            yield run
+            await job.check_in_place()
+            _check_survivor(run)
+
+    @asynccontextmanager
+    async def huggingface(self) -> AsyncIterator[Run]:
+        """Run it as a job of ``framework: huggingface`` with one spare."""
+        async with self._cluster.client() as client:
+            task = await client.add_dataset("tokens", self._data, workers=1)
+            await client.wait_for_dataset(task["job_id"], TIMEOUT_S)
+        run, _ = self._begin()
+        spec = {
+            "framework": "huggingface",
+            "dataset": "tokens",
+            "resources": {"workers": RANKS, "spares": 1},
+            "checkpointing": {"enabled": False},
+            "huggingface": {
+                "model": self._model,
+                "config": {"num_hidden_layers": self._layers},
+                "args": {"per_device_train_batch_size": 1, "max_steps": 100_000},
+            },
+        }
+        async with submitted_spec(self._cluster, spec) as job:
+            stamping = asyncio.create_task(_write_stamps(job, run))
+            try:
+                yield run
+            finally:
+                stamping.cancel()
+                await asyncio.wait([stamping])
+            _check_survivor(run)
+
+    def _begin(self) -> tuple[Run, list[str]]:
+        self._runs += 1
+        run = Run(self._folder / f"run-{self._runs}")
+        model = [f"--model={self._model}", f"--layers={self._layers}"]
+        return run, [*model, f"--data={self._data}", f"--stamps={run.stamps}"]
+
+
+async def _write_stamps(job: Submitted, run: Run) -> None:
+    """Write the stamps of a job without a script, with the times in its metrics."""
+    offset_s, newest = time.monotonic() - time.time(), 0
+    async with aclosing(ours.steps(job.client, job.job_id)) as events:
+        async for event in events:
+            if event["step"] <= newest:  # a new generation reports the last steps again
+                continue
+            newest, at_s = event["step"], ours.seconds_of(event["at"]) + offset_s
+            workers = (await job.client.job(job.job_id))["workers"]
+            stamps = [[worker["rank"], worker["pid"], newest, at_s] for worker in workers]
+            with run.stamps.open("a") as file:
+                file.writelines(f"{stamp}\n" for stamp in stamps if None not in stamp)
+
+
+def _check_survivor(run: Run) -> None:
+    if not run.has_kept_survivor:
+        raise Broken("the survivor was restarted")

@@ -1,0 +1,144 @@
+"""The parts of ``bench real``, and the aims of their rows."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from functools import partial
+from pathlib import Path
+
+from msgspec import Struct
+
+from bench import torchft
+from bench.live_job import cluster_at
+from bench.parts import Bench, Part, Say, run_parts, with_rounds
+from bench.real import link
+from bench.real.finetunes import ALL_LAYERS, Finetune
+from bench.strategies.workload import in_turn
+from bench.table import Aim, Better, Row, compare
+
+IN_PLACE, HUGGINGFACE, TORCHRUN = "--in-place", "framework: huggingface", "torchrun"
+SAVE_EVERY = 10
+"""The steps between torchrun's saves, near Young's optimum for a kill every two minutes."""
+LINK_AIMS = {
+    ("data_parallel", "DDP"): 1.0,
+    ("elastic", "DDP"): 1.0,
+    ("in-place", "DDP"): 1.0,
+    ("zero", "DDP"): 1.25,
+    ("fsdp", "DDP"): 1.25,
+    ("zero", "FSDP2"): 1.0,
+    ("fsdp", "FSDP2"): 1.0,
+}
+"""How many times a peer's step ours may take."""
+
+
+class Scale(Struct, frozen=True, kw_only=True):
+    """How much is measured."""
+
+    rounds: int
+    layers: int
+    """How many of the pretrained model's layers are trained."""
+    steps: int
+    kill_every_s: float
+    link_width: int
+    link_steps: int
+
+
+FULL = Scale(
+    rounds=3, layers=ALL_LAYERS, steps=7, kill_every_s=120, link_width=link.FULL_WIDTH, link_steps=3
+)
+QUICK = Scale(rounds=1, layers=4, steps=3, kill_every_s=30, link_width=768, link_steps=3)
+
+
+class Series:
+    """The values of one quantity, for each way to run the program."""
+
+    def __init__(self, say: Say, quantity: str, unit: str, better: Better = "lower") -> None:
+        self._say, self._quantity, self._unit, self._better = say, quantity, unit, better
+        self._values: dict[str, list[float]] = defaultdict(list)
+
+    def add(self, way: str, value: float) -> None:
+        self._values[way].append(value)
+        self._say(f"{way}: {self._quantity}: {value:.2f} {self._unit}")
+
+    def row(self, way: str, peer: str, at_most: float | None = None) -> Row:
+        """Return a way beside a peer, with the aim of ``at_most`` so many times the peer's value."""
+        aim = None if at_most is None else Aim("ratio", ">=", round(1 / at_most, 3))
+        ours, theirs, what = self._values[way], self._values[peer], f"{way}: {self._quantity}"
+        return compare(
+            what, self._unit, self._better, ours=ours, peer_name=peer, peer=theirs, aim=aim
+        )
+
+
+async def kill(bench: Bench[Scale]) -> list[Row]:
+    """Measure a calm step, the memory, and one kill. Nothing is saved, so torchrun's time is only its cold start."""
+    step = Series(bench.say, "a calm step", "s")
+    memory = Series(bench.say, "peak memory before the kill", "GiB")
+    lost = Series(bench.say, "time lost to a kill, beyond the step", "s")
+    async with cluster_at(bench.directory) as cluster:
+        finetune = Finetune(cluster, bench.directory, bench.scale.layers)
+        ways = {
+            IN_PLACE: finetune.in_place,
+            TORCHRUN: finetune.torchrun,
+            HUGGINGFACE: finetune.huggingface,
+        }
+        for number in range(bench.scale.rounds):
+            for way in in_turn(list(ways), number):
+                async with ways[way]() as run:
+                    step.add(way, step_s := await run.step_s(bench.scale.steps))
+                    memory.add(way, run.peak_gib)
+                    lost.add(way, await run.kill_to_step_s(must_be_new=way != TORCHRUN) - step_s)
+    return [
+        lost.row(IN_PLACE, TORCHRUN, 1 / 5),
+        lost.row(HUGGINGFACE, TORCHRUN, 1 / 10),
+        memory.row(IN_PLACE, TORCHRUN, 1.4),
+        memory.row(HUGGINGFACE, TORCHRUN),
+        step.row(IN_PLACE, TORCHRUN, 1.03),
+        step.row(HUGGINGFACE, TORCHRUN, 1.03),
+    ]
+
+
+async def goodput(bench: Bench[Scale]) -> list[Row]:
+    """Count new steps under kills. Each round is one more kill in the same run."""
+    scale = bench.scale
+    rate = Series(
+        bench.say, f"new steps, with a kill every {scale.kill_every_s:g} s", "1/min", "higher"
+    )
+    async with cluster_at(bench.directory) as cluster:
+        finetune = Finetune(cluster, bench.directory, scale.layers)
+        ours = {IN_PLACE: finetune.in_place, HUGGINGFACE: finetune.huggingface}
+        peers = {TORCHRUN: partial(finetune.torchrun, SAVE_EVERY)}
+        if torchft.installed():
+            peers[torchft.version()] = partial(finetune.torchft)
+        else:
+            bench.say(torchft.HOW_TO_GET)
+        for way, start in (ours | peers).items():
+            async with start() as run:
+                for _ in range(scale.rounds):
+                    rate.add(way, await run.goodput(scale.kill_every_s, SAVE_EVERY))
+    return [rate.row(way, peer) for way in ours for peer in peers]
+
+
+async def slow_link(bench: Bench[Scale]) -> list[Row]:
+    """Measure a step between hosts, beside torch's DDP and FSDP2 as plain scripts on the same nodes."""
+    width, steps = bench.scale.link_width, bench.scale.link_steps
+    size = f"{link.LAYERS * width**2 / 1e6:.0f} M parameters at {link.RATE_KBIT // 1000} Mbit/s"
+    step = Series(bench.say, f"a step of {size}", "s")
+    ways = list(dict.fromkeys(way for pair in LINK_AIMS for way in pair))
+    async with link.linked_cluster(bench.directory) as cluster:
+        for number in range(bench.scale.rounds):
+            for way in in_turn(ways, number):
+                folder = bench.directory / f"{way}-{number}"
+                step.add(way, await link.step_s(cluster, folder, way, width, steps))
+    return [step.row(way, peer, at_most) for (way, peer), at_most in LINK_AIMS.items()]
+
+
+OPTIONS = frozenset({"rounds"})
+PARTS: dict[str, Part[Scale]] = {"kill": kill, "goodput": goodput, "link": slow_link}
+
+
+async def run(
+    quick: bool, directory: Path, say: Say, only: tuple[str, ...] = (), rounds: int | None = None
+) -> tuple[list[Row], list[str]]:
+    """Run all parts or those named, and return their rows and a line for each that failed."""
+    scale = with_rounds(QUICK if quick else FULL, rounds, "rounds")
+    return await run_parts(PARTS, only, scale, directory, say)

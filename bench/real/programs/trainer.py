@@ -1,0 +1,56 @@
+"""An ordinary Trainer script that fine-tunes a pretrained model. Each rank appends its completed steps to ``--stamps``."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import time
+from pathlib import Path
+from typing import Any
+
+import torch
+from transformers import AutoModelForCausalLM, Trainer, TrainerCallback, TrainingArguments, set_seed
+from transformers.trainer_utils import get_last_checkpoint
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser()
+    parser.add_argument("--model", required=True)
+    parser.add_argument("--layers", type=int, required=True)
+    parser.add_argument("--data", type=Path, required=True)
+    parser.add_argument("--stamps", type=Path, required=True)
+    parser.add_argument("--output", default="out")
+    parser.add_argument("--save-every", type=int, default=0)
+    given = parser.parse_args()
+
+    class Stamps(TrainerCallback):  # type: ignore[misc]
+        def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+            stamp = [args.process_index, os.getpid(), state.global_step, time.monotonic()]
+            with given.stamps.open("a") as file:
+                file.write(f"{stamp}\n")
+
+    torch.set_num_threads(1)
+    set_seed(0)
+    arguments = TrainingArguments(
+        given.output,
+        max_steps=100_000,
+        per_device_train_batch_size=1,
+        save_strategy="steps" if given.save_every else "no",
+        save_steps=given.save_every,
+        save_total_limit=2,
+        use_cpu=True,
+        disable_tqdm=True,
+        ddp_find_unused_parameters=False,
+        report_to="none",
+    )
+    model = AutoModelForCausalLM.from_pretrained(
+        given.model, dtype=torch.float32, num_hidden_layers=given.layers
+    )
+    rows = [json.loads(line) for line in given.data.read_text().splitlines()]
+    trainer = Trainer(model, arguments, train_dataset=rows, callbacks=[Stamps()])
+    trainer.train(get_last_checkpoint(given.output) if given.save_every else None)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,91 @@
+"""Times a run from outside, by the stamps of its steps, in the same way for every launcher."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import time
+from collections.abc import Callable
+from itertools import pairwise
+from pathlib import Path
+
+from bench.launchers import Stamp, stamps_in, stamps_until
+from bench.table import median
+from distroml.common.host.capacity import meminfo
+
+VICTIM_RANK = 1
+WARM_UP_STEPS = 2
+TIMEOUT_S = 900.0
+
+
+class Run:
+    """One run of a program, which begins now in a new folder."""
+
+    def __init__(self, folder: Path) -> None:
+        folder.mkdir()
+        self.folder, self.stamps = folder, folder / "stamps"
+        self.stamps.touch()
+        self._free_bytes = self._least_free_bytes = meminfo()["MemAvailable"]
+
+    @property
+    def peak_gib(self) -> float:
+        """The most memory that the host has lost since the run began, shared memory included."""
+        return (self._free_bytes - self._least_free_bytes) / 2**30
+
+    @property
+    def has_kept_survivor(self) -> bool:
+        """Whether one process has been rank 0 throughout."""
+        return len({stamp.pid for stamp in stamps_in(self.stamps) if stamp.rank == 0}) == 1
+
+    async def step_s(self, steps: int) -> float:
+        """Return the median time of the next steps."""
+        first = (await self.until(lambda stamp: stamp.step >= WARM_UP_STEPS))[-1].step
+        stamps = await self.until(lambda stamp: stamp.step >= first + steps)
+        times = [stamp.at_s for stamp in stamps if stamp.step >= first]
+        return median([later - earlier for earlier, later in pairwise(times)])
+
+    async def kill_to_step_s(self, *, must_be_new: bool) -> float:
+        """Kill a rank as it begins a step, and return the time until its replacement has completed one.
+
+        Args:
+            must_be_new: whether a step that the killed rank had completed does not count.
+        """
+        victim, killed_s = await self._kill(), time.monotonic()
+
+        def counts(stamp: Stamp) -> bool:
+            return stamp.pid != victim.pid and (stamp.step > victim.step or not must_be_new)
+
+        stamps = await self.until(counts)
+        return next(filter(counts, stamps[stamps.index(victim) :])).at_s - killed_s
+
+    async def goodput(self, window_s: float, save_every: int) -> float:
+        """Kill a rank, and return the new steps per minute of the time that follows.
+
+        The kill comes halfway between two of the peer's saves, where it costs what it does on average.
+        """
+        newest = (await self.until(lambda _: True))[-1].step
+        halfway = (newest // save_every + 1) * save_every + save_every // 2
+        await self.until(lambda stamp: stamp.step >= halfway - 1)
+        victim = await self._kill()
+        await asyncio.sleep(window_s)
+        last = await self._next()
+        return 60 * (last.step - victim.step) / (last.at_s - victim.at_s)
+
+    async def until(self, fits: Callable[[Stamp], bool]) -> list[Stamp]:
+        """Return the stamps of the victim's rank once the last one fits, and watch the host's memory meanwhile."""
+
+        def look(stamp: Stamp) -> bool:
+            self._least_free_bytes = min(self._least_free_bytes, meminfo()["MemAvailable"])
+            return fits(stamp)
+
+        return await stamps_until(self.stamps, VICTIM_RANK, "the program's steps", look, TIMEOUT_S)
+
+    async def _next(self) -> Stamp:
+        newest = (await self.until(lambda _: True))[-1]
+        return (await self.until(lambda stamp: stamp != newest))[-1]
+
+    async def _kill(self) -> Stamp:
+        victim = await self._next()
+        os.kill(victim.pid, signal.SIGKILL)
+        return victim

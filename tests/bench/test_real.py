@@ -1,0 +1,47 @@
+"""Which steps ``bench real`` counts after a kill."""
+
+import asyncio
+import signal
+import time
+
+import pytest
+
+from bench import launchers
+from bench.real.timing import VICTIM_RANK, Run
+
+MINUTE_S, NEW_PID = 60, 2**30
+
+
+@pytest.fixture
+def run(tmp_path, monkeypatch):
+    monkeypatch.setattr(launchers, "LOOK_S", 0)
+    return Run(tmp_path / "run")
+
+
+async def measured(run, measuring, *, killed_after, then):
+    """Play a run whose new process completes the steps in ``then``, one in each minute after the kill."""
+    victim, now_s = await asyncio.create_subprocess_exec("sleep", "60"), time.monotonic()
+    task = asyncio.create_task(measuring)
+
+    async def complete(pid, steps, at_s, apart_s):
+        for number, step in enumerate(steps, 1):
+            with run.stamps.open("a") as file:
+                print([VICTIM_RANK, pid, step, at_s + number * apart_s], file=file)
+            for _ in range(3):
+                await asyncio.sleep(0)
+
+    await complete(victim.pid, range(1, killed_after + 1), now_s, 0)
+    assert await victim.wait() == -signal.SIGKILL
+    await complete(NEW_PID, then, now_s, MINUTE_S)
+    return await task
+
+
+@pytest.mark.parametrize(("must_be_new", "minutes"), [(True, 2), (False, 1)])
+async def test_a_repeated_step_ends_only_a_cold_start(run, must_be_new, minutes):
+    measuring = run.kill_to_step_s(must_be_new=must_be_new)
+    assert round(await measured(run, measuring, killed_after=2, then=(2, 3)) / MINUTE_S) == minutes
+
+
+async def test_goodput_counts_new_steps_from_a_kill_halfway_between_two_saves(run):
+    measuring = run.goodput(window_s=0, save_every=4)
+    assert await measured(run, measuring, killed_after=6, then=(9,)) == pytest.approx(3)
