@@ -32,7 +32,7 @@ using Lock = std::unique_lock<std::recursive_mutex>;
 constexpr auto kType = c10::DeviceType::PrivateUse1;
 constexpr int kStreams = 16, kCollectiveStream = kStreams - 1, kMaxDevices = 16;
 constexpr uintptr_t kUnmappable = uintptr_t{1} << 54;  // set in each device address, so the host crashes on it
-constexpr size_t kAlignment = 512, kDeviceBytes = size_t{16} << 30;
+constexpr size_t kAlignment = 512;
 const c10::DispatchKeySet kDeviceKeys(c10::DispatchKey::PrivateUse1), kHostKeys(c10::DispatchKey::CPU);
 
 thread_local c10::DeviceIndex current_device = 0;
@@ -175,11 +175,18 @@ char* poisoned(size_t size) {  // NaN in each floating-point type, for whoever r
   return static_cast<char*>(memset(aligned_alloc(kAlignment, (size / kAlignment + 1) * kAlignment), 0xff, size));
 }
 
+// Read each time, since a forked worker gets its variables after the library was loaded.
+size_t device_bytes() {
+  const char* given = getenv("STANDIN_MEMORY_BYTES");
+  return given ? std::stoull(given) : size_t{16} << 30;
+}
+
 struct DeviceMemory final : c10::DeviceAllocator {
   static inline std::atomic<int64_t> used = 0, peak = 0;
 
   c10::DataPtr allocate(size_t size) override {
     begin_use();
+    TORCH_CHECK_WITH(OutOfMemoryError, used + size <= device_bytes(), "CUDA out of memory. Tried to allocate ", size, " bytes.");
     auto* allocation = new Allocation{poisoned(size), size, {}};
     peak = std::max<int64_t>(peak, used += size);
     return {reinterpret_cast<void*>(uintptr_t(allocation->bytes) | kUnmappable), allocation, release, {kType, current_device}};
@@ -198,7 +205,7 @@ struct DeviceMemory final : c10::DeviceAllocator {
   void recordStream(const c10::DataPtr&, c10::Stream) override {}
   void resetAccumulatedStats(c10::DeviceIndex) override {}
   void resetPeakStats(c10::DeviceIndex) override { peak = used.load(); }
-  std::pair<size_t, size_t> getMemoryInfo(c10::DeviceIndex) override { return {kDeviceBytes - used, kDeviceBytes}; }
+  std::pair<size_t, size_t> getMemoryInfo(c10::DeviceIndex) override { return {device_bytes() - used, device_bytes()}; }
   c10::CachingDeviceAllocator::DeviceStats getDeviceStats(c10::DeviceIndex) override {
     c10::CachingDeviceAllocator::DeviceStats stats;
     stats.allocated_bytes[0].current = stats.reserved_bytes[0].current = used;

@@ -51,6 +51,7 @@ from distroml.runtime.worker.orders import Orders
 from distroml.runtime.worker.prepared import Prepared, prepare
 from distroml.runtime.worker.program_end import END_LIMIT_S, ProgramEnd
 from distroml.runtime.worker.startup.kernels import configure_torch, explaining_refusals
+from distroml.runtime.worker.startup.memory_check import MemoryCheck
 from distroml.runtime.workspace.secrets import secrets_of
 from distroml.runtime.workspace.workdir.code import unpack_code
 
@@ -109,6 +110,7 @@ class Worker:
         self.orders = Orders(self._group_of)
         self.join: Join | None = plan.join
         self.prepared: Prepared | None = None
+        self._memory = MemoryCheck(plan)
         self._is_program = False
         """Whether it has the job's directory and secrets."""
         self._echo = False
@@ -142,7 +144,9 @@ class Worker:
             Exception: anything but a broken collective.
         """
         self._become_program()
-        self.prepared = prepare(self.plan, self._tell_preparing, self._first_weights())
+        self.prepared = prepare(
+            self.plan, self._tell_preparing, self._first_weights(), self._memory.check
+        )
         self.prepared.committed = lambda: self.orders.committed
         if self.plan.join is None:
             self.prepared.compile_ahead()
@@ -260,7 +264,7 @@ class Worker:
         checkpoint = self.join.checkpoint if self.join else None
         return WorkerFailure(
             kind=kind,
-            error=summary_of(error),
+            error=self._memory.explain(summary_of(error)),
             traceback=traceback_of(error),
             at=host_time(),
             collateral=self._echo and not unusable,

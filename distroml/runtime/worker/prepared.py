@@ -38,6 +38,7 @@ from distroml.runtime.training.loop.run_state import Run
 from distroml.runtime.training.loop.strategy import Strategy
 from distroml.runtime.training.state import guesses
 from distroml.runtime.training.state.initialization.initial_weights import (
+    OnBuilt,
     OtherWeights,
     first_weights_of,
 )
@@ -127,7 +128,10 @@ class Prepared:
 
 
 def prepare(
-    plan: WorkerPlan, tell: Callable[[], None], of_job: OtherWeights | None = None
+    plan: WorkerPlan,
+    tell: Callable[[], None],
+    of_job: OtherWeights | None = None,
+    on_built: OnBuilt | None = None,
 ) -> Prepared:
     """Load the user's code, its data and its model; everything slow that needs no other rank.
 
@@ -161,6 +165,7 @@ def prepare(
     strategy = strategy_of(adapter)
     seed_build(seed, "model")
     first_weights_of(adapter).of_job = of_job
+    first_weights_of(adapter).on_built = on_built
     fresh = strategy.new_state()
     keep_generators(adapter=adapter, model=fresh.model)
     roots = {"dataset": dataset, "holdout": holdout, "self": adapter}

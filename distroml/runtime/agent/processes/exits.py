@@ -24,6 +24,7 @@ from distroml.runtime.agent.processes.roster import Roster
 from distroml.runtime.agent.processes.spawner import WorkerId
 from distroml.runtime.agent.processes.worker_facts import failure_of
 from distroml.runtime.agent.processes.worker_output import WorkerOutput
+from distroml.runtime.control.memory_notes import explain_kill
 from distroml.runtime.control.messages import PULSE_S
 from distroml.runtime.control.worker_side.error_text import summary_of
 
@@ -149,6 +150,8 @@ class Exits:
     def _end(self, local: LocalWorker, *, exit_code: int | None = None) -> None:
         local.exit_code = local.exit_code if exit_code is None else exit_code
         self._output.ship_log(local, final=True)
+        if local.exit_code == -signal.SIGKILL and local.killed_at_s is None:
+            local.excuse = explain_kill(local.excuse, local.memory_note)
         local.settle_end()
         self._settled()
 

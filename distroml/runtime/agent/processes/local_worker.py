@@ -22,6 +22,7 @@ from distroml.runtime.agent.processes import worker_facts
 from distroml.runtime.agent.processes.worker_server import WorkerLink
 from distroml.runtime.control import messages as control
 from distroml.runtime.control.host_clock import host_time
+from distroml.runtime.control.memory_notes import MemoryNote
 from distroml.runtime.control.messages import (
     FromWorker,
     Join,
@@ -75,6 +76,8 @@ class LocalWorker:
         """Set once the process is gone; its last frames may still be on their way."""
         self.excuse = ""
         """Why it ended, if the agent knows and the worker itself could not report it."""
+        self.memory_note: MemoryNote | None = None
+        """What it expected to need of host memory."""
         self.timeout_at_s: float | None = None
         """When the supervisor stops waiting for what should follow (last frames, or the exit)."""
         self.heard_s = now_s

@@ -17,6 +17,7 @@ from msgspec import Struct
 from distroml.model.reports import WorkerFact
 from distroml.runtime.agent.log_tail import remove_logs, stale_logs
 from distroml.runtime.agent.processes.local_worker import LocalWorker
+from distroml.runtime.control.memory_notes import host_note_in
 from distroml.runtime.control.messages import MetricRecord
 
 PRUNE_S = 60.0
@@ -64,6 +65,7 @@ class WorkerOutput:
             _log.warning("the log %s cannot be read: %s", local.tail.path, error)
             return
         if lines:
+            local.memory_note = local.memory_note or host_note_in(lines)
             with _telemetry_may_fail():
                 self._sink.logs(local.fact, lines)
 

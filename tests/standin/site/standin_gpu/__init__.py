@@ -147,7 +147,9 @@ def get_device_properties(device=None) -> SimpleNamespace:
     if uuid is None:
         raise AssertionError("Invalid device id")
     return SimpleNamespace(
-        uuid=uuid.decode().removeprefix("GPU-"), name=get_device_name(), total_memory=MEMORY_BYTES
+        uuid=uuid.decode().removeprefix("GPU-"),
+        name=get_device_name(),
+        total_memory=int(os.environ.get("STANDIN_MEMORY_BYTES", MEMORY_BYTES)),
     )
 
 

@@ -55,6 +55,8 @@ CUT_THE_MODEL = frozenset({"fsdp", "hsdp", "pipeline", "tensor", "hybrid"})
 """Strategies under which no rank keeps all parameters."""
 OURS = "_distroml_"
 """What the runtime's attributes of an adapter begin with."""
+OnBuilt = Callable[["FrameworkAdapter", nn.Module], None]
+"""Is shown a new model before it is moved to its device, and before tensors of the meta device get memory."""
 OtherWeights = Callable[[nn.Module], Mapping[str, Tensor]]
 """Gives weights for a model by the names in its ``state_dict``, each read when it is asked for."""
 
@@ -65,13 +67,14 @@ class FirstWeights:
     # Searches of the adapter's attributes, such as that for generators, do not look into slots.
     __slots__ = (
         "_adapter", "_copies", "_count", "_given", "_given_as", "_has_tried", "_initializer", "_relations", "_zeroed", "derived",
-        "has_missed", "model", "of_job", "origins", "used",
+        "has_missed", "model", "of_job", "on_built", "origins", "used",
     )  # fmt: skip
 
     def __init__(self, adapter: FrameworkAdapter) -> None:
         self._adapter = adapter
         self.of_job: OtherWeights | None = None
         """Those of ``init_from.weights_only``, while the run is to begin with them."""
+        self.on_built: OnBuilt | None = None
         self.derived: DerivedState | None = None
         """Of the state that the process has built for the run, if ``FrameworkAdapter.new_state`` did that."""
         self._forget(nn.Module())
@@ -115,6 +118,8 @@ class FirstWeights:
         built = dict(model.named_parameters(remove_duplicate=False))
         if (start := adapter.spec.init_from) is not None and start.file is not None:
             untie(model, start.file)
+        if self.on_built is not None:
+            self.on_built(adapter, model)
         self._forget(model)
         self.origins = origins
         if arithmetic_flags.tracks_derived_state():

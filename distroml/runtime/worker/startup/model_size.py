@@ -1,0 +1,74 @@
+"""Measures a model that has just been built, and may still be on the meta device, for the memory estimate."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Iterable
+from dataclasses import replace
+
+import torch
+from torch import Tensor, nn
+
+from distroml.model.layout.footprint import ModelSize
+from distroml.runtime.training.adapter.base import FrameworkAdapter, overrides
+from distroml.runtime.training.state.initialization.initial_weights import CUT_THE_MODEL
+from distroml.runtime.training.strategies.fsdp.wrapping import default_units
+
+ADAM_SLOTS = 2
+
+
+def likely_size(adapter: FrameworkAdapter, model: nn.Module) -> ModelSize:
+    """Assume that all weights which ask for gradients get some, and that an adapter's own optimizer is like Adam."""
+    knobs, weights = adapter.spec.hyperparameters, list(model.parameters())
+    is_sgd = knobs.optimizer == "sgd" and not _has_own_optimizer(adapter)
+    layers = [_bytes_of(unit.parameters()) for unit in default_units(model)]
+    return ModelSize(
+        weight_bytes=_bytes_of(weights),
+        trained_bytes=_bytes_of(weight for weight in weights if weight.requires_grad),
+        layer_bytes=max([0, *layers, *(weight.nbytes for weight in weights)]),
+        optimizer_slots=int(knobs.momentum > 0) if is_sgd else ADAM_SLOTS,
+    )
+
+
+def certain_size(adapter: FrameworkAdapter, model: nn.Module) -> ModelSize:
+    """Count only what is bound to take memory on the adapter's device.
+
+    Weights that are there already may share memory, or map a file. Subclasses may be quantized on their way. An adapter's
+    own code may leave any weight without a gradient, and may convert a sharded model before it gets memory.
+    """
+    likely = likely_size(adapter, model)
+    if adapter.spec.distributed.kind in CUT_THE_MODEL and _has_own_optimizer(adapter):
+        return replace(likely, weight_bytes=0, trained_bytes=0)
+    weight_bytes = _bytes_of(
+        weight
+        for weight in model.parameters()
+        if type(weight) is nn.Parameter and weight.device.type != adapter.device.type
+    )
+    trained_bytes = _reached_bytes(model) if adapter.spec.huggingface is not None else 0
+    return replace(likely, weight_bytes=weight_bytes, trained_bytes=trained_bytes)
+
+
+def _has_own_optimizer(adapter: FrameworkAdapter) -> bool:
+    is_ours = adapter.spec.huggingface is not None
+    return not is_ours and overrides(type(adapter), "build_optimizer", "new_state")
+
+
+def _reached_bytes(model: nn.Module) -> int:
+    """Find the weights of a Transformers model that any text gives a gradient, by a pass on the meta device.
+
+    It leaves out a vision tower, for example. A model whose path depends on values cannot run there, and gives 0.
+    """
+    try:
+        twin = copy.deepcopy(model).to("meta").eval()
+        tokens = torch.zeros(1, 2, dtype=torch.int64, device="meta")
+        inputs = {"decoder_input_ids": tokens} if twin.config.is_encoder_decoder else {}
+        with torch.random.fork_rng(devices=[]):
+            # Without a cache Transformers reads the positions, to look for packed sequences.
+            twin(input_ids=tokens, use_cache=True, **inputs).logits.sum().backward()
+    except Exception:
+        return 0
+    return _bytes_of(weight for weight in twin.parameters() if weight.grad is not None)
+
+
+def _bytes_of(weights: Iterable[Tensor]) -> int:
+    return sum(weight.nbytes for weight in weights)
