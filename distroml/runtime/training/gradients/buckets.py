@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 import sys
 from collections.abc import Iterable
+from itertools import pairwise
 
 import torch
 from torch import Tensor, nn
@@ -21,6 +22,8 @@ FIRST_BUCKET_BYTES = 1024 * 1024
 """The first one is small, so that the exchange begins while most of backward is still ahead."""
 ALIGNMENT_BYTES = 16
 """NCCL copies a message byte by byte unless it begins at a multiple of this."""
+KERNEL_ALIGNMENT_BYTES = 256
+"""A kernel may choose its order of additions by a tensor's address, modulo this at most."""
 
 
 class Bucket:
@@ -130,20 +133,47 @@ def even(elements: int) -> int:
     return elements + elements % 2
 
 
-def make_buckets(parameters: Iterable[nn.Parameter], rows: int, slack: int) -> list[Bucket]:
-    """The trained parameters, last ones first: in about the order in which backward reaches them."""
-    buckets: list[Bucket] = []
-    group: list[nn.Parameter] = []
-    size_bytes = 0
-    for parameter in reversed(list(parameters)):
-        limit = BUCKET_BYTES if buckets else FIRST_BUCKET_BYTES
-        full = size_bytes + parameter.nbytes > limit
-        other = group and (parameter.dtype, parameter.device) != (group[0].dtype, group[0].device)
-        if group and (full or other):
-            buckets.append(Bucket(group, rows, slack))
-            group, size_bytes = [], 0
-        group.append(parameter)
-        size_bytes += parameter.nbytes
-    if group:
-        buckets.append(Bucket(group, rows, slack))
-    return buckets
+def make_buckets(
+    parameters: Iterable[nn.Parameter], rows: int, slack: int, *, by_layer: bool = False
+) -> list[Bucket]:
+    """Put parameters into buckets, last ones first: in about the order in which backward reaches them.
+
+    Args:
+        by_layer: biases and norms go with the weight that follows them in that order. Otherwise a full bucket waits through the
+            next layer's backward pass for its bias, or these few bytes take an exchange of their own.
+    """
+    groups = _groups_by_size(reversed(list(parameters)))
+    if by_layer:
+        for group, following in pairwise(groups):
+            if _kind(group[-1]) == _kind(following[0]):
+                _move_trailing_vectors(group, following)
+    return [Bucket(group, rows, slack) for group in groups if group]
+
+
+def _groups_by_size(parameters: Iterable[nn.Parameter]) -> list[list[nn.Parameter]]:
+    groups: list[list[nn.Parameter]] = []
+    room_bytes = 0
+    for parameter in parameters:
+        if not groups or parameter.nbytes > room_bytes or _kind(parameter) != _kind(groups[-1][0]):
+            room_bytes = BUCKET_BYTES if groups else FIRST_BUCKET_BYTES
+            groups.append([])
+        groups[-1].append(parameter)
+        room_bytes -= parameter.nbytes
+    return groups
+
+
+def _move_trailing_vectors(group: list[nn.Parameter], following: list[nn.Parameter]) -> None:
+    """Move the small vectors at the end of a group to the following one, if every gradient keeps its alignment and so its bits."""
+    cut = len(group)
+    while cut and group[cut - 1].dim() <= 1:
+        cut -= 1
+    kept_bytes = sum(parameter.nbytes for parameter in group[:cut])
+    moved_bytes = sum(parameter.nbytes for parameter in group[cut:])
+    keeps_alignment = math.gcd(kept_bytes, moved_bytes) % KERNEL_ALIGNMENT_BYTES == 0
+    if keeps_alignment and moved_bytes <= FIRST_BUCKET_BYTES:
+        following[:0] = group[cut:]
+        del group[cut:]
+
+
+def _kind(parameter: nn.Parameter) -> tuple[torch.dtype, torch.device]:
+    return parameter.dtype, parameter.device

@@ -38,6 +38,7 @@ class GradientLayout:
     Args:
         fast: trade bitwise reproducibility for speed.
         carries: whether notes may ride along with a bucket.
+        by_layer: as in ``make_buckets``.
         arrived: called when autograd has added up a gradient, with the parameter's number.
     """
 
@@ -50,8 +51,9 @@ class GradientLayout:
         *,
         fast: bool,
         carries: bool,
+        by_layer: bool = False,
     ) -> None:
-        self.buckets = make_buckets(parameters, len(shards.mine), shards.count)
+        self.buckets = make_buckets(parameters, len(shards.mine), shards.count, by_layer=by_layer)
         self.ordered = OrderedSum(line, shards)
         self.sum: BucketSum = FastSum(line, shards) if fast else self.ordered
         self.stream = Stream(self.buckets[0].rows.device if self.buckets else CPU)

@@ -31,6 +31,7 @@ from distroml.runtime.training.gradients.probe import GradientProbe
 from distroml.runtime.training.gradients.reduction import Line
 from distroml.runtime.training.gradients.reduction_thread import ReductionThread
 from distroml.runtime.training.gradients.trained_parameters import TrainedParameters
+from distroml.runtime.training.state import arithmetic_flags
 
 MAX_LAYOUTS = 4
 """Most layouts that are kept. Two competing networks freeze each other in turn, several times per step."""
@@ -121,6 +122,8 @@ class GradientSync:
         return layout
 
     def _new_layout(self) -> GradientLayout:
+        # Only the exact sum in shard order has the same bits in any buckets.
+        is_exact = not self._fast and self._compressor is None
         layout = GradientLayout(
             self._followed,
             self._shards,
@@ -128,6 +131,7 @@ class GradientSync:
             self._on_gradient,
             fast=self._fast,
             carries=self._line is self._group and self._compressor is None,
+            by_layer=is_exact and arithmetic_flags.buckets_by_layer(),
         )
         if self._compressor is not None:
             layout.sum = self._compressor.wrap(layout.sum, self._followed)

@@ -67,6 +67,8 @@ agrees_on_metrics: Final = _since(4)
 """Ranks agree on the steps after which they exchange returned metrics, so that each may return others."""
 carries_variables: Final = _since(4)
 """Variables that steps are seen to change are compared across ranks, saved, and put back when a step is cut short."""
+buckets_by_layer: Final = _since(4)
+"""A bias or norm is in the bucket of the weight beside it. The sums are the same, but all ranks must exchange alike."""
 cuts_for_devices: Final = _since(4)
 """Gradients on accelerators go in few aligned messages, and those of ``reduction: fast`` in all-reduces. All ranks must cut alike."""
 stripes_transfers: Final = _since(4)
