@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -17,7 +18,7 @@ from distroml.runtime.training.gradients.buckets import Bucket, make_buckets
 from distroml.runtime.training.gradients.compression.feedback import ErrorFeedback
 from distroml.runtime.training.gradients.compression.sums import Compressor
 from distroml.runtime.training.gradients.layout import BucketSum
-from distroml.runtime.training.gradients.reduction import Line, OrderedSum
+from distroml.runtime.training.gradients.reduction import FastSum, OrderedSum
 from distroml.spec import Compression
 
 _UNUSED, _SPARSE, _DENSE = range(3)
@@ -84,30 +85,35 @@ class BackwardWatch:
         self._ended()
 
 
-class GradientMean:
-    """The mean over the ranks of one generation, added in the order of the ranks.
+class SumOptions(NamedTuple):
+    """How the ranks of a generation add up their gradients."""
 
-    Args:
-        line: carries the gradients.
+    compression: Compression
+    feedback: ErrorFeedback
+    is_fast: bool = False
+    """Whether the backend may choose the order of the additions."""
+    has_old_ranks: bool = False
+    """Whether some rank runs an earlier release, whose buckets and messages all must use then."""
+
+
+class GradientMean:
+    """Averages gradients over the ranks of one generation, after the backward pass.
 
     Raises:
         CollectiveBroken: a rank is gone.
     """
 
-    overlaps = False
-    """Whether it has a use for ``arrived``."""
-
     def __init__(
-        self,
-        group: RankGroup,
-        parameters: list[nn.Parameter],
-        compression: Compression,
-        feedback: ErrorFeedback,
-        line: Line,
+        self, group: RankGroup, parameters: list[nn.Parameter], options: SumOptions
     ) -> None:
-        self._group, self._parameters = group, parameters
+        self._group, self._parameters, self._options = group, parameters, options
+        compression, feedback, is_fast, has_old_ranks = options
+        line = group.on(parameters[0].device)
         shards = LogicalShards(group.world_size, group.rank, group.world_size)
-        self._sum: BucketSum = OrderedSum(line, shards, has_version=False)
+        self._sum: BucketSum = (
+            FastSum(line, shards) if is_fast else OrderedSum(line, shards, aligns=not has_old_ranks)
+        )
+        self._by_layer = not (has_old_ranks or compression.enabled)
         self._names = {one: str(index) for index, one in enumerate(parameters)}
         self._compressor: Compressor | None = None
         if compression.enabled:
@@ -115,6 +121,11 @@ class GradientMean:
             self._sum = self._compressor.wrap(self._sum, self._names)
         self._buckets: list[Bucket] = []
         self._placed: set[nn.Parameter] = set()
+
+    @property
+    def overlaps(self) -> bool:
+        """Whether the present backward pass has a use for ``arrived``."""
+        return False
 
     def arrived(self, index: int) -> None:
         """A parameter has got a gradient, in a backward pass that will end with ``average``."""
@@ -129,6 +140,9 @@ class GradientMean:
 
     def end_step(self) -> None:
         """The next backward pass is the first of a step."""
+
+    def close(self) -> None:
+        """End what runs in the background, since the generation or the loop is over."""
 
     def average(self, touched: set[int]) -> None:
         """Average the gradients that any rank has touched. The others stay as they are, even if
@@ -161,7 +175,7 @@ class GradientMean:
 
     def _places_of(self, used: Used) -> dict[Bucket, Places]:
         new = [one for one in used if one not in self._placed]
-        self._buckets += make_buckets(new, 1, self._group.world_size)
+        self._buckets += make_buckets(new, 1, self._group.world_size, by_layer=self._by_layer)
         self._placed.update(new)
         return {
             bucket: places

@@ -34,9 +34,10 @@ from distroml.runtime.control.worker_side.link import end_process
 from distroml.runtime.datasets.stores.retrying import AWAY_LIMIT_S
 from distroml.runtime.script.elastic.batches import reads_registered
 from distroml.runtime.script.elastic.device_mean import DeviceMean
-from distroml.runtime.script.elastic.gradients import BackwardWatch, GradientMean
+from distroml.runtime.script.elastic.gradients import BackwardWatch, GradientMean, SumOptions
 from distroml.runtime.script.elastic.launchers import Standalone, Worker
 from distroml.runtime.script.elastic.options import tell_worker
+from distroml.runtime.script.elastic.overlap import ThreadedMean
 from distroml.runtime.script.elastic.peers import compare, gather
 from distroml.runtime.script.elastic.recovery.agreement import SCRATCH, Meeting
 from distroml.runtime.script.elastic.recovery.pieces import FeedbackPieces, ShardedOptimizers
@@ -95,7 +96,7 @@ class Member:
         self._devices: DeviceGroup | None = None
         self._transferred_bytes = 0
         self._spec, self._feedback = options, ErrorFeedback()
-        self._gradients = self._connect_gradients()
+        self._gradients = self._alone = self._new_mean(has_old_ranks=False)
         self._watch = BackwardWatch(state.parameters, self._on_gradient, self._after_backward)
         self._keeping = ReplicatedState(state, saver)
         self._marks = Marks()
@@ -138,6 +139,7 @@ class Member:
             atexit.unregister(self._save_on_leaving)
             loop_ended()
             self._watch.close()
+            self._gradients.close()
             self._keeping.close()
             if self._has_threads():
                 self._launcher.leave()
@@ -185,8 +187,10 @@ class Member:
         old = self.group
         waiting, left_at = Waiting(reason=old.broken or "", pinned=self._is_pinned()), old.broken_at
         old.close()
+        self._gradients.close()
         if self._devices is not None:
             self._devices.drain()
+        self._gradients = self._alone  # frees the buckets before a state arrives
         group = self._launcher.next_group(waiting)
         if group is None:
             self._hand_over("its rank or the world size changes, which it may have in a variable")
@@ -209,24 +213,29 @@ class Member:
         group.patience_s = AWAY_LIMIT_S if reads_registered() else 0.0
         group.patience_s += self._spec.hang_limit_s or 0.0
         group.open()
-        self._gradients = self._connect_gradients()
+        if self._state.device != CPU and group.world_size > 1:
+            self._devices = DeviceGroup(group, self._state.device)
+            self._devices.open()
         met_at = host_time()
         nodes = launcher.nodes or ("",) * group.world_size
         meeting = Meeting(
             self._total_steps, self._spec, nodes, launcher.handover_path, self._delivery()
         )
-        self.step, source = self._keeping.resume(group, meeting)
+        self.step, source, has_old_ranks = self._keeping.resume(group, meeting)
+        self._gradients = self._new_mean(has_old_ranks=has_old_ranks)
         if source != SCRATCH:
             say(f"distroml: rank {group.rank} resumes after step {self.step}, from {source}")
         self._mark(met_at=met_at, restored_at=host_time(), resume_step=self.step, source=source)
 
-    def _connect_gradients(self) -> GradientMean:
-        group, state, compression = self.group, self._state, self._spec.compression
-        if state.device == CPU or group.world_size == 1:
-            return GradientMean(group, state.parameters, compression, self._feedback, group)
-        self._devices = DeviceGroup(group, state.device)
-        self._devices.open()
-        return DeviceMean(group, state.parameters, state.device, compression, self._feedback)
+    def _new_mean(self, *, has_old_ranks: bool) -> GradientMean:
+        group, state, spec = self.group, self._state, self._spec
+        is_fast = spec.distributed.reduction == "fast"
+        options = SumOptions(spec.compression, self._feedback, is_fast, has_old_ranks)
+        if group.world_size == 1 or (state.device == CPU and has_old_ranks):
+            return GradientMean(group, state.parameters, options)
+        if state.device == CPU:
+            return ThreadedMean(group, state.parameters, options)
+        return DeviceMean(group, state.parameters, options)
 
     def _delivery(self) -> Delivery:
         """Snapshots take the links between the devices, which are the fast ones, in parts that are small beside the model."""

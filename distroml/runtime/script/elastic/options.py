@@ -7,6 +7,7 @@ from typing import Any
 
 import msgspec
 
+from distroml.errors import InvalidSpec
 from distroml.runtime.control.relay_wire import Welcome
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.script.inside.line import DIRECTORY, Line
@@ -14,19 +15,28 @@ from distroml.spec import Compression, Distributed, JobSpec, convert_spec
 
 
 def is_option(given: object) -> bool:
-    """Anything else that is given as ``strategy`` or ``compression`` is an object to register, as under any other name."""
+    """Anything else that is given as ``strategy``, ``compression`` or ``reduction`` is an object to register, as under any other name."""
     if isinstance(given, dict):
         return not given.keys().isdisjoint(("method", "enabled"))
     return isinstance(given, str)
 
 
-def as_spec(strategy: object = "data_parallel", compression: object = "none") -> JobSpec:
+def as_spec(
+    strategy: object = "data_parallel",
+    compression: object = "none",
+    reduction: object = "deterministic",
+) -> JobSpec:
     """The arguments of ``elastic``, checked as those of a job are.
 
     Raises:
         InvalidSpec: names what is wrong.
     """
-    return _spec(distributed={"strategy": strategy}, compression=compression)
+    if reduction not in ("deterministic", "fast"):
+        raise InvalidSpec(
+            f"The reduction of distroml.elastic must be 'deterministic' or 'fast', not {reduction!r}.",
+            field="reduction",
+        )
+    return _spec(str(reduction), distributed={"strategy": strategy}, compression=compression)
 
 
 def within_job(own: JobSpec, job: Welcome) -> JobSpec:
@@ -40,6 +50,7 @@ def within_job(own: JobSpec, job: Welcome) -> JobSpec:
         say("distroml: the job's compression overrides the script's")
     resources = {"workers": job.workers}
     return _spec(
+        own.distributed.reduction,
         distributed=distributed,
         compression=compression,
         resources=resources,
@@ -61,5 +72,8 @@ def tell_worker(spec: JobSpec) -> None:
         )
 
 
-def _spec(**fields: Any) -> JobSpec:
-    return convert_spec({"script": "python train.py", **msgspec.to_builtins(fields, enc_hook=repr)})
+def _spec(reduction: str, **fields: Any) -> JobSpec:
+    spec = convert_spec({"script": "python train.py", **msgspec.to_builtins(fields, enc_hook=repr)})
+    # Set after the checks, since the specification of a script's job has no such field.
+    distributed = msgspec.structs.replace(spec.distributed, reduction=reduction)
+    return msgspec.structs.replace(spec, distributed=distributed)

@@ -58,6 +58,7 @@ def elastic(
     save_to: str | os.PathLike[str] | None = None,
     strategy: object = None,
     compression: object = None,
+    reduction: object = None,
     **named: object,
 ) -> Run:
     """Train on all ranks of a job so that a failure costs no step, in place of ``init_process_group`` and DDP::
@@ -72,6 +73,7 @@ def elastic(
         save_to: the file for that. Outside of a job nothing is saved or resumed unless one of the two is given.
         strategy: ``"zero"`` shards the state of the optimizers over the ranks.
         compression: of gradients, as in a job's specification: ``"bf16"``, or ``{"method": "powersgd", "rank": 2}``.
+        reduction: ``"fast"`` leaves the order of the sums to the backend, so that a failure may change the last bits.
 
     Raises:
         DistroMLError: something cannot be kept through a failure; says what to do instead.
@@ -90,7 +92,7 @@ def elastic(
     if lacks := torch_compat.probe(Part.TRAINING, Part.CALLBACKS):
         logging.getLogger(__name__).warning("distroml.elastic may fail: %s", lacks)
     every = None if save_every is None else _whole(save_every, "save_every", least=1)
-    given = {"strategy": strategy, "compression": compression}
+    given = {"strategy": strategy, "compression": compression, "reduction": reduction}
     options = as_spec(**{name: given.pop(name) for name in list(given) if is_option(given[name])})
     run = Run(registry, every, None if save_to is None else Path(save_to), options)
     run.register(*others, **named, **given)

@@ -37,12 +37,13 @@ class OrderedSum:
     """Reduces buckets over the shards of one generation; keeps the memory that it needs between steps.
 
     Args:
-        has_version: whether all ranks have the job's version of the arithmetic. Those of a script may be of any release.
+        aligns: whether an accelerator's buckets go in few aligned messages, which all ranks must agree on. By default the job's
+            version of the arithmetic decides; a script has none.
     """
 
-    def __init__(self, line: Line, shards: LogicalShards, *, has_version: bool = True) -> None:
+    def __init__(self, line: Line, shards: LogicalShards, *, aligns: bool | None = None) -> None:
         self._line, self._shards = line, shards
-        self._cuts_for_devices = has_version and arithmetic_flags.cuts_for_devices()
+        self._cuts_for_devices = arithmetic_flags.cuts_for_devices() if aligns is None else aligns
         self._short_line = HostLine.of(line) if isinstance(line, RankGroup) else line
         self._scratch: dict[tuple[int | torch.dtype, str], Tensor] = {}
         """By small bucket or, for all large ones, by type; and by use."""
@@ -170,12 +171,12 @@ class FastSum:
     def reduce(self, bucket: Bucket) -> None:
         """See ``OrderedSum.reduce``."""
         own = _add_in_order(bucket.arrived[:, : bucket.count])
-        if (
-            not own.is_cpu and self._line.world_size > 1 and arithmetic_flags.cuts_for_devices()
-        ) or (bucket.size_bytes > BUCKET_BYTES and not self._of_ranks.reduce_on_host(bucket)):
+        if not own.is_cpu and self._line.world_size > 1 and arithmetic_flags.cuts_for_devices():
             self._line.all_reduce(own)
         elif bucket.size_bytes <= BUCKET_BYTES:
             self._of_ranks.reduce(bucket)
+        elif not self._of_ranks.reduce_on_host(bucket):
+            self._line.all_reduce(own)
 
 
 def _picked(rows: Tensor, indices: list[int]) -> Tensor:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import hashlib
 import json
 import os
+import sys
+import time
 from collections.abc import Iterable
 from contextlib import nullcontext
 from pathlib import Path
@@ -16,13 +18,16 @@ from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
 import distroml
-from distroml.runtime.training.communication.backends import nccl
+from distroml.runtime.training.communication.backends import nccl, shared_memory
+from distroml.runtime.training.communication.collectives import Group
 from distroml.runtime.training.gradients import buckets
 from distroml.runtime.training.gradients.reduction import OrderedSum
 from tests.runtime.script.elastic.scripts import STEPS, passing, rank_now, springs
 from tests.standin.counting import NO_WAITS
 
+ROOT = Path(__file__).parents[4]
 WIDTH = 256
+TIMEOUT_S = 30.0
 
 
 def _prepare() -> torch.device:
@@ -75,6 +80,59 @@ def irregular(options: str = "{}", total: str = str(STEPS)) -> Any:
     return _digest(model.state_dict().values())
 
 
+def apart(options: str = "{}") -> Any:
+    """Run ``irregular`` as on several hosts."""
+    patch.object(shared_memory, "_make", return_value=None).start()
+    return irregular(options)
+
+
+def mixed(package: str) -> Any:
+    """Run ``apart``, with another version of the package where a trap says so."""
+    if springs("old release"):
+        path = os.pathsep.join([package, str(ROOT), os.environ.get("PYTHONPATH", "")])
+        code = "from tests.runtime.script.elastic.scripts import main; main()"
+        command = [sys.executable, "-c", code, *sys.argv[1:]]
+        os.execve(sys.executable, command, os.environ | {"PYTHONPATH": path})
+    if is_old := distroml.__file__.startswith(package):
+        _send_all_to_all_as_messages()
+    return apart(), is_old
+
+
+def _send_all_to_all_as_messages() -> None:
+    """Release d87c5ace calls torch's all_to_all: a batch of messages with NCCL, but a collective of its own on the stand-in."""
+    put = nccl.DeviceGroup._put
+
+    def put_or_connect(group: nccl.DeviceGroup, operation: str, begin: Any) -> None:
+        if operation == "connecting GPUs":
+            group.all_gather(torch.zeros(1, device="standin"))
+        else:
+            put(group, operation, begin)
+
+    patch.multiple(nccl.DeviceGroup, all_to_all=Group.all_to_all, _put=put_or_connect).start()
+
+
+def overlapping() -> Any:
+    """Return for each step how many sums have ended while the first layer still waits for its gradient."""
+    _prepare()
+    patch.object(shared_memory, "_make", return_value=None).start()
+    model, reduce, sums, early = _layers(4), OrderedSum.reduce, [], []
+    patch.object(OrderedSum, "reduce", lambda *given: sums.append(reduce(*given))).start()
+    run = distroml.elastic(model, torch.optim.SGD(model.parameters()))
+
+    def await_sums(_: Tensor) -> None:
+        deadline_s = time.monotonic() + TIMEOUT_S
+        while early and len(sums) < 3 and time.monotonic() < deadline_s:
+            time.sleep(0.001)
+        early.append(len(sums))
+
+    for step in run.steps(3):
+        sums.clear()
+        hidden = model[0](_inputs(step))
+        hidden.register_hook(await_sums)
+        model[1:](hidden).sum().backward()
+    return early
+
+
 def _within_backward(step: int) -> None:
     passing(f"within {step}")
     if springs(f"error {step}"):
@@ -82,7 +140,7 @@ def _within_backward(step: int) -> None:
 
 
 def _halve(gradient: Tensor) -> None:
-    gradient.mul_(0.5)
+    (gradient.data if gradient.is_cpu else gradient).mul_(0.5)
 
 
 def measured(options: str = "{}") -> Any:

@@ -24,6 +24,9 @@ from distroml.runtime.training.recovery.state_transfer import Transfer, pack
 from distroml.spec import JobSpec
 
 SCRATCH, SAVED = "scratch", "its saved state"
+REVISION = 1
+"""The version of what ranks exchange, which each tells in the flags of its status. Release d87c5ace tells 0, and its ranks meet
+newer ones while a new version is installed beside a running job."""
 
 
 class Meeting(NamedTuple):
@@ -47,10 +50,19 @@ class Holdings(NamedTuple):
     """Paths that may hold a saved snapshot."""
 
 
+class Resumed(NamedTuple):
+    """What the ranks of a generation have agreed on."""
+
+    step: int
+    origin: str
+    """Where the state came from, for people."""
+    has_old_ranks: bool
+
+
 def settle(
     group: RankGroup, state: State, meeting: Meeting, held: Holdings
-) -> tuple[Snapshot, str]:
-    """The snapshot that all ranks resume from, and a description of where it came from.
+) -> tuple[Snapshot, Resumed]:
+    """Return the snapshot that all ranks resume from, and what they have agreed on.
 
     Raises:
         CollectiveBroken: a rank is gone.
@@ -71,7 +83,8 @@ def settle(
         origin = SAVED
         if group.rank == source:
             snapshot = read_fitting(saved[max(saved)], state)
-    return share(group, snapshot, source, ranks_behind(standings, source), meeting.delivery), origin
+    snapshot = share(group, snapshot, source, ranks_behind(standings, source), meeting.delivery)
+    return snapshot, Resumed(snapshot.step, origin, has_old_ranks(standings))
 
 
 def agreed_standings(
@@ -79,10 +92,17 @@ def agreed_standings(
 ) -> list[RankStatus]:
     """Where each rank stands; raises as ``settle`` does."""
     options = hashlib.sha256(repr((meeting.spec.distributed, meeting.spec.compression)).encode())
-    mine = RankStatus(position, meeting.total_steps, options.digest(), state.layout, former=former)
+    mine = RankStatus(
+        position, meeting.total_steps, options.digest(), state.layout, REVISION, former
+    )
     standings = gather_standings(group, mine)
     _check_agreement(standings)
     return standings
+
+
+def has_old_ranks(standings: Sequence[RankStatus]) -> bool:
+    """Whether some rank knows only the exchanges of an earlier ``REVISION``, so that all must keep to those."""
+    return any(status.flags < REVISION for status in standings)
 
 
 def first_snapshot(group: RankGroup, state: State) -> Snapshot:

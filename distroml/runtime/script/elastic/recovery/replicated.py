@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from distroml.runtime.script.elastic.recovery.agreement import Holdings, Meeting, settle
+from distroml.runtime.script.elastic.recovery.agreement import Holdings, Meeting, Resumed, settle
 from distroml.runtime.script.elastic.recovery.state import State
 from distroml.runtime.script.elastic.snapshots.saving import Saver
 from distroml.runtime.script.elastic.snapshots.snapshot import ByRank, Snapshot, write
@@ -23,17 +23,17 @@ class ReplicatedState:
         self._snapshot: Snapshot | None = None
         self._settled_in = 0
 
-    def resume(self, group: RankGroup, meeting: Meeting) -> tuple[int, str]:
-        """Restore the state that all ranks resume from. Returns its step, and where it came from."""
+    def resume(self, group: RankGroup, meeting: Meeting) -> Resumed:
+        """Restore the state that all ranks resume from."""
         handover = meeting.handover_path
         paths = [one for one in (self._saver.path if self._saver else None, handover) if one]
         held = Holdings(self._snapshot, self._settled_in, paths)
-        self._snapshot, source = settle(group, self._state, meeting, held)
+        self._snapshot, resumed = settle(group, self._state, meeting, held)
         self._settled_in = group.generation
         self._state.restore(self._snapshot, group.rank)
         if handover is not None:
             handover.unlink(missing_ok=True)
-        return self._snapshot.step, source
+        return resumed
 
     def commit(self, group: RankGroup, step: int, own: ByRank, *, saves: bool) -> None:
         """All ranks have ended ``step``; it counts once this returns. ``saves``: a call of ``save`` follows."""

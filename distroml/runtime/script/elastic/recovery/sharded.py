@@ -19,8 +19,10 @@ from distroml.runtime.script.elastic.recovery.agreement import (
     SAVED,
     SCRATCH,
     Meeting,
+    Resumed,
     agreed_standings,
     first_snapshot,
+    has_old_ranks,
     read_fitting,
     share,
 )
@@ -53,7 +55,7 @@ class ShardedState(ReplicatedState):
 
     # --- between generations -----------------------------------------------------------------------------------
 
-    def resume(self, group: RankGroup, meeting: Meeting) -> tuple[int, str]:
+    def resume(self, group: RankGroup, meeting: Meeting) -> Resumed:
         """Also raises ``StateLost``."""
         handed = _handover_paths(meeting.handover_path) if meeting.handover_path else ()
         if handed and not self._versions():
@@ -71,7 +73,7 @@ class ShardedState(ReplicatedState):
         self._spare, self._settled_in = None, group.generation
         for path in handed:
             path.unlink(missing_ok=True)
-        return snapshot.step, origin
+        return Resumed(snapshot.step, origin, has_old_ranks(standings))
 
     def _versions(self) -> dict[int, Snapshot]:
         return {one.step: one for one in (self._snapshot, self._spare) if one is not None}
