@@ -285,6 +285,9 @@ def _share(
     gpus = [generation.gpu_of(m) for m in generation.spares if m.node == own.name and own.holds(m)]
     gpus = [one for one in gpus if not access.is_anothers(one, job)][: max(0, free_slots)]
     spares = _spares(gpus, left)
+    if _awaits_first_step(job):  # the start of another spare would compete with the recovery
+        gpus = [gpu for gpu, worker in zip(gpus, spares, strict=True) if worker is not None]
+        spares = tuple(worker for worker in spares if worker is not None)
     return Duties(
         ranks=ranks,
         spares=spares,
@@ -292,6 +295,16 @@ def _share(
         retired=tuple(
             one.worker for one in left if one.worker not in spares and not _leaves_later(job, one)
         ),
+    )
+
+
+def _awaits_first_step(job: Job) -> bool:
+    """Whether the newest generation follows a failure, and has not completed a step yet."""
+    last = job.incidents[-1] if job.incidents else None
+    return (
+        last is not None
+        and last.next_generation == job.generation_number
+        and last.first_step_at is None
     )
 
 

@@ -83,6 +83,10 @@ class Orders:
             self._present = group
             return join, group
 
+    def has_join(self) -> bool:
+        """Whether ``wait_for_join`` would return at once."""
+        return self._next is not None
+
     def present(self) -> RankGroup | None:
         """The group that this worker is in, if it is in one; may be called from any thread."""
         return self._present

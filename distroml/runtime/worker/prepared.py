@@ -51,8 +51,10 @@ from distroml.runtime.training.state.seeding import (
 from distroml.runtime.training.state.train_state import TrainState
 from distroml.runtime.training.state.user_generators import generators_of_module
 from distroml.runtime.training.step.dist import Dist
+from distroml.runtime.training.strategies.data_parallel import DataParallel
 from distroml.runtime.training.strategies.registry import strategy_of
 from distroml.runtime.worker.startup.kernels import choose_math_kernels
+from distroml.runtime.worker.startup.landing_memory import LandingMemory
 
 DATA = "data"
 """The word that seeds whatever builds data."""
@@ -88,6 +90,7 @@ class Prepared:
     """Where generation ``former`` resumed."""
     outline: dict[str, Tensor] = field(default_factory=dict)
     """The tensors of the whole model as it was built, on the meta device; for ``init_from``."""
+    landing: LandingMemory = field(default_factory=LandingMemory)
     is_spent: bool = False
     """Whether the run goes back further than this process can undo its training: then the process prepares once more."""
 
@@ -111,10 +114,12 @@ class Prepared:
         first.of_job = of_job
         return of_job is None or not first.has_missed
 
-    def compile_ahead(self) -> None:
-        """For a spare, which has the time: JAX and TensorFlow take seconds for their first step."""
-        if isinstance(self.adapter, Bridge):
+    def work_ahead(self, is_called: Callable[[], bool]) -> None:
+        """Do in a spare what the other ranks would otherwise wait for. ``is_called`` says whether it has been given a rank."""
+        if isinstance(self.adapter, Bridge):  # JAX and TensorFlow take seconds for their first step
             compile_ahead(self.adapter, self.fresh, self.dataset)
+        elif isinstance(self.strategy, DataParallel):
+            self.landing.reserve(self.fresh, is_called)
 
     def set_up(self, dist: Dist) -> None:
         """Call the adapter's ``set_up``."""

@@ -149,6 +149,7 @@ class StateRecovery:
         if first.derived is not None and is_new:
             first.derived.check()
         first.close()
+        prepared.landing.release()
         return told
 
     def _model_sha256(self) -> bytes:
@@ -229,7 +230,7 @@ class StateRecovery:
             transfer.send(self._pack(run.blob(strategy), run.state.step, records))
         elif rank in behind:
             # Only what has arrived is a state: a transfer that breaks leaves this rank without one, or with the older one.
-            arrived = transfer.receive()
+            arrived = transfer.receive(partial(self._prepared.landing.offer, strategy.adapter))
             self._begin_run().take(strategy, *arrived)
         else:
             transfer.attend(lambda: self._begin_run().blob(strategy))

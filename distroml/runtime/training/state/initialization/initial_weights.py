@@ -16,6 +16,7 @@ from torch import Tensor, nn
 from torch.jit import ScriptModule
 
 from distroml.errors import InvalidSpec
+from distroml.runtime.control.worker_side import start_progress
 from distroml.runtime.control.worker_side.console import say
 from distroml.runtime.training.state import arithmetic_flags, guesses
 from distroml.runtime.training.state.initialization.derived import (
@@ -156,7 +157,7 @@ class FirstWeights:
         if missing:
             refuse_loose_tensors(model, self._relations.copies)
             later = set() if is_whole else missing & set(model.parameters())
-            for tensor, values in self._values(missing - later):
+            for tensor, values in self._values(missing - later, zeros_on=device):
                 fill(tensor, values.to(device))
             for parameter in model.parameters():
                 if parameter in later:
@@ -204,6 +205,20 @@ class FirstWeights:
     def is_copy(self, tensor: Tensor) -> bool:
         """Whether ``build_model`` made it as a copy of one in the model's ``state_dict``, and is not in there itself."""
         return tensor in self._copies
+
+    def placeholders(self) -> dict[str, Tensor]:
+        """Return the model's tensors that still wait for ``init_from``, each under its first name.
+
+        Anything may be written into them, since every way to a state overwrites them.
+        """
+        if not self._zeroed or type(self.model).load_state_dict is not nn.Module.load_state_dict:
+            return {}
+        plain = plain_names(self.model)
+        names: dict[Tensor, str] = {}
+        for name, entry in self.model.state_dict(keep_vars=True).items():
+            if isinstance(entry, Tensor) and entry in self._zeroed and entry.is_contiguous():
+                names.setdefault(entry, plain(name))
+        return {name: tensor.detach() for tensor, name in names.items()}
 
     def names(self, without: Iterable[Any] = ()) -> Iterator[tuple[str, Any]]:
         """What the adapter keeps, by the names that its code has for it."""
@@ -361,7 +376,9 @@ class FirstWeights:
         ((_, values),) = self._values([tensor])
         return values
 
-    def _values(self, wanted: Collection[Tensor]) -> Iterator[tuple[Tensor, Tensor]]:
+    def _values(
+        self, wanted: Collection[Tensor], zeros_on: torch.device | None = None
+    ) -> Iterator[tuple[Tensor, Tensor]]:
         left, copies = set(wanted), self._relations.copies
         if self._given is not None:
             for tensor in [one for one in self._given_as if one in left]:
@@ -372,7 +389,8 @@ class FirstWeights:
                 left.remove(tensor)
                 if tensor.is_meta:
                     self._zeroed.add(tensor)
-                yield tensor, torch.zeros(tensor.shape, dtype=tensor.dtype)
+                start_progress.advanced()
+                yield tensor, torch.zeros(tensor.shape, dtype=tensor.dtype, device=zeros_on)
         yield from self._initializer.values(left - copies.keys(), self._may_stay_unset)
         for tensor in [one for one in copies if one in left]:
             yield tensor, self._value(copies[tensor].source).to(tensor.dtype, copy=True)
