@@ -94,7 +94,11 @@ from distroml.runtime.coordinator.lifecycle.storing import (
     missing_checkpoint,
     on_ending,
 )
-from distroml.runtime.coordinator.lifecycle.time_limit import end_overdue, reach_limit
+from distroml.runtime.coordinator.lifecycle.time_limit import (
+    end_overdue,
+    is_still_finishing,
+    reach_limit,
+)
 from distroml.runtime.coordinator.monitoring.facts import (
     Facts,
     Now,
@@ -372,7 +376,7 @@ def _on_stopping(turn: Turn, job: Job) -> list[Decision]:
             ending = conclude(turn, done, outcomes, at)
             return [ending] if ending else checkpoint_decisions(turn, done, at)
     waited_s = turn.now.monotonic_s - sighting_of(job, turn.facts).since_s
-    if waited_s >= turn.settings.stop_deadline_s:
+    if waited_s >= turn.settings.stop_deadline_s and not is_still_finishing(turn, job):
         why = f" ({job.unstored[0].problem})" if job.unstored and job.spec.saves else ""
         return [stopped_by_failure(run, f"its workers did not stop within {waited_s:.0f} s{why}")]
     evidence = evidence_of(turn, run, may_move=True)  # a node with a notice lets its ranks finish

@@ -52,6 +52,7 @@ from distroml.runtime.worker.prepared import Prepared, prepare
 from distroml.runtime.worker.program_end import END_LIMIT_S, ProgramEnd
 from distroml.runtime.worker.startup.kernels import configure_torch, explaining_refusals
 from distroml.runtime.worker.startup.memory_check import MemoryCheck
+from distroml.runtime.worker.startup.patient_store import PatientStore
 from distroml.runtime.workspace.secrets import secrets_of
 from distroml.runtime.workspace.workdir.code import unpack_code
 
@@ -288,6 +289,7 @@ class Worker:
     def _group_of(self, join: Join) -> RankGroup:
         host = join.host or self.plan.host
         group = RankGroup(join.generation, join.rank, join.world_size, host, self._publish)
+        group.store = PatientStore(join.generation, join.world_size, self._publish)
         group.locations = join.rank_locations
         return group
 

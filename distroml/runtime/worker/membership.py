@@ -55,9 +55,6 @@ PATIENT_ARITHMETIC = 4
 TRANSFER_REPORT_S = 0.25
 """How often a rank reports that state is still arriving. Most recoveries are over sooner."""
 
-STACK_BUILD_S = 3600.0
-"""How much later a rank may come whose node must first build the job's stack."""
-
 
 class Membership:
     """One rank of one generation.
@@ -95,7 +92,6 @@ class Membership:
         )
         group.patience_s = AWAY_LIMIT_S if prepared.may_wait_for_data else 0.0
         group.patience_s += self._spec.hang_limit_s or 0.0
-        group.patience_s += STACK_BUILD_S if self._spec.has_own_stack else 0.0
         group.on_abort = partial(link.meetings.end, join.generation)
         self._marks = Marks(left_at=prepared.left_at)
         self._total_steps: int | None = None
@@ -196,6 +192,8 @@ class Membership:
         resume(source, run, is_of_another_job=is_foreign, rank=self._group.rank)
         prepared.former, prepared.began_step = self._join.generation, run.state.step
         run.state.epoch = source.cursor(max(0, run.state.step - 1)).epoch
+        if settlement.has_read:
+            settlement.meet_after_long_work()
         prepared.strategy.begin(run)
         self._mark(restored_at=host_time(), resume_step=run.state.step, source=told)
         if settlement.is_source and run.records:

@@ -93,6 +93,8 @@ class StateRecovery:
         """The flags requested by all ranks when they met."""
         self.is_source = False
         """Whether the state that all resume from was this rank's."""
+        self.has_read = False
+        """Whether all ranks read it from a checkpoint, each at its own pace."""
         self.replicas = Replicas()
         self.handover = Handover()
 
@@ -189,6 +191,7 @@ class StateRecovery:
         if self._group.rank == 0:
             count = self._prepared.strategy.load_weights(self._prepared.fresh, start.file)
             say(f"begins with the {count} tensors of {start.file}")
+        self.meet_after_long_work()
         return "a file of weights"
 
     def _check_state_held(self, step: int, formerly: int = -1) -> None:
@@ -253,6 +256,12 @@ class StateRecovery:
         """Take the state of a checkpoint."""
         read = partial(self._take_from, checkpoint)
         supplied(read, self._prepared.plan, checkpoint, self._link, self._group.check)
+        self.has_read = True
+
+    def meet_after_long_work(self) -> None:
+        """Wait for ranks that still read or draw weights, without a timeout. The coordinator ends a start that stands still."""
+        if arithmetic_flags.starts_together():
+            self._group.wait_for_slowest()
 
     def _take_from(self, checkpoint: Checkpoint) -> None:
         store = self._prepared.stores.of(self._prepared.plan.store_for(checkpoint.store))

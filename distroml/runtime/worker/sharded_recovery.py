@@ -35,6 +35,7 @@ from distroml.runtime.training.state.serialization import contents_of, with_mode
 from distroml.runtime.training.state.train_state import StateBlob
 from distroml.runtime.training.strategies.sharding.base import ShardedStrategy
 from distroml.runtime.worker.recovery import StateRecovery
+from distroml.runtime.worker.startup.initial_pieces import initial_pieces
 
 MAX_NAMED_RANKS = 8
 
@@ -195,9 +196,11 @@ class ShardedRecovery(StateRecovery):
         file = None if start is None else start.file
         if file is not None:
             say(f"begins with the {strategy.load_weights(prepared.fresh, file)} tensors of {file}")
+            self.meet_after_long_work()
         common = self._pass_common(0, 0, list(range(1, group.world_size)), 0)
         owned = [layout.owned_by(rank) for rank in range(group.world_size)]
-        pieces = {piece: strategy.initial(prepared.fresh, piece) for piece in owned[group.rank]}
+        pieces = initial_pieces(strategy, prepared.fresh)
+        self.meet_after_long_work()
         pieces |= send_pieces(group, moves_to(layout, owned), pieces, self._delivery)
         self._take(common, pieces)
         return "scratch" if file is None else "a file of weights"

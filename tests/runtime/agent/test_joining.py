@@ -406,6 +406,19 @@ class TestSpares:
         await until(lambda: joins(zero) == [(2, 0, 2, False)], "the survivor to be told")
         assert len(agent.spawner.plans) == 2
 
+    async def test_the_next_spare_starts_after_the_first_step_of_a_recovery(
+        self, agent: Agent
+    ) -> None:
+        agent.assign("b")
+        agent.log.ok(fail("job", 1, collateral=()))
+        agent.assign("b", generation=2, spares=(Member(1, 0, "a", 1),))
+        agent.log.ok(c.MarkRunning(job_id="job", generation=2, total_steps=100))
+        agent.converge()
+        assert agent.spawner.plans == []
+        agent.log.ok(c.MarkStepped(job_id="job", generation=2, stepped_at=1.0))
+        agent.converge()
+        assert [plan.join for plan in agent.spawner.plans] == [None]
+
     async def test_spares_make_room_for_ranks(self, agent: Agent) -> None:
         agent.assign("a", spares=(Member(1, 0, "a", 1), Member(2, 1, "a", 1)))
         await agent.spare()

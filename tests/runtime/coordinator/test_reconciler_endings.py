@@ -389,6 +389,15 @@ def test_a_failure_while_stopping_ends_the_run() -> None:
     assert scene.job().incidents[-1].cause.signal == "SIGKILL"
 
 
+def test_a_stop_waits_for_a_digest_while_that_advances() -> None:
+    scene = stopping()
+    for blocks in range(1, 10):
+        scene.change(0, phase=WorkerPhase.FINISHING, signs_of_life=blocks)
+        assert scene.turn(after_s=200.0) == []
+    assert scene.turn(after_s=299.0) == []
+    assert "its workers did not stop" in reasons(scene.step(after_s=2.0))[0]
+
+
 def test_a_stop_is_bounded() -> None:
     scene = stopping()
     assert scene.turn(after_s=100.0) == []

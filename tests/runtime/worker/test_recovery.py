@@ -20,7 +20,7 @@ from tests.runtime.worker.test_training import spec_of
 class Breaks:
     """A transfer whose source dies."""
 
-    def receive(self) -> Any:
+    def receive(self, memory: object) -> Any:
         raise CollectiveBroken("the source is gone")
 
 

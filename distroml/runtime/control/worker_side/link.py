@@ -182,10 +182,10 @@ class ControlLink:
                 self._wake.notify()
 
     def start_advanced(self) -> None:
-        """Report a sign of life, if the worker is on its way to training."""
+        """Report a sign of life, if the worker is on its way to training or has finished it."""
         with self._wake:
             last = self._position or self._last
-            if last is not None and last.phase in _STARTING:
+            if last is not None and last.phase in (*_STARTING, WorkerPhase.FINISHING):
                 self._position = last._replace(signs_of_life=last.signs_of_life + 1)
                 if last is self._last:
                     self._wake.notify()

@@ -1,4 +1,4 @@
-"""Lets long work at a worker's start say that it advances, so that only a standstill counts toward the start timeout."""
+"""Lets long work at a worker's start or end say that it advances, so that only a standstill counts toward a timeout."""
 
 from __future__ import annotations
 
@@ -14,6 +14,6 @@ def report_to(report: Callable[[], None]) -> None:
 
 
 def advanced() -> None:
-    """Report a finished part, such as an initialized module or a range that was read. Any thread may call it, at any time."""
+    """Report a finished part, such as an initialized module or a range that was read or hashed. Any thread may call it, at any time."""
     if _report is not None:
         _report()

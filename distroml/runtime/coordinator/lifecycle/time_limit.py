@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from distroml.model import LIMITABLE, Job, JobStatus
 from distroml.model.commands import LimitRun
+from distroml.model.reports import WorkerPhase
 from distroml.runtime.coordinator.checkpoints.store_waits import is_only_storing
 from distroml.runtime.coordinator.decisions import Decision, Turn, at_work, running
 from distroml.runtime.coordinator.lifecycle.completion import (
@@ -48,6 +49,14 @@ def end_overdue(turn: Turn, job: Job) -> list[Decision]:
     ]
 
 
+def is_still_finishing(turn: Turn, job: Job) -> bool:
+    """Whether an adapter's ranks are past their last step and report progress, as they do while they hash a large state."""
+    ranks = at_work(job, turn.facts).ranks.values()
+    has_begun = any(fact.phase is WorkerPhase.FINISHING and fact.signs_of_life for fact in ranks)
+    still_s = turn.now.monotonic_s - sighting_of(job, turn.facts).still_since_s
+    return job.spec.script is None and has_begun and still_s < turn.settings.stop_deadline_s
+
+
 def _over_s(turn: Turn, job: Job) -> float | None:
     """How long ago the run's time limit expired; None if that is not why it is ending."""
     if not job.limited or job.spec.time_limit_s is None:
@@ -57,7 +66,7 @@ def _over_s(turn: Turn, job: Job) -> float | None:
 
 def _too_late(turn: Turn, job: Job) -> str:
     over_s = _over_s(turn, job)
-    if over_s is None or over_s < turn.settings.stop_deadline_s:
+    if over_s is None or over_s < turn.settings.stop_deadline_s or is_still_finishing(turn, job):
         return ""
     run = at_work(job, turn.facts)
     if is_only_storing(run) or any(fact.outcome is not None for fact in run.ranks.values()):

@@ -50,7 +50,7 @@ class ReconcilerSettings(Struct, frozen=True, gc=False, kw_only=True):
     """The same for a script or a job with its own stack, for as long as packages are installed or files fetched."""
     script_restarts: RestartPolicy = RestartPolicy.PROGRESS
     stop_deadline_s: float = 300.0
-    """From a stop request until all ranks have finished."""
+    """From a stop request until all ranks have finished; once they hash their state, from their last progress."""
     limit_wait_s: float = 10.0
     """How long a run that must end or pause during recovery waits for slots to save its ranks' state."""
     echo_wait_s: float = 0.5

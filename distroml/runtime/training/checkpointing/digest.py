@@ -8,8 +8,11 @@ from collections.abc import Callable, Iterable
 from torch import Tensor
 
 from distroml.runtime.checkpoint.format.manifest import VALUES_PREFIX
+from distroml.runtime.control.worker_side import start_progress
 from distroml.runtime.training.state.train_state import StateBlob
 from distroml.runtime.training.state.values.tensor_bytes import dtype_name, tensor_view
+
+BLOCK_BYTES = 64 * 1024 * 1024
 
 
 def state_digest(blob: StateBlob) -> str:
@@ -25,11 +28,23 @@ def digest_of(names: Iterable[str], tensor_of: Callable[[str], Tensor]) -> str:
     digest = hashlib.sha256()
     for name in hashed_names(names):
         tensor = tensor_of(name)
-        shape = ",".join(map(str, tensor.shape))
-        digest.update(f"{name}\n{dtype_name(tensor.dtype)}\n{shape}\n".encode())
-        digest.update(tensor_view(tensor))
+        digest.update(heading(name, dtype_name(tensor.dtype), tensor.shape))
+        feed(digest.update, tensor)
         del tensor  # before the next one is made
     return digest.hexdigest()
+
+
+def heading(name: str, dtype: str, shape: Iterable[int]) -> bytes:
+    """Return what a digest covers ahead of a tensor's bytes."""
+    return f"{name}\n{dtype}\n{','.join(map(str, shape))}\n".encode()
+
+
+def feed(update: Callable[[memoryview], object], tensor: Tensor) -> None:
+    """Give the bytes of a tensor to a hash in blocks, and report each block as progress."""
+    data = tensor_view(tensor)
+    for offset in range(0, len(data), BLOCK_BYTES):
+        update(data[offset : offset + BLOCK_BYTES])
+        start_progress.advanced()
 
 
 def hashed_names(names: Iterable[str]) -> list[str]:

@@ -1,10 +1,14 @@
-"""The digest of a state that is spread over ranks: the same as if one had it whole."""
+"""The digest of a state that is spread over ranks: the same as if one had it whole.
+
+It is one SHA-256 over all tensors in order. So the state of the hash travels, about a hundred bytes, and each rank hashes its
+own rows when their turn has come.
+"""
 
 from __future__ import annotations
 
 import hashlib
-from collections import ChainMap, defaultdict
-from collections.abc import Callable, Mapping, Sequence
+from collections import ChainMap, Counter, defaultdict
+from collections.abc import Mapping, Sequence
 
 import msgspec
 import torch
@@ -16,7 +20,8 @@ from distroml.errors import DistroMLError
 from distroml.runtime.checkpoint.format.regions import Region, check_cover
 from distroml.runtime.checkpoint.format.shard_file import TensorBytes, size_of
 from distroml.runtime.checkpoint.format.whole_tensors import whole_name
-from distroml.runtime.training.checkpointing.digest import digest_of, hashed_names
+from distroml.runtime.training.checkpointing import portable_sha256
+from distroml.runtime.training.checkpointing.digest import digest_of, feed, hashed_names, heading
 from distroml.runtime.training.checkpointing.stored_pieces import stored_pieces
 from distroml.runtime.training.communication.backends.gloo import RankGroup
 from distroml.runtime.training.recovery.transfer import gather_values
@@ -26,9 +31,13 @@ from distroml.runtime.training.state.values.tensor_bytes import (
     as_tensor,
     dtype_name,
     dtype_of,
-    flat_bytes,
     tensor_view,
 )
+
+GATHERED_BYTES = 256 * 1024
+"""The parts of a smaller tensor reach one rank sooner than the hash visits them all."""
+MEETING_BYTES = 4 * 1024**3
+"""The ranks meet whenever so much has been hashed, so that none waits for its turn until a message times out."""
 
 
 class _Part(Struct, frozen=True):
@@ -44,14 +53,13 @@ class _Part(Struct, frozen=True):
         return size_of(self.dtype, self.region.sizes)
 
 
-_Gather = Callable[[RankGroup, Sequence[_Part], Mapping[str, Tensor]], Tensor]
 _parts_decoder = msgspec.json.Decoder(list[_Part])
 
 
 def gathered_digest(group: RankGroup, common: StateBlob, pieces: Sequence[StateBlob]) -> str:
-    """``state_digest`` of a state that no rank has whole. All ranks call it; one tensor is put together at a time.
+    """``state_digest`` of a state that no rank has whole. All ranks call it.
 
-    Rank 0 gets the parts and hashes them. A rank whose copy of what several have has drifted gets another digest.
+    A rank whose copy of what several have has drifted gets another digest.
 
     Args:
         pieces: those that this rank owns.
@@ -61,53 +69,107 @@ def gathered_digest(group: RankGroup, common: StateBlob, pieces: Sequence[StateB
         DistroMLError: the pieces of all ranks do not add up to whole tensors.
     """
     own = stored_pieces(pieces)
-    parts = _parts_by_tensor(group, own)
-
-    def digest_by(gather: _Gather) -> str:
+    listed = _parts_of_all(group, own)
+    parts = _by_tensor(listed)
+    if not arithmetic_flags.hashes_state_once():  # ranks of an earlier release expect all parts
         return digest_of(
             {*common.tensors, *parts},
             lambda name: (
-                gather(group, parts[name], own.tensors) if name in parts else common.tensors[name]
+                _gather_on_all(group, parts[name], own.tensors)
+                if name in parts
+                else common.tensors[name]
             ),
         )
-
-    if not arithmetic_flags.hashes_state_once():  # ranks of an earlier release expect all parts
-        return digest_by(_gather_on_all)
-    digest = ""
-    if group.rank == 0:
-        digest = digest_by(_gather_on_first)
-    else:
-        _send_to_first(group, parts, own.tensors)
-    copies = {name: one for name, one in common.tensors.items() if name not in parts}
-    return _unless_drifted(group, digest, copies | own.tensors)
+    digest = _hash_in_turns(group, common.tensors, parts, own.tensors)
+    holders = Counter(part.stored_name for part in listed)
+    copies = {name: tensor for name, tensor in common.tensors.items() if name not in parts}
+    copies |= {name: tensor for name, tensor in own.tensors.items() if holders[name] > 1}
+    return _unless_drifted(group, digest, copies)
 
 
-def _send_to_first(
-    group: RankGroup, parts: Mapping[str, Sequence[_Part]], own: Mapping[str, Tensor]
+class _TravelingHash:
+    """A SHA-256 that is with one rank at a time, at first with rank 0. It stays there unless all ranks can continue it."""
+
+    def __init__(self, group: RankGroup) -> None:
+        self._group, self._holder = group, 0
+        self.can_move = all(gather_values(group, portable_sha256.is_available(), bool))
+        self.sha256 = portable_sha256.PortableSha256() if self.can_move else hashlib.sha256()
+
+    def move_to(self, rank: int) -> None:
+        """Hand it to ``rank``. All ranks call this, and only those two wait."""
+        group, holder, self._holder = self._group, self._holder, rank
+        if holder == rank or group.rank not in (holder, rank):
+            return
+        assert isinstance(self.sha256, portable_sha256.PortableSha256)
+        state = bytearray(self.sha256.save())
+        message = torch.frombuffer(state, dtype=torch.uint8)
+        if group.rank == holder:
+            group.send(message, rank)
+        else:
+            group.recv(message, holder)
+            self.sha256.restore(bytes(state))
+
+
+def _hash_in_turns(
+    group: RankGroup,
+    common: Mapping[str, Tensor],
+    parts: Mapping[str, Sequence[_Part]],
+    own: Mapping[str, Tensor],
+) -> str:
+    """Return the digest on rank 0, and nothing on the others. Of ``common``, only rank 0's tensors count."""
+    traveling, unmet_bytes = _TravelingHash(group), 0
+    update = traveling.sha256.update
+    for name in hashed_names({*common, *parts} if group.rank == 0 else parts):
+        if name not in parts:
+            update(heading(name, dtype_name(common[name].dtype), common[name].shape))
+            feed(update, common[name])
+            continue
+        found = sorted(parts[name], key=lambda part: part.region.offsets)
+        if group.rank == 0:
+            update(heading(name, found[0].dtype, found[0].region.shape))
+        _hash_parts(group, traveling, found, own)
+        unmet_bytes += sum(part.size_bytes for part in found)
+        if unmet_bytes >= MEETING_BYTES:
+            group.barrier()
+            unmet_bytes = 0
+    return traveling.sha256.hexdigest() if group.rank == 0 else ""
+
+
+def _hash_parts(
+    group: RankGroup, traveling: _TravelingHash, parts: Sequence[_Part], own: Mapping[str, Tensor]
 ) -> None:
-    """Send this rank's parts in the order in which rank 0 hashes them."""
-    for name in hashed_names(parts):
-        sent = (own[one.stored_name] for one in parts[name] if one.rank == group.rank)
-        if messages := [(flat_bytes(one.detach().cpu()), 0) for one in sent if one.numel()]:
-            group.transfer(sends=messages)
+    """Hash the bytes of one tensor. The hash begins and ends on rank 0, which gathers the parts unless they are large rows."""
+    # Copied from a GPU before this rank's turn, while others hash.
+    mine = {part: own[part.stored_name].detach().cpu() for part in parts if part.rank == group.rank}
+    are_rows = all(part.region.cut_dimensions in ([], [0]) for part in parts)
+    if traveling.can_move and are_rows and sum(part.size_bytes for part in parts) > GATHERED_BYTES:
+        for part in parts:
+            traveling.move_to(part.rank)
+            if part in mine:
+                feed(traveling.sha256.update, mine[part])
+        traveling.move_to(0)
+    elif group.rank == 0:
+        feed(traveling.sha256.update, _gather_on_first(group, parts, mine))
+    else:
+        group.transfer(sends=[(tensor.contiguous(), 0) for tensor in mine.values()])
 
 
-def _gather_on_first(group: RankGroup, parts: Sequence[_Part], own: Mapping[str, Tensor]) -> Tensor:
+def _gather_on_first(
+    group: RankGroup, parts: Sequence[_Part], own: Mapping[_Part, Tensor]
+) -> Tensor:
     """Return the tensor that ``parts`` are of. Only rank 0 calls this."""
     whole = torch.empty(parts[0].region.shape, dtype=dtype_of(parts[0].dtype))
     came = {one: whole.new_empty(one.region.sizes) for one in parts if one.rank > 0}
     group.transfer(receives=[(values, one.rank) for one, values in came.items()])
     for one in parts:
-        whole[one.region.index].copy_(came[one] if one.rank else own[one.stored_name].detach())
+        whole[one.region.index].copy_(came[one] if one.rank else own[one])
     return whole
 
 
 def _unless_drifted(group: RankGroup, digest: str, tensors: Mapping[str, Tensor]) -> str:
     """Return rank 0's digest, or another one if a tensor of this rank differs from that of the first rank that has it."""
     own = {
-        name: blake3(tensor_view(tensors[name])).hexdigest(8)
-        for name in hashed_names(tensors)
-        if tensors[name].numel()
+        name: _short_hash(tensors[name]) for name in hashed_names(tensors) if tensors[name].numel()
     }
     digests, hashes = zip(
         *gather_values(group, (digest, own), tuple[str, dict[str, str]]), strict=True
@@ -118,8 +180,14 @@ def _unless_drifted(group: RankGroup, digest: str, tensors: Mapping[str, Tensor]
     return str(digests[0])
 
 
-def _parts_by_tensor(group: RankGroup, own: StateBlob) -> dict[str, list[_Part]]:
-    """The regions of each tensor in rank order, each with the first rank that has it."""
+def _short_hash(tensor: Tensor) -> str:
+    digest = blake3()
+    feed(digest.update, tensor)
+    return digest.hexdigest(8)
+
+
+def _parts_of_all(group: RankGroup, own: StateBlob) -> list[_Part]:
+    """Exchange the regions that the ranks have, and return them in rank order."""
     encoded = msgspec.json.encode(
         [
             _Part(
@@ -132,10 +200,15 @@ def _parts_by_tensor(group: RankGroup, own: StateBlob) -> dict[str, list[_Part]]
         ]
     )
     sizes = group.all_gather(torch.tensor(len(encoded) + 1)).tolist()
+    by_rank = _parts_decoder.decode_lines(_gather_bytes(group, [encoded, b"\n"], sizes))
+    return [part for listed in by_rank for part in listed]
+
+
+def _by_tensor(listed: Sequence[_Part]) -> dict[str, list[_Part]]:
+    """Return the regions of each tensor, each with the first rank that has it."""
     first: dict[str, _Part] = {}
-    for listed in _parts_decoder.decode_lines(_gather_bytes(group, [encoded, b"\n"], sizes)):
-        for part in listed:
-            first.setdefault(part.stored_name, part)
+    for part in listed:
+        first.setdefault(part.stored_name, part)
     parts: dict[str, list[_Part]] = defaultdict(list)
     for part in first.values():
         parts[whole_name(part.stored_name, part.region)].append(part)

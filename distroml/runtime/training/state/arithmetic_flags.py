@@ -71,9 +71,11 @@ buckets_by_layer: Final = _since(4)
 """A bias or norm is in the bucket of the weight beside it. The sums are the same, but all ranks must exchange alike."""
 cuts_for_devices: Final = _since(4)
 """Gradients on accelerators go in few aligned messages, and those of ``reduction: fast`` in all-reduces. All ranks must cut alike."""
+starts_together: Final = _since(4)
+"""Ranks share the initialization of a large model, and meet after long work. The result is the same, but all must exchange alike."""
 stripes_transfers: Final = _since(4)
 """All survivors send a share of a large state at once. The result is the same, but all ranks must exchange alike."""
 hashes_state_once: Final = _since(4)
-"""Only rank 0 gathers a sharded state for its digest. The digest is the same, but all ranks must exchange alike."""
+"""Each part of a sharded state is hashed by one rank. The digest is the same, but all ranks must exchange alike."""
 exchanges_by_layer: Final = _since(4)
 """``fsdp`` and ``zero`` exchange whole layers between accelerators, and beside the computation between CPUs. The bits are the same."""

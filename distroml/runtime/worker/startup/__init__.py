@@ -1,1 +1,1 @@
-"""What makes a worker start quickly: preloading in the forkserver, and forking ahead of time."""
+"""What makes a worker start quickly: preloading in the forkserver, forking ahead of time, and help for large models."""

@@ -112,6 +112,15 @@ def test_ranks_that_never_end_are_not_waited_for_for_ever() -> None:
     assert "its workers did not end within 31 s" in scene.job().reason
 
 
+def test_a_digest_is_waited_for_while_it_advances() -> None:
+    scene = limited()
+    for blocks in range(1, 10):
+        scene.change(0, phase=WorkerPhase.FINISHING, signs_of_life=blocks)
+        assert scene.turn(after_s=200.0) == []
+    scene.step(after_s=301.0)
+    assert "its workers did not end" in scene.job().reason
+
+
 def test_a_request_to_stop_comes_before_the_limit() -> None:
     scene = limited(checkpointing=NO_CHECKPOINTS)
     scene.log.ok(c.StopJob(job_id="job-1", reason="stop"), at=scene.wall_s)

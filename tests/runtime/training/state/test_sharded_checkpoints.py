@@ -24,6 +24,7 @@ from distroml.runtime.checkpoint.reader import read_manifest
 from distroml.runtime.storage.stores.file import FileStore
 from distroml.runtime.training import arithmetic
 from distroml.runtime.training.checkpointing import checkpointer as snapshot
+from distroml.runtime.training.checkpointing import portable_sha256
 from distroml.runtime.training.checkpointing.checkpointer import (
     Checkpointer,
     read_checkpoint,
@@ -31,6 +32,7 @@ from distroml.runtime.training.checkpointing.checkpointer import (
     shapes_of,
 )
 from distroml.runtime.training.checkpointing.digest import state_digest
+from distroml.runtime.training.recovery import sharded_digest
 from distroml.runtime.training.recovery.sharded_digest import gathered_digest
 from distroml.runtime.training.state.initialization import spilled
 from distroml.runtime.training.state.train_state import StateBlob
@@ -262,9 +264,11 @@ def test_a_manifest_with_wrong_regions_is_refused(
         decode_manifest(json.dumps(told).encode())
 
 
-@pytest.mark.parametrize("version", [3, 4])
-def test_the_gathered_digest_is_that_of_the_whole_state(version, monkeypatch) -> None:
+@pytest.mark.parametrize(("version", "large_bytes"), [(3, 0), (4, 0), (4, 2**20)])
+def test_the_gathered_digest_is_that_of_the_whole_state(version, large_bytes, monkeypatch) -> None:
     monkeypatch.setattr(arithmetic, "_version", version)
+    monkeypatch.setattr(sharded_digest, "GATHERED_BYTES", large_bytes)
+    monkeypatch.setattr(sharded_digest, "MEETING_BYTES", large_bytes)
     expected = state_digest(WHOLE)
     found = run_ranks(
         3, lambda group: {gathered_digest(group, COMMON, spread(cut)[group.rank]) for cut in CUTS}
@@ -282,15 +286,22 @@ def test_a_rank_that_has_drifted_gets_another_digest() -> None:
     assert found[0] == found[1] != found[2]
 
 
-def test_each_part_goes_to_one_rank_for_the_digest() -> None:
-    def sent_by(group):
-        size_bytes = 2**20
-        region = Region((3 * size_bytes,), (group.rank * size_bytes,), (size_bytes,))
-        part = {"model.weight": torch.ones(size_bytes, dtype=torch.uint8)}
-        gathered_digest(group, StateBlob({}, {}), [StateBlob(part, {}, {"model.weight": region})])
-        return [one // size_bytes for one in group.sent_to]
+@pytest.mark.parametrize("is_portable", [True, False])
+def test_parts_travel_for_the_digest_only_if_a_rank_cannot_continue_a_hash(
+    is_portable, monkeypatch
+) -> None:
+    if not is_portable:
+        monkeypatch.setattr(portable_sha256, "is_available", [True, False, True].pop)
+    whole = torch.randint(256, (3 * 2**20 + 5,), dtype=torch.uint8)
 
-    assert run_ranks(3, sent_by) == [[0, 0, 0], [1, 0, 0], [1, 0, 0]]
+    def sent_by(group):
+        region = Region.whole(whole.shape).chunk(2 - group.rank, 3)
+        piece = StateBlob({"model.weight": whole[region.index]}, {}, {"model.weight": region})
+        digest = gathered_digest(group, StateBlob({}, {}), [piece])
+        assert digest == state_digest(StateBlob({"model.weight": whole}, {}))
+        return group.bytes_sent // 2**20
+
+    assert run_ranks(3, sent_by) == ([0, 0, 0] if is_portable else [0, 1, 1])
 
 
 def test_there_is_no_digest_without_all_pieces() -> None:

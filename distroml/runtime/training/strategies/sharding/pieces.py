@@ -178,12 +178,12 @@ class Pieces:
             if (region := self.cut.get(name, {}).get(piece)) is not None:
                 part = whole.detach()[region.index]
                 parts[name] = part if self._in_model else part.clone()
-        return self._weights_at_rest(piece, parts)
+        return self.weights_at_rest(piece, parts)
 
     def give(self) -> dict[int, StateBlob]:
         """The pieces that are held, with the live tensors."""
         self._follow_memory()
-        blobs = {piece: self._weights_at_rest(piece, held) for piece, held in self.held.items()}
+        blobs = {piece: self.weights_at_rest(piece, held) for piece, held in self.held.items()}
         for key, optimizer in self._optimizers.items():
             for name, part in self._all_parts():
                 blob = blobs[part.piece]
@@ -231,7 +231,7 @@ class Pieces:
                 return key, name, slot
         return None
 
-    def _weights_at_rest(self, piece: int, parts: Mapping[str, Tensor]) -> StateBlob:
+    def weights_at_rest(self, piece: int, parts: Mapping[str, Tensor]) -> StateBlob:
         blob = StateBlob({}, {})
         for saved_name, name in self.saved_as.items():
             if name in parts:

@@ -1,0 +1,90 @@
+"""Makes the first pieces of a sharded model, of which each rank initializes only a share.
+
+A module's random numbers come as one sequence, so whoever needs some rows of it has to draw them all. But they are keyed by the
+module's name. So one rank draws each module and sends the others their rows, and the weights stay the same.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import torch
+from torch import Tensor
+
+from distroml.runtime.training.adapter.base import overrides
+from distroml.runtime.training.loop.strategy import Strategy
+from distroml.runtime.training.state import arithmetic_flags
+from distroml.runtime.training.state.initialization.initial_weights import first_weights
+from distroml.runtime.training.state.modules.meta_parameters import is_hollow
+from distroml.runtime.training.state.train_state import StateBlob, TrainState
+from distroml.runtime.training.strategies.sharding.base import ShardedStrategy
+
+SHARED_FROM_BYTES = 64 * 1024 * 1024
+"""A smaller model is drawn in a fraction of a second."""
+
+
+def initial_pieces(strategy: Strategy, state: TrainState) -> dict[int, StateBlob]:
+    """Make the pieces of a new state that this rank owns. All ranks call it.
+
+    Raises:
+        CollectiveBroken: a rank is gone.
+    """
+    owned = strategy.seat.layout.owned_by(strategy.seat.group.rank)
+    if not isinstance(strategy, ShardedStrategy) or not _agree_to_share(strategy):
+        return {piece: strategy.initial(state, piece) for piece in owned}
+    pieces = strategy.pieces
+    sizes = {name: form.nbytes for name, form in pieces.forms.items()}
+    parts: dict[int, dict[str, Tensor]] = {piece: {} for piece in owned}
+    for names_by_rank in plan_draws(sizes, strategy.seat.group.world_size):
+        _draw_and_exchange(strategy, state, names_by_rank, parts)
+    return {piece: pieces.weights_at_rest(piece, parts[piece]) for piece in owned}
+
+
+def plan_draws(sizes: Mapping[str, int], world_size: int) -> list[list[list[str]]]:
+    """Return rounds, each with the names of one module's parameters per rank. Modules of a round are about equally large."""
+    by_module: dict[str, list[str]] = {}
+    for name in sizes:
+        by_module.setdefault(name.rpartition(".")[0], []).append(name)
+    modules = sorted(by_module.values(), key=lambda names: -sum(sizes[name] for name in names))
+    modules += [[]] * (-len(modules) % world_size)
+    return [modules[at : at + world_size] for at in range(0, len(modules), world_size)]
+
+
+def _agree_to_share(strategy: ShardedStrategy) -> bool:
+    """An adapter's own ``init_module`` may count on seeing every module, so with one each rank draws all that it has rows of."""
+    if not arithmetic_flags.starts_together():
+        return False
+    adapter, pieces = strategy.adapter, strategy.pieces
+    drawn_repeatedly = sum(
+        parameter.nbytes
+        for name, parameter in pieces.parameters.items()
+        if is_hollow(parameter) and len(pieces.cut[name]) > 1
+    )
+    is_drawn_by_layers = not (adapter.spec.init_from or overrides(type(adapter), "init_module"))
+    agrees = is_drawn_by_layers and drawn_repeatedly >= SHARED_FROM_BYTES
+    return bool(strategy.seat.group.all_gather(torch.tensor(int(agrees))).all())
+
+
+def _draw_and_exchange(
+    strategy: ShardedStrategy,
+    state: TrainState,
+    names_by_rank: list[list[str]],
+    parts: dict[int, dict[str, Tensor]],
+) -> None:
+    """Draw this rank's module of a round, and add this rank's rows of all the round's modules to ``parts``."""
+    group, layout, pieces = strategy.seat.group, strategy.seat.layout, strategy.pieces
+    own = {name: pieces.parameters[name] for name in names_by_rank[group.rank]}
+    drawn = dict(first_weights(strategy.adapter, state.model, own.values()))
+    sends = [
+        (drawn[parameter][region.index].cpu().contiguous(), layout.holders[piece][0])
+        for name, parameter in own.items()
+        for piece, region in sorted(pieces.cut[name].items())
+    ]
+    receives = []
+    for rank, names in enumerate(names_by_rank):
+        for name in names:
+            for piece in sorted(parts.keys() & pieces.cut[name].keys()):
+                sizes, dtype = pieces.cut[name][piece].sizes, pieces.forms[name].dtype
+                parts[piece][name] = torch.empty(sizes, dtype=dtype, device="cpu")
+                receives.append((parts[piece][name], rank))
+    group.transfer(sends, receives)
