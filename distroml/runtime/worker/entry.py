@@ -150,7 +150,8 @@ class Worker:
         )
         self.prepared.committed = lambda: self.orders.committed
         if self.plan.join is None:
-            self.prepared.work_ahead(self.orders.has_join)
+            self.prepared.compile_ahead()
+            self.prepared.reserve_memory(self.orders.has_join)
             self.link.phase(Position(0, WorkerPhase.SPARE, 0, 0))
         while True:
             self.join, group = self.orders.wait_for_join()

@@ -114,12 +114,15 @@ class Prepared:
         first.of_job = of_job
         return of_job is None or not first.has_missed
 
-    def work_ahead(self, is_called: Callable[[], bool]) -> None:
-        """Do in a spare what the other ranks would otherwise wait for. ``is_called`` says whether it has been given a rank."""
-        if isinstance(self.adapter, Bridge):  # JAX and TensorFlow take seconds for their first step
+    def compile_ahead(self) -> None:
+        """For a spare, which has the time: JAX and TensorFlow take seconds for their first step."""
+        if isinstance(self.adapter, Bridge):
             compile_ahead(self.adapter, self.fresh, self.dataset)
-        elif isinstance(self.strategy, DataParallel):
-            self.landing.reserve(self.fresh, is_called)
+
+    def reserve_memory(self, has_rank: Callable[[], bool]) -> None:
+        """Map the memory in which a spare's state will arrive, until it ``has_rank``."""
+        if isinstance(self.strategy, DataParallel):
+            self.landing.reserve(self.fresh, has_rank)
 
     def set_up(self, dist: Dist) -> None:
         """Call the adapter's ``set_up``."""

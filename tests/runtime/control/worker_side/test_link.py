@@ -382,3 +382,15 @@ def _stand_still(reason: str) -> NoReturn:
 def test_an_absent_agent_is_an_error() -> None:
     with pytest.raises(OSError, match="No such file"):
         ControlLink("/nowhere/agent.sock", lambda message: None)
+
+
+def test_long_work_is_a_sign_of_life_after_the_last_step_but_not_in_a_step(agent) -> None:
+    for phase in (WorkerPhase.TRAINING, WorkerPhase.FINISHING):
+        agent.link.phase(Position(1, phase, 2, 0))
+        agent.link.start_advanced()
+
+    def has_advanced(progress: Progress) -> bool:
+        assert not progress.signs_of_life or progress.phase is WorkerPhase.FINISHING
+        return progress.signs_of_life == 1
+
+    _steps_until(agent, has_advanced)

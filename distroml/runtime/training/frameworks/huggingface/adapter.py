@@ -34,6 +34,7 @@ from distroml.runtime.training.frameworks.huggingface import (
 )
 from distroml.runtime.training.frameworks.huggingface import model as models
 from distroml.runtime.training.frameworks.huggingface.companions import Companions
+from distroml.runtime.training.frameworks.huggingface.interruption import checking_between_layers
 from distroml.runtime.training.frameworks.huggingface.tasks.base import (
     TRIED_SAMPLES,
     Batch,
@@ -231,7 +232,12 @@ class HuggingFaceAdapter(FrameworkAdapter):
                 self._section,
                 "has other weights on some nodes. Set huggingface.revision, or copy its folder again",
             )
-        return super().train_step(state, batch, dist)
+        if (
+            self.spec.distributed.kind != "data_parallel"
+        ):  # the others have hooks or loops of their own
+            return super().train_step(state, batch, dist)
+        with checking_between_layers(state.model, dist.group.check):
+            return super().train_step(state, batch, dist)
 
     def _is_untrained(self, state: TrainState) -> bool:
         return count(until(given_skips(self.spec), state.step)) == state.step

@@ -149,8 +149,13 @@ def _named_members(one: Any) -> Iterator[tuple[object, Any]]:
         for place, (key, value) in enumerate(dict.items(one)):
             yield key if isinstance(key, str) else place, value
     elif isinstance(one, (list, tuple, deque)):
-        yield from enumerate(one)
+        yield from (member for member in enumerate(one) if not _is_only_text(member[1]))
     elif isinstance(one, nn.Module):  # so that paths are the usual names
         yield from {**parameter_table(one), **buffer_table(one), **module_table(one)}.items()
     with suppress(TypeError):  # it has no attributes of its own
         yield from list(vars(one).items())
+
+
+def _is_only_text(value: Any) -> bool:
+    """Whether it is a tuple of strings, like each of a tokenizer's merges. Entering those would take up to seconds."""
+    return type(value) is tuple and all(type(item) is str for item in value)

@@ -13,7 +13,10 @@ from torch import nn
 
 from distroml.errors import DistroMLError
 from distroml.runtime.training.adapter.base import FrameworkAdapter
-from distroml.runtime.training.state.initialization.initial_weights import first_weights
+from distroml.runtime.training.state.initialization.initial_weights import (
+    first_weights,
+    first_weights_of,
+)
 from distroml.runtime.training.state.initialization.weights_file import load_weights
 from distroml.runtime.training.state.modules.meta_parameters import is_hollow
 from distroml.spec import JobSpec
@@ -64,6 +67,23 @@ def test_any_parameter_alone_gets_the_values_that_it_has_in_the_whole() -> None:
         ((_, values),) = first_weights(adapter, cut.model, [parameter])
         assert torch.equal(values, whole.model.get_parameter(name)), name
         assert is_hollow(parameter) == (name != "scale")
+
+
+def test_what_a_broken_transfer_leaves_in_placeholders_does_not_stay(tmp_path: Path) -> None:
+    saved, file = Net().state_dict(), str(tmp_path / "weights.pt")
+    torch.save({name: saved[name] for name in saved if not name.endswith("tracked")}, file)
+
+    def started(garbage: int) -> dict[str, Any]:
+        adapter = OnMeta("data_parallel", init_from={"file": file})
+        state, first = adapter.new_state(), first_weights_of(adapter)
+        assert first.placeholders().keys() == saved.keys() - {"scale", "head.weight"}
+        for tensor in first.placeholders().values():
+            tensor.fill_(garbage)
+        first.load(state, file)
+        assert not first.placeholders()
+        return state.model.state_dict()
+
+    torch.testing.assert_close(started(7), started(0), rtol=0, atol=0)
 
 
 def test_a_file_gives_hollow_parameters_their_values(tmp_path: Path) -> None:
