@@ -8,8 +8,8 @@ import sys
 import threading
 import traceback
 from collections import deque
-from collections.abc import Callable, Sequence
-from contextlib import nullcontext, suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from typing import Any, NamedTuple
 
@@ -19,11 +19,14 @@ from torch import Tensor
 from torch.futures import Future
 
 from distroml.errors import DistroMLError
+from distroml.runtime.script.in_place.collectives.device_sum import MAX_BATCH_BYTES
 from distroml.runtime.script.in_place.collectives.journal import OPENING, Entry, Section
 from distroml.runtime.script.in_place.collectives.operation import OURS, Kind, Operation
 from distroml.runtime.script.in_place.collectives.transport import Transport
 from distroml.runtime.script.in_place.loop import Loop
 from distroml.runtime.script.in_place.recovery.holdings import WORLD
+from distroml.runtime.training.communication.backends.gloo import RankGroup
+from distroml.runtime.training.communication.device import Stream
 from distroml.runtime.training.communication.rendezvous import CollectiveBroken
 from distroml.runtime.training.communication.threads import inside_torch
 from distroml.runtime.training.state.seeding import accelerator_in_use
@@ -46,6 +49,8 @@ class _Call(NamedTuple):
     number: int
     is_first_weights: bool
     stream: torch.Stream | None
+    ready: torch.Event | None
+    """For gradients on a GPU: follows the kernels that compute them."""
     future: Future[Any]
     is_awaited: bool
     """Whether the thread that submitted it carries it out."""
@@ -86,7 +91,11 @@ class Channel:
         self.rank = members.index(loop.member.group.rank)
         self.has_fallen_back = False
         """Whether all of its ranks know, by one and the same collective, that one has given up recovery in place."""
+        self.device: torch.device | None = None
+        """The GPU whose gradients it exchanges without the host. A generation connects only one of each rank."""
         self._calls: deque[_Call] = deque()
+        self._completed: deque[Entry] = deque()
+        """The entries of the next calls, which were carried out in one batch with an earlier call."""
         self._issuing, self._running = threading.Lock(), threading.RLock()
         self._wakes: queue.SimpleQueue[None] | None = None
         self._transport: Transport | None = None
@@ -116,6 +125,10 @@ class Channel:
         loop, future = self._loop, Future[Any]()
         loop.check_thread()
         stream = torch.accelerator.current_stream() if accelerator_in_use() else None
+        ready = None
+        if not operation.sent.is_cpu:
+            stream = torch.accelerator.current_stream(operation.sent.device)
+            ready = stream.record_event()
         waits = waits or loop.is_joining or len(self._calls) >= MAX_QUEUED
         with self._issuing:
             if self._top != loop.top:
@@ -123,7 +136,9 @@ class Channel:
             if self.name == WORLD:
                 operation.notes = loop.take_notes()
             place = (self.name, self._top), self._count, loop.sends_first_weights
-            self._calls.append(_Call(operation, deliver, plain, *place, stream, future, waits))
+            self._calls.append(
+                _Call(operation, deliver, plain, *place, stream, ready, future, waits)
+            )
             self._count += not loop.is_joining
         if waits:
             self.drain(future)
@@ -146,6 +161,7 @@ class Channel:
         if self._transport is not None:
             with suppress(CollectiveBroken):
                 self._transport.gather(b"")
+            self._transport.disconnect_devices()
 
     def _wake(self) -> None:
         if self._wakes is None:
@@ -178,14 +194,11 @@ class Channel:
     def _run(self, call: _Call) -> None:
         try:
             result = None
-            while result is None and not self._is_for_torch(call.operation):
+            while result is None and (self._completed or not self._is_for_torch(call.operation)):
                 with torch.inference_mode(False):  # what is allocated is written to later
                     result = self._result(call)
-            if result is None:
-                value = _value_of(call.plain())
-            else:
-                with call.stream or nullcontext():
-                    value = call.deliver(result)
+            with call.stream or nullcontext():
+                value = _value_of(call.plain()) if result is None else call.deliver(result)
         finally:
             self._calls.popleft()
         call.future.set_result(value)
@@ -200,10 +213,13 @@ class Channel:
             return self._alone(operation).clone()
         if loop.is_joining:
             entry = self._of_opening(operation)
-        elif entry := self._complete(call):
-            loop.check(entry)
         else:
-            return None
+            if not self._completed:
+                with nullcontext() if call.ready is None else _beside_backward(call):
+                    self._completed += self._complete(call)
+            if not self._completed:
+                return None
+            loop.check(entry := self._completed.popleft())
         return self._alone(operation) if entry is None or entry.result is None else entry.result
 
     def _alone(self, operation: Operation) -> Tensor:
@@ -236,36 +252,89 @@ class Channel:
             self._loop.check_repeated(call.operation, entry, self.rank)
         return entry
 
-    def _complete(self, call: _Call) -> Entry | None:
+    def _complete(self, call: _Call) -> list[Entry]:
+        """Return the entries of ``call`` and of the calls in its batch, in however many generations that takes."""
         member, operation, journal = self._member, call.operation, self._member.holdings.journal
         while True:
             if entry := self._kept(call):
-                return entry
+                return [entry]
             group = member.open_group()
             if entry := self._kept(call):  # another rank had completed it
-                return entry
-            is_gradients = operation.kind is Kind.GRADIENTS
-            memory = journal.spare_memory(operation.sent.nbytes) if is_gradients else None
-            if self._transport is None or self._transport.group is not group:
-                self._transport = Transport(
-                    group, self.members, self.name, may_share=self.name == WORLD
-                )
+                return [entry]
+            batch, memory = self._batch(call), None
+            if operation.sent.is_cpu and operation.kept_on is not None:
+                memory = journal.host_memory(operation.sent.nbytes)
             try:
-                entry, reason = self._transport.exchange(operation, self._loop.reason, memory)
+                entries, reason = self._transport_of(group).exchange(
+                    [queued.operation for queued in batch], self._loop.reason, memory
+                )
             except CollectiveBroken:
                 continue
             with member.steady():
                 if member.group is not group:  # the next generation was not told of it
                     continue
-                if entry is not None:
-                    is_bulky = call.is_first_weights and entry.size_bytes > MAX_KEPT_WEIGHTS_BYTES
-                    journal.add(call.section, entry._replace(result=None) if is_bulky else entry)
-                    if self.name == WORLD:
-                        member.all_reached(self._loop.step)
+                entries = [self._keep(*pair) for pair in zip(batch, entries, strict=False)]
+                if call.ready is not None:  # the reducer and a recovery read on other streams
+                    torch.accelerator.current_stream().synchronize()
+                if entries and self.name == WORLD:
+                    member.all_reached(self._loop.step)
             if reason:
                 self.has_fallen_back = True
                 self._loop.fall_back(reason)
-            return entry
+            return entries
+
+    def _transport_of(self, group: RankGroup) -> Transport:
+        if self._transport is None or self._transport.group is not group:
+            if self._transport is not None:
+                self._transport.disconnect_devices()
+            self._transport = Transport(
+                group, self.members, self.name, may_share=self.name == WORLD
+            )
+        return self._transport
+
+    def _batch(self, first: _Call) -> list[_Call]:
+        """Return the next call and, on a GPU, the gradients behind it that are computed already.
+
+        The hosts meet twice for each batch. That takes about as long as NCCL needs for a bucket, and would otherwise add up.
+        """
+        batch, size_bytes = [first], first.operation.sent.nbytes
+        while first.ready is not None and len(batch) < len(self._calls):
+            call = self._calls[len(batch)]
+            sent = call.operation.sent
+            size_bytes += sent.nbytes
+            fits = sent.dtype == first.operation.sent.dtype and size_bytes <= MAX_BATCH_BYTES
+            if not fits or call.operation.notes or call.ready is None or not call.ready.query():
+                break
+            batch.append(call)
+        return batch
+
+    def _keep(self, call: _Call, entry: Entry) -> Entry:
+        """Add a completed collective to the journal, and return its entry with the result that the script is to get."""
+        operation, journal, kept = call.operation, self._member.holdings.journal, entry.result
+        assert kept is not None
+        is_borrowed = operation.kind is Kind.GRADIENTS and operation.kept_on is None
+        if is_borrowed or not operation.sent.is_cpu:
+            kept = flat_bytes(operation.sent).copy_(kept)
+            entry = entry._replace(result=kept)
+            if operation.kept_on is not None:
+                kept = journal.copy_of(kept, operation.kept_on)
+        elif call.is_first_weights and entry.size_bytes > MAX_KEPT_WEIGHTS_BYTES:
+            kept = None
+        journal.add(call.section, entry._replace(result=kept), is_borrowed=is_borrowed)
+        return entry
+
+
+@contextmanager
+def _beside_backward(call: _Call) -> Iterator[None]:
+    """Wait until a GPU has computed the gradients of ``call``, and run the block on its stream for exchanges.
+
+    The script's streams never wait for that one, so a kernel whose partner has died holds up none of them.
+    """
+    assert call.ready is not None
+    device = call.operation.sent.device
+    with torch.accelerator.device_index(device.index), Stream(device).after(call.ready):
+        call.ready.synchronize()
+        yield
 
 
 def _value_of(work: c10d.Work | None) -> object:

@@ -203,11 +203,12 @@ class Loop:
             self._overflow(excess)
 
     def _say_limits(self, snapshots: Snapshots) -> None:
-        if snapshots.is_on_device and self.member.group.rank == 0 and not self.member.has_recovered:
-            text = "distroml: for recovery in place, gradients and snapshots pass through host memory, which slows steps down"
-            if not torch.are_deterministic_algorithms_enabled():
-                text += "; without torch.use_deterministic_algorithms(True), a new process's gradients are not compared with the lost one's"
-            say(text)
+        is_first = self.member.group.rank == 0 and not self.member.has_recovered
+        if is_first and snapshots.is_on_device and not torch.are_deterministic_algorithms_enabled():
+            say(
+                "distroml: without torch.use_deterministic_algorithms(True), recovery in place does not compare a new "
+                "process's gradients with the lost one's"
+            )
 
     def _say_why_copied(self, snapshots: Snapshots) -> None:
         if (reason := snapshots.trained.why_copied) and not self._has_said_why_copied:

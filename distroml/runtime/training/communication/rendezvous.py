@@ -54,6 +54,10 @@ class RendezvousStore(c10d.Store):
             self._values |= {k: v for k, v in keys.items() if k.startswith(self._prefix)}
             self._changed.notify_all()
 
+    def publish_with(self, publish: Callable[[str, bytes], None]) -> None:
+        """Hand further keys to ``publish`` instead of the agent."""
+        self._publish = publish
+
     def abort(self) -> None:
         """Make every present and future wait raise ``CollectiveBroken``."""
         with self._changed:

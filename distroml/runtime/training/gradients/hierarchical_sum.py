@@ -39,10 +39,14 @@ class HierarchicalSum:
 
     Args:
         for_devices: stripes and blocks are aligned, and blocks are large.
+        widens: half precision is added up in single precision. Otherwise each addition rounds.
     """
 
-    def __init__(self, group: Group, topology: Topology, *, for_devices: bool = False) -> None:
+    def __init__(
+        self, group: Group, topology: Topology, *, for_devices: bool = False, widens: bool = True
+    ) -> None:
         self._group, self._topology, self._aligns = group, topology, for_devices
+        self._widens = widens
         device_bytes = DEVICE_BLOCK_BYTES // max(1, len(topology.hosts) - 1)
         self._block_bytes = max(BLOCK_BYTES, device_bytes) if for_devices else BLOCK_BYTES
         self._stripes = max(map(len, topology.hosts))
@@ -57,10 +61,13 @@ class HierarchicalSum:
         Raises:
             CollectiveBroken: a rank is gone.
         """
-        rows = bucket.rows[: len(self._topology.shards.mine), : bucket.count]
+        self.reduce_rows(bucket.rows[: len(self._topology.shards.mine), : bucket.count])
+
+    def reduce_rows(self, rows: Tensor, max_blocks: int = MAX_BLOCKS) -> None:
+        """Leave the sum in the first of ``rows``, of which this rank has one for each of its shards."""
         cut = rows.split(self._sizes(rows[0], self._stripes), dim=1)
         totals = tuple(one[0] for one in cut)
-        blocks = min(MAX_BLOCKS, -(-totals[0].nbytes // self._block_bytes))
+        blocks = min(max_blocks, -(-totals[0].nbytes // self._block_bytes))
         stripes = []
         for number, shards in self._collect(cut).items():
             total = totals[number]
@@ -134,7 +141,7 @@ class HierarchicalSum:
 
     def _memory(self, stripe: int, shard: int | None, like: Tensor) -> Tensor:
         """For a stripe of a shard, or (None) of the running sum. All buckets use the same."""
-        dtype = summing_dtype(like.dtype) if shard is None else like.dtype
+        dtype = summing_dtype(like.dtype) if shard is None and self._widens else like.dtype
         key = (stripe, shard, dtype)
         if key not in self._scratch or len(self._scratch[key]) < len(like):
             self._scratch[key] = torch.empty_like(like, dtype=dtype)

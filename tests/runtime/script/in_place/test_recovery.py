@@ -286,4 +286,4 @@ def test_kills_on_accelerators_leave_the_bits_of_plain_ddp(
         assert results(job) == results(plain)
         assert_in_place(job, 4)
         assert (ADOPTS in job.log) == bool(environ)
-        assert "through host memory" in job.log
+        assert "through host memory" not in job.log

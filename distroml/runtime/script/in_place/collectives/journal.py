@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Container, Mapping
 from typing import NamedTuple
 
+import torch
 from torch import Tensor
 
 from distroml.runtime.script.in_place.collectives.operation import Kind
+from distroml.runtime.script.in_place.collectives.scratch import empty_bytes
 
 MAX_KEPT_BYTES = 256 * 2**20
 """Beside the room that two steps need for their gradients."""
@@ -26,10 +28,13 @@ class Entry(NamedTuple):
     digests: list[int]
     notes: list[bytes]
     result: Tensor | None
-    """Bytes in host memory. None: they are first weights, too many to keep."""
+    """Bytes, which for gradients may be on a GPU. None: they are first weights, too many to keep."""
 
     @property
     def has_gradients(self) -> bool:
+        """Whether its digests depend on each rank's backward pass."""
+        if self.signature == Kind.FIRST_GRADIENT.value:
+            return all(self.digests)
         return self.signature.startswith(Kind.GRADIENTS.value)
 
     @property
@@ -47,6 +52,8 @@ class Journal:
         self.has_seen_gradients = False
         self._size_bytes = self._count = 0
         self._spare: dict[int, list[Tensor]] = {}
+        self._borrowed: dict[tuple[Section, int], Tensor] = {}
+        """The results that lie in DDP's buckets, by the places of their entries."""
 
     @property
     def excess(self) -> str | None:
@@ -68,12 +75,32 @@ class Journal:
         entries = self.sections.get(section, ())
         return entries[index] if index < len(entries) else None
 
-    def add(self, section: Section, entry: Entry) -> None:
+    def add(self, section: Section, entry: Entry, *, is_borrowed: bool = False) -> None:
+        """Keep an entry. If its result ``is_borrowed``, the owner of that memory calls ``vacate`` before it writes there."""
         self.has_seen_gradients |= entry.has_gradients
         if section[1] >= self.kept_from:
-            self.sections.setdefault(section, []).append(entry)
+            entries = self.sections.setdefault(section, [])
+            if is_borrowed and entry.result is not None:
+                self._borrowed[section, len(entries)] = entry.result
+            entries.append(entry)
             self._size_bytes += entry.size_bytes
             self._count += 1
+
+    def vacate(self, addresses: Container[int], device: Callable[[], torch.device]) -> None:
+        """Replace the borrowed results at ``addresses`` with copies. ``device`` is asked only if any is still kept."""
+        for (section, index), result in list(self._borrowed.items()):
+            if result.data_ptr() in addresses:
+                entries = self.sections[section]
+                entries[index] = entries[index]._replace(result=self.copy_of(result, device()))
+                del self._borrowed[section, index]
+
+    def copy_of(self, result: Tensor, device: torch.device) -> Tensor:
+        """Return a copy on ``device`` that is complete, so that a recovery may read it on any stream."""
+        if device.type == "cpu":
+            return self.host_memory(len(result)).copy_(result)
+        copy = result.clone()
+        torch.accelerator.current_stream(device).synchronize()
+        return copy
 
     def merge(self, sections: Mapping[Section, list[Entry]]) -> None:
         """Take from another rank's what this one lacks."""
@@ -88,20 +115,27 @@ class Journal:
         if dropped := [one for one in self.sections if OPENING < one[1] < top]:
             self._spare = {}
         for section in dropped:
-            for entry in self.sections.pop(section):
-                if reuses and entry.has_gradients and entry.result is not None:
-                    self._spare.setdefault(len(entry.result), []).append(entry.result)
+            for index, entry in enumerate(self.sections.pop(section)):
+                is_own, result = self._borrowed.pop((section, index), None) is None, entry.result
+                if (
+                    reuses
+                    and is_own
+                    and entry.has_gradients
+                    and result is not None
+                    and result.is_cpu
+                ):
+                    self._spare.setdefault(len(result), []).append(result)
         self._measure()
 
     def close(self) -> None:
         """Keep nothing any more."""
-        self.sections, self._spare, self.kept_from = {}, {}, 2**62
+        self.sections, self._spare, self._borrowed, self.kept_from = {}, {}, {}, 2**62
         self._measure()
 
-    def spare_memory(self, size_bytes: int) -> Tensor | None:
-        """That of gradients which were dropped: new memory would cost a page fault for each page, in each step."""
+    def host_memory(self, size_bytes: int) -> Tensor:
+        """Return memory for a sum, if possible that of a dropped one: new memory costs a fault for each page."""
         spare = self._spare.get(size_bytes)
-        return spare.pop() if spare else None
+        return spare.pop() if spare else empty_bytes(size_bytes)
 
     def _measure(self) -> None:
         self._count = sum(map(len, self.sections.values()))

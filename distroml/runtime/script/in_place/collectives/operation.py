@@ -38,12 +38,13 @@ class Kind(Enum):
     GATHER = "a gather"
     REDUCE = "a reduction"
     GRADIENTS = "an exchange of gradients"
+    FIRST_GRADIENT = "the start of a backward pass"
     AGREEMENT = "a barrier of recovery in place"
     DECISION = "a decision of rank 0"
     EXIT = "the end of the script"
 
 
-OURS = frozenset((Kind.AGREEMENT, Kind.DECISION, Kind.EXIT))
+OURS = frozenset((Kind.FIRST_GRADIENT, Kind.AGREEMENT, Kind.DECISION, Kind.EXIT))
 """The script does not make these, so ranks that have fallen back leave them out."""
 
 
@@ -60,7 +61,7 @@ class Operation:
 
     kind: Kind
     sent: Tensor = field(default_factory=lambda: tensor_of(b""))
-    """Flat, and in host memory."""
+    """Flat, and in host memory unless it has gradients that go from GPU to GPU."""
     root: int | None = None
     """The only rank that sends, if there is one."""
     reduction: str | None = None
@@ -70,13 +71,16 @@ class Operation:
     """What the digest is of, where equal values may be sent as different bytes."""
     notes: bytes = b""
     """What else this rank has to tell all others; it saves a collective of its own."""
+    kept_on: torch.device | None = None
+    """For gradients, where a copy of their sum is kept. None: the sum is kept in ``sent``."""
 
     @property
     def signature(self) -> str:
         """Equal on all ranks."""
         words = self.kind.value
         if self.reduction is not None:
-            return f"{words} ({self.reduction} of {len(self.sent)} x {self.sent.dtype})"
+            where = "" if self.sent.is_cpu else " between GPUs"
+            return f"{words}{where} ({self.reduction} of {len(self.sent)} x {self.sent.dtype})"
         if self.kind in (Kind.BROADCAST, Kind.GATHER):
             words += f" of {self.sent.nbytes} bytes"
         return words if self.root is None or self.kind in OURS else f"{words} from rank {self.root}"
@@ -89,7 +93,7 @@ class Operation:
         if not self.sends(rank):
             return 0
         if self.kind is Kind.GRADIENTS:
-            return sum_of_words(flat_bytes(self.sent))
+            return sum_of_words(flat_bytes(self.sent)) if self.is_repeatable else 0
         return zlib.crc32(self.contents or tensor_view(self.sent))
 
     def combine(self, rows: Sequence[Tensor]) -> Tensor:

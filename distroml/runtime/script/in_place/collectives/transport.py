@@ -1,7 +1,9 @@
-"""Carries the collectives of one group within one generation: through shared memory on one host, else through Gloo.
+"""Carries the collectives of one group within one generation.
 
-Each begins with a header from every rank to every other. So no rank is ever more than one collective ahead, all know what each
-has sent, and ranks that disagree get an error instead of a crash in Gloo.
+Gradients on GPUs go through NCCL. All else goes through shared memory on one host, and otherwise through Gloo.
+
+Each exchange begins with a header from every rank to every other. So no rank is ever more than one exchange ahead, all know what
+each has sent, and ranks that disagree get an error instead of a crash in Gloo or a hang in NCCL.
 """
 
 from __future__ import annotations
@@ -14,9 +16,14 @@ import torch
 from torch import Tensor
 
 from distroml.errors import DistroMLError
+from distroml.runtime.script.in_place.collectives.connecting import connect
+from distroml.runtime.script.in_place.collectives.device_sum import DeviceSum
 from distroml.runtime.script.in_place.collectives.journal import Entry
+from distroml.runtime.script.in_place.collectives.network import Network
 from distroml.runtime.script.in_place.collectives.operation import OURS, Kind, Operation, tensor_of
+from distroml.runtime.script.in_place.collectives.scratch import Scratch, empty_bytes
 from distroml.runtime.training.communication.backends.gloo import RankGroup
+from distroml.runtime.training.communication.backends.nccl import DeviceGroup
 from distroml.runtime.training.communication.backends.same_host import HostLine
 from distroml.runtime.training.communication.backends.shared_memory import share
 from distroml.runtime.training.state.values.tensor_bytes import ALIGNMENT, flat_bytes, tensor_view
@@ -36,8 +43,9 @@ _OF_ANY_SIZE = (Kind.OBJECTS, Kind.DECISION)
 
 
 class _Header(msgspec.Struct, array_like=True):
-    signature: str
-    digest: int
+    signatures: list[str]
+    """Of the next collective, and of those that this rank could carry out with it."""
+    digests: list[int]
     falls_back: str
     notes: bytes
     inline: bytes
@@ -63,38 +71,56 @@ class Transport:
         """By turn and rank. A slot is written again only behind the next barrier, before which all have read it."""
         self._views: list[list[memoryview]] = []
         self._turn = 0
+        self._network, self._sum = Network(self._peers, name), Scratch()
+        self._devices: DeviceGroup | None = None
+        self._device_sum: DeviceSum | None = None
 
     def exchange(
-        self, operation: Operation, falls_back: str, memory: Tensor | None
-    ) -> tuple[Entry | None, str]:
-        """Carry out a collective. Also returns why one of its ranks has given up recovery in place, if any has.
+        self, operations: Sequence[Operation], falls_back: str, memory: Tensor | None
+    ) -> tuple[list[Entry], str]:
+        """Carry out as many ``operations`` as all ranks have. Also returns why one has given up recovery in place, if any has.
 
         There is no entry if only some ranks were in a collective of ours. The others have to make theirs again.
 
         Args:
-            memory: for the result of a reduction.
+            operations: one collective, or a batch of gradients on a GPU.
+            memory: for a sum of gradients on the host. Without it, such sums are valid until the next exchange.
 
         Raises:
             DistroMLError: another rank is in another collective.
         """
         self._share_when_due()
-        is_small = operation.sent.nbytes <= INLINE_BYTES or operation.kind in _OF_ANY_SIZE
-        inline = tensor_view(operation.sent) if is_small and operation.sends(self._rank) else b""
-        signature, digest = operation.signature, operation.digest(self._rank)
-        own = msgspec.msgpack.encode((signature, digest, falls_back, operation.notes, inline))
-        headers = [msgspec.msgpack.decode(one, type=_Header) for one in self.gather(own)]
-        reason, signatures = (
-            max(one.falls_back for one in headers),
-            [one.signature for one in headers],
-        )
-        if len(set(signatures)) > 1:
-            return None, self._why_apart(signature, signatures, reason)
-        if is_small:
-            result = operation.combine([tensor_of(one.inline) for one in headers])
+        first = operations[0]
+        is_small = first.sent.nbytes <= INLINE_BYTES or first.kind in _OF_ANY_SIZE
+        is_inline = is_small and first.sent.is_cpu and first.sends(self._rank)
+        signatures = [operation.signature for operation in operations]
+        digests = [operation.digest(self._rank) for operation in operations]
+        inline = tensor_view(first.sent) if is_inline else b""
+        own = msgspec.msgpack.encode((signatures, digests, falls_back, first.notes, inline))
+        headers = [msgspec.msgpack.decode(row, type=_Header) for row in self.gather(own)]
+        reason = max(header.falls_back for header in headers)
+        common = list(zip(*(header.signatures for header in headers), strict=False))
+        for by_rank in common:
+            if len(set(by_rank)) > 1:
+                return [], self._why_apart(by_rank[self._rank], by_rank, reason)
+        if not first.sent.is_cpu:
+            results = self._sum_on_devices([each.sent for each in operations[: len(common)]])
+        elif is_small:
+            results = [first.combine([tensor_of(header.inline) for header in headers])]
         else:
-            result = self._large(operation, memory)
-        digests, notes = [one.digest for one in headers], [one.notes for one in headers]
-        return Entry(signature, digests, notes, result), reason
+            results = [self._large(first, memory)]
+        entries = []
+        for at, result in enumerate(results):
+            notes = [b"" if at else header.notes for header in headers]
+            digests = [header.digests[at] for header in headers]
+            entries.append(Entry(signatures[at], digests, notes, result))
+        return entries, reason
+
+    def disconnect_devices(self) -> None:
+        """End the generation if it has connected GPUs, and wait until none of its kernels runs any more."""
+        if self._devices is not None:
+            self.group.close()
+            self._devices.drain()
 
     def gather(self, data: bytes) -> list[bytes]:
         """The ``data`` of each rank, of whatever size."""
@@ -106,11 +132,11 @@ class Transport:
         rows = [bytes(one[_SIZE.size :][:size]) for one, size in zip(firsts, sizes, strict=True)]
         if max(sizes) <= FIRST_BYTES:
             return rows
-        rests = [_empty(max(0, size - FIRST_BYTES)) for size in sizes]
+        rests = [empty_bytes(max(0, size - FIRST_BYTES)) for size in sizes]
         self._peers.all_gather_parts(rests, tensor_of(data[FIRST_BYTES:]))
         return [row + rest.numpy().tobytes() for row, rest in zip(rows, rests, strict=True)]
 
-    def _why_apart(self, own: str, signatures: list[str], reason: str) -> str:
+    def _why_apart(self, own: str, signatures: Sequence[str], reason: str) -> str:
         """A reason to fall back, if the script is not to blame that its ranks are in different collectives."""
         if Kind.EXIT.value in signatures and not reason:
             if own != Kind.EXIT.value:  # the cause is that rank's to report
@@ -125,32 +151,34 @@ class Transport:
 
     def _large(self, operation: Operation, memory: Tensor | None) -> Tensor:
         sent = flat_bytes(operation.sent)
-        if memory is None:
-            memory = _empty(len(sent) * (self._size if operation.kind is Kind.GATHER else 1))
+        if memory is None and operation.kind is Kind.GRADIENTS:
+            memory = self._sum.take(len(sent))
+        elif memory is None:
+            memory = empty_bytes(len(sent) * (self._size if operation.kind is Kind.GATHER else 1))
         if self._slots:
             self._large_shared(operation, sent, memory)
         elif operation.root is not None:
-            self._peers.broadcast(memory.copy_(sent), operation.root)
+            if operation.root == self._rank:
+                memory.copy_(sent)
+            self._network.broadcast(memory, operation.root)
         elif operation.reduction is None:
             self._peers.all_gather_parts(memory.chunk(self._size), sent)
         else:
-            self._reduce_in_parts(operation, memory)
+            self._network.reduce(operation, memory)
         return memory
 
-    def _reduce_in_parts(self, operation: Operation, result: Tensor) -> None:
-        """Each rank reduces one part and hands it to all, which sends no more than a ring does."""
-        parts = [flat_bytes(one) for one in operation.sent.tensor_split(self._size)]
-        others = [rank for rank in range(self._size) if rank != self._rank]
-        own = parts[self._rank]
-        rows = [torch.empty_like(own) if rank in others else own for rank in range(self._size)]
-        self._peers.transfer(
-            [(parts[one], one) for one in others], [(rows[one], one) for one in others]
-        )
-        sums = result.split([len(one) for one in parts])
-        operation.reduce(rows, sums[self._rank])
-        self._peers.transfer(
-            [(sums[self._rank], one) for one in others], [(sums[one], one) for one in others]
-        )
+    def _sum_on_devices(self, buckets: list[Tensor]) -> list[Tensor]:
+        device = buckets[0].device
+        if self._device_sum is None:
+            hosts = self.gather(self.group.host.encode())
+            self._devices = DeviceGroup(self.group, device)
+            connect(self._devices, self.group, self.gather)
+            self._device_sum = DeviceSum(self._devices, device, hosts)
+        sums = self._device_sum.enqueue(buckets)
+        self.group.wait_for(torch.accelerator.current_stream(device))
+        # Another rank's abort can end this one's kernels with garbage, and without an error.
+        self.gather(b"")
+        return [flat_bytes(total) for total in sums]
 
     # --- on one host -------------------------------------------------------------------------------------------
 
@@ -195,7 +223,3 @@ class Transport:
                 result.view(self._size, -1)[:, at : at + len(part)] = torch.stack(rows)
             else:
                 operation.reduce(rows, result[at : at + len(part)])
-
-
-def _empty(size_bytes: int) -> Tensor:
-    return torch.empty(size_bytes, dtype=torch.uint8, device="cpu")

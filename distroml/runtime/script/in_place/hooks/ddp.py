@@ -8,20 +8,26 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from typing import Any
+from weakref import WeakKeyDictionary
 
+from torch.distributed import Reducer
 from torch.distributed.algorithms.join import Join
 from torch.nn.parallel import DistributedDataParallel
 
-from distroml.runtime.script.in_place.hooks.group import GradientGroup, WaitingGroup
+from distroml.runtime.script.in_place.hooks.gradients import GradientGroup
+from distroml.runtime.script.in_place.hooks.group import WaitingGroup
 from distroml.runtime.script.in_place.session import session
 from distroml.runtime.script.inside.imports import wrap
 from distroml.runtime.training import torch_compat
+
+_groups: WeakKeyDictionary[Reducer, GradientGroup] = WeakKeyDictionary()
 
 
 def install() -> None:
     wrap(DistributedDataParallel, "__init__", _construct)
     wrap(DistributedDataParallel, torch_compat.MAKE_REDUCER, _make_reducer)
     wrap(DistributedDataParallel, "no_sync", _no_sync)
+    wrap(Reducer, "prepare_for_backward", _prepare_for_backward)  # Lightning calls it too
     for name, what in (
         ("register_comm_hook", "a communication hook"),
         (torch_compat.BUILTIN_HOOK, "a communication hook"),
@@ -53,15 +59,23 @@ def _make_reducer(
     if not wrapper.find_unused_parameters:  # else the first buckets stay, and have that order
         names = {len(parameters) - 1 - at: name for at, name in names.items()}
         parameters, is_sparse = parameters[::-1], is_sparse[::-1]
-    # Under the name of one of torch's backends, DDP's logger would look for that.
-    wrapper.process_group = GradientGroup(group.channel, group.plain, "distroml", *group.names[1:])
-    session.wrappers[wrapper] = wrapper.process_group  # torch keeps only the part that is in C++
+    wrapper.process_group = gradients = GradientGroup(group, parameters)
+    session.wrappers[wrapper] = gradients  # torch keeps only the part that is in C++
     try:
         make(wrapper, parameters, is_sparse, names, static_graph)
     finally:
         wrapper.process_group = group
     torch_compat.assume_order(wrapper.reducer)
     torch_compat.rebuild_buckets(wrapper.reducer)
+    _groups[wrapper.reducer] = gradients
+    if not wrapper.gradient_as_bucket_view:  # else the script clips and clears the buckets
+        gradients.keep_sums_in_buckets(parameters)
+
+
+def _prepare_for_backward(prepare: Callable[..., None], reducer: Reducer, *arguments: Any) -> None:
+    prepare(reducer, *arguments)
+    if (gradients := _groups.get(reducer)) is not None:
+        gradients.expect_backward()
 
 
 def _no_sync(no_sync: Callable[..., Any], wrapper: DistributedDataParallel) -> Any:

@@ -8,9 +8,8 @@ from typing import Any
 import torch
 import torch.distributed as c10d
 from torch import Tensor
-from torch.futures import Future
 
-from distroml.runtime.script.in_place.channel import Channel, Work
+from distroml.runtime.script.in_place.channel import Channel
 from distroml.runtime.script.in_place.collectives.operation import (
     REDUCTIONS,
     Kind,
@@ -40,11 +39,11 @@ _UNCOVERED = (
     "scatter",
 )
 
-_Prepared = tuple[Operation, Callable[[Tensor], object]] | None
+Prepared = tuple[Operation, Callable[[Tensor], object]] | None
 """A collective, and what puts its result where the script wants it. None: it is not covered in this form."""
 
 
-def _covered(prepare: Callable[..., _Prepared], name: str = "") -> Callable[..., Any]:
+def covered(prepare: Callable[..., Prepared], name: str = "") -> Callable[..., Any]:
     """Make the method for a covered collective. ``name`` is torch's for it, by default that of ``prepare``."""
     name = name or prepare.__name__
 
@@ -116,56 +115,56 @@ class WaitingGroup(c10d.ProcessGroup):
         """A missing rank is the coordinator's to notice."""
         self.barrier().wait()
 
-    @_covered
-    def barrier(self, opts: Any = None) -> _Prepared:
+    @covered
+    def barrier(self, opts: Any = None) -> Prepared:
         return Operation(Kind.BARRIER), lambda result: []
 
-    @_covered
-    def broadcast(self, tensors: list[Tensor], opts: Any) -> _Prepared:
-        operation = Operation(Kind.BROADCAST, _sent(tensors), opts.rootRank)
+    @covered
+    def broadcast(self, tensors: list[Tensor], opts: Any) -> Prepared:
+        operation = Operation(Kind.BROADCAST, on_host(tensors), opts.rootRank)
         is_source = opts.rootRank == self.rank() and not session.is_behind
-        return operation, lambda result: tensors if is_source else _fill(tensors, result)
+        return operation, lambda result: tensors if is_source else fill(tensors, result)
 
-    @_covered
-    def allreduce(self, tensors: list[Tensor], opts: Any = None) -> _Prepared:
+    @covered
+    def allreduce(self, tensors: list[Tensor], opts: Any = None) -> Prepared:
         return self._reduction(tensors, opts or c10d.AllreduceOptions(), takes=True)
 
-    @_covered
-    def reduce(self, tensors: list[Tensor], opts: Any) -> _Prepared:
+    @covered
+    def reduce(self, tensors: list[Tensor], opts: Any) -> Prepared:
         return self._reduction(tensors, opts, takes=opts.rootRank == self.rank())
 
-    @_covered
+    @covered
     def allgather(
         self, outputs: list[list[Tensor]], tensors: list[Tensor], opts: Any = None
-    ) -> _Prepared:
+    ) -> Prepared:
         (rows,) = outputs
         return self._gathering(rows, tensors, parts=self.size())
 
-    @_covered
-    def gather(self, outputs: list[list[Tensor]], tensors: list[Tensor], opts: Any) -> _Prepared:
+    @covered
+    def gather(self, outputs: list[list[Tensor]], tensors: list[Tensor], opts: Any) -> Prepared:
         if opts.rootRank != self.rank():
-            return Operation(Kind.GATHER, _sent(tensors)), lambda result: []
+            return Operation(Kind.GATHER, on_host(tensors)), lambda result: []
         return self._gathering(outputs[0], tensors, parts=self.size())
 
-    def _gathering(self, outputs: list[Tensor], tensors: list[Tensor], parts: int) -> _Prepared:
-        sent = _sent(tensors)
+    def _gathering(self, outputs: list[Tensor], tensors: list[Tensor], parts: int) -> Prepared:
+        sent = on_host(tensors)
         form = sent.dtype, len(sent) * self.size() // parts
         if [(one.dtype, one.numel()) for one in outputs] != [form] * parts:
             return None
-        return Operation(Kind.GATHER, sent), lambda result: _fill(outputs, result)
+        return Operation(Kind.GATHER, sent), lambda result: fill(outputs, result)
 
-    def gathering_into(self, output: Tensor, tensor: Tensor, opts: Any = None) -> _Prepared:
+    def gathering_into(self, output: Tensor, tensor: Tensor, opts: Any = None) -> Prepared:
         """Prepare an all-gather into one tensor, for which torch has two names."""
         return self._gathering([output], [tensor], parts=1)
 
-    def _reduction(self, tensors: list[Tensor], opts: Any, *, takes: bool) -> _Prepared:
-        sent, name = _sent(tensors), opts.reduceOp.op.name
+    def _reduction(self, tensors: list[Tensor], opts: Any, *, takes: bool) -> Prepared:
+        sent, name = on_host(tensors), opts.reduceOp.op.name
         if name not in REDUCTIONS or (name == "AVG" and not sent.is_floating_point()):
             return None
 
         def deliver(result: Tensor) -> list[Tensor]:
             if takes:
-                _fill(tensors, result)
+                fill(tensors, result)
                 if name == "AVG":
                     with torch.inference_mode(tensors[0].is_inference()):
                         tensors[0].data.div_(self.size())
@@ -174,38 +173,16 @@ class WaitingGroup(c10d.ProcessGroup):
         return Operation(Kind.REDUCE, sent, reduction=name), deliver
 
 
-class GradientGroup(WaitingGroup):
-    """The same group for DDP's reducer, which takes a sum from wherever it is. So the kept result is not copied."""
-
-    def broadcast(self, tensors: list[Tensor], opts: Any) -> c10d.Work:
-        """Of the order of buckets, which is the same on all ranks anyway. One of them alone may copy a DDP object."""
-        future = Future[Any]()
-        future.set_result(tensors)
-        return Work(future, lambda until: None)
-
-    @_covered
-    def allreduce(self, tensors: list[Tensor], opts: Any) -> _Prepared:
-        (bucket,) = tensors
-        if not bucket.is_floating_point():  # which parameters were used
-            return self._reduction(tensors, opts, takes=True)
-        session.is_between_steps = False
-        is_repeatable = bucket.is_cpu or torch.are_deterministic_algorithms_enabled()
-        operation = Operation(Kind.GRADIENTS, _sent(tensors), None, "SUM", is_repeatable)
-        if bucket.is_cpu:
-            return operation, lambda result: [result.view(bucket.dtype).view(bucket.shape)]
-        return operation, lambda result: _fill(tensors, result)
-
-
-def _sent(tensors: list[Tensor]) -> Tensor:
-    """Raises ``ValueError`` unless it is a list of one dense tensor."""
+def on_host(tensors: list[Tensor]) -> Tensor:
+    """Return a collective's tensor, flat and in host memory. Raises ``ValueError`` unless it is a list of one dense tensor."""
     if not isinstance(tensors, list) or len(tensors) != 1 or why_not_storable(tensors[0]):
         raise ValueError(tensors)
     flat = tensors[0].detach().cpu().contiguous()
     return flat.as_strided((flat.numel(),), (1,))
 
 
-def _fill(tensors: Sequence[Tensor], result: Tensor) -> Sequence[Tensor]:
-    """Through ``data``, as torch's backends do: DDP sends buffers that autograd has saved."""
+def fill(tensors: Sequence[Tensor], result: Tensor) -> Sequence[Tensor]:
+    """Copy a result into ``tensors``. It writes through ``data``, as torch's backends do: DDP sends buffers that autograd has saved."""
     if len(result):
         with torch.inference_mode(tensors[0].is_inference()):
             for one, part in zip(
@@ -220,6 +197,6 @@ def _uncovered(name: str) -> Callable[..., Any]:
 
 
 for _each in ("all_gather_single", torch_compat.FORMER_ALL_GATHER):
-    setattr(WaitingGroup, _each, _covered(WaitingGroup.gathering_into, _each))
+    setattr(WaitingGroup, _each, covered(WaitingGroup.gathering_into, _each))
 for _each in _UNCOVERED:
     setattr(WaitingGroup, _each, _uncovered(_each))

@@ -28,5 +28,19 @@ def test_the_opening_stays_and_counts_towards_the_limit(monkeypatch: pytest.Monk
 @pytest.mark.parametrize("between_steps", [False, True])
 def test_gradients_that_ddp_may_still_read_are_not_overwritten(between_steps: bool) -> None:
     kept = filled(1)
+    result = kept.find(("world", 1), 0).result
     kept.drop_before(2, reuses=between_steps)
-    assert (kept.spare_memory(100) is not None) == between_steps
+    assert (kept.host_memory(100) is result) == between_steps
+
+
+def test_a_bucket_is_never_reused_and_is_copied_only_while_its_sum_is_kept() -> None:
+    kept, buckets = Journal(), torch.ones(3, 100).byte().unbind()
+    for top, bucket in zip((1, 2, 2), buckets, strict=True):
+        kept.add(("world", top), Entry(Kind.GRADIENTS.value, [], [], bucket), is_borrowed=True)
+    kept.drop_before(2, reuses=True)
+    kept.vacate({bucket.data_ptr() for bucket in buckets[:2]}, lambda: torch.device("cpu"))
+    for bucket in buckets[:2]:
+        bucket.zero_()
+    copied, of_another_model = (entry.result for entry in kept.sections["world", 2])
+    assert copied.all()
+    assert of_another_model is buckets[2]

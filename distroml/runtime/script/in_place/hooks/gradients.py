@@ -1,0 +1,167 @@
+"""The process group of DDP's reducer, which decides how gradients travel and where their sums are kept for a recovery."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from dataclasses import replace
+from functools import cache, cached_property
+from typing import Any
+
+import torch
+import torch.distributed as c10d
+from torch import Tensor
+from torch.autograd.graph import get_gradient_edge
+from torch.futures import Future
+
+from distroml.runtime.control.worker_side.console import say
+from distroml.runtime.script.in_place.channel import Work
+from distroml.runtime.script.in_place.collectives.journal import OPENING
+from distroml.runtime.script.in_place.collectives.operation import Kind, Operation, tensor_of
+from distroml.runtime.script.in_place.hooks.group import (
+    Prepared,
+    WaitingGroup,
+    covered,
+    fill,
+    on_host,
+)
+from distroml.runtime.script.in_place.recovery.holdings import WORLD
+from distroml.runtime.script.in_place.session import session
+from distroml.runtime.script.snapshots.digests import sum_of_words
+from distroml.runtime.training.communication.device import CPU, has_room, vendor
+from distroml.runtime.training.state.values.tensor_bytes import flat_bytes
+
+MAX_COPIED_BYTES = 32 * 2**20
+"""The sums of larger gradients stay in DDP's buckets, which costs one small collective in each backward pass."""
+ROOM_FOR_COPIES = 5
+"""Times the gradients, for a GPU to keep copies of their sums. Adam may have yet to allocate three of these."""
+
+
+class GradientGroup(WaitingGroup):
+    """Has the channel of ``group``, for the reducer of ``parameters``."""
+
+    def __init__(self, group: WaitingGroup, parameters: Sequence[Tensor]) -> None:
+        # Under the name of one of torch's backends, DDP's logger would look for that.
+        super().__init__(group.channel, group.plain, "distroml", *group.names[1:])
+        self._size_bytes = sum(parameter.nbytes for parameter in parameters)
+        devices = {parameter.device for parameter in parameters}
+        self._device = CPU
+        """Where gradients are added up."""
+        if devices != {CPU} and self.size() > 1:
+            if reason := _why_through_host(group, devices):
+                self._tell(f"gradients pass through host memory, since {reason}")
+            else:
+                self._device = self.channel.device = devices.pop()
+        self._fits_buckets = all(parameter.device == self._device for parameter in parameters)
+        self._expects_backward = self._keeps_in_buckets = False
+        self._buckets: set[int] = set()
+        """The addresses of those that may hold a kept sum."""
+
+    def keep_sums_in_buckets(self, parameters: Sequence[Tensor]) -> None:
+        """Save the memory for copies, where that pays. Only the reducer, which exists by now, may write to its buckets."""
+        if self._fits_buckets and self._size_bytes > MAX_COPIED_BYTES:
+            for parameter in parameters:
+                get_gradient_edge(parameter).node.register_prehook(self._before_gradient)
+
+    def expect_backward(self) -> None:
+        """Note that the reducer will write to its buckets as soon as a gradient comes."""
+        self._expects_backward = True
+
+    def _before_gradient(self, gradients: Sequence[Tensor | None]) -> None:
+        """Free the buckets for a new backward pass.
+
+        Their sums are needed until a new process could show, within the present step, that it computes what the lost one did.
+        The first gradient's checksum serves for that.
+        """
+        if not self._expects_backward:
+            return
+        self._expects_backward = False
+        loop = session.loop
+        if loop is None or loop.top == OPENING or self.channel.has_fallen_back:
+            return
+        operation = Operation(
+            Kind.FIRST_GRADIENT, _checksum(gradients[0]), is_repeatable=_is_repeatable(self._device)
+        )
+        self.channel.submit(operation, lambda result: None, lambda: None, waits=True)
+        with loop.member.steady() as holdings:
+            holdings.journal.vacate(self._buckets, lambda: self._device_of_copies)
+        self._keeps_in_buckets = True
+
+    def broadcast(self, tensors: list[Tensor], opts: Any) -> c10d.Work:
+        """Skip the broadcast of the buckets' order, which is the same on all ranks. One of them alone may copy a DDP object."""
+        future = Future[Any]()
+        future.set_result(tensors)
+        return Work(future, lambda until: None)
+
+    @covered
+    def allreduce(self, tensors: list[Tensor], opts: Any) -> Prepared:
+        (bucket,) = tensors
+        if not bucket.is_floating_point():  # which parameters were used
+            return self._reduction(tensors, opts, takes=True)
+        session.is_between_steps = False
+        if self._device == CPU:
+            sent = on_host(tensors)
+        else:
+            _make_abortable(self._device)
+            sent = bucket.detach().view(-1)
+        operation = Operation(Kind.GRADIENTS, sent, None, "SUM", _is_repeatable(bucket.device))
+        if self._keeps_in_buckets:
+            self._buckets.add(sent.data_ptr())
+        else:
+            operation.kept_on = self._device_of_copies
+
+        def deliver(result: Tensor) -> Sequence[Tensor]:
+            if result.data_ptr() == bucket.data_ptr():
+                return tensors
+            if bucket.is_cpu:  # the reducer takes a sum from wherever it is
+                return [result.view(bucket.dtype).view(bucket.shape)]
+            return fill(tensors, result)
+
+        return operation, deliver
+
+    @cached_property
+    def _device_of_copies(self) -> torch.device:
+        if has_room(self._device, ROOM_FOR_COPIES * self._size_bytes):
+            return self._device
+        self._tell(
+            "the sums of gradients are copied to host memory, since the GPU has little room. They need no copy with "
+            "gradient_as_bucket_view=False and one synchronized backward pass in each step"
+        )
+        return CPU
+
+    def _tell(self, cost: str) -> None:
+        if self.rank() == 0 and not session.has_recovered:
+            say(f"distroml: recovery in place slows steps down: {cost}")
+
+
+def _why_through_host(group: WaitingGroup, devices: set[torch.device]) -> str:
+    """Return why gradients on ``devices`` cannot go from GPU to GPU; empty if they can."""
+    if len(devices) > 1 or group.channel.device not in (None, *devices):
+        return "this process trains on several devices"
+    (device,) = devices
+    if not vendor(device).is_nonblocking:
+        return f"the collectives of {vendor(device).name}'s GPUs may not survive a lost rank"
+    backend = c10d.get_default_backend_for_device(device)
+    if f"{device.type}:{backend}" not in c10d.get_backend_config(group).split(","):
+        return f"the script's backend is not {backend}"
+    return "" if group.channel.name == WORLD else "DDP does not use the default process group"
+
+
+@cache
+def _make_abortable(device: torch.device) -> None:
+    """Set NCCL's variables as a worker does, but none that could change what the script computes."""
+    maker = vendor(device)
+    defaults = {name: value for name, value in maker.defaults.items() if "NCCL" in name}
+    replace(maker, defaults=defaults).configure(os.environ)
+
+
+def _is_repeatable(device: torch.device) -> bool:
+    return device == CPU or torch.are_deterministic_algorithms_enabled()
+
+
+def _checksum(gradient: Tensor | None) -> Tensor:
+    """Return a checksum as bytes, or no bytes for a gradient that is zero, and so says nothing about the step."""
+    if gradient is None or gradient.layout != torch.strided or not gradient.any():
+        return tensor_of(b"")
+    words = sum_of_words(flat_bytes(gradient.detach().resolve_conj().resolve_neg()))
+    return tensor_of(str(words).encode())
