@@ -14,6 +14,7 @@ from distroml.runtime.script import log
 from distroml.runtime.script.in_place import steps
 from distroml.runtime.script.in_place.channel import Channel
 from distroml.runtime.script.in_place.collectives.operation import Kind
+from distroml.runtime.script.in_place.hooks import gradients
 from distroml.runtime.script.in_place.recovery.holdings import Holdings
 from distroml.runtime.script.in_place.session import session
 from distroml.runtime.script.in_place.state.trained import keeper
@@ -46,6 +47,7 @@ def install() -> None:
     wrap(log, "at_risk", _at_risk)
     wrap(UpdateHooks, "skip_update", _skip_update)
     if LIVE.items() <= os.environ.items():
+        gradients.MAX_COPIED_BYTES = 0
         keeper.MAX_COPIED_BYTES = 0
 
 

@@ -38,6 +38,9 @@ def install() -> None:
 
 
 def _construct(construct: Callable[..., None], /, *arguments: Any, **named: Any) -> None:
+    loop = session.active_loop
+    if loop is not None and loop.is_joining and loop.is_steered and len(arguments) <= 2:
+        named["init_sync"] = False  # a new process would only get its own weights back
     with session.sending_first_weights():
         construct(*arguments, **named)
 
