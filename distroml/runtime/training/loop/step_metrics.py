@@ -35,6 +35,8 @@ ROUNDING = 1e-6
 """How much the two may differ, relative to their size, and be the same loss."""
 HOLDS_METRICS = 128
 """A flag of a step: this rank returned metrics in the step before, after which the ranks exchanged none."""
+EXPECTS_METRICS = 256
+"""A flag of a generation's first step: the run is new or has had metrics, so the ranks exchange after it."""
 
 
 class MetricExchange:

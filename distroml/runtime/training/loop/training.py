@@ -42,7 +42,12 @@ from distroml.runtime.training.loop.eval_outcome import (
 from distroml.runtime.training.loop.finiteness import finite_check, scales_loss
 from distroml.runtime.training.loop.learning_rate import lr_metric
 from distroml.runtime.training.loop.run_state import Run
-from distroml.runtime.training.loop.step_metrics import HOLDS_METRICS, MetricExchange, StepMetrics
+from distroml.runtime.training.loop.step_metrics import (
+    EXPECTS_METRICS,
+    HOLDS_METRICS,
+    MetricExchange,
+    StepMetrics,
+)
 from distroml.runtime.training.loop.strategy import Strategy
 from distroml.runtime.training.loop.timing import StepClock
 from distroml.runtime.training.loop.traffic_meter import TrafficMeter
@@ -61,7 +66,7 @@ from distroml.runtime.training.step.notes import StepTotals
 from distroml.runtime.training.step.stop_request import EARLY_STOP, StepWithdrawn, take_stop
 from distroml.spec.health import given_skips
 
-_OWN_FLAGS = VARIABLE_FLAGS | HOLDS_METRICS
+_OWN_FLAGS = VARIABLE_FLAGS | HOLDS_METRICS | EXPECTS_METRICS
 """The flags of a step that do not end the loop."""
 
 
@@ -218,6 +223,8 @@ class Training:
         self._places = lr_scheduling.places(self.state.scheduler)
         flags = self.flags() | EARLY_STOP * run.course.asked_to_end | self._metrics.flags
         flags |= self._variables.flags if self._variables else 0
+        if not self._has_stepped and self._metrics.may_hold and run.metrics.keys() != {"loss"}:
+            flags |= EXPECTS_METRICS
         try:
             run.state, totals, returned = self._take_step(parts, flags)
         except skipping.StepSkipped:
@@ -238,8 +245,7 @@ class Training:
             self._lr = lr_metric(self.state)
         self._complete(parts[0], totals)
         self._settle_variables(totals.flags)
-        held_at = (self.state.step - 1, epoch_before) if totals.flags & HOLDS_METRICS else None
-        if totals.flags & _OWN_FLAGS:
+        if own_flags := totals.flags & _OWN_FLAGS:
             totals = replace(totals, flags=totals.flags & ~_OWN_FLAGS)
         returned, stop = take_stop(returned)
         self._take_word(stop=stop, flags=totals.flags)
@@ -249,11 +255,12 @@ class Training:
         throughput = parts[0].batch_samples / step_time
         speed = {**self._lr, "step_time": step_time, "throughput": throughput}
         speed |= self._wait_metric(totals.data_wait_s)
+        can_wait = not own_flags & EXPECTS_METRICS and self._metrics_can_wait(totals)
         try:
-            if held_at:
-                self._tell_of_held_metrics(*held_at)
+            if own_flags & HOLDS_METRICS:
+                self._tell_of_held_metrics(self.state.step - 1, epoch_before)
         finally:  # a completed step gets its record, also if a rank is gone
-            self._tell_of_step(totals, returned, parts[-1].samples, speed)
+            self._tell_of_step(totals, returned, parts[-1].samples, speed, can_wait=can_wait)
         for check in self.checks:
             check.after_step(totals)
         self._follow_up(totals.flags, totals.save_request, busy=dist.busy, any_busy=totals.any_busy)
@@ -320,7 +327,13 @@ class Training:
             check.count_step()
 
     def _tell_of_step(
-        self, totals: StepTotals, returned: Any, samples: int, speed: dict[str, float]
+        self,
+        totals: StepTotals,
+        returned: Any,
+        samples: int,
+        speed: dict[str, float],
+        *,
+        can_wait: bool,
     ) -> None:
         """Report the step's metrics, with the means of what all ranks ``returned``, if that can
         still be known."""
@@ -329,10 +342,7 @@ class Training:
         metrics = StepMetrics(totals, state.step, returned, whole=whole)
         try:
             self._own_loss = metrics.add_returned(
-                self._metrics,
-                samples,
-                self.run.course.own_loss,
-                can_wait=self._metrics_can_wait(totals),
+                self._metrics, samples, self.run.course.own_loss, can_wait=can_wait
             )
         finally:
             self.run.note(metrics.values)
@@ -341,8 +351,8 @@ class Training:
             self._report_metrics(MetricRecord(state.step, state.epoch, time.time(), values))
 
     def _metrics_can_wait(self, totals: StepTotals) -> bool:
-        """Return whether another step follows this one directly. A generation's first step shows what the adapter usually returns."""
-        return self._has_stepped and not (
+        """Return whether metrics may be held until the next step, because that follows this one directly."""
+        return self._metrics.may_hold and not (
             totals.flags
             or self._evaluation_is_due()
             or self._save_is_due(asked=totals.save_request > self.handled_request)
