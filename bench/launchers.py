@@ -26,6 +26,8 @@ from distroml.local_cluster import LocalCluster
 SCRIPT = Path(__file__).with_name("user_script.py")
 STEP_TIMEOUT_S = 180.0
 MAX_LOG_LINES = 1000
+OUTCOME_POLL_S = 5.0
+"""Asking for a job more often would slow what is measured."""
 LOOK_S = 0.1
 """Looking seldom costs no accuracy: the ranks note the time themselves."""
 
@@ -180,14 +182,37 @@ def submitted(
 async def submitted_spec(
     cluster: LocalCluster, spec: dict[str, Any], code: Path | None = None
 ) -> AsyncIterator[Submitted]:
-    """Submit a job, with a folder of code if there is one, and cancel it when the context ends."""
+    """Submit a job, with a folder of code if there is one, and cancel it when the context ends.
+
+    Raises:
+        Broken: the job has ended by itself, which interrupts the context.
+    """
     async with cluster.client() as client:
         if code is not None:
             spec = spec | {"code": await client.upload_code(code)}
         job_id = (await client.submit(spec))["job_id"]
+        waiting = asyncio.create_task(_until_ended(client, job_id))
         try:
-            yield Submitted(cluster, client, job_id, spec["resources"]["workers"])
-        except Broken as error:
-            raise Broken(f"{error}: {(await client.job(job_id))['reason']}") from None
+            async with asyncio.timeout(None) as limit:
+
+                def interrupt(_: object) -> None:
+                    limit.reschedule(0)
+
+                waiting.add_done_callback(interrupt)
+                try:
+                    yield Submitted(cluster, client, job_id, spec["resources"]["workers"])
+                finally:
+                    waiting.remove_done_callback(interrupt)
+        except (Broken, TimeoutError) as error:
+            reason = (await client.job(job_id))["reason"]
+            raise Broken(f"{str(error) or 'the job has ended'}: {reason}") from None
         finally:
-            await ours.cancel(cluster, client, job_id)
+            if waiting.cancel():
+                await ours.cancel(cluster, client, job_id)
+
+
+async def _until_ended(client: AsyncClient, job_id: str) -> None:
+    while True:
+        await asyncio.sleep(OUTCOME_POLL_S)
+        if (await client.job(job_id))["outcome"]:
+            return

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import json
 import random
+import re
+import shutil
 import time
 from collections.abc import AsyncIterator
 from contextlib import aclosing, asynccontextmanager
@@ -17,6 +19,7 @@ from bench.real.timing import TIMEOUT_S, Run
 from distroml.local_cluster import LocalCluster
 
 MODEL, ALL_LAYERS = "HuggingFaceTB/SmolLM2-135M-Instruct", 30
+WEIGHTS = "model.safetensors"
 RANKS, TOKENS, SAMPLES, WORDS = 2, 64, 1024, 40_000
 SCRIPT = Path(__file__).parent / "programs/trainer.py"
 LIGHTHOUSE = {"quorum_tick_ms": 10, "heartbeat_timeout_ms": 500, "join_timeout_ms": 5000}
@@ -27,11 +30,8 @@ class Finetune:
     """The fine-tune of so many of the model's layers. Each way to start it is a context that ends it."""
 
     def __init__(self, cluster: LocalCluster, folder: Path, layers: int) -> None:
-        from huggingface_hub import snapshot_download
-
-        self._cluster, self._folder, self._layers, self._runs = cluster, folder, layers, 0
-        # From a folder, no start waits for the hub.
-        self._model = snapshot_download(MODEL, allow_patterns=["*.json", "*.safetensors"])
+        self._cluster, self._folder, self._runs = cluster, folder, 0
+        self._model = str(_model_folder(layers, folder / "model"))
         self._data, draw = folder / "tokens.jsonl", random.Random(0)
         rows = (draw.choices(range(WORDS), k=TOKENS) for _ in range(SAMPLES))
         lines = (json.dumps({"input_ids": row, "labels": row}) + "\n" for row in rows)
@@ -77,7 +77,6 @@ class Finetune:
             "checkpointing": {"enabled": False},
             "huggingface": {
                 "model": self._model,
-                "config": {"num_hidden_layers": self._layers},
                 "args": {"per_device_train_batch_size": 1, "max_steps": 100_000},
             },
         }
@@ -93,8 +92,25 @@ class Finetune:
     def _begin(self) -> tuple[Run, list[str]]:
         self._runs += 1
         run = Run(self._folder / f"run-{self._runs}")
-        model = [f"--model={self._model}", f"--layers={self._layers}"]
-        return run, [*model, f"--data={self._data}", f"--stamps={run.stamps}"]
+        return run, [f"--model={self._model}", f"--data={self._data}", f"--stamps={run.stamps}"]
+
+
+def _model_folder(layers: int, folder: Path) -> Path:
+    """Copy the pretrained model with only its first layers. From a folder, no start waits for the hub."""
+    from huggingface_hub import snapshot_download
+    from safetensors.torch import load_file, save_file
+
+    source = Path(snapshot_download(MODEL, allow_patterns=["*.json", WEIGHTS]))
+    shutil.copytree(source, folder, ignore=shutil.ignore_patterns(WEIGHTS))
+    config = json.loads((folder / "config.json").read_bytes())
+    (folder / "config.json").write_text(json.dumps(config | {"num_hidden_layers": layers}))
+    weights = {
+        name: values
+        for name, values in load_file(source / WEIGHTS).items()
+        if all(int(number) < layers for number in re.findall(r"layers\.(\d+)", name))
+    }
+    save_file(weights, folder / WEIGHTS, {"format": "pt"})
+    return folder
 
 
 async def _write_stamps(job: Submitted, run: Run) -> None:

@@ -25,13 +25,11 @@ TIMEOUT = timedelta(seconds=60)
 
 def main() -> None:
     parser = argparse.ArgumentParser()
-    for option in ("--model", "--layers", "--data", "--stamps"):
+    for option in ("--model", "--data", "--stamps"):
         parser.add_argument(option, required=True)
     given = parser.parse_args()
     group, groups = int(os.environ["REPLICA_GROUP_ID"]), int(os.environ["NUM_REPLICA_GROUPS"])
-    model = AutoModelForCausalLM.from_pretrained(
-        given.model, dtype=torch.float32, num_hidden_layers=int(given.layers)
-    ).train()
+    model = AutoModelForCausalLM.from_pretrained(given.model, dtype=torch.float32).train()
     optimizer = torch.optim.AdamW(model.parameters(), lr=5e-5, weight_decay=0.0, fused=True)
     rows = [json.loads(line) for line in Path(given.data).read_text().splitlines()][group::groups]
 

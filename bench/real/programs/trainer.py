@@ -17,7 +17,6 @@ from transformers.trainer_utils import get_last_checkpoint
 def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("--model", required=True)
-    parser.add_argument("--layers", type=int, required=True)
     parser.add_argument("--data", type=Path, required=True)
     parser.add_argument("--stamps", type=Path, required=True)
     parser.add_argument("--output", default="out")
@@ -44,9 +43,7 @@ def main() -> None:
         ddp_find_unused_parameters=False,
         report_to="none",
     )
-    model = AutoModelForCausalLM.from_pretrained(
-        given.model, dtype=torch.float32, num_hidden_layers=given.layers
-    )
+    model = AutoModelForCausalLM.from_pretrained(given.model, dtype=torch.float32)
     rows = [json.loads(line) for line in given.data.read_text().splitlines()]
     trainer = Trainer(model, arguments, train_dataset=rows, callbacks=[Stamps()])
     trainer.train(get_last_checkpoint(given.output) if given.save_every else None)
