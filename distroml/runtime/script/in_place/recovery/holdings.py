@@ -2,26 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable
-from typing import Any
+from collections.abc import Callable
 
 import msgspec
-from torch import Tensor
 
 from distroml.errors import DistroMLError
-from distroml.runtime.script.elastic.recovery.agreement import share
-from distroml.runtime.script.elastic.snapshots import snapshot as parcels
 from distroml.runtime.script.in_place.collectives.journal import OPENING, Entry, Journal, Section
 from distroml.runtime.script.in_place.recovery.plan import FORMAT, TOO_EARLY, Resume, Standing
+from distroml.runtime.script.in_place.recovery.transfer import send_value
 from distroml.runtime.script.in_place.state.snapshot import Note, Snapshot, Tensors
-from distroml.runtime.script.snapshots import pickling
 from distroml.runtime.training.communication.backends.gloo import RankGroup
-from distroml.runtime.training.recovery.device_transfer import THROUGH_THE_HOST
-from distroml.runtime.training.state.train_state import StateBlob
+from distroml.runtime.training.recovery.striped_transfer import MAX_SENDERS
 
 WORLD = "world"
 """The name of the default group, whose collectives carry the notes."""
-_PICKLE = "pickle"
 
 
 class Holdings:
@@ -73,18 +67,14 @@ class Holdings:
         Raises:
             CollectiveBroken: a rank is gone.
         """
-
-        def deliver(source: int, targets: list[int], contents: Callable[[], object]) -> Any:
-            parcel = _packed(contents() if group.rank == source else None, group.world_size)
-            delivery = THROUGH_THE_HOST._replace(on_progress=on_progress)
-            parcel = share(group, parcel, source, targets, delivery)
-            return _unpacked(parcel) if group.rank in targets else None
-
         arrived: dict[Section, list[Entry]] = {}
         for source, targets, sections in plan.deliveries:
             own = {one: self.journal.sections.get(one) for one in sections}
-            arrived.update(deliver(source, targets, own.copy) or {})
-        state = deliver(plan.source, plan.newcomers, lambda: self._state_at(plan.top))
+            arrived.update(send_value(group, own.copy, [source], targets, on_progress) or {})
+        holders = [plan.source, *plan.helpers][:MAX_SENDERS]
+        state = send_value(
+            group, lambda: self._state_at(plan.top), holders, plan.newcomers, on_progress
+        )
         if group.rank == plan.source and plan.newcomers:
             self._state_at(plan.top)  # the script has run on while its tensors were read
         self.journal.merge(arrived)
@@ -102,21 +92,3 @@ class Holdings:
 
 def decode_notes(data: bytes) -> list[Note]:
     return msgspec.msgpack.decode(data, type=list[Note]) if data else []
-
-
-def _packed(contents: object, world_size: int) -> parcels.Snapshot:
-    """In the form that ``distroml.elastic`` sends."""
-    tensors: dict[str, Tensor] = {}
-
-    def refer(thing: object) -> Hashable | None:
-        if not isinstance(thing, Tensor) or not thing.numel():
-            return None
-        tensors[name := f"model/{len(tensors)}"] = thing.detach()
-        return name
-
-    data = pickling.dumps(contents, refer)
-    return parcels.Snapshot(0, StateBlob(tensors, {}), {_PICKLE: [data]}, world_size)
-
-
-def _unpacked(parcel: parcels.Snapshot) -> Any:
-    return pickling.loads(parcel.own[_PICKLE][0], parcel.shared.tensors.__getitem__)

@@ -54,6 +54,8 @@ class Resume(NamedTuple):
     source: int
     newcomers: list[int]
     deliveries: list[Delivery]
+    helpers: list[int]
+    """The other ranks that have that snapshot."""
 
 
 def plan(standings: Sequence[Standing]) -> Resume | Restart | None:
@@ -80,7 +82,8 @@ def plan(standings: Sequence[Standing]) -> Resume | Restart | None:
     holders = [rank for rank, one in enumerate(standings) if top in one.snapshots]
     source = max(holders, key=lambda rank: standings[rank].top)
     newcomers = [rank for rank, one in enumerate(standings) if one.is_new]
-    return Resume(top, source, newcomers, _deliveries(standings, top))
+    helpers = [rank for rank in holders if rank != source]
+    return Resume(top, source, newcomers, _deliveries(standings, top), helpers)
 
 
 def _deliveries(standings: Sequence[Standing], top: int) -> list[Delivery]:
