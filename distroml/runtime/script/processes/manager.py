@@ -198,9 +198,10 @@ class ProcessManager:
     def _launch_of(self, launcher: LauncherLink, join: Join) -> Launch:
         own = launcher.greeting.ranks[join.local_rank]
         place = torchrun_env.as_under_torchrun(torchrun_env.of_rank(self._plan, join))
+        usual = torchrun_env.for_recovery(in_place=self._plan.spec.in_place)
         return Launch(
             own.command,
-            launcher.greeting.environment | place | own.variables,
+            usual | launcher.greeting.environment | place | own.variables,
             self.folder.path,
             bool(self._plan.spec.on_restart),
             self.view,
@@ -218,7 +219,7 @@ class ProcessManager:
             has_accelerator = bool(join.visible_gpus)
         interface = interface_of(join.host)
         usual = torchrun_env.defaults(join, interface, has_accelerator=has_accelerator)
-        usual |= nccl_defaults(interface)
+        usual |= nccl_defaults(interface) | torchrun_env.for_recovery(in_place=spec.in_place)
         environment = usual | self._variables | torchrun_env.of_rank(self._plan, join)
         return Launch(
             torchrun_env.command(words, self._python),

@@ -10,6 +10,7 @@ import os.path
 from collections.abc import Mapping, Sequence
 from typing import Final
 
+from distroml.common.host.memory.huge_pages import MALLOC_TUNABLES
 from distroml.runtime.control.messages import Join, WorkerPlan
 from distroml.runtime.control.protocol import FILLED_IN
 from distroml.runtime.datasets.cache.address import variables_of
@@ -87,6 +88,11 @@ def of_rank(plan: WorkerPlan, join: Join) -> dict[str, str]:
         deadline.VARIABLE: str(deadline.file_of(plan.run_dir, plan.worker)),
         **variables_of(plan),
     }
+
+
+def for_recovery(*, in_place: bool) -> dict[str, str]:
+    """Return the defaults that shorten a recovery in place, where page faults would take half of a new process's time."""
+    return {"GLIBC_TUNABLES": MALLOC_TUNABLES} if in_place else {}
 
 
 def of_generation(join: Join, store: str, places: Sequence[str]) -> dict[str, str]:

@@ -14,7 +14,7 @@ import pytest
 from distroml.runtime.script.log import NOT_IN_PLACE
 from tests.runtime.script.in_place.features import LONG_STEP, UNCOVERED
 from tests.runtime.script.in_place.ranks import KILLS, RESTART, Forkserver, Ranks
-from tests.runtime.script.in_place.traps import ADOPTS, AT_RISK, LIVE
+from tests.runtime.script.in_place.traps import ADOPTS, AT_RISK, COPIES, LIVE
 from tests.standin import Host
 from tests.warm.client import ROOT
 
@@ -100,7 +100,7 @@ def test_live_snapshots_leave_the_bits_of_plain_ddp(
     assert results(job) == calm(2, *features.split())
     assert_in_place(job, 2 + len(traps))
     assert ADOPTS in job.log
-    assert "each step copies" not in job.log
+    assert COPIES not in job.log
 
 
 @pytest.mark.parametrize("second", [(1, "replay"), (0, "transfer"), (0, "end of 3")], ids=str)
@@ -121,7 +121,7 @@ def test_live_snapshots_outlast_kills_at_random_moments(start: Start, calm: Calm
     assert results(job, kills=kills, seed=2, within_s=0.03) == calm(2, "no_sync", **sizes)
     assert job.kills
     assert_in_place(job, 2 + job.kills)
-    assert "each step copies" not in job.log
+    assert COPIES not in job.log
 
 
 @pytest.mark.parametrize(

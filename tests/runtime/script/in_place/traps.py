@@ -26,6 +26,7 @@ AT_RISK = "at risk from"
 LIVE = {"SNAPSHOTS": "live"}
 """With this in its environment, a script treats the smallest model as a large one. Set it for pytest to run all tests so."""
 ADOPTS = "adopts a survivor's update"
+COPIES = "each step copies all weights"
 
 
 def trap(place: str) -> None:

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 from tests.runtime.script.in_place.frameworks.outcomes import files_in
 from tests.runtime.script.in_place.ranks import KILLS, Forkserver, Ranks
-from tests.runtime.script.in_place.traps import AT_RISK
+from tests.runtime.script.in_place.traps import ADOPTS, AT_RISK, COPIES, LIVE
 
 
 class Outcome(NamedTuple):
@@ -36,10 +36,19 @@ class Script:
         kills: int = 0,
         in_place: bool = True,
         folder: Path | None = None,
+        is_live: bool = False,
     ) -> Outcome:
         """``deaths`` are ranks and places."""
         folder = folder or Path(tempfile.mkdtemp(dir=self._scratch))
-        with Ranks(self._server, folder, 2, self._path, *arguments, in_place=in_place) as job:
+        with Ranks(
+            self._server,
+            folder,
+            2,
+            self._path,
+            *arguments,
+            in_place=in_place,
+            environ=LIVE if is_live else {},
+        ) as job:
             for rank, place in deaths:
                 job.trap(rank, place)
             job.finish(kills=kills, seed=36, within_s=0.3)
@@ -53,9 +62,12 @@ class Script:
         assert outcome.started > 2 + KILLS // 2, outcome.log
         assert outcome.files == self.calm(*arguments), outcome.log
 
-    def recovers(self, *arguments: str, deaths: tuple[tuple[int, str], ...]) -> None:
+    def recovers(
+        self, *arguments: str, deaths: tuple[tuple[int, str], ...], is_live: bool = False
+    ) -> None:
         """Only the dead are replaced, and all files equal those of plain torch."""
-        outcome = self.run(*arguments, deaths=deaths)
+        outcome = self.run(*arguments, deaths=deaths, is_live=is_live)
+        assert not is_live or (ADOPTS in outcome.log and COPIES not in outcome.log), outcome.log
         assert (outcome.restarts, outcome.started) == (0, 2 + len(deaths)), outcome.log
         assert f"{AT_RISK} variables" not in outcome.log, outcome.log
         assert outcome.files == self.calm(*arguments, in_place=False), outcome.log

@@ -192,6 +192,12 @@ def test_the_trial_finds_a_change_of_one_element_by_a_hook() -> None:
     assert_recovers(Rank(make).train(1, LOST_IN), make=make)
 
 
+def test_a_script_with_an_average_may_swap_it_in_at_any_time() -> None:
+    survivor = Rank(after=halve_weights)
+    survivor.model.register_buffer("average", torch.zeros(20_000))
+    assert "average" in survivor.train(1, LOST_IN).snapshots.tensors(LOST_IN).trained.why_copied
+
+
 def test_ranks_compare_equal_whether_or_not_they_copy() -> None:
     ranks = Rank(), Rank(before=lambda rank: rank.optimizer.state), Rank(after=halve_moment)
     notes = [rank.train(1, LOST_IN).pass_top(LOST_IN + 1) for rank in ranks]

@@ -177,8 +177,8 @@ class LiveSnapshots:
                 self.detach(reason)
                 return
             assert step is not None
-            found = expected.retake()
-            self._deferred.append(lambda: expected.matches(found))
+            found = expected.weights.retake()
+            self._deferred.append(lambda: expected.weights.matches(found))
             if step.old_weights is not None:
                 copies = step.old_weights.finish()
                 # A device copies during the step, in which a script may add noise to its weights and take it away again.

@@ -49,6 +49,11 @@ def test_a_death_changes_no_file(script: Script, when: str) -> None:
     script.recovers(deaths=DEATHS[when])
 
 
+@pytest.mark.parametrize("when", DEATHS)
+def test_a_death_changes_no_file_with_live_snapshots(script: Script, when: str) -> None:
+    script.recovers(deaths=DEATHS[when], is_live=True)
+
+
 @pytest.mark.parametrize("way", ["break", "workers", "stream", "stateful"])
 def test_other_loops_recover_too(script: Script, way: str) -> None:
     script.recovers(way, deaths=((0, "gradients 6"), (1, "after the loop")))

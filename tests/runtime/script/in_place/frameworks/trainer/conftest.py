@@ -10,6 +10,7 @@ import pytest
 
 from tests.runtime.script.in_place.frameworks.trainer.outcomes import outcome
 from tests.runtime.script.in_place.ranks import Forkserver, Ranks
+from tests.runtime.script.in_place.traps import LIVE
 
 SCRIPT = Path(__file__).with_name("script.py")
 IMPORTED = [
@@ -45,6 +46,7 @@ class Runner:
         ranks: int = 2,
         folder: Path | None = None,
         changes: dict[str, str] | None = None,
+        is_live: bool = False,
         **kills: int,
     ) -> Run:
         folder = folder or self.folder()
@@ -55,7 +57,7 @@ class Runner:
             ranks,
             SCRIPT,
             json.dumps(options),
-            environ=environ,
+            environ=environ | (LIVE if is_live else {}),
             in_place=in_place,
         ) as job:
             for rank, place in traps:

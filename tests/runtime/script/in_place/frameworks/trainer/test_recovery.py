@@ -9,7 +9,7 @@ import pytest
 
 from tests.runtime.script.in_place.frameworks.trainer.conftest import Runner
 from tests.runtime.script.in_place.ranks import KILLS
-from tests.runtime.script.in_place.traps import AT_RISK
+from tests.runtime.script.in_place.traps import ADOPTS, AT_RISK, COPIES
 
 pytestmark = pytest.mark.frameworks
 
@@ -56,6 +56,18 @@ def test_no_step_is_lost_and_all_files_are_those_of_a_calm_run(run: Runner, name
     assert (disturbed.restarts, disturbed.started) == (0, 2 + len(traps)), disturbed.log
     assert f"{AT_RISK} variables" not in disturbed.log, disturbed.log
     assert disturbed.files == calm.files
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "name", ["steps", "evaluations in bf16", "the end", "a stream that ends within a step", "sft"]
+)
+def test_live_snapshots_leave_the_files_of_a_calm_run(run: Runner, name: str) -> None:
+    options, traps = CASES[name]
+    disturbed = run(options, *traps, is_live=True)
+    assert (disturbed.restarts, disturbed.started) == (0, 2 + len(traps)), disturbed.log
+    assert (ADOPTS in disturbed.log, COPIES in disturbed.log) == (True, False), disturbed.log
+    assert disturbed.files == run(options, in_place=False).files
 
 
 @pytest.mark.slow
