@@ -17,7 +17,7 @@ from torch.utils.data import DataLoader, Dataset, DistributedSampler, IterableDa
 
 from distroml.errors import DistroMLError
 from distroml.runtime.script.snapshots.randomness import Randomness
-from distroml.runtime.script.snapshots.stateful import has_state_dict
+from distroml.runtime.training.state.changes.contents import has_state_dict
 
 _END = object()
 _READER = "distroml.runtime.datasets.reading.dataset"

@@ -19,7 +19,7 @@ from distroml.errors import DistroMLError
 from distroml.runtime.script.elastic.batches import Batches
 from distroml.runtime.script.elastic.snapshots import values
 from distroml.runtime.script.snapshots.optimizers import parameters_of
-from distroml.runtime.script.snapshots.stateful import has_state_dict
+from distroml.runtime.training.state.changes.contents import has_state_dict
 from distroml.runtime.training.state.user_generators import GENERATORS
 from distroml.runtime.training.step.optimizer_watch import is_within_step
 

@@ -17,7 +17,3 @@ class Accessors(NamedTuple):
 
     state_dict: Callable[[], Any]
     load_state_dict: Callable[[Any], object]
-
-
-def has_state_dict(thing: object) -> bool:
-    return hasattr(thing, "state_dict") and hasattr(thing, "load_state_dict")

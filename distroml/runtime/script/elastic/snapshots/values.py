@@ -17,7 +17,7 @@ from torch import Tensor
 
 from distroml.errors import DistroMLError
 from distroml.runtime.checkpoint.format.shard_file import TensorBytes
-from distroml.runtime.script.snapshots.stateful import has_state_dict
+from distroml.runtime.training.state.changes.contents import has_state_dict
 from distroml.runtime.training.state.values.plain_values import Aside, from_plain, to_plain
 from distroml.runtime.training.state.values.tensor_bytes import as_tensor, dtype_name, tensor_view
 

@@ -49,16 +49,18 @@ class Holdings:
     def standing(self, *, is_new: bool, obstacle: str) -> Standing:
         sections = self.journal.sections
         trained = self.journal.last_trained
+        usable = tuple(top for top in self.snapshots if self.tensors(top) is not None)
         return Standing(
             is_new=is_new,
             top=self.top,
             kept_from=self.journal.kept_from,
-            snapshots=tuple(top for top in self.snapshots if self.tensors(top) is not None),
+            snapshots=usable,
             noted=tuple(top for name, top in sections if name == WORLD and self.note_of(0, top)),
             trained=OPENING if trained is None and self.journal.has_seen_gradients else trained,
             results=tuple((section, len(each)) for section, each in sections.items()),
             obstacle=obstacle,
             format=FORMAT,
+            has_changed=len(usable) < len(self.snapshots),
         )
 
     def exchange(self, group: RankGroup, plan: Resume, on_progress: Callable[[int], None]) -> None:

@@ -10,6 +10,7 @@ from msgspec import Struct
 from distroml.runtime.script.in_place.collectives.journal import OPENING, Section
 
 TOO_EARLY = "a rank was lost before the first step"
+CHANGED = "the script has just changed weights outside of its optimizer's step for the first time, so no rank has a copy"
 FORMAT = 4
 """Of snapshots and notes. A version that is installed over a running node starts new processes among older survivors."""
 
@@ -33,6 +34,8 @@ class Standing(Struct, frozen=True, kw_only=True):
     obstacle: str = ""
     """Why it cannot go on in place."""
     format: int = 1
+    has_changed: bool = False
+    """Whether it cannot send a snapshot since the script has changed its tensors."""
 
 
 class Restart(NamedTuple):
@@ -67,16 +70,18 @@ def plan(standings: Sequence[Standing]) -> Resume | Restart | None:
     floor = max(one.kept_from for one in standings)
     noted = {top for one in standings for top in one.noted}
     tops = sorted({top for one in standings for top in one.snapshots if top >= floor} & noted)
+    changed = CHANGED if any(standing.has_changed for standing in standings) else ""
     if not tops and floor == OPENING:
-        return Restart(TOO_EARLY)
+        return Restart(changed or TOO_EARLY)
     if not tops or any(not one.is_new and one.top < floor for one in standings):
-        return Restart("no rank has a complete snapshot with all results since")
+        return Restart(changed or "no rank has a complete snapshot with all results since")
     # Only by repeating an exchange of gradients can a newcomer show that it computes what the lost rank did.
     if trained := [one.trained for one in standings if one.trained is not None]:
         tops = [one for one in tops if one <= max(trained)]
         if not tops:
             return Restart(
-                "no kept exchange of gradients could show that a new process computes the same"
+                changed
+                or "no kept exchange of gradients could show that a new process computes the same"
             )
     top = tops[-1] if trained else tops[0]
     holders = [rank for rank, one in enumerate(standings) if top in one.snapshots]

@@ -27,8 +27,8 @@ class Fingerprint:
 
     def __init__(self, tensors: Iterable[Tensor], *, is_thorough: bool = False) -> None:
         self._tensors = list(tensors)
-        self._versions = [torch_compat.version_of(tensor) for tensor in self._tensors]
-        self._checksum = checksum_of(self._tensors) if is_thorough else None
+        self.versions = [torch_compat.version_of(tensor) for tensor in self._tensors]
+        self.checksum = checksum_of(self._tensors) if is_thorough else None
         groups: dict[tuple[torch.device, torch.dtype], list[Tensor]] = defaultdict(list)
         with torch.no_grad():
             for tensor in self._tensors:
@@ -43,15 +43,15 @@ class Fingerprint:
 
     def retake(self) -> Fingerprint:
         """Return the fingerprint that the same tensors have now."""
-        return Fingerprint(self._tensors, is_thorough=self._checksum is not None)
+        return Fingerprint(self._tensors, is_thorough=self.checksum is not None)
 
     def covers(self, tensors: Iterable[Tensor]) -> bool:
         """Return whether it was taken of these very tensors."""
         return [*map(id, tensors)] == [*map(id, self._tensors)]
 
     def matches(self, other: Fingerprint) -> bool:
-        own = self._versions, self._checksum, self.sample
-        return own == (other._versions, other._checksum, other.sample)
+        own = self.versions, self.checksum, self.sample
+        return own == (other.versions, other.checksum, other.sample)
 
 
 def sample_of(tensor: Tensor) -> Tensor:

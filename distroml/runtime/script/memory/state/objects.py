@@ -17,7 +17,7 @@ from distroml.runtime.script.in_place.frameworks.shared.variables.frames import 
 from distroml.runtime.script.memory.state import batches, shards
 from distroml.runtime.script.memory.state.batches import Epochs
 from distroml.runtime.script.snapshots.optimizers import parameters_of
-from distroml.runtime.script.snapshots.stateful import has_state_dict
+from distroml.runtime.training.state.changes.contents import has_state_dict
 from distroml.runtime.training.state.values.variables import members
 
 
